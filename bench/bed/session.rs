@@ -11,6 +11,7 @@ use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::reply::ReadContext;
 use ringcache_protocol::reply::text::answer;
+use ringcache_protocol::sampler::RequestSampler;
 use ringcache_protocol::session::Session;
 
 use crate::{BATCH, NOW_MILLIS, VALUE_BYTES, key, open};
@@ -19,6 +20,7 @@ use crate::{BATCH, NOW_MILLIS, VALUE_BYTES, key, open};
 /// lookup and encoding are measured.
 pub struct LoneSession {
     node: Node,
+    sampler: RequestSampler,
     shard: Shard,
     reader: Reader,
     now: Now,
@@ -55,8 +57,14 @@ impl LoneSession {
         let (engine, shard) = open(64 << 20);
         let reader = engine.reader();
         let config = Config { workers: 1, ..Config::default() };
+        let node = Node::new(config, engine, now.seconds);
+        // The sampling interval of a busy worker.
+        let mut sampler = node.traffic.sampler(0);
+        (0..1_000_000).for_each(|_| sampler.count(b"key", VALUE_BYTES, false));
+        sampler.end_period();
         let mut lone = LoneSession {
-            node: Node::new(config, engine, now.seconds),
+            node,
+            sampler,
             shard,
             reader,
             now,
@@ -81,6 +89,7 @@ impl LoneSession {
             shared: &self.node.sessions,
             node: &self.node,
             counters: &self.node.workers[0].commands,
+            sampler: &self.sampler,
             now: self.now,
             session_id: SessionId(0),
         };
@@ -104,6 +113,7 @@ impl LoneSession {
             reader: &self.reader,
             now: self.now,
             counters: &self.node.workers[0].commands,
+            sampler: &self.sampler,
             cas: true,
             observer: None,
             fetchable: None,

@@ -9,6 +9,7 @@
 //! limits retry identity machine log     limits, and modules that use no others
 //! files socket_file                     files that other processes may use too
 //! clock allowance counters mesh tasks   what workers share with each other and with other threads
+//! key_text traffic                      sampled requests: the load of slots, and hot keys
 //! auth tls peer                         who may connect, and encryption
 //! cluster forwarding upstream           other nodes, and the server of `--warm-from`
 //! config                                the command line, as the options of the modules above
@@ -34,6 +35,7 @@ pub mod counters;
 pub mod files;
 pub mod forwarding;
 pub mod identity;
+pub mod key_text;
 pub mod limits;
 pub mod log;
 pub mod machine;
@@ -47,5 +49,6 @@ pub mod socket_file;
 pub mod stats;
 pub mod tasks;
 pub mod tls;
+pub mod traffic;
 pub mod upstream;
 pub mod worker;

@@ -1,5 +1,6 @@
 //! All limits of the network side. Relations between them are checked at compile time.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ringcache_engine::limits::ITEM_BYTES_MAX;
@@ -307,3 +308,10 @@ pub const WARM_WRITTEN_SHARE: u64 = 64;
 pub const WARM_WRITTEN_BYTES_MIN: u64 = 64 * 1024;
 /// Largest such filter.
 pub const WARM_WRITTEN_BYTES_MAX: u64 = 64 << 20;
+
+/// Requests that a node samples per second, divided among its workers.
+pub const NODE_SAMPLES_PER_SECOND: usize = 4096;
+/// Bounds of one worker's share of them.
+pub const WORKER_SAMPLES_PER_SECOND: RangeInclusive<usize> = 256..=1024;
+/// The time that a report of hot keys covers.
+pub const HOT_WINDOW_SECONDS: usize = 5;

@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::counters::{Baseline, WorkerStats};
 use crate::machine;
 use crate::tls::state::Tls;
+use crate::traffic::Traffic;
 use crate::upstream::UpstreamState;
 use backups::Backups;
 use clients::Clients;
@@ -57,6 +58,8 @@ pub struct Node {
     pub silent: OncePerSecond,
     /// State that only sessions share.
     pub sessions: SharedState,
+    /// Sampled requests: the load of each slot, and hot keys.
+    pub traffic: Traffic,
     /// The node's clock.
     pub clock: Clock,
     /// Byte allowances of the sources of datagrams, against amplification.
@@ -95,6 +98,7 @@ impl Node {
                 config.workers,
                 config.tuning.clone(),
             ),
+            traffic: Traffic::new(config.workers, config.prefix_delimiter),
             clock: Clock::new(config.debug_clock),
             allowances: Allowances::new(config.udp_bytes_per_second),
             backups: Backups::new(config.workers),

@@ -372,7 +372,7 @@ impl Worker {
         admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
     }
 
-    /// Starts a requested shutdown. Once per second, closes idle connections.
+    /// Starts a requested shutdown. Once per second, publishes samples and closes idle connections.
     fn run_periodic(&mut self) {
         if self.local.node.stopping.load(Ordering::Relaxed) && !self.stopping {
             self.start_shutdown();
@@ -381,6 +381,7 @@ impl Worker {
         if std::mem::replace(&mut self.ran_periodic, seconds) == seconds {
             return;
         }
+        self.local.traffic.publish(&self.local.node.traffic, self.local.number);
         self.poll_datagrams();
         let limit = self.local.node.config.idle_timeout_seconds;
         if limit == 0 {

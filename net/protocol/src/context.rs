@@ -9,6 +9,7 @@ use crate::forward::ClusterContext;
 use crate::node_control::{NodeControl, SessionId};
 use crate::observe::{Observer, Streams};
 use crate::reply::ReadContext;
+use crate::sampler::RequestSampler;
 use crate::shared::SharedState;
 
 pub mod command;
@@ -43,6 +44,8 @@ pub struct SessionContext<'a> {
     pub node: &'a dyn NodeControl,
     /// This worker's counters.
     pub counters: &'a CommandCounters,
+    /// Samples the requests that this worker executes.
+    pub sampler: &'a RequestSampler,
     /// Time of the current turn.
     pub now: Now,
     /// Identifies the session to its worker. Outcomes are returned under this id.
@@ -98,6 +101,7 @@ impl<'a> SessionContext<'a> {
             reader: self.reader,
             now: self.now,
             counters: self.counters,
+            sampler: self.sampler,
             cas: self.shared.options.cas,
             observer: self.observer(),
             fetchable: self.shared.fetchable.as_ref(),

@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! limits counters options tuning node_control wire    settings, counters, and bytes as values
-//! dump observe fetch forward shared                    state outside the shards
+//! dump observe fetch forward sampler shared            state outside the shards
 //! reply                                                values as replies
 //! context                                              what a command works with
 //! command                                              one file per group of commands
@@ -29,6 +29,7 @@ pub mod node_control;
 pub mod observe;
 pub mod options;
 pub mod reply;
+pub mod sampler;
 pub mod session;
 pub mod shared;
 pub mod tuning;

@@ -197,6 +197,7 @@ impl World {
             shared: &self.node.sessions,
             node: &self.node,
             counters: &self.node.workers[0].commands,
+            sampler: &self.node.traffic.sampler(0),
             now: NOW,
             session_id: SessionId(0),
         });

@@ -66,6 +66,12 @@ pub enum AdminRequest {
         /// Milliseconds between two reports.
         millis: u64,
     },
+    /// Returns the node's hottest keys, prefixes and slots, as a
+    /// [`HotReport`](crate::traffic::HotReport).
+    Hot {
+        /// Maximum length of each list.
+        limit: usize,
+    },
     /// Returns the topology of the cluster as the node sees it.
     ClusterStatus {},
     /// Returns which node serves a key.

@@ -240,6 +240,7 @@ fn execute(
         }
         AdminRequest::Restore { paths, salvage } => backup::restore(context, sink, &paths, salvage),
         AdminRequest::Watch { millis } => watch(context, sink, millis),
+        AdminRequest::Hot { limit } => Ok(json!(context.node.traffic.hottest(limit))),
         AdminRequest::ClusterStatus {} => cluster::show(context),
         AdminRequest::ClusterExplain { key } => cluster::explain(context, &key),
         AdminRequest::ClusterSet { name, value } => cluster::set(context, &name, &value),

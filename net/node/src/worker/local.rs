@@ -17,6 +17,7 @@ use super::writes::ReplicationGate;
 use crate::counters::Counters;
 use crate::limits::{BUSY_LINK_TURN_BYTES, LINK_QUIET_TIME, LINK_TURN_BYTES};
 use crate::node::Node;
+use crate::traffic::WorkerTraffic;
 use crate::upstream::FetchContext;
 
 /// The part of a worker's state that its sessions and replication links borrow.
@@ -27,6 +28,7 @@ pub(super) struct Local {
     pub reader: Reader,
     pub outbox: WorkerOutbox,
     pub now: Now,
+    pub traffic: WorkerTraffic,
     /// What replication decides about writes to this shard.
     pub gate: ReplicationGate,
     /// With `--warm-from`.
@@ -62,6 +64,7 @@ impl Local {
         let cluster = node.cluster.clone().map(|cluster| Box::new(LocalCluster::new(cluster)));
         Self {
             number,
+            traffic: WorkerTraffic::new(&node.traffic),
             cluster,
             node,
             shard,
@@ -102,6 +105,7 @@ impl Local {
             shared: &node.sessions,
             node,
             counters: &counters.commands,
+            sampler: &self.traffic.sampler,
             now: self.now,
             session_id: SessionId(connection_id.to_bits()),
         };

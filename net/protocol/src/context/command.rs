@@ -294,6 +294,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                     // A datagram cannot wait for memory.
                     outcome.status = Status::NoMemory;
                 }
+                self.sample(write, is_noted);
                 if is_noted && let Some(observer) = self.session.observer() {
                     observer.wrote(
                         write.key,
@@ -306,10 +307,20 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 WriteProgress::Done(outcome)
             }
             Sent::Away(shard) => {
+                self.sample(write, is_noted);
                 let away = RemoteWrite { shard, written, bytes: write.bytes() };
                 self.answers.wait(away, self.session.reader.shards(), form, text);
                 WriteProgress::Away
             }
+        }
+    }
+
+    /// Reports a write to the sampler. One that is part of a read is reported with the reply, when
+    /// the length of the value is known.
+    #[inline]
+    fn sample(&self, write: &Write<'_>, is_noted: bool) {
+        if is_noted && !matches!(write.op, Op::Touch { fetches: false, .. } | Op::Vivify { .. }) {
+            self.session.sampler.count(write.key, write.value_bytes(), true);
         }
     }
 

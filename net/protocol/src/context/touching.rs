@@ -79,8 +79,10 @@ impl<'r> CommandContext<'_, '_, 'r> {
 
 /// Reads `key` after its touch has ended with `outcome`.
 pub fn found<'r>(key: &[u8], outcome: &Outcome, read_context: ReadContext<'r>) -> Lookup<'r> {
-    match outcome.status {
+    let found = match outcome.status {
         Status::Touched => read_context.reader.get(KeyHash::of(key), key, read_context.now),
         _ => Lookup::Miss(Miss::Absent),
-    }
+    };
+    read_context.sample(key, &found);
+    found
 }

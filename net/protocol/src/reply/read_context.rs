@@ -6,6 +6,7 @@ use crate::counters::CommandCounters;
 use crate::fetch::{FetchableShards, is_fetchable_key};
 use crate::observe::Observer;
 use crate::observe::events::Got;
+use crate::sampler::RequestSampler;
 
 /// A CAS unique that no record has: versions never reach this value, and with `-C` clients cannot
 /// set one.
@@ -20,6 +21,8 @@ pub struct ReadContext<'r> {
     pub now: Now,
     /// This worker's counters.
     pub counters: &'r CommandCounters,
+    /// Samples the requests that this worker executes.
+    pub sampler: &'r RequestSampler,
     /// Whether CAS uniques are enabled. With `-C` clients see zeros.
     pub cas: bool,
     /// Receives an event for each read while a watcher is connected.
@@ -31,12 +34,20 @@ pub struct ReadContext<'r> {
 }
 
 impl ReadContext<'_> {
-    /// Reports a read to watchers.
+    /// Reports a read to the sampler and to watchers.
     #[inline]
     pub fn note_fetch(&self, key: &[u8], found: &Lookup<'_>) {
+        self.sample(key, found);
         if let Some(observer) = self.observer {
             observer.fetched(key, Got::found(found), true);
         }
+    }
+
+    /// Reports a read to the sampler only.
+    #[inline]
+    pub fn sample(&self, key: &[u8], found: &Lookup<'_>) {
+        let value_bytes = if let Lookup::Hit(record) = found { record.value().len() } else { 0 };
+        self.sampler.count(key, value_bytes, false);
     }
 
     /// Whether a missing key should be fetched from the upstream.

@@ -369,6 +369,7 @@ impl World {
             shared: &self.node.shared,
             node: &self.node,
             counters: &self.node.counters,
+            sampler: &self.node.sampler,
             now: self.now,
             session_id: SessionId(0),
         });

@@ -113,7 +113,8 @@ fn get_with_write(
                         explicit_cas: read_context.settable(flags.explicit_cas),
                     }
                 }
-                (Lookup::Miss(_), Some(_), None) => {
+                (miss @ Lookup::Miss(_), Some(_), None) => {
+                    read_context.sample(key.bytes, &miss);
                     answer_missed_touch(key, flags, read_context, context.sink());
                     return Flow::Taken(command.line_bytes);
                 }
@@ -197,6 +198,7 @@ fn answer_written(
         // The reply counts as a fetch of the new record, unless a later write has already replaced
         // it.
         let made = read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now);
+        read_context.sample(key.bytes, &made);
         if let Lookup::Hit(record) = made
             && !plain.keeps_access
             && record.cas() == outcome.cas
@@ -212,6 +214,7 @@ fn answer_written(
         // Removed since it was read, or no memory to create it.
         _ => Lookup::Miss(Miss::Absent),
     };
+    read_context.sample(key.bytes, &found);
     match found {
         Lookup::Hit(record) => {
             count_hit(flags, read_context);

@@ -7,6 +7,7 @@ use ringcache_engine::{Engine, Now};
 use crate::counters::CommandCounters;
 use crate::node_control::{ClockChange, DelayedReply, Misuse, NodeControl, SessionId};
 use crate::options::SessionOptions;
+use crate::sampler::RequestSampler;
 use crate::shared::SharedState;
 use crate::tuning::Tuning;
 
@@ -16,6 +17,7 @@ const MACHINE_BYTES: u64 = 1 << 40;
 pub struct TestNode {
     pub shared: SharedState,
     pub counters: CommandCounters,
+    pub sampler: RequestSampler,
     pub stopping: Cell<bool>,
     pub verbosity: Cell<u8>,
     /// Users and their passwords.
@@ -29,6 +31,7 @@ impl TestNode {
         Self {
             shared: SharedState::new(options, shards, Tuning::default()),
             counters: CommandCounters::default(),
+            sampler: RequestSampler::new(Default::default(), 1024, 0),
             stopping: Cell::default(),
             verbosity: Cell::default(),
             users: RefCell::default(),

@@ -186,3 +186,34 @@ fn the_delimiter_can_be_set() {
         assert_eq!(world.ask(format!("stats detail {what}\r\n")), expected, "{what}");
     }
 }
+
+/// Goal: each request is sampled exactly once, whichever worker owns its key.
+#[test]
+fn the_sampler_sees_every_kind_of_request() {
+    // The command, the length of the value, and whether it is a write.
+    let requests = [
+        ("get KEY", 0, false),
+        ("mg KEY T-1", 0, false),
+        ("mg KEY N30", 0, false),
+        ("ms KEY 2\r\n12", 2, true),
+        ("set KEY 0 0 3\r\n123", 3, true),
+        ("gets KEY", 3, false),
+        ("mg KEY v", 3, false),
+        ("mg KEY v T30", 3, false),
+        ("gat 30 KEY", 3, false),
+        ("touch KEY 30", 0, true),
+        ("incr KEY 1", 0, true),
+        ("gat -1 KEY", 3, false),
+        ("delete KEY", 0, true),
+    ];
+    let mut world = World::new(2);
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        for (command, value_bytes, is_write) in requests {
+            world.ask(command.replace("KEY", key) + "\r\n");
+            let taken = world.node.sampler.end_period();
+            let seen: Vec<_> =
+                taken.iter().map(|(key, one)| (key, one.volume.bytes, one.is_write)).collect();
+            assert_eq!(seen, [(key.as_bytes(), 1 + value_bytes, is_write)], "{command}");
+        }
+    }
+}
