@@ -45,6 +45,8 @@ mod failovers;
 mod hash_seed;
 /// The memory limit for unfinished requests and unread replies.
 mod holdings;
+/// The port of `--http`: probes, access and attacks.
+mod http;
 /// A proxy that cuts links and corrupts their data.
 mod interference;
 /// Many connections, too many, idle ones, and ones that never read.

@@ -6,6 +6,7 @@
 mod cluster;
 mod error;
 mod flags;
+mod http;
 mod listen;
 mod operator;
 mod options;
@@ -35,6 +36,7 @@ use crate::upstream::UpstreamOptions;
 pub use error::ConfigError;
 use error::{failure, usage};
 use flags::Flags;
+pub use http::HttpOptions;
 pub use listen::{Listen, Terms};
 pub use operator::AdminSocket;
 pub use replication::ReplicationConfig;
@@ -114,6 +116,8 @@ pub struct Config {
     pub memory_file: Option<PathBuf>,
     /// `--admin-socket`.
     pub admin_socket: AdminSocket,
+    /// `--http` and related flags.
+    pub http: Option<HttpOptions>,
     /// `RUNTIME_DIRECTORY`, which systemd sets: a directory for this service alone.
     pub service_directory: Option<PathBuf>,
     /// `--log-changes`: keep deletes, touches and flushes in the log, for incremental backups.
@@ -207,6 +211,7 @@ impl Default for Config {
             verbosity: 0,
             memory_file: None,
             admin_socket: AdminSocket::ByPort,
+            http: None,
             service_directory: None,
             log_changes: false,
             scrub_seconds: SCRUB_SECONDS_DEFAULT,
@@ -273,6 +278,7 @@ impl Config {
         config.read_memory(&flags)?;
         config.read_accepted(&flags)?;
         config.read_operator(&flags, env)?;
+        config.read_http(&flags)?;
         config.read_cluster(&flags, env)?;
         config.read_replication(&flags)?;
         config.read_upstream(&flags)?;

@@ -14,10 +14,11 @@
 //! cluster forwarding upstream           other nodes, and the server of `--warm-from`
 //! config                                the command line, as the options of the modules above
 //! node                                  the state that all workers share
-//! stats node_control                    what clients can see and change of a node
+//! stats health node_control             what clients can see and change of a node
 //! backup                                backup files of a running node
 //! worker                                the loop that serves connections
 //! admin                                 the commands of operators
+//! http                                  metrics, probes and the live page
 //! server                                starts and stops everything
 //! main ringctl                          the programs
 //! ```
@@ -34,6 +35,8 @@ pub mod config;
 pub mod counters;
 pub mod files;
 pub mod forwarding;
+pub mod health;
+pub mod http;
 pub mod identity;
 pub mod key_text;
 pub mod limits;

@@ -46,6 +46,8 @@ pub struct Node {
     pub stopping: AtomicBool,
     /// Set with `stopping` by SIGUSR1: keep the memory file of `-e` for the next start.
     pub keeping: AtomicBool,
+    /// Set by the watchdog while a worker has not finished its turn for 10 seconds.
+    pub has_blocked_worker: AtomicBool,
     /// Workers that have not sent their last reply. Decreases once the node stops.
     pub draining: AtomicU16,
     /// Users and passwords of `-S` and `-Y`.
@@ -88,6 +90,7 @@ impl Node {
             verbosity: AtomicU8::new(config.verbosity),
             stopping: AtomicBool::new(false),
             keeping: AtomicBool::new(false),
+            has_blocked_worker: AtomicBool::new(false),
             draining: AtomicU16::new(config.workers),
             auth: Arc::new(Auth::new(config.auth_file.as_deref(), config.sasl_file.as_deref())),
             tls: Arc::new(Tls::new(config.tls.clone(), config.has_mutual_listener())),

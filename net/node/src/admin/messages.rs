@@ -96,6 +96,13 @@ pub enum AdminRequest {
     ClusterRecover {},
 }
 
+impl AdminRequest {
+    /// Whether the request only reads statistics, so that other nodes of the cluster may send it.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Self::Status {} | Self::ClusterStatus {} | Self::Hot { .. })
+    }
+}
+
 /// One line of a reply.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]

@@ -10,6 +10,7 @@
 //! - `messages`: the protocol.
 //! - `socket_path`: the default path of the socket.
 //! - `remote`: operators on other machines.
+//! - `members`: read-only requests between the nodes of a cluster.
 //! - `status`: the result of `status`.
 //! - `cluster`: the commands of `ringctl cluster`.
 //! - `operator`: the commands about replication; `local_node` is this node's side of a comparison.
@@ -20,6 +21,7 @@
 mod backup;
 mod cluster;
 pub mod local_node;
+pub mod members;
 pub mod messages;
 pub mod operator;
 pub mod remote;
@@ -67,6 +69,8 @@ pub struct AdminContext {
     pub tasks: TaskSender,
     /// The commands about replication, if the node replicates.
     pub operator: Option<Arc<Operator>>,
+    /// Connects to other nodes, if the node replicates.
+    pub dial_member: Option<members::DialMember>,
 }
 
 /// Where an operator is connected from.
@@ -76,6 +80,8 @@ enum Origin {
     Here,
     /// The replication port: usually another machine, without access to the node's files.
     Elsewhere,
+    /// Another node of the cluster, which may only read.
+    Member,
 }
 
 /// Starts the thread that accepts operators' connections. It runs until the process ends.
@@ -204,6 +210,9 @@ fn execute(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
 ) -> Result<Value, Failure> {
+    if origin == Origin::Member && !request.is_read_only() {
+        return Err(Failure("other nodes may only send requests that change nothing".to_owned()));
+    }
     if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
         // Backups and restores are long and not urgent. All other commands must respond quickly,
         // above all on an overloaded machine.

@@ -94,6 +94,7 @@ fn command() -> Command {
         .args(memory_flags())
         .args(protocol_flags())
         .args(operator_flags())
+        .args(http_flags())
         .args(replication_flags())
         .args(cluster_flags())
         .args(upstream_flags())
@@ -281,6 +282,14 @@ fn operator_flags() -> [Arg; 6] {
             "for tests: hash keys with this seed instead of a random, secret one",
         ),
     ]
+}
+
+fn http_flags() -> [Arg; 1] {
+    [long_only(
+        "http",
+        "addr",
+        "[HOST:]PORT for the live page, /metrics, /healthz and /readyz; loopback without HOST (default: off)",
+    )]
 }
 
 fn replication_flags() -> [Arg; 17] {

@@ -32,6 +32,14 @@ impl Group {
         groups.collect()
     }
 
+    /// The addresses of a host. Those of `::` include IPv4.
+    ///
+    /// Errors: the name cannot be resolved.
+    pub(super) fn of_host(host: &str, port: u16) -> Result<Self, ServeError> {
+        let addresses = if host == "::" { every(port) } else { resolve(host, port)? };
+        Ok(Self { addresses, terms: Terms::default() })
+    }
+
     /// The IPv4 and IPv6 loopback addresses.
     pub(super) fn loopback(port: u16) -> Self {
         let addresses = vec![

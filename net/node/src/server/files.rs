@@ -60,7 +60,8 @@ impl StartReport {
         // The UDP sockets of all workers share the same ports.
         let udp =
             sockets.datagrams.iter().take(1).flatten().map(|socket| ("UDP", socket.as_raw_fd()));
-        for (kind, socket) in tcp.chain(udp) {
+        let http = sockets.http.iter().map(|socket| ("HTTP", socket.as_raw_fd()));
+        for (kind, socket) in tcp.chain(udp).chain(http) {
             let Some(address) = sys::socket_address(socket, SocketEnd::Local) else { continue };
             let family = if address.is_ipv4() { "INET" } else { "INET6" };
             writeln!(lines, "{kind} {family}: {}", address.port())

@@ -4,7 +4,7 @@
 //! - Sockets: `sockets`, with `addresses` and `open_files`.
 //! - Threads: `worker_threads` for the workers, `handshakes` for TLS, `replication`, `upstream`,
 //!   `scrubbing` for corrupted memory, `signals`, `reload` (files, at SIGHUP), `watchdog` for
-//!   blocked workers.
+//!   blocked workers, `http`.
 //! - Records at the start: `memory_file` (`-e`), `saved_state` (the replication state in it),
 //!   `restoring` (`--restore`), `hash_seed`.
 //! - Operation: `operators` (the socket for `ringctl`), `files` (PID and ports), `exposed`
@@ -16,6 +16,7 @@ mod exposed;
 mod files;
 mod handshakes;
 mod hash_seed;
+mod http;
 mod memory_file;
 mod open_files;
 mod operators;
@@ -46,6 +47,7 @@ use crate::admin::operator::Operator;
 use crate::auth::Auth;
 use crate::clock::Clock;
 use crate::config::Config;
+use crate::http::NodeSite;
 use crate::limits::ITEM_CAS_BYTES;
 use crate::mesh;
 use crate::node::Node;
@@ -197,6 +199,7 @@ fn run(
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
+    let http_sockets = std::mem::take(&mut worker_parts.http_sockets);
     worker_parts
         .listeners
         .iter()
@@ -208,7 +211,12 @@ fn run(
     let watched = Arc::clone(&wakers);
     reload::start(node, requests.clone())?;
     signals::start(Arc::clone(node), wakers);
-    let mut admin = AdminContext { node: Arc::clone(node), tasks: tasks.clone(), operator: None };
+    let mut admin = AdminContext {
+        node: Arc::clone(node),
+        tasks: tasks.clone(),
+        operator: None,
+        dial_member: None,
+    };
     let mut neighbours = None;
     if let Some(opened) = opened {
         let replication = Arc::clone(&opened.replication);
@@ -216,6 +224,7 @@ fn run(
         let dialler = opened.dialler(tasks.workers());
         admin.operator =
             Some(Arc::new(Operator::new(here, opened.port(), dialler.for_comparisons())));
+        admin.dial_member = Some(dialler.for_members());
         neighbours = Some(dialler.for_comparisons());
         opened.start(&admin, requests.clone())?;
     }
@@ -224,6 +233,7 @@ fn run(
     }
     scrubbing::start(node, tasks, neighbours)?;
     watchdog::start(node, &watched)?;
+    http::start(http_sockets, NodeSite { node: Arc::clone(node) })?;
     let place = entry.map(|entry| entry.open(admin)).transpose()?;
     let pid_file = announcement.make(config)?;
     tracing::info!(workers = config.workers, "serving");
@@ -256,6 +266,7 @@ struct WorkerParts {
     datagram_sockets: Vec<Vec<RawFd>>,
     /// The socket file of `-s`.
     socket_file: Option<SocketFile>,
+    http_sockets: Vec<OwnedFd>,
 }
 
 impl WorkerParts {
@@ -267,7 +278,15 @@ impl WorkerParts {
         let worker_threads =
             WorkerThread::make_all(sockets.datagrams, &wakers, config.pins_workers)?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
-        Ok(Self { worker_threads, ends, wakers, listeners, datagram_sockets, socket_file })
+        Ok(Self {
+            worker_threads,
+            ends,
+            wakers,
+            listeners,
+            datagram_sockets,
+            socket_file,
+            http_sockets: sockets.http,
+        })
     }
 }
 

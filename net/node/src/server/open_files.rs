@@ -11,6 +11,11 @@ use crate::limits::{
     RESERVED_FILES_MAX,
 };
 
+/// Descriptors of `--http`: its connections, one connection to each other node of a cluster, and 8
+/// for listeners and events.
+const HTTP_DESCRIPTORS: u64 =
+    (ringcache_http::limits::CONNECTIONS_MAX + ringcache_cluster::limits::NODES_MAX + 8) as u64;
+
 /// Raises the limit of open files. Returns the number of descriptors that connections to the
 /// replication port may use: enough for [`REPLICAS_MAX`] replicas, or whatever the limit leaves
 /// after those reserved for clients.
@@ -43,5 +48,6 @@ fn without_links(config: &Config) -> u64 {
     // Assumes that a primary has as many shards as this node, which is usually true.
     let per_worker =
         DESCRIPTORS_PER_WORKER + datagram_sockets + config.replication.links.sources().len() as u64;
-    u64::from(config.connections_max) + DESCRIPTORS_RESERVED + workers * per_worker
+    let http = if config.http.is_some() { HTTP_DESCRIPTORS } else { 0 };
+    u64::from(config.connections_max) + DESCRIPTORS_RESERVED + http + workers * per_worker
 }

@@ -81,6 +81,8 @@ struct ThreadContext {
     comparisons: Arc<AtomicUsize>,
     /// Number of connected operators on other machines.
     operators: Arc<AtomicUsize>,
+    /// Number of connections on which other nodes send read-only requests.
+    members: Arc<AtomicUsize>,
     /// Links whose handshake is complete, until [`Roles`] decides whether to open or discard them.
     dialled: Arc<Mutex<HashMap<(SourceId, u16), NewConnection>>>,
 }
@@ -236,6 +238,7 @@ impl OpenedReplication {
             refusals: Arc::default(),
             comparisons: Arc::default(),
             operators: Arc::default(),
+            members: Arc::default(),
             dialled: Arc::default(),
         };
         let OpenedReplication { listeners, credentials, cluster, .. } = self;

@@ -21,6 +21,8 @@ pub(super) struct Sockets {
     pub datagrams: Vec<Vec<OwnedFd>>,
     /// The socket file of `-s`.
     pub file: Option<SocketFile>,
+    /// The listeners of `--http`.
+    pub http: Vec<OwnedFd>,
 }
 
 impl Sockets {
@@ -31,9 +33,14 @@ impl Sockets {
     /// Errors: an address does not belong to this machine or is in use; the socket file cannot be
     /// created; there is no such user.
     pub(super) fn open_as_user(config: &Config) -> Result<Self, ServeError> {
+        let http = super::http::listen(config)?;
         let Some(path) = &config.socket_path else {
-            let sockets =
-                Self { listeners: listen_tcp(config)?, datagrams: bind_udp(config)?, file: None };
+            let sockets = Self {
+                listeners: listen_tcp(config)?,
+                datagrams: bind_udp(config)?,
+                file: None,
+                http,
+            };
             drop_privileges(config)?;
             return Ok(sockets);
         };
@@ -41,7 +48,7 @@ impl Sockets {
         let terms = Terms { encryption: Encryption::Off, ..Terms::default() };
         let (socket, file) = listen_unix(path, config)?;
         let listeners = vec![Listener { socket, terms }];
-        Ok(Self { listeners, datagrams: bind_udp(config)?, file: Some(file) })
+        Ok(Self { listeners, datagrams: bind_udp(config)?, file: Some(file), http })
     }
 
     /// The first TCP port for clients, or 0 if there is none.

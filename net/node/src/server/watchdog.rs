@@ -20,6 +20,8 @@ use crate::node::Node;
 const PAUSE: Duration = Duration::from_secs(1);
 /// A sleeping worker without a turn for this long has missed its timer and is woken.
 const SLEEP_TIME_MAX: Duration = Duration::from_secs(3);
+/// `/healthz` fails if a worker has had no turn for this long.
+const BLOCKED_AFTER: Duration = Duration::from_secs(10);
 
 /// The number of turns at the last check, and since when it has not changed.
 #[derive(Clone, Copy)]
@@ -58,7 +60,9 @@ fn watch(node: &Node, wakers: &Wakers) {
         }
         let (worker, oldest) =
             seen.iter().enumerate().min_by_key(|(_, seen)| seen.since).expect("a node has workers");
-        report(worker as u16, now.duration_since(oldest.since), node, wakers);
+        let pause = now.duration_since(oldest.since);
+        node.has_blocked_worker.store(pause >= BLOCKED_AFTER, Ordering::Relaxed);
+        report(worker as u16, pause, node, wakers);
     }
 }
 

@@ -44,6 +44,8 @@ pub enum Purpose {
     Forwarding = 4,
     /// Receiving slots from the acceptor. The records travel over links.
     Moving = 5,
+    /// Read-only requests of another node of the cluster, in the protocol of operators.
+    Monitoring = 6,
 }
 
 impl Purpose {
@@ -55,6 +57,7 @@ impl Purpose {
             Purpose::Cluster,
             Purpose::Forwarding,
             Purpose::Moving,
+            Purpose::Monitoring,
         ];
         known.into_iter().find(|known| *known as u8 == byte).ok_or(GreetingError::Purpose(byte))
     }

@@ -18,7 +18,7 @@ use ringcache_uring::sys;
 
 use super::{NICE, ThreadContext};
 use crate::admin::local_node::LocalNode;
-use crate::admin::remote;
+use crate::admin::{members, remote};
 use crate::limits::{VERIFY_PEERS_MAX, VERIFY_SILENCE};
 use crate::peer::PeerStream;
 use crate::peer::admission::AdmittedNode;
@@ -92,6 +92,7 @@ impl ThreadContext {
         match peer.purpose {
             Purpose::Comparison => self.be_compared(stream, &address),
             Purpose::Administration => self.be_asked(stream, &address),
+            Purpose::Monitoring => members::answer(stream, &self.admin, &self.members),
             Purpose::Cluster => self.hear_member(stream, &address),
             Purpose::Forwarding => self.accept_forwarding(stream),
             Purpose::Moving => self.export_slots(stream, &peer, &address),

@@ -8,6 +8,7 @@ use ringcache_replication::state::Replication;
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
+use crate::admin::members::DialMember;
 use crate::admin::operator::DialForVerify;
 use crate::limits::VERIFY_SILENCE;
 use crate::peer::PeerStream;
@@ -45,6 +46,12 @@ impl Dialler {
         purpose: Purpose,
     ) -> io::Result<(PeerStream, Hello)> {
         PeerStream::dial(address, self.hello(shard, purpose), &self.credentials)
+    }
+
+    /// Returns the function that connects to other nodes for read-only requests.
+    pub fn for_members(&self) -> DialMember {
+        let dialler = self.clone();
+        Arc::new(move |address| Ok(dialler.dial(address, 0, Purpose::Monitoring)?.0))
     }
 
     /// Returns the function that connects to other nodes to compare them with this one.

@@ -1,0 +1,84 @@
+//! Requests of one node of a cluster to another, over its replication port.
+//!
+//! Only [read-only](AdminRequest::is_read_only) requests are answered. So they also work in a
+//! cluster on one machine that has no secret, and with `--admin-socket off`. Their connections do
+//! not count towards the limit for operators.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use ringcache_cluster::limits::NODES_MAX;
+use ringcache_uring::sys;
+use serde_json::Value;
+
+use super::messages::{AdminReply, AdminRequest};
+use super::{AdminContext, Failure, NICE, Origin, refuse, serve};
+use crate::limits::ADMIN_IDLE_SECONDS;
+use crate::peer::PeerStream;
+
+/// Connections of other nodes: one of each for its live page, and as many for commands.
+const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
+/// Longest line of a reply.
+const REPLY_BYTES_MAX: u64 = 4 << 20;
+
+/// Connects to the replication port of another node, for a [`MemberConnection`].
+pub type DialMember = Arc<dyn Fn(&str) -> io::Result<PeerStream> + Send + Sync>;
+
+/// A blocking connection to another node of the cluster. Drop it after an error.
+pub struct MemberConnection(BufReader<PeerStream>);
+
+impl MemberConnection {
+    /// Connects to the node with this address in the topology. It may then be silent for `timeout`
+    /// during a request.
+    ///
+    /// Errors: this node does not replicate; the other one cannot be reached.
+    pub fn open(context: &AdminContext, address: &str, timeout: Duration) -> Result<Self, Failure> {
+        let dial =
+            context.dial_member.as_ref().ok_or_else(|| failure("this node knows no others"))?;
+        let stream = dial(address).map_err(failure)?;
+        stream.set_patience(Some(timeout)).map_err(failure)?;
+        Ok(Self(BufReader::new(stream)))
+    }
+
+    /// Sends a request and waits for its result. Progress reports are skipped.
+    ///
+    /// Errors: the connection breaks or times out; the other node refuses the request.
+    pub fn ask(&mut self, request: &AdminRequest) -> Result<Value, Failure> {
+        let mut line = serde_json::to_vec(request).map_err(failure)?;
+        line.push(b'\n');
+        self.0.get_mut().write_all(&line).map_err(failure)?;
+        loop {
+            line.clear();
+            let mut input = self.0.by_ref().take(REPLY_BYTES_MAX);
+            if input.read_until(b'\n', &mut line).map_err(failure)? == 0 {
+                return Err(failure("the node closed the connection"));
+            }
+            match serde_json::from_slice(&line).map_err(failure)? {
+                AdminReply::Done { result } => return Ok(result),
+                AdminReply::Failed { reason } => return Err(Failure(reason)),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn failure(reason: impl ToString) -> Failure {
+    Failure(reason.to_string())
+}
+
+/// Answers the requests of another node until it disconnects or has been silent for
+/// [`ADMIN_IDLE_SECONDS`]. `connections` counts the calls in progress.
+pub fn answer(mut stream: PeerStream, context: &AdminContext, connections: &AtomicUsize) {
+    sys::yield_processor(NICE);
+    if connections.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
+        refuse(&mut stream, "too many nodes are connected");
+    } else if context.node.cluster.is_none() {
+        refuse(&mut stream, "this node belongs to no cluster");
+    } else if stream.set_patience(Some(Duration::from_secs(ADMIN_IDLE_SECONDS))).is_ok() {
+        // The other node has disconnected, so nobody needs the error.
+        let _ = serve(&mut stream, Origin::Member, context);
+    }
+    connections.fetch_sub(1, Ordering::Relaxed);
+}

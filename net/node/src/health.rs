@@ -1,0 +1,95 @@
+//! Whether a node is alive, and whether it is ready: the answers of `/healthz` and `/readyz`.
+
+use std::sync::atomic::Ordering;
+
+use ringcache_cluster::{Group, NodeId, Topology};
+use ringcache_replication::role::Role;
+use ringcache_replication::state::Replication;
+use ringcache_replication::state::sources::SourceConnection;
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+
+/// Why a node is not alive or not ready. The texts name no other node, because anyone may read
+/// them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum Unready {
+    #[error("a worker is blocked")]
+    Blocked,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("the node is leaving its cluster")]
+    Leaving,
+    #[error("the node has not joined its cluster")]
+    NotJoined,
+    #[error("the node has no role, and its cluster has not recovered yet")]
+    NoRole,
+    #[error("the node may not serve, because most voters do not answer it")]
+    NoLease,
+    #[error("the replica is not in sync")]
+    NotInSync,
+}
+
+/// Fails only if a restart would help. Cost: one load.
+pub fn check_alive(node: &Node) -> Result<(), Unready> {
+    require(!node.has_blocked_worker.load(Ordering::Relaxed), Unready::Blocked)
+}
+
+/// Succeeds if clients can use the node, and a rolling restart may continue with the next one. In a
+/// cluster, this waits for the cluster thread.
+pub fn check_ready(node: &Node) -> Result<(), Unready> {
+    check_alive(node)?;
+    require(!node.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
+    match (&node.cluster, &node.replication) {
+        (Some(cluster), _) => check_member(cluster),
+        (None, Some(replication)) => require(has_caught_up(replication), Unready::NotInSync),
+        (None, None) => Ok(()),
+    }
+}
+
+fn has_caught_up(replication: &Replication) -> bool {
+    let sources = replication.sources.all();
+    let has = |connection| sources.iter().any(|source| source.connection == connection);
+    match replication.role() {
+        Role::Primary => true,
+        Role::Replica => has(SourceConnection::Up),
+        // A peer serves while other peers are down.
+        Role::Peer => !has(SourceConnection::Copying),
+    }
+}
+
+fn check_member(cluster: &Cluster) -> Result<(), Unready> {
+    let state = cluster.call(|node, _| (node.topology().cloned(), node.id(), node.is_leaving()));
+    let (topology, id, is_leaving) = state.map_err(|_| Unready::Stopping)?;
+    require(!is_leaving, Unready::Leaving)?;
+    let topology = topology.ok_or(Unready::NotJoined)?;
+    check_role(&topology, id)?;
+    require(topology.led_by(id).is_none() || cluster.has_lease(), Unready::NoLease)
+}
+
+fn check_role(topology: &Topology, id: NodeId) -> Result<(), Unready> {
+    let member = topology.node(id).filter(|member| member.is_up).ok_or(Unready::NotJoined)?;
+    match topology.group_of(id) {
+        Some(group) if group.primary == id => Ok(()),
+        Some(group) => require(group.in_sync.contains(&id), Unready::NotInSync),
+        None if member.is_witness => Ok(()),
+        // A restarted node is a spare at first, while its former process may still count as a
+        // replica. It is ready when that process has been replaced, by this node or by another.
+        None => {
+            let processes = topology.nodes.iter().filter(|other| other.address == member.address);
+            let is_complete = |group: &Group| {
+                topology.is_up(group.primary)
+                    && group.in_sync.len() >= usize::from(topology.settings.replicas)
+            };
+            let has_recovered = processes.count() == 1
+                && topology.slots.count(None) == 0
+                && topology.groups.iter().all(is_complete);
+            require(has_recovered, Unready::NoRole)
+        }
+    }
+}
+
+fn require(holds: bool, otherwise: Unready) -> Result<(), Unready> {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
