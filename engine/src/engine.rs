@@ -18,7 +18,7 @@ use crate::shard::Shard;
 use crate::shared::{
     EngineOptions, GhostMisses, PendingFlush, ShardShared, Shared, small_table_bytes,
 };
-use crate::stats::{ShardCounters, ShardStats};
+use crate::stats::{EvictionAges, ShardCounters, ShardStats};
 use crate::turn::Turns;
 
 /// Why an engine could not be opened.
@@ -101,6 +101,13 @@ impl Engine {
     /// Counters of one shard. Any thread may read them while the owner writes.
     pub fn stats(&self, shard: ShardId) -> ShardStats {
         self.shared.shards[usize::from(shard.0)].counters.snapshot()
+    }
+
+    /// The evictions of all shards by age. Any thread may read them.
+    pub fn eviction_ages(&self) -> EvictionAges {
+        let mut ages = EvictionAges::default();
+        self.shared.shards.iter().for_each(|shard| ages.add(&shard.counters.eviction_ages));
+        ages
     }
 
     /// Memory limit in bytes, including the index (`limit_maxbytes`).

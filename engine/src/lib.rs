@@ -75,7 +75,7 @@ pub use shard::{
     ScrubCursor, Scrubbed, Shard, SlotClear,
 };
 pub use shared::EngineOptions;
-pub use stats::{Counter, ShardStats};
+pub use stats::{Counter, EvictionAges, ShardStats};
 pub use time::{Expiry, Now, OncePerSecond, STEADY_EPOCH_SECONDS, Seconds, WALL_SECONDS_MIN};
 pub use version::Version;
 pub use warm::{MemoryFile, SaveError, StartOutcome};

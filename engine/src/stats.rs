@@ -42,6 +42,42 @@ impl Counter {
     }
 }
 
+/// Evictions by the time for which the record had been unused.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EvictionAges {
+    /// The evictions in each bucket. The last one has no upper bound.
+    pub counts: [u64; Self::BOUNDS.len() + 1],
+    /// The sum of all ages.
+    pub seconds: u64,
+}
+
+impl EvictionAges {
+    /// The highest age in each bucket, in seconds.
+    pub const BOUNDS: [u32; 9] = [3, 15, 63, 255, 1023, 4095, 16_383, 65_535, 262_143];
+
+    pub(crate) fn add(&mut self, shard: &AgeCounters) {
+        for (log2, count) in shard.by_log2.iter().enumerate() {
+            self.counts[(log2 / 2).min(Self::BOUNDS.len())] += count.value();
+        }
+        self.seconds += shard.seconds.value();
+    }
+}
+
+/// The live counters of [`EvictionAges`]. Their buckets take one instruction to find.
+#[derive(Default)]
+pub(crate) struct AgeCounters {
+    by_log2: [Counter; u32::BITS as usize],
+    seconds: Counter,
+}
+
+impl AgeCounters {
+    #[inline]
+    pub(crate) fn record(&self, seconds: u32) {
+        self.by_log2[(seconds | 1).ilog2() as usize].add(1);
+        self.seconds.add(seconds.into());
+    }
+}
+
 macro_rules! shard_stats {
     ($($(#[$doc:meta])* $name:ident,)*) => {
         /// Snapshot of one shard's counters.
@@ -54,6 +90,7 @@ macro_rules! shard_stats {
         #[derive(Default)]
         pub(crate) struct ShardCounters {
             $(pub(crate) $name: Counter,)*
+            pub(crate) eviction_ages: AgeCounters,
         }
 
         impl ShardCounters {
@@ -124,5 +161,19 @@ impl ShardStats {
     /// Records that this node lost without a delete, so that other nodes may still have them.
     pub fn lost(&self) -> u64 {
         self.evictions + self.no_memory + self.evicted_by_peers + self.lost_before_start
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AgeCounters, EvictionAges};
+
+    #[test]
+    fn each_bucket_ends_at_its_bound() {
+        let (counters, mut ages) = (AgeCounters::default(), EvictionAges::default());
+        let edges = EvictionAges::BOUNDS.into_iter().flat_map(|bound| [bound, bound + 1]);
+        edges.chain([0, u32::MAX]).for_each(|seconds| counters.record(seconds));
+        ages.add(&counters);
+        assert_eq!(ages.counts, [2; 10]);
     }
 }

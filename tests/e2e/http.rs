@@ -4,7 +4,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ringcache_http::limits::CONNECTIONS_MAX;
+
 use crate::admin::text;
+use crate::certificates::Authority;
 use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
 use crate::server::{REPLY_TIMEOUT, Server};
 
@@ -82,11 +87,120 @@ fn a_restarted_node_is_ready_when_it_is_in_sync() {
     for at in 0..4 {
         nodes.kill(at);
         nodes.start(at);
-        await_ready(&nodes.node(at).server);
+        nodes.running().for_each(|node| await_ready(&node.server));
     }
     let mut client = nodes.node(0).server.connect();
     for key in 0..100 {
         let reply = await_value(|| client.ask(&format!("mg {key}")), |reply| reply.len() == 2);
         assert_eq!(reply, "HD", "{key}: {}", status(nodes.node(0)));
     }
+}
+
+fn login(user_and_password: &str) -> String {
+    format!("Authorization: Basic {}", STANDARD.encode(user_and_password))
+}
+
+/// The statuses of a probe, the metrics, the page and its data.
+fn statuses(server: &Server, header: &str) -> [u16; 4] {
+    ["/healthz", "/metrics", "/", "/api/overview"].map(|path| get(server, path, &[header]).0)
+}
+
+#[test]
+fn secrets_and_users_are_asked_for() {
+    let files = Authority::new();
+    let [secret, users, own] = [("secret", "s3cret\n"), ("users", "ann:hers\n"), ("own", "mine")]
+        .map(|(name, text)| files.write(name, text));
+    let with_secret = ["--http", "-1", "--replication-port", "-1", "--replication-secret", &secret];
+    for (flags, right, wrong, metrics) in [
+        (&[][..], "any:s3cret", "any:s3cre", 200),
+        (&["-Y", &users], "ann:hers", "bob:hers", 401),
+        (&["--http-password", &own], ":mine", "any:s3cret", 401),
+        (&["--http-password", &own, "-Y", &users], ":mine", "ann:hers", 401),
+    ] {
+        let server = Server::ringcached(&[&with_secret, flags].concat());
+        assert_eq!(statuses(&server, &login(right)), [200; 4], "{flags:?}");
+        for header in ["Accept: */*", &login(wrong), &login(":")] {
+            assert_eq!(statuses(&server, header), [200, metrics, 401, 401], "{flags:?} {header}");
+        }
+    }
+}
+
+#[test]
+fn certificates_are_asked_for() {
+    let authority = Authority::new();
+    authority.install(&authority.sign());
+    let (known, stranger) = (authority.sign(), Authority::new().sign());
+    let links = authority.link_flags();
+    let links =
+        [&["--http", "-1", "--replication-port", "-1"][..], &links.each_ref().map(String::as_str)]
+            .concat();
+    let mutual = format!("{},ssl_verify_mode=2", authority.trust());
+    for (server, metrics, is_open) in [
+        (authority.server("", &["--http", "-1"]), 200, true),
+        (authority.server(&mutual, &["--http", "-1"]), 403, false),
+        (authority.server("", &links), 200, false),
+        (Server::ringcached(&links), 200, false),
+    ] {
+        assert_eq!(statuses(&server, "Accept: */*"), [200, metrics, 403, 403]);
+        let client = authority.client();
+        let served = [client.identity(&known), client.identity(&stranger), client].map(|client| {
+            let reply =
+                client.connect(http_port(&server)).try_ask("GET /api/overview HTTP/1.1\r\n");
+            reply.is_ok_and(|line| line.ends_with("200 OK"))
+        });
+        assert_eq!(served, [true, is_open, is_open]);
+    }
+}
+
+#[test]
+fn other_sites_and_foreign_names_are_refused() {
+    let server = Server::ringcached(&["--http", "-1", "--http-name", "cache.example"]);
+    for header in ["Host: localhost:1", "Host: [::1]:1", "Host: Cache.Example:1"] {
+        assert_eq!(statuses(&server, header), [200; 4], "{header}");
+    }
+    assert_eq!(statuses(&server, "Host: cache.example.evil.example"), [200, 403, 403, 403]);
+    for header in ["Origin: http://evil.example", "Sec-Fetch-Site: cross-site"] {
+        assert_eq!(statuses(&server, header), [403; 4], "{header}");
+    }
+}
+
+#[test]
+fn invalid_requests_are_refused() {
+    let server = Server::ringcached(&["--http", "-1"]);
+    for path in ["/../../etc/passwd", "/%2e%2e/main.js", "//etc/passwd", "/healthz/../main.js"] {
+        assert_eq!(get(&server, path, &[]).0, 404, "{path}");
+    }
+    assert_eq!(get(&server, "/api/overview?after=99999999999", &[]).0, 400);
+    assert_eq!(get(&server, "/api/overview?after=4294967295&node=none", &[]).0, 200);
+    assert_eq!(get(&server, "/", &[&format!("Cookie: {}", "x".repeat(50_000))]).0, 431);
+    assert_eq!(get(&server, "/", &["A: b"; 200]).0, 431);
+    for (request, status) in [
+        ("POST / HTTP/1.0\r\nContent-Length: 99999999999\r\n\r\n", 405),
+        ("stats\r\n\r\n", 400),
+        ("\x16\x03\x01", 0),
+    ] {
+        assert_eq!(exchange(http_port(&server), request).0, status, "{request}");
+    }
+}
+
+#[test]
+fn slow_and_silent_connections_are_limited() {
+    let server = Server::ringcached(&["--http", "-1", "-t", "1"]);
+    let descriptors =
+        || std::fs::read_dir(format!("/proc/{}/fd", server.pid())).expect("it runs").count();
+    let before = (descriptors(), server.resident_bytes());
+    let never_read = "GET /metrics HTTP/1.1\r\n\r\n".repeat(1000);
+    let attack = |request: &str| {
+        let mut socket = connect(http_port(&server));
+        socket.write_all(request.as_bytes()).expect("it fits into the socket's buffer");
+        socket
+    };
+    let mut sockets: Vec<_> =
+        [&never_read, "", "GET / HTTP/1.1\r\nHo"].repeat(70).into_iter().map(attack).collect();
+    assert_eq!(get(&server, "/metrics", &[]).0, 200);
+    assert!(descriptors() <= before.0 + CONNECTIONS_MAX + 4, "{}", descriptors());
+    assert_eq!(server.connect().ask("mn"), "MN");
+    let mut half = sockets.pop().expect("the newest one, which only its timeout closes");
+    assert_eq!(half.read(&mut [0]).ok(), Some(0));
+    assert!(server.resident_bytes() < before.1 + (24 << 20));
 }

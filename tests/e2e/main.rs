@@ -58,12 +58,16 @@ mod malformed;
 mod memory;
 /// The meta commands and their flags.
 mod meta;
+/// `/metrics`, with a real Prometheus.
+mod metrics;
 /// Slots that move between the nodes of a cluster while clients use them.
 mod moves;
 /// Certificates and keys as `openssl` writes them.
 mod openssl;
 /// A connection reads its own writes, whichever worker owns the key.
 mod ordering;
+/// The live page and `ringctl top`.
+mod page;
 /// A panic in one worker ends the process.
 mod panic;
 /// Several nodes that all accept writes.

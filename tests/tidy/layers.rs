@@ -7,8 +7,13 @@ use crate::{Source, code_lines, report, root, sources};
 
 /// Crates whose `lib.rs` lists their layers in its first block of text: one line for each, which
 /// begins with the names of the modules.
-const LAYERED: [&str; 4] =
-    ["engine/src/", "net/node/src/", "net/protocol/src/", "net/replication/src/"];
+const LAYERED: [&str; 5] = [
+    "engine/src/",
+    "net/monitor/src/",
+    "net/node/src/",
+    "net/protocol/src/",
+    "net/replication/src/",
+];
 
 #[test]
 fn modules_use_only_the_layers_before_them() {

@@ -359,7 +359,9 @@ impl Owner {
         }
         let counters = &self.part(shared).counters;
         counters.evictions.add(1);
-        counters.evicted_idle_seconds.set(u64::from(view.idle_seconds(now.seconds)));
+        let age = view.idle_seconds(now.seconds);
+        counters.evicted_idle_seconds.set(age.into());
+        counters.eviction_ages.record(age);
         if !view.fetched() {
             counters.evicted_unfetched.add(1);
         }

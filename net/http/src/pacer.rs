@@ -1,49 +1,44 @@
 //! Limits how often something happens, and with it the processor time of the server.
 
-use std::cell::Cell;
 use std::time::Duration;
 
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use crate::limits::{BURST_TIME, RATE_MAX};
 
+const INTERVAL: Duration = Duration::from_micros(1_000_000 / RATE_MAX as u64);
+
 /// Lets [`RATE_MAX`] callers per second pass, in the order of their arrival.
 pub struct Pacer {
     /// When all callers so far would have passed without a burst.
-    booked_until: Cell<Instant>,
+    booked_until: Mutex<Instant>,
 }
-
-/// A caller that waits. If it is cancelled, later callers get its time: otherwise requests of
-/// closed connections would delay them without a limit.
-struct Booking<'p>(&'p Pacer);
-
-impl Drop for Booking<'_> {
-    fn drop(&mut self) {
-        self.0.booked_until.update(|until| until - INTERVAL);
-    }
-}
-
-const INTERVAL: Duration = Duration::from_micros(1_000_000 / RATE_MAX as u64);
 
 impl Pacer {
     pub fn new() -> Self {
-        Self { booked_until: Cell::new(Instant::now()) }
+        Self { booked_until: Mutex::new(Instant::now()) }
     }
 
-    /// Returns when the caller may continue.
+    /// Returns when the caller may continue. Other tasks run between two callers, so a long queue
+    /// here does not delay them, however little processor time the thread gets.
     pub async fn wait(&self) {
-        let delay = self.book(Instant::now());
-        if !delay.is_zero() {
-            let booking = Booking(self);
-            sleep(delay).await;
-            std::mem::forget(booking);
+        let mut booked_until = self.booked_until.lock().await;
+        let (next, delay) = book(*booked_until, Instant::now());
+        if delay.is_zero() {
+            yield_now().await
+        } else {
+            sleep(delay).await
         }
+        *booked_until = next;
     }
+}
 
-    fn book(&self, now: Instant) -> Duration {
-        self.booked_until.update(|until| until.max(now) + INTERVAL);
-        self.booked_until.get().saturating_duration_since(now + BURST_TIME)
-    }
+/// Returns the new end of the bookings, and how long the caller must wait.
+fn book(booked_until: Instant, now: Instant) -> (Instant, Duration) {
+    let next = booked_until.max(now) + INTERVAL;
+    (next, next.saturating_duration_since(now + BURST_TIME))
 }
 
 #[cfg(test)]
@@ -52,11 +47,10 @@ mod tests {
 
     #[test]
     fn callers_wait_after_a_burst() {
-        let (pacer, now) = (Pacer::new(), Instant::now());
-        assert!((0..RATE_MAX).all(|_| pacer.book(now).is_zero()));
-        assert_eq!([pacer.book(now), pacer.book(now)], [INTERVAL, 2 * INTERVAL]);
-        drop(Booking(&pacer));
-        assert_eq!(pacer.book(now), 2 * INTERVAL);
-        assert!(pacer.book(now + BURST_TIME).is_zero());
+        let now = Instant::now();
+        let (booked_until, delay) =
+            (0..RATE_MAX).fold((now, INTERVAL), |(until, _), _| book(until, now));
+        assert_eq!([delay, book(booked_until, now).1], [Duration::ZERO, INTERVAL]);
+        assert!(book(booked_until, now + INTERVAL).1.is_zero());
     }
 }

@@ -116,8 +116,6 @@ impl ServerState {
             });
             let serving = Rc::clone(&self).serve_until_deadline(socket, Rc::clone(&client));
             self.open.borrow_mut().push((client, task::spawn_local(serving)));
-            // An aborted task closes its socket only when it runs.
-            task::yield_now().await;
         }
     }
 

@@ -6,7 +6,9 @@
 
 use crossbeam_utils::CachePadded;
 use ringcache_engine::{Counter, Engine, ShardId, ShardStats};
+use ringcache_monitor::latency::LatencyHistogram;
 use ringcache_protocol::counters::{CommandCounters, CommandSums};
+use ringcache_protocol::wire::peek::CommandKind;
 
 /// Defines the counters of a worker and their sums from one list of names.
 macro_rules! counters {
@@ -17,6 +19,8 @@ macro_rules! counters {
         pub struct Counters {
             /// Counters of the worker's sessions.
             pub commands: CommandCounters,
+            /// Latencies by [`CommandKind`].
+            pub latency: [LatencyHistogram; CommandKind::ALL.len()],
             $($(#[$attribute])* pub $name: Counter,)*
         }
 

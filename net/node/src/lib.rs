@@ -14,7 +14,7 @@
 //! cluster forwarding upstream           other nodes, and the server of `--warm-from`
 //! config                                the command line, as the options of the modules above
 //! node                                  the state that all workers share
-//! stats health node_control             what clients can see and change of a node
+//! stats health readings node_control    what clients can see and change of a node
 //! backup                                backup files of a running node
 //! worker                                the loop that serves connections
 //! admin                                 the commands of operators
@@ -46,6 +46,7 @@ pub mod mesh;
 pub mod node;
 mod node_control;
 pub mod peer;
+mod readings;
 pub mod retry;
 pub mod server;
 pub mod socket_file;

@@ -5,6 +5,12 @@ use std::num::NonZero;
 use std::path::Path;
 use std::thread;
 
+/// The name of this machine.
+pub fn host_name() -> String {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname");
+    name.as_deref().map_or("localhost", str::trim).to_owned()
+}
+
 /// Number of usable cores, at least 1: those of the affinity mask, or fewer if a cgroup limits the
 /// CPU time.
 pub fn cores() -> usize {

@@ -24,6 +24,7 @@ use crate::config::Config;
 use crate::counters::{Baseline, CounterSums};
 use crate::node::Node;
 use crate::tls::state::TlsCounts;
+pub use replication::lag_millis;
 
 /// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command line;
 /// unknown words after the first are ignored. Returns false, and leaves `out` unchanged, if there

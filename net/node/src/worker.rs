@@ -9,6 +9,7 @@ mod datagrams;
 mod fairness;
 mod forwarding;
 pub mod handshakes;
+mod latency;
 mod links;
 mod local;
 mod memory;
@@ -49,6 +50,7 @@ use connections::{Connections, Phase, SpareOutputs};
 use datagrams::DatagramServer;
 use forwarding::Forwarding;
 use handshakes::{AcceptedQueue, HandshakeQueue};
+use latency::LatencySampler;
 use links::Links;
 use local::Local;
 use memory::MemoryAccount;
@@ -127,6 +129,7 @@ pub struct Worker {
     /// Work done in this turn for clients with much of it: see `fairness.rs`.
     turn_work: usize,
     holdings: MemoryAccount,
+    latency: LatencySampler,
     /// Busy polling before sleep (`--spin-us`).
     spin: Spin,
     /// Connections that stream events.
@@ -185,6 +188,7 @@ impl Worker {
             resume: Vec::new(),
             turn_work: 0,
             holdings: MemoryAccount::default(),
+            latency: LatencySampler::new(),
             spin,
             watching: Vec::new(),
             maintains: false,
@@ -202,7 +206,8 @@ impl Worker {
         let mut yielded = Instant::now();
         while !self.has_stopped() {
             self.turn();
-            if yielded.elapsed() >= YIELD_EVERY {
+            self.latency.turn_began = Instant::now();
+            if self.latency.turn_began - yielded >= YIELD_EVERY {
                 glommio::executor().yield_task_queue_now().await;
                 yielded = Instant::now();
             }
@@ -383,6 +388,7 @@ impl Worker {
         }
         self.local.traffic.publish(&self.local.node.traffic, self.local.number);
         self.poll_datagrams();
+        self.latency.adapt();
         let limit = self.local.node.config.idle_timeout_seconds;
         if limit == 0 {
             return;

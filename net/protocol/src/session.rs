@@ -188,6 +188,12 @@ impl Session {
             + usize::from(self.stream.as_ref().is_some_and(|stream| stream.is_away()))
     }
 
+    /// Whether all input has been executed and answered, so that the next byte starts a command.
+    pub fn is_idle(&self) -> bool {
+        let is_receiving = self.keeps_input() || self.is_within_command() || self.discard_left > 0;
+        !is_receiving && !self.is_streaming() && self.writes_waiting() == 0
+    }
+
     /// Whether a dump or a stream of events occupies the connection.
     pub fn is_streaming(&self) -> bool {
         self.stream.is_some()

@@ -19,7 +19,7 @@ use crate::limits::ADMIN_IDLE_SECONDS;
 use crate::peer::PeerStream;
 
 /// Connections of other nodes: one of each for its live page, and as many for commands.
-const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
+pub const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
 /// Longest line of a reply.
 const REPLY_BYTES_MAX: u64 = 4 << 20;
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use ringcache_monitor::overview::ChartQuery;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -72,6 +73,20 @@ pub enum AdminRequest {
         /// Maximum length of each list.
         limit: usize,
     },
+    /// Returns the node's figures and events for the overview of another node. The result is a
+    /// string with JSON, which takes much less memory than a tree of values.
+    Report {
+        /// How many seconds of history are needed.
+        seconds: u32,
+        /// Includes the hottest keys and slots.
+        hot: bool,
+    },
+    /// Returns what `ringctl top` shows.
+    Overview {
+        /// Which charts it includes.
+        #[serde(default)]
+        charts: ChartQuery,
+    },
     /// Returns the topology of the cluster as the node sees it.
     ClusterStatus {},
     /// Returns which node serves a key.
@@ -99,7 +114,10 @@ pub enum AdminRequest {
 impl AdminRequest {
     /// Whether the request only reads statistics, so that other nodes of the cluster may send it.
     pub fn is_read_only(&self) -> bool {
-        matches!(self, Self::Status {} | Self::ClusterStatus {} | Self::Hot { .. })
+        matches!(
+            self,
+            Self::Status {} | Self::ClusterStatus {} | Self::Report { .. } | Self::Hot { .. }
+        )
     }
 }
 

@@ -11,6 +11,7 @@
 //! - `socket_path`: the default path of the socket.
 //! - `remote`: operators on other machines.
 //! - `members`: read-only requests between the nodes of a cluster.
+//! - `monitor`: the history of this node, and the overview of its cluster.
 //! - `status`: the result of `status`.
 //! - `cluster`: the commands of `ringctl cluster`.
 //! - `operator`: the commands about replication; `local_node` is this node's side of a comparison.
@@ -23,6 +24,7 @@ mod cluster;
 pub mod local_node;
 pub mod members;
 pub mod messages;
+pub mod monitor;
 pub mod operator;
 pub mod remote;
 pub mod socket_path;
@@ -69,6 +71,8 @@ pub struct AdminContext {
     pub tasks: TaskSender,
     /// The commands about replication, if the node replicates.
     pub operator: Option<Arc<Operator>>,
+    /// The data of the live page and of `ringctl top`.
+    pub monitor: Arc<monitor::Monitor>,
     /// Connects to other nodes, if the node replicates.
     pub dial_member: Option<members::DialMember>,
 }
@@ -250,6 +254,10 @@ fn execute(
         AdminRequest::Restore { paths, salvage } => backup::restore(context, sink, &paths, salvage),
         AdminRequest::Watch { millis } => watch(context, sink, millis),
         AdminRequest::Hot { limit } => Ok(json!(context.node.traffic.hottest(limit))),
+        AdminRequest::Report { seconds, hot } => {
+            Ok(monitor::report(context, seconds, hot).encode().into())
+        }
+        AdminRequest::Overview { charts } => Ok(monitor::overview(context, &charts).to_json()),
         AdminRequest::ClusterStatus {} => cluster::show(context),
         AdminRequest::ClusterExplain { key } => cluster::explain(context, &key),
         AdminRequest::ClusterSet { name, value } => cluster::set(context, &name, &value),

@@ -152,6 +152,8 @@ impl From<tasks::Stopped> for ClusterStopped {
 
 /// The handle with which other threads reach the cluster thread.
 pub struct Cluster {
+    /// The address under which other nodes know this one.
+    pub address: Address,
     events: SyncSender<Event>,
     routes: Mutex<Arc<Routes>>,
     /// Slots that this node does not serve for a moment, although it owns them.
@@ -169,8 +171,9 @@ pub struct Cluster {
 pub type DialForwarding = Box<dyn Fn(u16, &Owner) + Send + Sync>;
 
 impl Cluster {
-    fn new(events: SyncSender<Event>) -> Self {
+    fn new(address: Address, events: SyncSender<Event>) -> Self {
         Self {
+            address,
             events,
             routes: Mutex::default(),
             held: Mutex::default(),
@@ -356,7 +359,8 @@ impl OpenedCluster {
             seed: random_word(),
         };
         let (events, heard) = mpsc::sync_channel(EVENTS_MAX);
-        Ok(Self { cluster: Arc::new(Cluster::new(events)), options, saved, storage, heard })
+        let cluster = Arc::new(Cluster::new(options.address.clone(), events));
+        Ok(Self { cluster, options, saved, storage, heard })
     }
 
     /// Starts the threads. They run until the process ends. `dial` connects this thread to other

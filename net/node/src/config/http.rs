@@ -1,5 +1,7 @@
 //! `--http` and the flags that need it.
 
+use std::path::PathBuf;
+
 use super::flags::Flags;
 use super::{Config, ConfigError, usage};
 
@@ -10,17 +12,30 @@ pub struct HttpOptions {
     pub host: Option<String>,
     /// The port of `--http`; 0: the kernel chooses (`-1`).
     pub port: u16,
+    /// `--http-password`.
+    pub password_file: Option<PathBuf>,
+    /// `--http-name`.
+    pub names: Vec<String>,
 }
 
 impl Config {
     pub(super) fn read_http(&mut self, flags: &Flags) -> Result<(), ConfigError> {
-        let Some(text) = flags.text("http") else { return Ok(()) };
+        let password_file = flags.path("http-password");
+        let names: Vec<String> = flags.texts("http-name").map(str::to_owned).collect();
+        let Some(text) = flags.text("http") else {
+            let is_needed = password_file.is_some() || !names.is_empty();
+            return if is_needed {
+                Err(usage("--http-password and --http-name need --http"))
+            } else {
+                Ok(())
+            };
+        };
         let (host, port) = parse_address(text).ok_or_else(|| {
             usage(format!(
                 "--http takes PORT or HOST:PORT, such as 9150 or 0.0.0.0:9150, not {text}"
             ))
         })?;
-        self.http = Some(HttpOptions { host: host.map(str::to_owned), port });
+        self.http = Some(HttpOptions { host: host.map(str::to_owned), port, password_file, names });
         Ok(())
     }
 }

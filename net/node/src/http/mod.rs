@@ -1,24 +1,85 @@
-//! What a node serves on the port of `--http`.
+//! What a node serves on the port of `--http`. Nothing here changes the node.
+//!
+//! - `access`: who may read what.
+//! - `metrics`: the values of `/metrics`.
 
+mod access;
+mod metrics;
+
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 
-use ringcache_http::{HttpRequest, HttpResponse, Site, StatusCode};
+use ringcache_http::{HttpRequest, HttpResponse, Site, StatusCode, header};
+use ringcache_monitor::history::ChartPeriod;
+use ringcache_monitor::metrics::MetricsFormat;
+use ringcache_monitor::overview::ChartQuery;
 
+use crate::admin::{AdminContext, monitor};
 use crate::health::{self, Unready};
-use crate::node::Node;
+use access::Content;
+pub use access::HttpAccess;
+use metrics::Exporter;
 
 /// The paths of a node.
 pub struct NodeSite {
-    /// The node.
-    pub node: Arc<Node>,
+    context: AdminContext,
+    access: HttpAccess,
+    exporter: Exporter,
+}
+
+impl NodeSite {
+    /// Creates the site of a running node.
+    pub fn new(context: AdminContext, access: HttpAccess) -> Self {
+        Self { context, access, exporter: Exporter::default() }
+    }
+
+    fn metrics(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {
+        self.access.check(&self.context.node, request, Content::Metrics)?;
+        let format = MetricsFormat::accepted(request.header("accept").unwrap_or_default());
+        Ok(HttpResponse::ok(
+            format.content_type(),
+            self.exporter.export(&self.context.node, format),
+        ))
+    }
+
+    fn page(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {
+        self.access.check(&self.context.node, request, Content::Page)?;
+        if request.path() == "/api/overview" {
+            return self.overview(request);
+        }
+        let (content_type, text) =
+            ringcache_monitor::page_file(request.path()).ok_or_else(|| {
+                HttpResponse::text(StatusCode::NOT_FOUND, "try /, /metrics, /healthz or /readyz")
+            })?;
+        Ok(HttpResponse::ok(content_type, text.to_owned()))
+    }
+
+    fn overview(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {
+        let query = chart_query(request).ok_or_else(|| {
+            HttpResponse::text(
+                StatusCode::BAD_REQUEST,
+                "period takes minutes or hour, after a Unix time",
+            )
+        })?;
+        let body = monitor::overview(&self.context, &query).encode();
+        let mut hasher = DefaultHasher::new();
+        hasher.write(body.as_bytes());
+        let tag = format!("\"{:x}\"", hasher.finish());
+        let response = match request.header("if-none-match") == Some(&tag) {
+            true => HttpResponse::text(StatusCode::NOT_MODIFIED, ""),
+            false => HttpResponse::ok("application/json", body),
+        };
+        Ok(response.with_header(header::ETAG, &tag))
+    }
 }
 
 impl Site for NodeSite {
     fn respond(&self, request: &HttpRequest) -> HttpResponse {
         match request.path() {
-            "/healthz" => answer_probe(health::check_alive(&self.node)),
-            "/readyz" => answer_probe(health::check_ready(&self.node)),
-            _ => HttpResponse::text(StatusCode::NOT_FOUND, "not found"),
+            "/healthz" => answer_probe(health::check_alive(&self.context.node)),
+            "/readyz" => answer_probe(health::check_ready(&self.context.node)),
+            "/metrics" => self.metrics(request).unwrap_or_else(|refusal| refusal),
+            _ => self.page(request).unwrap_or_else(|refusal| refusal),
         }
     }
 
@@ -27,8 +88,18 @@ impl Site for NodeSite {
     }
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
-        None
+        self.access.tls(&self.context.node)
     }
+}
+
+fn chart_query(request: &HttpRequest) -> Option<ChartQuery> {
+    let period = match request.parameter("period") {
+        None | Some("minutes") => ChartPeriod::Minutes,
+        Some("hour") => ChartPeriod::Hour,
+        Some(_) => return None,
+    };
+    let after = request.parameter("after").unwrap_or("0").parse().ok()?;
+    Some(ChartQuery { period, node: request.parameter("node").map(str::to_owned), after })
 }
 
 fn answer_probe(result: Result<(), Unready>) -> HttpResponse {

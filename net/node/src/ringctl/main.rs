@@ -6,6 +6,7 @@ mod connection;
 mod remote;
 mod search;
 mod show;
+mod top;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -46,6 +47,8 @@ struct Cli {
 enum Command {
     /// Show role, records, memory, peers and their lag
     Status,
+    /// Show the whole cluster live: nodes, moves, charts, hot keys and events
+    Top(top::Top),
     /// Make a replica the primary
     Promote {
         /// Promote even if the replica's full copy is incomplete
@@ -112,6 +115,7 @@ impl Command {
     fn request(&self) -> Result<AdminRequest, RequestError> {
         Ok(match self {
             Command::Status => AdminRequest::Status {},
+            Command::Top(top) => top.request(),
             Command::Promote { force, mode } => {
                 AdminRequest::Promote { force: *force, mode: mode.clone() }
             }
@@ -182,6 +186,10 @@ const EXIT_DIFFERS: u8 = 3;
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let show = Show::new(cli.json);
+    if let Command::Top(top) = cli.command {
+        let ended = top.run(cli.json, move || connect(&cli));
+        return ended.map_or_else(|trouble| fail(&trouble, &show), |()| ExitCode::SUCCESS);
+    }
     match ask(&cli, &show) {
         Ok(result) => {
             match &cli.command {
@@ -190,27 +198,28 @@ fn main() -> ExitCode {
             }
             if result["equal"] == false { ExitCode::from(EXIT_DIFFERS) } else { ExitCode::SUCCESS }
         }
-        Err(trouble) => {
-            show.trouble(&trouble);
-            ExitCode::from(if matches!(trouble, RequestError::Usage(_)) {
-                EXIT_USAGE
-            } else {
-                EXIT_FAILED
-            })
-        }
+        Err(trouble) => fail(&trouble, &show),
     }
+}
+
+fn fail(trouble: &RequestError, show: &Show) -> ExitCode {
+    show.trouble(trouble);
+    ExitCode::from(if matches!(trouble, RequestError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILED })
 }
 
 fn ask(cli: &Cli, show: &Show) -> Result<Value, RequestError> {
     let request = cli.command.request()?;
+    connect(cli)?.ask(&request, show)
+}
+
+fn connect(cli: &Cli) -> Result<NodeConnection, RequestError> {
     if cli.remote.is_named() && (cli.socket.is_some() || cli.port.is_some()) {
         return Err(RequestError::Usage(
             "--host cannot be combined with --socket or --port".to_owned(),
         ));
     }
-    let mut connection = match cli.remote.dial(cli.command.pause())? {
+    Ok(match cli.remote.dial(cli.command.pause())? {
         Some(stream) => NodeConnection::over(stream),
         None => NodeConnection::open(cli.socket.as_deref(), cli.port.unwrap_or(DEFAULT_PORT))?,
-    };
-    connection.ask(&request, show)
+    })
 }

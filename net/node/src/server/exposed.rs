@@ -23,6 +23,7 @@ pub(super) fn warn(config: &Config) {
         ("MEMCACHED_SASL_PWDB", config.sasl_file.as_deref()),
         ("--replication-secret", links.secret_file.as_deref()),
         ("--replication-tls-key", links.tls.as_ref().map(|files| files.key.as_path())),
+        ("--http-password", config.http.as_ref().and_then(|http| http.password_file.as_deref())),
         ("ETCDCTL_KEY", etcd_certificate.map(|(_, key)| key.as_path())),
     ];
     let node_user = config.user.as_deref().and_then(sys::find_user);

@@ -8,8 +8,9 @@ use ringcache_uring::sys;
 
 use super::ServeError;
 use super::addresses::Group;
+use crate::admin::AdminContext;
 use crate::config::Config;
-use crate::http::NodeSite;
+use crate::http::{HttpAccess, NodeSite};
 
 /// Nice value of the thread, so that workers run first. With `SCHED_IDLE`, probes of a busy node
 /// would time out.
@@ -25,16 +26,27 @@ pub(super) fn listen(config: &Config) -> Result<Vec<OwnedFd>, ServeError> {
     group.open("HTTP", |address| sys::listen_tcp(address, config.backlog))
 }
 
-/// Starts the thread if there are sockets. It runs until the process ends.
-pub(super) fn start(sockets: Vec<OwnedFd>, site: NodeSite) -> Result<(), ServeError> {
-    if sockets.is_empty() {
-        return Ok(());
+/// The bound port before it accepts connections.
+pub(super) struct HttpPort {
+    sockets: Vec<OwnedFd>,
+    access: HttpAccess,
+}
+
+impl HttpPort {
+    /// Returns `None` if there are no sockets.
+    pub(super) fn new(sockets: Vec<OwnedFd>, access: HttpAccess) -> Option<Self> {
+        (!sockets.is_empty()).then_some(Self { sockets, access })
     }
-    let started = HttpServer::new(sockets).and_then(|server| {
-        thread::Builder::new().name("http".to_owned()).spawn(move || {
-            sys::yield_processor(NICE);
-            server.run(Box::new(site));
-        })
-    });
-    started.map(drop).map_err(|source| ServeError::System { what: "cannot serve HTTP", source })
+
+    /// Starts the thread. It runs until the process ends.
+    pub(super) fn start(self, context: AdminContext) -> Result<(), ServeError> {
+        let site = NodeSite::new(context, self.access);
+        let started = HttpServer::new(self.sockets).and_then(|server| {
+            thread::Builder::new().name("http".to_owned()).spawn(move || {
+                sys::yield_processor(NICE);
+                server.run(Box::new(site));
+            })
+        });
+        started.map(drop).map_err(|source| ServeError::System { what: "cannot serve HTTP", source })
+    }
 }

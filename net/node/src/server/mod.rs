@@ -43,11 +43,12 @@ use ringcache_uring::wakers::Wakers;
 
 use crate::admin::AdminContext;
 use crate::admin::local_node::LocalNode;
+use crate::admin::monitor::{self, Monitor};
 use crate::admin::operator::Operator;
 use crate::auth::Auth;
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::http::NodeSite;
+use crate::http::HttpAccess;
 use crate::limits::ITEM_CAS_BYTES;
 use crate::mesh;
 use crate::node::Node;
@@ -62,6 +63,7 @@ use crate::worker::{Listener, WorkerInit};
 pub use error::ServeError;
 use files::StartReport;
 use handshakes::Handshakes;
+use http::HttpPort;
 use memory_file::{Begun, Claim, Keeper};
 use operators::Entry;
 use restoring::Backups;
@@ -83,6 +85,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     }
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
+    let http_access = HttpAccess::read(&config, &credentials)?;
     let sockets = Sockets::open_as_user(&config)?;
     let entry = operators::listen(&config, &sockets)?;
     // Ask before the replication port is open: two nodes that start at the same time must not wait
@@ -110,7 +113,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         tracing::warn!(%error, "-k: cannot lock memory");
     }
     let announcement = StartReport::of(&sockets, daemon);
-    let worker_parts = WorkerParts::make(&config, sockets)?;
+    let worker_parts = WorkerParts::make(&config, sockets, http_access)?;
     let Begun { engine, shards, replication_state, keeper } =
         records.open(&config, &backups, &clock)?;
     let started = clock.now().seconds;
@@ -199,7 +202,7 @@ fn run(
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
-    let http_sockets = std::mem::take(&mut worker_parts.http_sockets);
+    let http = worker_parts.http.take();
     worker_parts
         .listeners
         .iter()
@@ -216,6 +219,7 @@ fn run(
         tasks: tasks.clone(),
         operator: None,
         dial_member: None,
+        monitor: Arc::new(Monitor::new(node)),
     };
     let mut neighbours = None;
     if let Some(opened) = opened {
@@ -233,7 +237,9 @@ fn run(
     }
     scrubbing::start(node, tasks, neighbours)?;
     watchdog::start(node, &watched)?;
-    http::start(http_sockets, NodeSite { node: Arc::clone(node) })?;
+    monitor::start(admin.clone())
+        .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
+    http.map(|port| port.start(admin.clone())).transpose()?;
     let place = entry.map(|entry| entry.open(admin)).transpose()?;
     let pid_file = announcement.make(config)?;
     tracing::info!(workers = config.workers, "serving");
@@ -266,11 +272,16 @@ struct WorkerParts {
     datagram_sockets: Vec<Vec<RawFd>>,
     /// The socket file of `-s`.
     socket_file: Option<SocketFile>,
-    http_sockets: Vec<OwnedFd>,
+    /// The port of `--http`.
+    http: Option<HttpPort>,
 }
 
 impl WorkerParts {
-    fn make(config: &Config, sockets: Sockets) -> Result<Self, ServeError> {
+    fn make(
+        config: &Config,
+        sockets: Sockets,
+        http_access: HttpAccess,
+    ) -> Result<Self, ServeError> {
         let (ends, wakers) = mesh::mesh(config.workers)
             .map_err(|source| ServeError::System { what: "cannot make events", source })?;
         let names = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
@@ -285,7 +296,7 @@ impl WorkerParts {
             listeners,
             datagram_sockets,
             socket_file,
-            http_sockets: sockets.http,
+            http: HttpPort::new(sockets.http, http_access),
         })
     }
 }

@@ -5,6 +5,7 @@ use std::io;
 use ringcache_uring::sys::{self, Resource};
 
 use super::ServeError;
+use crate::admin::members;
 use crate::config::Config;
 use crate::limits::{
     DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED, LINK_DESCRIPTORS_MIN, REPLICAS_MAX,
@@ -31,7 +32,8 @@ pub(super) fn raise_limit(config: &Config) -> Result<usize, ServeError> {
     if !has_port {
         return Ok(0);
     }
-    let wanted = needed + u64::from(config.workers) * REPLICAS_MAX as u64;
+    let of_members = if config.cluster.is_some() { members::CONNECTIONS_MAX as u64 } else { 0 };
+    let wanted = needed + of_members + u64::from(config.workers) * REPLICAS_MAX as u64;
     if sys::raise_limit(Resource::OpenFiles, wanted).is_err() {
         // Only root can exceed the hard limit.
         let most = sys::limit(Resource::OpenFiles).map_err(failed)?.most;

@@ -27,17 +27,24 @@ pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
     lines.line("writes_in_doubt", counters.writes_in_doubt);
 }
 
+/// The lag of the slowest link from or to this node, `at` this time since its start.
+pub fn lag_millis(replication: &Replication, at: Duration) -> u64 {
+    let of_replicas = replication.entries().into_iter().filter_map(|entry| match entry {
+        LinkInfo::Sender { counters, .. } => counters.lag_millis(at),
+        LinkInfo::Receiver { .. } => None,
+    });
+    of_replicas.fold(replication.sources.lag().as_millis() as u64, u64::max)
+}
+
 /// Writes the current state of the links. The lag is that of the slowest link.
 fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
     let (mut replicas, mut following, mut sources) = (BTreeSet::new(), 0, BTreeSet::new());
-    let (mut lag_millis, mut lag_records, mut lag_bytes) =
-        (replication.sources.lag().as_millis() as u64, 0, 0);
+    let (mut lag_records, mut lag_bytes) = (0, 0);
     for entry in replication.entries() {
         match entry {
             LinkInfo::Sender { node, counters, .. } => {
                 replicas.insert(node);
                 following += counters.following.load(Ordering::Relaxed);
-                lag_millis = lag_millis.max(counters.lag_millis(at).unwrap_or(0));
                 lag_records = lag_records.max(counters.lag_records().unwrap_or(0));
                 lag_bytes = lag_bytes.max(counters.unacknowledged_bytes.load(Ordering::Relaxed));
             }
@@ -47,7 +54,7 @@ fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
     lines.line("replicas", replicas.len());
     lines.line("links_following", following);
     lines.line("sources", sources.len());
-    lines.line("lag_ms", lag_millis);
+    lines.line("lag_ms", lag_millis(replication, at));
     lines.line("lag_records", lag_records);
     lines.line("lag_bytes", lag_bytes);
 }

@@ -8,6 +8,7 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
 use super::fairness::RecentWork;
+use super::latency::Timing;
 use super::memory::ConnectionMemory;
 use super::tls::Sealed;
 use crate::config::Terms;
@@ -55,6 +56,8 @@ pub struct Connection {
     pub received_in: (u32, usize),
     /// How much work its requests cause.
     pub recent_work: RecentWork,
+    /// The measurement of its latency, if one is running.
+    pub timing: Option<Timing>,
     /// Bytes passed to the session since it stopped accepting input.
     pub held_bytes: usize,
     /// The last send did not fit into the socket buffer.
@@ -139,6 +142,7 @@ impl Connection {
             short_receives: 0,
             received_in: (0, 0),
             recent_work: RecentWork::default(),
+            timing: None,
             held_bytes: 0,
             reads_slowly: false,
             listed_unsent: false,

@@ -19,6 +19,10 @@ impl Worker {
         for connection_id in unsent.drain(..) {
             let Some(connection) = self.connections.find(connection_id) else { continue };
             connection.listed_unsent = false;
+            if connection.timing.is_some() {
+                let counters = self.local.counters();
+                self.latency.note_output(&mut connection.timing, &connection.session, counters);
+            }
             if connection.flight.is_some() {
                 continue;
             }

@@ -106,6 +106,7 @@ impl Worker {
         let bytes = self.driver.bytes(chunk);
         connection.client.mark_active(self.local.now.seconds.0);
         connection.held_bytes += bytes.len();
+        self.latency.note_input(&mut connection.timing, &connection.session, bytes);
         connection.note_received(self.local.counters().turns.value() as u32, bytes.len());
         self.local.counters().bytes_read.add(bytes.len() as u64);
         let mut outgoing = connection.output.take().unwrap_or_else(|| self.spare.take());

@@ -92,7 +92,7 @@ impl Worker {
         let connection =
             self.connections.find(connection_id).expect("the caller has checked its phase");
         let must_wait = connection.must_wait(is_crowded, self.driver.bytes(chunk).len());
-        let Connection { session, output, sealed, .. } = connection;
+        let Connection { session, output, sealed, timing, .. } = connection;
         let channel =
             &mut sealed.as_mut().expect("the caller has checked that it is encrypted").channel;
         let mut outgoing = output.take().unwrap_or_else(|| self.spare.take());
@@ -104,9 +104,12 @@ impl Worker {
         // The limit on requests applies to all data of one receive, not to each TLS record.
         let is_limited = context.shared.options.requests_limit != u32::MAX;
         let mut together = Vec::new();
-        let mut pass = |plain: &[u8]| match must_wait {
-            true => session.postpone(plain),
-            false => session.handle_bytes(plain, &mut context, &mut outgoing.output),
+        let mut pass = |plain: &[u8]| {
+            self.latency.note_input(timing, session, plain);
+            match must_wait {
+                true => session.postpone(plain),
+                false => session.handle_bytes(plain, &mut context, &mut outgoing.output),
+            }
         };
         let result = channel.handle_bytes(self.driver.bytes_mut(chunk), |plain| {
             bytes += plain.len();

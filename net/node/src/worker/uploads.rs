@@ -55,6 +55,7 @@ impl Worker {
         record.advance(value_bytes);
         if bytes > 0 {
             connection.client.mark_active(self.local.now.seconds.0);
+            self.latency.note_input(&mut connection.timing, &connection.session, &[]);
             self.local.received_at = self.local.at;
             self.local.received_bytes += bytes;
             self.local.counters().bytes_read.add(bytes as u64);

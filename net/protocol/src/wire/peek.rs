@@ -1,11 +1,11 @@
 //! Quickly extracts keys from unexecuted input. The results are good enough as hints for
-//! prefetching, but not for executing commands.
+//! prefetching and statistics, but not for executing commands.
 //!
 //! Only the plain form of common commands is recognized.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
-use crate::wire::frame::{BinaryHeader, HEADER_BYTES, REQUEST};
+use crate::wire::frame::{BinaryHeader, HEADER_BYTES, Opcode, REQUEST};
 use crate::wire::scan;
 
 /// The key and length of a command that has been parsed in part.
@@ -53,6 +53,74 @@ pub fn write(input: &[u8]) -> Option<Glance<'_>> {
     (key.len() <= KEY_BYTES_MAX).then_some(Glance { key, bytes: end + 1 + data + LINE_END_BYTES })
 }
 
+/// Commands as statistics group them, whatever the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names are those of the commands")]
+pub enum CommandKind {
+    Get,
+    Set,
+    Cas,
+    Delete,
+    Incr,
+    Decr,
+    Touch,
+}
+
+impl CommandKind {
+    /// All kinds with their names.
+    pub const ALL: [(Self, &str); 7] = [
+        (Self::Get, "get"),
+        (Self::Set, "set"),
+        (Self::Cas, "cas"),
+        (Self::Delete, "delete"),
+        (Self::Incr, "incr"),
+        (Self::Decr, "decr"),
+        (Self::Touch, "touch"),
+    ];
+}
+
+/// The kind of the command at the start of `input`. `None` for commands without a key, and for
+/// writes whose client does not wait for a reply.
+pub fn kind(input: &[u8]) -> Option<CommandKind> {
+    if input.first() == Some(&REQUEST) {
+        return kind_of_frame(&BinaryHeader::read(input)?);
+    }
+    let line = input[..scan::find(b'\n', input).unwrap_or(input.len())].trim_ascii_end();
+    let mut words = line.split(|byte| *byte == b' ');
+    let verb = words.next()?;
+    let has = |start: &[u8]| words.clone().skip(1).any(|word| word.starts_with(start));
+    Some(match verb {
+        b"get" | b"gets" | b"mg" => CommandKind::Get,
+        b"gat" | b"gats" => CommandKind::Touch,
+        _ if has(b"noreply") || has(b"q") => return None,
+        b"ms" if has(b"C") => CommandKind::Cas,
+        b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"ms" => CommandKind::Set,
+        b"cas" => CommandKind::Cas,
+        b"delete" | b"md" => CommandKind::Delete,
+        b"ma" if has(b"MD") || has(b"M-") => CommandKind::Decr,
+        b"incr" | b"ma" => CommandKind::Incr,
+        b"decr" => CommandKind::Decr,
+        b"touch" => CommandKind::Touch,
+        _ => return None,
+    })
+}
+
+fn kind_of_frame(header: &BinaryHeader) -> Option<CommandKind> {
+    Some(match header.tag.opcode {
+        Opcode::Get | Opcode::GetKey => CommandKind::Get,
+        Opcode::Touch | Opcode::GetAndTouch | Opcode::GetKeyAndTouch => CommandKind::Touch,
+        _ if header.tag.quiet => return None,
+        Opcode::Set | Opcode::Replace if header.cas != 0 => CommandKind::Cas,
+        Opcode::Set | Opcode::Add | Opcode::Replace | Opcode::Append | Opcode::Prepend => {
+            CommandKind::Set
+        }
+        Opcode::Delete => CommandKind::Delete,
+        Opcode::Increment => CommandKind::Incr,
+        Opcode::Decrement => CommandKind::Decr,
+        _ => return None,
+    })
+}
+
 /// The number at the end of `text`, before an optional `noreply`.
 #[inline]
 fn last_number(text: &[u8]) -> Option<usize> {
@@ -95,6 +163,16 @@ const LINE_END_BYTES: usize = 2;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commands_with_a_reply_have_a_kind() {
+        assert_eq!(kind(b"get a queue"), Some(CommandKind::Get));
+        assert_eq!(kind(b"set queue 0 0 2\r\n q\r\n"), Some(CommandKind::Set));
+        assert_eq!(kind(b"ms k 1 C7\r\n"), Some(CommandKind::Cas));
+        for other in [&b""[..], b"\x80", b"stats\r\n", b"md k q\r\n", b"incr k 1 noreply\r\n"] {
+            assert_eq!(kind(other), None);
+        }
+    }
 
     #[test]
     fn plain_writes_are_recognized_with_their_length() {

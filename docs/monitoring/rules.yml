@@ -1,0 +1,108 @@
+# Prometheus rules for Ringcache: add this file to `rule_files`. They expect one job for each cluster.
+groups:
+  - name: ringcache-nodes
+    rules:
+      # memcached_exporter reports memcached_up 0 for a server that is down. A node cannot do that for
+      # itself, so this rule keeps existing alerts working, for a day after the last scrape.
+      - record: memcached_up
+        expr: up == 0 and on (job, instance) max_over_time(ringcache_ready[1d])
+        labels: { source: rule }
+      - alert: RingcacheDown
+        expr: memcached_up{source="rule"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer."
+          description: Read its log, and start it again.
+      - alert: RingcacheNotReady
+        expr: ringcache_ready == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is not ready."
+          description: /readyz names the reason.
+      - alert: RingcacheSlow
+        expr: >-
+          histogram_quantile(0.99, rate(ringcache_command_duration_seconds_bucket{command="get"}[5m])) > 0.01
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} for the slowest 1 % of its reads."
+          description: Look for a busy node or a hot key on the live page.
+      - alert: RingcacheTooSmall
+        expr: histogram_quantile(0.9, rate(ringcache_eviction_age_seconds_bucket[10m])) < 60
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} evicts most records within a minute of their last use."
+          description: If the hit ratio is too low, raise -m or add nodes.
+      - alert: RingcacheOutOfMemory
+        expr: increase(memcached_item_no_memory_total[2m]) > 0 and ringcache_ready
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes for lack of memory."
+          description: Raise -m, or remove -M.
+      - alert: RingcacheNearConnectionLimit
+        expr: memcached_current_connections / memcached_max_connections > 0.9 and ringcache_ready
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that it accepts."
+          description: Raise -c, or find the client that leaks connections with `stats conns`.
+      - alert: RingcacheCorruptedMemory
+        expr: increase(ringcache_damaged_records_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found corrupted records."
+          description: Test the machine's memory.
+
+  - name: ringcache-replication
+    rules:
+      - alert: RingcacheReplicaLags
+        expr: ringcache_replication_lag_seconds > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Replication of {{ $labels.instance }} is {{ $value | humanizeDuration }} behind."
+          description: A failover can lose these writes. Check the network and the load of the replica.
+      - alert: RingcacheWritesFail
+        expr: >-
+          increase(ringcache_replication_writes_refused_total[2m])
+          + increase(ringcache_replication_writes_in_doubt_total[2m]) > 0
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes, or its replicas do not confirm them."
+          description: Start the missing replicas, or send the writes to the primary.
+
+  - name: ringcache-clusters
+    rules:
+      - alert: RingcacheNoMajority
+        expr: max by (job) (ringcache_cluster_has_majority) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }} cannot replace failed nodes, because most voters or etcd are missing."
+          description: Start them. If they are lost for good, run `ringctl cluster recover`.
+      - alert: RingcacheSlotsUnserved
+        expr: max by (job) (ringcache_cluster_unserved_slots) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of {{ $labels.job }} serves {{ $value }} slots."
+          description: Clients get errors. `ringctl cluster status` shows which nodes are missing.
+      - alert: RingcacheDegraded
+        expr: max by (job) (ringcache_cluster_degraded_groups) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} groups of {{ $labels.job }} have too few replicas in sync."
+          description: The next failure may lose records. Start another node.
+      - alert: RingcacheForwardingFails
+        expr: increase(ringcache_forward_errors_total[2m]) > 0
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} returns errors, because other nodes do not answer it."
+          description: Check the network between the replication ports.

@@ -1,0 +1,92 @@
+// Creates and updates elements, and formats numbers. Keys come from clients, so no text is ever
+// parsed as HTML.
+
+const SVG_TAGS = new Set(["svg", "g", "path", "line", "rect", "text", "title"]);
+
+/** Creates an element. Children may be nested in arrays; null and false are left out. */
+export function element(tag, attributes, ...children) {
+  const created = SVG_TAGS.has(tag)
+    ? document.createElementNS("http://www.w3.org/2000/svg", tag)
+    : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) created.setAttribute(name, value);
+  created.append(...children.flat(Infinity).filter((child) => child != null && child !== false));
+  return created;
+}
+
+/**
+ * Sets the children of the element with this ID. Only differences are applied, so the focus,
+ * selected text and the position of a screen reader stay where they are.
+ */
+export function show(id, ...children) {
+  updateChildren(document.getElementById(id), element("div", {}, children));
+}
+
+function updateChildren(parent, wanted) {
+  const children = [...wanted.childNodes];
+  children.forEach((child, at) => {
+    const old = parent.childNodes[at];
+    if (!old) parent.append(child);
+    else if (old.nodeName !== child.nodeName) old.replaceWith(child);
+    else if (!old.isEqualNode(child)) update(old, child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
+function update(old, wanted) {
+  if (old.nodeType === Node.TEXT_NODE) {
+    old.data = wanted.data;
+    return;
+  }
+  for (const name of old.getAttributeNames()) {
+    if (!wanted.hasAttribute(name)) old.removeAttribute(name);
+  }
+  for (const { name, value } of wanted.attributes) {
+    if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  }
+  updateChildren(old, wanted);
+}
+
+export const muted = (...children) => element("span", { class: "muted" }, children);
+
+/** A horizontal bar that repeats a number next to it. `share` is 0 to 1. */
+export function bar(share, color = "") {
+  const filled = element("rect", { width: `${Math.round((share || 0) * 100)}%`, height: "100%" });
+  return element("svg", { class: `bar ${color}`, "aria-hidden": true }, filled);
+}
+
+/** A table. `texts` and `numbers` map the titles of columns to functions of a row. */
+export function table(rows, texts, numbers) {
+  const columns = Object.entries({ ...texts, ...numbers });
+  const align = (title) => (title in numbers ? "numeric" : "");
+  const head = columns.map(([title]) => element("th", { scope: "col", class: `muted ${align(title)}` }, title));
+  const cells = (row) => columns.map(([title, cell], at) =>
+    at === 0 ? element("th", { scope: "row" }, cell(row)) : element("td", { class: align(title) }, cell(row)));
+  return element("table", {},
+    element("thead", {}, element("tr", {}, head)),
+    element("tbody", {}, rows.map((row) => element("tr", {}, cells(row)))));
+}
+
+export const UNKNOWN = "–";
+
+const scaled = (factor, units) => (value) => {
+  if (value == null) return UNKNOWN;
+  let unit = 0;
+  for (; value >= 999.5 && unit + 1 < units.length; unit++) value /= factor;
+  return value === 0 ? "0" : `${Number(value.toFixed(value < 100 ? 1 : 0))}${units[unit]}`;
+};
+
+export const count = scaled(1000, ["", " k", " M", " G"]);
+export const bytes = scaled(1024, [" B", " KiB", " MiB", " GiB", " TiB"]);
+export const micros = scaled(1000, [" µs", " ms", " s"]);
+export const percent = (ratio) => (ratio == null ? UNKNOWN : `${Number((ratio * 100).toFixed(1))} %`);
+export const plural = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+export const sum = (numbers) => numbers.reduce((total, number) => total + (number ?? 0), 0);
+
+/** The local time of day of a Unix time in seconds. */
+export const clock = (time) => new Date(time * 1000).toTimeString().slice(0, 8);
+
+export function duration(seconds) {
+  if (seconds == null) return UNKNOWN;
+  const [size, unit] = [[86400, "days"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${Math.floor(seconds / size)} ${unit}`;
+}

@@ -1,0 +1,136 @@
+//! What has happened to a cluster, in plain words.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::layout::{ClusterLayout, MemberLayout, ShownRole};
+use crate::units::slots;
+
+/// How much attention something needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// None.
+    #[default]
+    Normal,
+    /// An operator should look.
+    Warning,
+    /// Clients get errors, or records are lost.
+    Critical,
+}
+
+/// A text for operators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Notice {
+    pub severity: Severity,
+    pub text: String,
+}
+
+impl Severity {
+    pub(crate) fn notice(self, text: impl Into<String>) -> Notice {
+        Notice { severity: self, text: text.into() }
+    }
+}
+
+/// Something that has happened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Event {
+    /// Unix time. No two events in a list of one node have the same.
+    pub millis: u64,
+    pub notice: Notice,
+}
+
+/// Describes the differences between two topologies, causes first.
+pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+    let mut notices: Vec<Notice> =
+        after.members.iter().filter_map(|member| change_of_state(before, member)).collect();
+    notices.extend(after.members.iter().filter_map(|member| change_of_role(before, after, member)));
+    for gone in &before.members {
+        if after.members.iter().all(|member| member.address != gone.address) {
+            notices.push(Severity::Normal.notice(format!("{} was removed.", gone.address)));
+        }
+    }
+    notices.extend(changes_of_owners(before, after));
+    notices.extend(changes_of_moves(before, after));
+    notices
+}
+
+fn change_of_state(before: &ClusterLayout, member: &MemberLayout) -> Option<Notice> {
+    let (severity, what) = match (before.member(member.id).map(|old| old.is_up), member.is_up) {
+        (None, true) => (Severity::Normal, "joined the cluster"),
+        (Some(true), false) => (Severity::Warning, "went down"),
+        (Some(false), true) => (Severity::Normal, "is up again"),
+        _ => return None,
+    };
+    Some(severity.notice(format!("{} {what}.", member.address)))
+}
+
+fn change_of_role(
+    before: &ClusterLayout,
+    after: &ClusterLayout,
+    member: &MemberLayout,
+) -> Option<Notice> {
+    let (name, group) = (&member.address, member.group.filter(|_| member.is_up)?);
+    if member.role == ShownRole::Replica {
+        let was_in_sync = before.member(member.id).is_some_and(|old| old.is_in_sync);
+        return match (was_in_sync, member.is_in_sync) {
+            (false, true) => {
+                Some(Severity::Normal.notice(format!("{name} is in sync with group {group}.")))
+            }
+            (true, false) => Some(
+                Severity::Warning
+                    .notice(format!("{name} is no longer in sync with group {group}.")),
+            ),
+            _ => None,
+        };
+    }
+    let Some(former) = before.primaries().remove(&group) else {
+        return Some(Severity::Normal.notice(format!("{name} formed group {group}.")));
+    };
+    let text = format!("{name} took over group {group} from {}", former.address);
+    // Only a primary that hands its role over stays in sync.
+    let was_planned = after.member(former.id).is_some_and(|former| former.is_in_sync);
+    (former.id != member.id).then(|| match was_planned {
+        true => Severity::Normal.notice(format!("{text}, as planned.")),
+        false => Severity::Warning.notice(format!("Failover: {text}.")),
+    })
+}
+
+fn changes_of_owners(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+    let mut counts = BTreeMap::new();
+    for owners in before.owners().zip(after.owners()).filter(|(from, to)| from != to) {
+        *counts.entry(owners).or_insert(0) += 1;
+    }
+    let describe =
+        |(owners, count)| {
+            let slots = slots(count);
+            Some(match owners {
+                (Some(from), Some(to)) => Severity::Normal
+                    .notice(format!("{slots} moved from group {from} to group {to}.")),
+                (None, Some(to)) => Severity::Normal
+                    .notice(format!("Group {to} took over {slots} without records.")),
+                (Some(from), None) => Severity::Critical
+                    .notice(format!("Group {from} was lost, with the records of {slots}.")),
+                (None, None) => return None,
+            })
+        };
+    counts.into_iter().filter_map(describe).collect()
+}
+
+fn changes_of_moves(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+    let has =
+        |layout: &ClusterLayout, number| layout.moves.iter().any(|other| other.number == number);
+    let changed = before.moves.iter().chain(&after.moves).filter_map(|moving| {
+        let (severity, what) = match (has(before, moving.number), has(after, moving.number)) {
+            (false, true) => (Severity::Normal, "began"),
+            (true, false) if after.owners().nth(moving.first.into())? != Some(moving.to) => {
+                (Severity::Warning, "was cancelled")
+            }
+            _ => return None,
+        };
+        let (slots, from, to) = (slots(moving.count), moving.from, moving.to);
+        Some(severity.notice(format!("A move of {slots} from group {from} to group {to} {what}.")))
+    });
+    changed.collect()
+}

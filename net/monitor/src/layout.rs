@@ -1,0 +1,152 @@
+//! The nodes, groups and slots of a cluster, as far as operators need to see them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// A cluster as one node sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterLayout {
+    /// The cluster's ID, in hexadecimal digits.
+    pub id: String,
+    /// Number of the topology.
+    pub epoch: u64,
+    /// Whether the voters, or etcd, answer the node.
+    pub has_majority: bool,
+    /// Replicas that each group should have.
+    pub replicas: u8,
+    /// All processes. An address appears twice for a moment after a restart.
+    #[serde(skip)]
+    pub members: Vec<MemberLayout>,
+    /// All slots, in order.
+    pub ranges: Vec<OwnedSlots>,
+    /// Moves in progress.
+    pub moves: Vec<SlotMove>,
+}
+
+/// A node of a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct MemberLayout {
+    /// ID of the process.
+    pub id: u64,
+    /// Its replication port.
+    pub address: String,
+    /// Its role.
+    pub role: ShownRole,
+    /// Its group, if it is a primary or a replica.
+    pub group: Option<u8>,
+    /// Whether the voters hear it.
+    pub is_up: bool,
+    /// Whether it is a replica that may take over.
+    pub is_in_sync: bool,
+}
+
+/// The role of a node, with or without a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "docs/cluster.md and docs/replication.md define the roles")]
+pub enum ShownRole {
+    #[default]
+    Standalone,
+    Primary,
+    Peer,
+    Replica,
+    Spare,
+    Witness,
+}
+
+impl ShownRole {
+    /// The name in lower case.
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
+/// Consecutive slots with the same owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnedSlots {
+    /// The first slot.
+    pub first: u16,
+    /// The number of slots.
+    pub count: u16,
+    /// Their group, if they have one.
+    pub group: Option<u8>,
+}
+
+/// Slots whose records are being copied to another group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SlotMove {
+    /// Number of the hand-over.
+    pub number: u64,
+    /// The first slot.
+    pub first: u16,
+    /// The number of slots.
+    pub count: u16,
+    /// The group that owns them.
+    pub from: u8,
+    /// The group that receives them.
+    pub to: u8,
+    /// Only voters know it.
+    pub progress: Option<MoveProgress>,
+}
+
+/// How far a move is.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct MoveProgress {
+    /// Bytes that have arrived.
+    pub received_bytes: u64,
+    /// The estimated total, at least `received_bytes`.
+    pub expected_bytes: u64,
+    /// The average since the start.
+    pub bytes_per_second: u64,
+    /// Remaining time at this rate. `None` in the first second, and before the first bytes.
+    pub seconds_left: Option<u64>,
+}
+
+impl MoveProgress {
+    /// The progress of a move that has lasted for `seconds`.
+    pub fn new(received_bytes: u64, expected_bytes: u64, seconds: f64) -> Self {
+        let expected_bytes = expected_bytes.max(received_bytes);
+        let rate = (received_bytes as f64 / seconds.max(0.1)) as u64;
+        let seconds_left =
+            (rate > 0 && seconds >= 1.0).then(|| (expected_bytes - received_bytes).div_ceil(rate));
+        Self { received_bytes, expected_bytes, bytes_per_second: rate, seconds_left }
+    }
+}
+
+impl ClusterLayout {
+    /// The process with this ID.
+    pub fn member(&self, id: u64) -> Option<&MemberLayout> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The primary of each group.
+    pub fn primaries(&self) -> BTreeMap<u8, &MemberLayout> {
+        let primaries = self.members.iter().filter(|member| member.role == ShownRole::Primary);
+        primaries.filter_map(|member| Some((member.group?, member))).collect()
+    }
+
+    /// The number of slots of a group, or of those without one.
+    pub fn slots_of(&self, group: Option<u8>) -> u16 {
+        self.ranges.iter().filter(|range| range.group == group).map(|range| range.count).sum()
+    }
+
+    /// The number of slots without a group, or whose primary is down.
+    pub fn unserved_slots(&self) -> u16 {
+        let down = self.primaries().into_values().filter(|primary| !primary.is_up);
+        self.slots_of(None) + down.map(|primary| self.slots_of(primary.group)).sum::<u16>()
+    }
+
+    /// The groups with too few replicas in sync, and how many they have.
+    pub fn degraded_groups(&self) -> Vec<(u8, usize)> {
+        let in_sync = self.members.iter().filter(|member| member.is_up && member.is_in_sync);
+        let count = |group| in_sync.clone().filter(|member| member.group == Some(group)).count();
+        let groups = self.primaries().into_keys().map(|group| (group, count(group)));
+        groups.filter(|(_, count)| *count < usize::from(self.replicas)).collect()
+    }
+
+    /// The owner of each slot.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = Option<u8>> {
+        self.ranges.iter().flat_map(|range| std::iter::repeat_n(range.group, range.count.into()))
+    }
+}

@@ -1,0 +1,41 @@
+//! What operators see of a cache: its metrics, and the content of the live page and of
+//! `ringctl top`. This crate has no socket, thread or clock.
+//!
+//! ```text
+//! units latency      numbers as text; histograms of latencies
+//! metrics            the text of `/metrics`
+//! history layout     the last hour of a node; the nodes, groups and slots of a cluster
+//! events             what has happened, in plain words
+//! report             what a node records about itself, and tells others
+//! overview           the reports of all nodes, combined
+//! terminal           an overview as lines of text
+//! ```
+//!
+//! Each module uses only those that are listed before it. The files of the page are in `page/`.
+
+#![forbid(unsafe_code)]
+
+pub mod events;
+pub mod history;
+pub mod latency;
+pub mod layout;
+pub mod metrics;
+pub mod overview;
+pub mod report;
+pub mod terminal;
+mod units;
+
+/// The content type and the text of the live page's file with this URL path.
+pub fn page_file(path: &str) -> Option<(&'static str, &'static str)> {
+    const SCRIPT: &str = "text/javascript; charset=utf-8";
+    Some(match path {
+        "/" => ("text/html; charset=utf-8", include_str!("../page/index.html")),
+        "/style.css" => ("text/css; charset=utf-8", include_str!("../page/style.css")),
+        "/icon.svg" => ("image/svg+xml", include_str!("../page/icon.svg")),
+        "/main.js" => (SCRIPT, include_str!("../page/main.js")),
+        "/cluster.js" => (SCRIPT, include_str!("../page/cluster.js")),
+        "/charts.js" => (SCRIPT, include_str!("../page/charts.js")),
+        "/render.js" => (SCRIPT, include_str!("../page/render.js")),
+        _ => return None,
+    })
+}

@@ -1,0 +1,260 @@
+//! The state of a whole cluster at one moment: everything that the page and `ringctl top` show.
+
+mod charts;
+mod reports;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::events::{Event, Notice, Severity};
+use crate::history::Sample;
+use crate::layout::{ClusterLayout, MemberLayout, ShownRole};
+use crate::report::{EVENTS_MAX, MonitorReport, NodeSummary, second};
+use crate::units;
+pub use charts::ChartQuery;
+pub(crate) use charts::Charts;
+pub use reports::CollectedReports;
+
+/// Rows in the lists of hot keys and slots.
+pub const HOT_ROWS: usize = 8;
+/// Nodes learn of a change of the topology within this time of each other.
+const SAME_EVENT_MILLIS: u64 = 5000;
+
+/// A cluster, or a single node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Overview {
+    /// Unix seconds.
+    pub(crate) time: u32,
+    pub(crate) this_node: String,
+    pub(crate) cluster: Option<ClusterLayout>,
+    /// The worst first.
+    pub(crate) problems: Vec<Notice>,
+    /// The last second of all nodes together.
+    pub(crate) totals: BTreeMap<String, f64>,
+    /// By group, primaries first.
+    pub(crate) nodes: Vec<NodeRow>,
+    /// `None` if this node does not reveal keys.
+    pub(crate) hot_keys: Option<Vec<HotRow>>,
+    pub(crate) hot_slots: Vec<HotRow>,
+    /// The newest first.
+    pub(crate) events: Vec<Event>,
+    pub(crate) charts: Charts,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NodeRow {
+    pub address: String,
+    pub role: ShownRole,
+    pub group: Option<u8>,
+    /// One or two words.
+    pub state: Notice,
+    /// `None`, and no figures, if the node does not answer.
+    pub facts: Option<NodeSummary>,
+    pub figures: BTreeMap<String, f64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HotRow {
+    pub name: String,
+    pub node: String,
+    pub requests_per_second: u64,
+}
+
+impl Overview {
+    /// Encodes the overview as JSON.
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("plain data")
+    }
+
+    /// The same JSON as a value.
+    pub fn to_json(&self) -> Value {
+        serde_json::from_str(&self.encode()).expect("it is JSON")
+    }
+
+    /// Reads the result of [`Overview::to_json`].
+    pub fn decode(json: Value) -> Result<Self, serde_json::Error> {
+        serde_json::from_value(json)
+    }
+}
+
+impl CollectedReports {
+    /// Combines the reports as the node with the address `this_node` sees them.
+    pub fn overview(
+        &self,
+        this_node: &str,
+        mut cluster: Option<ClusterLayout>,
+        query: &ChartQuery,
+    ) -> Overview {
+        let own = self.0.get(this_node).map(|node| &node.report);
+        for moving in cluster.iter_mut().flat_map(|cluster| &mut cluster.moves) {
+            let reported = self.answering().flat_map(|(_, report)| &report.moves);
+            let mut same = reported.filter(|other| other.number == moving.number);
+            moving.progress = moving.progress.or_else(|| same.find_map(|other| other.progress));
+        }
+        let nodes = self.rows(this_node, cluster.as_ref());
+        let mut totals = Sample::default();
+        let latest = self.answering().filter_map(|(_, report)| report.history.latest());
+        latest.for_each(|sample| totals.add(sample, 1.0));
+        let shows_keys = own.is_some_and(|own| own.hot.keys.is_some());
+        Overview {
+            time: own.map_or(0, |own| second(own.millis)),
+            this_node: this_node.to_owned(),
+            problems: self.problems(cluster.as_ref(), &nodes),
+            totals: charts::figures(&totals),
+            hot_keys: shows_keys
+                .then(|| self.hottest(|report| report.hot.keys.clone().unwrap_or_default())),
+            hot_slots: self.hottest(|report| report.hot.slots.clone()),
+            events: self.events(own),
+            charts: self.charts(query),
+            cluster,
+            nodes,
+        }
+    }
+
+    fn rows(&self, this_node: &str, cluster: Option<&ClusterLayout>) -> Vec<NodeRow> {
+        let Some(cluster) = cluster else {
+            let role = self.0.get(this_node).map(|node| node.report.facts.role).unwrap_or_default();
+            let address = this_node.to_owned();
+            return vec![self.row(&MemberLayout {
+                address,
+                role,
+                is_up: true,
+                ..MemberLayout::default()
+            })];
+        };
+        let mut rows: Vec<NodeRow> =
+            cluster.members.iter().map(|member| self.row(member)).collect();
+        rows.sort_by_key(|row| (row.group.is_none(), row.group, row.role));
+        rows
+    }
+
+    fn row(&self, member: &MemberLayout) -> NodeRow {
+        let collected = self.0.get(&member.address).filter(|_| member.is_up);
+        let report = collected.filter(|node| node.error.is_none()).map(|node| &node.report);
+        let is_unready = report.is_some_and(|report| report.facts.unready.is_some());
+        let state = match member.role {
+            _ if !member.is_up => Severity::Critical.notice("down"),
+            _ if collected.is_some() && report.is_none() => Severity::Warning.notice("no answer"),
+            ShownRole::Replica if member.is_in_sync => Severity::Normal.notice("in sync"),
+            ShownRole::Replica if member.group.is_some() => Severity::Warning.notice("catching up"),
+            _ if is_unready => Severity::Warning.notice("not ready"),
+            ShownRole::Replica => Severity::Normal.notice("in sync"),
+            ShownRole::Spare | ShownRole::Witness => Severity::Normal.notice("up"),
+            _ => Severity::Normal.notice("serving"),
+        };
+        NodeRow {
+            address: member.address.clone(),
+            role: member.role,
+            group: member.group,
+            state,
+            facts: report.map(|report| report.facts.clone()),
+            figures: report
+                .and_then(|report| report.history.latest())
+                .map(charts::figures)
+                .unwrap_or_default(),
+        }
+    }
+
+    fn problems(&self, cluster: Option<&ClusterLayout>, nodes: &[NodeRow]) -> Vec<Notice> {
+        let mut problems = cluster.map(problems_of_cluster).unwrap_or_default();
+        for row in nodes.iter().filter(|row| row.state.severity > Severity::Normal) {
+            let error = self.0.get(&row.address).and_then(|node| node.error.as_ref());
+            let unready = row.facts.as_ref().and_then(|facts| facts.unready.as_ref());
+            let what = match (row.state.severity, error, unready) {
+                (Severity::Warning, Some(error), _) => format!("sends no figures: {error}"),
+                (_, _, Some(reason)) => format!("is not ready: {reason}"),
+                _ => format!("is {}", row.state.text),
+            };
+            problems.push(Severity::Warning.notice(format!("{} {what}.", row.address)));
+        }
+        // A failure often has the same effect on all nodes.
+        let mut affected = BTreeMap::<(&str, Severity), Vec<&str>>::new();
+        for (address, report) in self.answering() {
+            for problem in &report.problems {
+                affected.entry((&problem.text, problem.severity)).or_default().push(address);
+            }
+        }
+        problems.extend(affected.iter().map(|((text, severity), nodes)| match nodes[..] {
+            [node] => severity.notice(format!("{node} {text}")),
+            _ => severity.notice(format!("Each of {} nodes {text}", nodes.len())),
+        }));
+        problems.sort_by_key(|problem| Reverse(problem.severity));
+        problems
+    }
+
+    fn hottest(&self, of: fn(&MonitorReport) -> Vec<(String, u64)>) -> Vec<HotRow> {
+        let rows = self.answering().flat_map(|(node, report)| {
+            let row = |(name, requests_per_second)| HotRow {
+                name,
+                node: node.clone(),
+                requests_per_second,
+            };
+            of(report).into_iter().map(row)
+        });
+        let mut rows: Vec<HotRow> = rows.collect();
+        rows.sort_by_key(|row| Reverse(row.requests_per_second));
+        rows.truncate(HOT_ROWS);
+        rows
+    }
+
+    fn events(&self, own: Option<&MonitorReport>) -> Vec<Event> {
+        let mut events = own.map(|own| self.cluster_events(own)).unwrap_or_default();
+        let mut of_nodes: Vec<(&String, &Event)> = Vec::new();
+        for (address, node) in &self.0 {
+            of_nodes.extend(node.report.own_events.iter().map(|event| (address, event)));
+        }
+        of_nodes.sort_by_key(|(_, event)| Reverse(event.millis));
+        events.extend(of_nodes.iter().take(EVENTS_MAX).map(
+            |(address, Event { millis, notice })| Event {
+                millis: *millis,
+                notice: notice.severity.notice(format!("{address} {}", notice.text)),
+            },
+        ));
+        events.sort_by_key(|event| Reverse(event.millis));
+        events.truncate(EVENTS_MAX);
+        events
+    }
+
+    /// The changes that this node has seen, and earlier ones that the oldest node has seen.
+    fn cluster_events(&self, own: &MonitorReport) -> Vec<Event> {
+        let first_seen = own.cluster_events.front().map_or(own.millis, |event| event.millis);
+        let is_known = |event: &Event| {
+            let mut same = own.cluster_events.iter().filter(|seen| seen.notice == event.notice);
+            same.any(|seen| seen.millis.abs_diff(event.millis) < SAME_EVENT_MILLIS)
+        };
+        let reports = self.0.values().map(|node| &node.report);
+        let oldest = reports.min_by_key(|report| {
+            report.cluster_events.front().map_or(u64::MAX, |event| event.millis)
+        });
+        let earlier = oldest.into_iter().flat_map(|report| &report.cluster_events);
+        let earlier = earlier.filter(|event| event.millis < first_seen && !is_known(event));
+        earlier.chain(&own.cluster_events).cloned().collect()
+    }
+}
+
+fn problems_of_cluster(cluster: &ClusterLayout) -> Vec<Notice> {
+    let mut problems = Vec::new();
+    if !cluster.has_majority {
+        let text = "This node cannot reach most voters, or etcd. What it shows may be out of date.";
+        problems.push(Severity::Critical.notice(text));
+    }
+    if cluster.unserved_slots() > 0 {
+        let slots = units::slots(cluster.unserved_slots());
+        problems.push(
+            Severity::Critical
+                .notice(format!("No node serves {slots}. Requests for these keys wait or fail.")),
+        );
+    }
+    for (group, in_sync) in cluster.degraded_groups() {
+        let risk = if in_sync == 0 { " If its primary fails, its records are lost." } else { "" };
+        let text =
+            format!("Group {group} has {in_sync} of {} replicas in sync.{risk}", cluster.replicas);
+        problems.push(Severity::Warning.notice(text));
+    }
+    problems
+}

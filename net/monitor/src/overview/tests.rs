@@ -1,0 +1,153 @@
+//! Tests from the readings of nodes to what operators see.
+
+use super::*;
+use crate::events::changes;
+use crate::history::ChartPeriod;
+use crate::layout::{MoveProgress, OwnedSlots, SlotMove};
+use crate::report::{NodeReading, NodeRecorder};
+
+const START: u64 = 1_800_000_000_000;
+
+/// The primaries a and c, with the replicas b and d.
+fn cluster() -> ClusterLayout {
+    let members = (0..).zip(["a", "b", "c", "d"]).map(|(id, address)| MemberLayout {
+        id,
+        address: address.to_owned(),
+        role: if id % 2 == 0 { ShownRole::Primary } else { ShownRole::Replica },
+        group: Some(id as u8 / 2),
+        is_up: true,
+        is_in_sync: id % 2 == 1,
+    });
+    let ranges = [(0, 100, 0), (100, 8092, 0), (8192, 8192, 1)];
+    let ranges =
+        ranges.map(|(first, count, group)| OwnedSlots { first, count, group: Some(group) });
+    ClusterLayout {
+        has_majority: true,
+        replicas: 1,
+        members: members.collect(),
+        ranges: ranges.into(),
+        ..ClusterLayout::default()
+    }
+}
+
+fn moving(progress: Option<MoveProgress>) -> ClusterLayout {
+    let moves = vec![SlotMove { number: 7, first: 0, count: 100, from: 0, to: 1, progress }];
+    ClusterLayout { moves, ..cluster() }
+}
+
+fn failed_over() -> ClusterLayout {
+    let mut after = cluster();
+    (after.members[0].role, after.members[0].is_up) = (ShownRole::Replica, false);
+    (after.members[1].role, after.members[1].is_in_sync) = (ShownRole::Primary, false);
+    after
+}
+
+fn texts(notices: &[Notice]) -> Vec<&str> {
+    notices.iter().map(|notice| notice.text.as_str()).collect()
+}
+
+/// The report of a node that has had 100 hits per second since `start`.
+fn busy(start: u64, seconds: u64) -> Result<MonitorReport, String> {
+    let mut recorder = NodeRecorder::new(NodeReading::default(), start);
+    let now = start + seconds * 1000;
+    recorder.record(NodeReading { hits: seconds * 100, ..NodeReading::default() }, now);
+    Ok(MonitorReport::decode(&recorder.report(u32::MAX, now).encode()).expect("as encoded"))
+}
+
+#[test]
+fn a_failover_differs_from_a_planned_change() {
+    let mut after = failed_over();
+    let expected = ["a went down.", "Failover: b took over group 0 from a."];
+    assert_eq!(texts(&changes(&cluster(), &after)), expected);
+    (after.members[0].is_up, after.members[0].is_in_sync) = (true, true);
+    assert_eq!(changes(&cluster(), &after)[1].text, "b took over group 0 from a, as planned.");
+}
+
+#[test]
+fn slots_move_or_stay_or_are_lost() {
+    let owned_by = |group| {
+        let mut after = cluster();
+        after.ranges[0].group = group;
+        after
+    };
+    for (before, after, text) in [
+        (cluster(), moving(None), "A move of 100 slots from group 0 to group 1 began."),
+        (moving(None), cluster(), "A move of 100 slots from group 0 to group 1 was cancelled."),
+        (moving(None), owned_by(Some(1)), "100 slots moved from group 0 to group 1."),
+        (cluster(), owned_by(None), "Group 0 was lost, with the records of 100 slots."),
+    ] {
+        assert_eq!(texts(&changes(&before, &after)), [text]);
+    }
+}
+
+#[test]
+fn an_episode_of_refused_writes_is_one_event() {
+    let mut recorder = NodeRecorder::new(NodeReading::default(), START);
+    for second in 1..=60 {
+        let reading = NodeReading { writes_refused: second.min(30), ..NodeReading::default() };
+        recorder.record(reading, START + second * 1000);
+        let report = recorder.report(u32::MAX, START + second * 1000);
+        assert_eq!((report.own_events.len(), report.problems.len()), (2, usize::from(second < 40)));
+    }
+}
+
+#[test]
+fn charts_survive_wrong_clocks_late_reports_and_failures() {
+    let mut reports = CollectedReports::default();
+    let reads =
+        |reports: &CollectedReports| reports.charts(&ChartQuery::default()).values["reads"].clone();
+    reports.add("b", busy(START - 86_400_000, 1), START + 1000);
+    reports.add("b", busy(START - 86_400_000, 2), START + 2000);
+    reports.add("a", busy(START, 3), START + 3000);
+    assert_eq!(reads(&reports), [200.0, 200.0].map(Some));
+    reports.add("b", Err("timeout".to_owned()), START + 3000);
+    assert_eq!(reads(&reports), [200.0, 200.0, 100.0].map(Some));
+    let overview = reports.overview("a", Some(cluster()), &ChartQuery::default());
+    assert_eq!(texts(&overview.problems), ["b sends no figures: timeout."]);
+    assert_eq!(overview.events.len(), 2, "each node has started once");
+}
+
+#[test]
+fn a_new_node_shows_what_only_others_know() {
+    let mut old = NodeRecorder::new(NodeReading::default(), START);
+    old.record_layout(cluster(), START);
+    old.record_layout(failed_over(), START + 1000);
+    let progress = MoveProgress::new(100, 1000, 2.0);
+    let report =
+        MonitorReport { moves: moving(Some(progress)).moves, ..old.report(9, START + 9000) };
+    let mut reports = CollectedReports::default();
+    reports.add("b", Ok(report), START + 9000);
+    reports.add("a", busy(START + 8000, 1), START + 9000);
+    let text =
+        reports.overview("a", Some(moving(None)), &ChartQuery::default()).lines(100).join("\n");
+    assert!(text.contains("Failover: b") && text.contains("10 %, 50 B/s, 18 s left"), "{text}");
+}
+
+#[test]
+fn the_hour_of_many_nodes_stays_small() {
+    let mut reports = CollectedReports::default();
+    let report = busy(START, 4000);
+    (0..200)
+        .for_each(|node| reports.add(&node.to_string(), report.clone(), START + 4_000_000 + node));
+    let query = ChartQuery { period: ChartPeriod::Hour, ..ChartQuery::default() };
+    let overview = reports.overview("199", Some(cluster()), &query);
+    assert_eq!((reports.0.len(), overview.charts.times.len()), (128, 360));
+    assert!(overview.encode().len() < 50_000);
+}
+
+#[test]
+fn lines_fit_any_terminal_and_keys_cannot_control_it() {
+    let mut report = busy(START, 500).expect("a report");
+    report.hot.keys = Some(vec![("\x1b]0;title\x07".repeat(20), 5)]);
+    let mut reports = CollectedReports::default();
+    reports.add("a", Ok(report), START + 500_000);
+    let overview = reports.overview("a", Some(moving(None)), &ChartQuery::default());
+    for width in 1..200 {
+        for line in overview.lines(width) {
+            assert!(
+                console::measure_text_width(&line) <= width && !line.contains('\x07'),
+                "{line}"
+            );
+        }
+    }
+}

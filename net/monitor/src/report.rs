@@ -1,0 +1,261 @@
+//! What a node records about itself, and tells the nodes that show the cluster.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::events::{self, Event, Notice, Severity};
+use crate::history::{ChartPeriod, Sample, SampleHistory};
+use crate::latency::LatencySums;
+use crate::layout::{ClusterLayout, ShownRole, SlotMove};
+
+/// Events that are kept in each list, and that an overview shows.
+pub(crate) const EVENTS_MAX: usize = 50;
+
+/// The counters of a node since its start, and its present state.
+#[derive(Clone, Debug, Default)]
+#[expect(missing_docs, reason = "the names are those of `stats`, or say what is counted")]
+pub struct NodeReading {
+    pub hits: u64,
+    pub misses: u64,
+    pub writes: u64,
+    pub evictions: u64,
+    pub flushes: u64,
+    pub writes_refused: u64,
+    pub writes_in_doubt: u64,
+    pub store_no_memory: u64,
+    pub forward_errors: u64,
+    pub rejected_connections: u64,
+    pub damaged_records: u64,
+    pub cpu_micros: u64,
+    pub memory_bytes: u64,
+    pub limit_bytes: u64,
+    pub lag_millis: u64,
+    pub latency: LatencySums,
+    pub facts: NodeSummary,
+}
+
+/// The state of a node of which no history is kept.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSummary {
+    /// Ringcache's version.
+    pub version: String,
+    /// Its role in replication.
+    pub role: ShownRole,
+    /// Time since the start.
+    pub uptime_seconds: u64,
+    /// Worker threads.
+    pub workers: u16,
+    /// Connected clients.
+    pub connections: u64,
+    /// Live records.
+    pub records: u64,
+    /// Why `/readyz` fails.
+    pub unready: Option<String>,
+}
+
+/// The keys and slots with the most requests, each with its requests per second.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HotSpots {
+    /// Keys as printable text. `None` if the node does not reveal keys.
+    pub keys: Option<Vec<(String, u64)>>,
+    /// The numbers of slots.
+    pub slots: Vec<(String, u64)>,
+}
+
+/// What one node knows. Missing and unknown fields are no errors, because the nodes of a cluster
+/// have different versions during an upgrade.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MonitorReport {
+    /// The node's clock when it made the report, in Unix milliseconds.
+    pub(crate) millis: u64,
+    pub(crate) facts: NodeSummary,
+    pub(crate) history: SampleHistory,
+    /// Events of the node. Their texts continue a sentence that starts with its name.
+    pub(crate) own_events: VecDeque<Event>,
+    /// Changes of the topology, which all nodes see.
+    pub(crate) cluster_events: VecDeque<Event>,
+    /// What is wrong at the moment. The texts are like those of `own_events`.
+    pub(crate) problems: Vec<Notice>,
+    /// The moves in the cluster, for nodes that do not know their progress.
+    pub moves: Vec<SlotMove>,
+    /// Its hottest keys and slots.
+    pub hot: HotSpots,
+}
+
+impl MonitorReport {
+    /// Encodes the report as JSON: 200 KB at most with the whole hour.
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("plain data")
+    }
+
+    /// Decodes the result of [`MonitorReport::encode`].
+    pub fn decode(text: &str) -> Result<Self, serde_json::Error> {
+        serde_json::from_str(text)
+    }
+}
+
+/// A counter that operators want to hear of when it starts to grow.
+struct Symptom {
+    count: fn(&NodeReading) -> u64,
+    severity: Severity,
+    /// An episode ends when the counter has not grown for this number of seconds.
+    quiet_seconds: u32,
+    text: &'static str,
+}
+
+impl Symptom {
+    const fn problem(count: fn(&NodeReading) -> u64, text: &'static str) -> Self {
+        Self { count, severity: Severity::Warning, quiet_seconds: 10, text }
+    }
+
+    const fn news(count: fn(&NodeReading) -> u64, quiet_seconds: u32, text: &'static str) -> Self {
+        Self { count, severity: Severity::Normal, quiet_seconds, text }
+    }
+}
+
+const SYMPTOMS: [Symptom; 8] = [
+    Symptom::problem(
+        |node| node.writes_refused,
+        "refused writes, because it lacks replicas or is not the primary.",
+    ),
+    Symptom::problem(|node| node.store_no_memory, "refused writes, because its memory is full."),
+    Symptom::problem(
+        |node| node.writes_in_doubt,
+        "had writes that its replicas did not confirm in time.",
+    ),
+    Symptom::problem(
+        |node| node.forward_errors,
+        "returned errors, because the node with the key did not answer.",
+    ),
+    Symptom::problem(
+        |node| node.rejected_connections,
+        "refused clients, because it has reached the limit of -c.",
+    ),
+    Symptom::problem(
+        |node| node.damaged_records,
+        "found corrupted records. Its memory may be faulty.",
+    ),
+    Symptom::news(|node| node.evictions, 600, "is full and began to evict records."),
+    Symptom::news(|node| node.flushes, 10, "received flush_all, which deletes all records."),
+];
+
+/// Turns the readings and topologies of a node into its history and its events. All times are Unix
+/// milliseconds of a clock that is never set.
+pub struct NodeRecorder {
+    /// Everything so far. Its time is that of `last`.
+    recorded: MonitorReport,
+    last: NodeReading,
+    layout: Option<ClusterLayout>,
+    /// For each of [`SYMPTOMS`], the second in which its episode ends.
+    episodes: [u32; SYMPTOMS.len()],
+}
+
+impl NodeRecorder {
+    /// Starts with the first reading of a node.
+    pub fn new(first: NodeReading, millis: u64) -> Self {
+        let mut recorded = MonitorReport { millis, ..MonitorReport::default() };
+        let text = match first.facts.records {
+            0 => "started.".to_owned(),
+            records => format!("started with {records} records."),
+        };
+        add_event(&mut recorded.own_events, millis, Severity::Normal.notice(text));
+        Self { recorded, last: first, layout: None, episodes: Default::default() }
+    }
+
+    /// Records a reading. Call this once per second; seconds without a call get the average.
+    pub fn record(&mut self, reading: NodeReading, millis: u64) {
+        let (before, now) = (second(self.recorded.millis), second(millis));
+        if now <= before {
+            return;
+        }
+        let sample = self.sample(&reading, (millis - self.recorded.millis) as f32 / 1000.0);
+        for time in before.max(now.saturating_sub(ChartPeriod::Hour.seconds())) + 1..=now {
+            self.recorded.history.record(Sample { time, ..sample.clone() });
+        }
+        for (symptom, end) in SYMPTOMS.iter().zip(&mut self.episodes) {
+            let has_grown = (symptom.count)(&reading) > (symptom.count)(&self.last);
+            if has_grown && std::mem::replace(end, now + symptom.quiet_seconds) <= now {
+                add_event(
+                    &mut self.recorded.own_events,
+                    millis,
+                    symptom.severity.notice(symptom.text),
+                );
+            }
+        }
+        if self.layout.is_none() && reading.facts.role != self.last.facts.role {
+            let text = format!("became a {}.", reading.facts.role.name());
+            add_event(&mut self.recorded.own_events, millis, Severity::Normal.notice(text));
+        }
+        (self.last, self.recorded.millis) = (reading, millis);
+    }
+
+    fn sample(&self, reading: &NodeReading, seconds: f32) -> Sample {
+        let rate = |count: &dyn Fn(&NodeReading) -> u64| {
+            count(reading).saturating_sub(count(&self.last)) as f32 / seconds
+        };
+        Sample {
+            time: 0,
+            hits: rate(&|node| node.hits),
+            misses: rate(&|node| node.misses),
+            writes: rate(&|node| node.writes),
+            evictions: rate(&|node| node.evictions),
+            errors: rate(&|node| {
+                node.writes_refused
+                    + node.writes_in_doubt
+                    + node.store_no_memory
+                    + node.forward_errors
+            }),
+            cores: rate(&|node| node.cpu_micros) / 1e6,
+            memory_bytes: reading.memory_bytes as f32,
+            limit_bytes: reading.limit_bytes as f32,
+            lag_millis: reading.lag_millis as f32,
+            latency: std::array::from_fn(|at| rate(&|node| node.latency.buckets[at])),
+        }
+    }
+
+    /// Records what has changed since the last topology.
+    pub fn record_layout(&mut self, layout: ClusterLayout, millis: u64) {
+        for notice in self.layout.iter().flat_map(|before| events::changes(before, &layout)) {
+            add_event(&mut self.recorded.cluster_events, millis, notice);
+        }
+        self.layout = Some(layout);
+    }
+
+    /// Reports the present state, and the samples and events of the last `seconds`.
+    pub fn report(&self, seconds: u32, millis: u64) -> MonitorReport {
+        // Counted from the last reading, so that late samples are not skipped.
+        let since = second(self.recorded.millis).saturating_sub(seconds);
+        let recent = |events: &VecDeque<Event>| {
+            events.iter().filter(|event| second(event.millis) >= since).cloned().collect()
+        };
+        let problems = SYMPTOMS
+            .iter()
+            .zip(self.episodes)
+            .filter(|(symptom, end)| symptom.severity > Severity::Normal && *end > second(millis));
+        MonitorReport {
+            millis,
+            facts: self.last.facts.clone(),
+            history: self.recorded.history.after(since),
+            own_events: recent(&self.recorded.own_events),
+            cluster_events: recent(&self.recorded.cluster_events),
+            problems: problems.map(|(symptom, _)| symptom.severity.notice(symptom.text)).collect(),
+            ..MonitorReport::default()
+        }
+    }
+}
+
+pub(crate) fn second(millis: u64) -> u32 {
+    (millis / 1000) as u32
+}
+
+pub(crate) fn add_event(events: &mut VecDeque<Event>, millis: u64, notice: Notice) {
+    let millis = events.back().map_or(millis, |last| millis.max(last.millis.saturating_add(1)));
+    if events.len() == EVENTS_MAX {
+        events.pop_front();
+    }
+    events.push_back(Event { millis, notice });
+}

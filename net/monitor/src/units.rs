@@ -1,0 +1,43 @@
+//! Numbers with units, for people.
+
+/// A count or a rate, such as `12.3 k`.
+pub fn count(value: f64) -> String {
+    scaled(value, 1000.0, &["", " k", " M", " G"])
+}
+
+pub fn bytes(value: f64) -> String {
+    scaled(value, 1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"])
+}
+
+pub fn micros(value: f64) -> String {
+    scaled(value, 1000.0, &[" µs", " ms", " s"])
+}
+
+pub fn percent(ratio: f64) -> String {
+    format!("{:.1} %", ratio * 100.0)
+}
+
+/// A duration in its largest unit.
+pub fn seconds(value: u64) -> String {
+    match value {
+        0..120 => format!("{value} s"),
+        120..7200 => format!("{} min", value / 60),
+        7200..172_800 => format!("{} h", value / 3600),
+        _ => format!("{} days", value / 86_400),
+    }
+}
+
+/// A number of slots.
+pub fn slots(count: u16) -> String {
+    if count == 1 { "1 slot".to_owned() } else { format!("{count} slots") }
+}
+
+fn scaled(mut value: f64, factor: f64, units: &[&str]) -> String {
+    let mut unit = 0;
+    while value >= 999.5 && unit + 1 < units.len() {
+        value /= factor;
+        unit += 1;
+    }
+    let decimals = usize::from(unit > 0 && value < 99.95);
+    format!("{value:.decimals$}{}", units[unit])
+}

@@ -1,0 +1,178 @@
+//! The values of `/metrics`. Most come from the replies to `stats`, as those of memcached_exporter
+//! do, so the two always agree. `net/monitor/src/metrics/table.txt` has the names.
+
+use std::cell::Cell;
+use std::fs;
+
+use ringcache_engine::EvictionAges;
+use ringcache_monitor::latency::{BOUNDS_MICROS, LatencySums};
+use ringcache_monitor::layout::{ClusterLayout, MemberLayout, ShownRole};
+use ringcache_monitor::metrics::{HistogramSeries, MetricSources, MetricsFormat, MetricsText};
+use ringcache_protocol::MEMCACHED_VERSION;
+use ringcache_protocol::wire::peek::CommandKind;
+use ringcache_uring::sys::{self, Resource};
+
+use crate::node::Node;
+use crate::{health, readings, stats};
+
+/// Produces the responses to scrapes.
+#[derive(Default)]
+pub(super) struct Exporter {
+    /// `cmd_set` at the last scrape, and the part of it that was not `cas`.
+    last_stores: Cell<(f64, f64)>,
+}
+
+impl Exporter {
+    /// Reads all metrics. This waits for the cluster thread, but for no worker.
+    pub(super) fn export(&self, node: &Node, format: MetricsFormat) -> String {
+        let mut replies = Vec::new();
+        for report in ["", "settings", "items", "slabs", "replication"] {
+            stats::report(node, node.clock.now(), report.as_bytes(), &mut replies);
+        }
+        let replies = String::from_utf8_lossy(&replies);
+        let mut sources = MetricSources::of_stats(&replies);
+        self.add_derived(node, &mut sources);
+        add_process(&mut sources);
+        let layout = readings::read_cluster(node);
+        let id = node.replication.as_ref().map(|replication| replication.node as u64);
+        let member = layout.as_ref().and_then(|layout| layout.member(id?));
+        if let Some(layout) = &layout {
+            add_cluster(layout, member, &mut sources);
+        }
+        let mut text = MetricsText::new(format, &sources);
+        write_labels(member.map_or_else(|| readings::role(node), |member| member.role), &mut text);
+        write_latency(node, &mut text);
+        write_eviction_ages(node, &mut text);
+        text.finish()
+    }
+
+    fn add_derived(&self, node: &Node, sources: &mut MetricSources<'_>) {
+        let stat = |name| sources.get(name).unwrap_or(0.0);
+        let compares = stat("cas_hits") + stat("cas_misses") + stat("cas_badval");
+        let unused = stat("total_malloced") - stat("bytes") - stat("ringcache_index_bytes");
+        for (name, value) in [
+            ("=up", 1.0),
+            ("=ready", health::check_ready(node).is_ok().into()),
+            ("=sets", self.sets(stat("cmd_set"), compares)),
+            ("=cpu", stat("rusage_user") + stat("rusage_system")),
+            ("=started", node.started.0.into()),
+            ("=reclaimable", unused.max(0.0)),
+        ] {
+            sources.set(name, value);
+        }
+        if let Some(millis) = sources.get("lag_ms") {
+            sources.set("=lag", millis / 1000.0);
+        }
+    }
+
+    /// The stores without a comparison. The counters are not read at the same instant, so their
+    /// difference can shrink, which Prometheus would take for a restart.
+    fn sets(&self, stores: f64, compares: f64) -> f64 {
+        let (last_stores, last_sets) = self.last_stores.get();
+        let was_reset = stores < last_stores;
+        let sets = (stores - compares).max(if was_reset { 0.0 } else { last_sets });
+        self.last_stores.set((stores, sets));
+        sets
+    }
+}
+
+fn add_process(sources: &mut MetricSources<'_>) {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let bytes = |name| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    };
+    // The size of the folder is the number of its entries. Listing them would take long.
+    let open_files = fs::metadata("/proc/self/fd").ok().map(|folder| folder.len());
+    for (name, value) in [
+        ("=resident", bytes("VmRSS:")),
+        ("=virtual", bytes("VmSize:")),
+        ("=open_files", open_files.filter(|count| *count > 0)),
+        ("=files_max", sys::limit(Resource::OpenFiles).ok().map(|limit| limit.now)),
+    ] {
+        if let Some(value) = value {
+            sources.set(name, value as f64);
+        }
+    }
+}
+
+fn add_cluster(
+    layout: &ClusterLayout,
+    member: Option<&MemberLayout>,
+    sources: &mut MetricSources<'_>,
+) {
+    let primary = member.filter(|member| member.role == ShownRole::Primary);
+    let up = layout.members.iter().filter(|member| member.is_up).count();
+    let progress = layout.moves.iter().filter_map(|moving| moving.progress);
+    for (name, value) in [
+        ("=epoch", layout.epoch),
+        ("=slots", primary.map_or(0, |primary| layout.slots_of(primary.group).into())),
+        ("=has_majority", layout.has_majority.into()),
+        ("=nodes_up", up as u64),
+        ("=nodes_down", (layout.members.len() - up) as u64),
+        ("=groups", layout.primaries().len() as u64),
+        ("=degraded_groups", layout.degraded_groups().len() as u64),
+        ("=unserved_slots", layout.unserved_slots().into()),
+        ("=moves", layout.moves.len() as u64),
+        ("=moving_slots", layout.moves.iter().map(|moving| u64::from(moving.count)).sum()),
+        ("=move_received", progress.clone().map(|progress| progress.received_bytes).sum()),
+        ("=move_expected", progress.map(|progress| progress.expected_bytes).sum()),
+    ] {
+        sources.set(name, value as f64);
+    }
+}
+
+fn write_labels(role: ShownRole, text: &mut MetricsText) {
+    for (name, help, label, value) in [
+        (
+            "memcached_version",
+            "The memcached release that the node follows.",
+            "version",
+            MEMCACHED_VERSION,
+        ),
+        ("ringcache_version", "The version of Ringcache.", "version", env!("CARGO_PKG_VERSION")),
+        ("ringcache_role", "The present role of the node.", "role", &role.name()),
+    ] {
+        text.info(name, help, &format!("{label}=\"{value}\""));
+    }
+}
+
+fn write_latency(node: &Node, text: &mut MetricsText) {
+    let series = CommandKind::ALL.map(|(kind, name)| {
+        let sums =
+            LatencySums::of(node.workers.iter().map(|worker| &worker.latency[kind as usize]));
+        let label = Some(format!("command=\"{name}\""));
+        HistogramSeries { label, counts: sums.buckets.into(), sum: sums.micros as f64 / 1e6 }
+    });
+    let help = "Time from receiving a request to sending its reply, estimated from samples.";
+    let bounds = BOUNDS_MICROS.map(|micros| micros as f64 / 1e6);
+    text.histograms("ringcache_command_duration_seconds", help, &bounds, &series);
+}
+
+fn write_eviction_ages(node: &Node, text: &mut MetricsText) {
+    let ages = node.engine.eviction_ages();
+    let series =
+        HistogramSeries { label: None, counts: ages.counts.into(), sum: ages.seconds as f64 };
+    let help = "How long evicted records had been unused.";
+    text.histograms(
+        "ringcache_eviction_age_seconds",
+        help,
+        &EvictionAges::BOUNDS.map(f64::from),
+        &[series],
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Exporter;
+
+    #[test]
+    fn the_number_of_sets_shrinks_only_after_a_reset() {
+        let exporter = Exporter::default();
+        let scrapes = [(10.0, 2.0), (10.0, 3.0), (12.0, 3.0), (1.0, 0.0)];
+        assert_eq!(
+            scrapes.map(|(stores, compares)| exporter.sets(stores, compares)),
+            [8.0, 8.0, 9.0, 1.0]
+        );
+    }
+}

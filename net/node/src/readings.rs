@@ -1,0 +1,126 @@
+//! Reads the counters of a node and the topology of its cluster, for `net/monitor`. No worker is
+//! involved.
+
+use ringcache_cluster::{ClusterNode, Handover, Member, Time, Topology, Transfer};
+use ringcache_monitor::latency::LatencySums;
+use ringcache_monitor::layout::{
+    ClusterLayout, MemberLayout, MoveProgress, OwnedSlots, ShownRole, SlotMove,
+};
+use ringcache_monitor::report::{NodeReading, NodeSummary};
+use ringcache_replication::role::Role;
+use ringcache_uring::sys;
+
+use crate::counters::Baseline;
+use crate::node::Node;
+use crate::stats;
+
+/// Reads the counters. `stats reset` does not affect them. Readiness is left to the caller, because
+/// its check needs the cluster thread.
+pub fn read_node(node: &Node) -> NodeReading {
+    let Baseline { counters, records } = Baseline::take(&node.workers, &node.engine);
+    let (commands, (user, system)) = (&counters.commands, sys::cpu_times());
+    let deletes = commands.delete_hits + commands.delete_misses;
+    let arithmetic =
+        commands.incr_hits + commands.incr_misses + commands.decr_hits + commands.decr_misses;
+    NodeReading {
+        hits: commands.get_hits,
+        misses: commands.get_misses,
+        writes: commands.cmd_set + commands.cmd_touch + deletes + arithmetic,
+        evictions: records.evictions,
+        flushes: commands.cmd_flush,
+        writes_refused: commands.writes_refused,
+        writes_in_doubt: counters.writes_in_doubt,
+        store_no_memory: commands.store_no_memory,
+        forward_errors: counters.forward_errors,
+        rejected_connections: counters.rejected_connections,
+        damaged_records: records.damaged,
+        cpu_micros: (user + system).as_micros() as u64,
+        memory_bytes: node.engine.memory_used(),
+        limit_bytes: node.engine.memory_limit(),
+        lag_millis: node
+            .replication
+            .as_ref()
+            .map_or(0, |links| stats::lag_millis(links, node.began.elapsed())),
+        latency: LatencySums::of(node.workers.iter().flat_map(|worker| &worker.latency)),
+        facts: NodeSummary {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            role: role(node),
+            uptime_seconds: node.began.elapsed().as_secs(),
+            workers: node.config.workers,
+            connections: counters.curr_connections,
+            records: records.items,
+            unready: None,
+        },
+    }
+}
+
+/// The node's role in replication. In a cluster it is a spare unless the topology says otherwise.
+pub fn role(node: &Node) -> ShownRole {
+    match node.replication.as_ref().map(|replication| replication.role()) {
+        _ if node.cluster.is_some() => ShownRole::Spare,
+        None => ShownRole::Standalone,
+        Some(Role::Primary) => ShownRole::Primary,
+        Some(Role::Replica) => ShownRole::Replica,
+        Some(Role::Peer) => ShownRole::Peer,
+    }
+}
+
+/// Asks the cluster thread for the topology. `None` if the node has none.
+pub fn read_cluster(node: &Node) -> Option<ClusterLayout> {
+    node.cluster.as_ref()?.call(|node, now| layout(node, now)).ok()?
+}
+
+fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
+    let topology = node.topology()?;
+    let ranges = topology.slots.ranges().map(|(range, group)| OwnedSlots {
+        first: range.first,
+        count: range.count,
+        group: group.map(|group| group.0),
+    });
+    Some(ClusterLayout {
+        id: format!("{:016x}", topology.cluster.0),
+        epoch: topology.epoch,
+        has_majority: !node.is_deaf(now) && !node.lacks_store(now),
+        replicas: topology.settings.replicas,
+        members: topology.nodes.iter().map(|member| member_layout(topology, member)).collect(),
+        ranges: ranges.collect(),
+        moves: topology
+            .handovers
+            .iter()
+            .filter_map(|handover| slot_move(node, handover, now))
+            .collect(),
+    })
+}
+
+fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
+    let group = topology.group_of(member.id);
+    MemberLayout {
+        id: member.id.0,
+        address: member.address.to_string(),
+        role: match group {
+            Some(group) if group.primary == member.id => ShownRole::Primary,
+            Some(_) => ShownRole::Replica,
+            None if member.is_witness => ShownRole::Witness,
+            None => ShownRole::Spare,
+        },
+        group: group.map(|group| group.id.0),
+        is_up: member.is_up,
+        is_in_sync: group.is_some_and(|group| group.in_sync.contains(&member.id)),
+    }
+}
+
+/// `None` for hand-overs that copy no records.
+fn slot_move(node: &ClusterNode, handover: &Handover, now: Time) -> Option<SlotMove> {
+    let Transfer::Slots { range, source, target, .. } = &handover.transfer else { return None };
+    let copied = node.copied(node.topology()?.group(*target)?.primary, handover.number, now);
+    Some(SlotMove {
+        number: handover.number,
+        first: range.first,
+        count: range.count,
+        from: (*source)?.0,
+        to: target.0,
+        progress: copied.map(|(received, expected, time)| {
+            MoveProgress::new(received, expected, time.as_secs_f64())
+        }),
+    })
+}

@@ -1,0 +1,213 @@
+//! `/metrics`, and the dashboard and rules of `docs/monitoring/` in a real Prometheus.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::admin::text;
+use crate::cluster::Nodes;
+use crate::http::{await_ready, await_value, exchange, get, http_port};
+use crate::server::{Connection, Directory, Server, peer_program};
+
+const RULES: &str = include_str!("../../docs/monitoring/rules.yml");
+const DASHBOARD: &str = include_str!("../../docs/monitoring/grafana.json");
+
+/// What dashboards and alerts for memcached_exporter read, such as Grafana's memcached mixin.
+const EXPORTER_SERIES: &str = r#"up uptime_seconds version{version="1.6.45"} current_bytes limit_bytes
+    commands_total{command="get",status="hit"} commands_total{command="set"} current_items items_total
+    items_evicted_total items_reclaimed_total current_connections max_connections connections_total
+    read_bytes_total written_bytes_total process_user_cpu_seconds_total process_system_cpu_seconds_total
+    slab_items_outofmemory_total{slab="1"}"#;
+
+/// The values of all series.
+fn scrape(server: &Server) -> HashMap<String, f64> {
+    let (_, body) = get(server, "/metrics", &[]);
+    let samples =
+        body.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(' '));
+    samples.map(|(series, value)| (series.to_owned(), value.parse().expect("a number"))).collect()
+}
+
+/// Stores and reads 10 MB of new records.
+fn load(client: &mut Connection, round: usize) {
+    for key in 0..500 {
+        client.ask(&format!("set {round}:{key} 0 0 20000\r\n{}", "x".repeat(20_000)));
+        client.ask(&format!("mg {round}:{key}"));
+    }
+}
+
+#[test]
+fn commands_and_evictions_are_counted() {
+    let server = Server::ringcached(&["--http", "-1", "-t", "2", "-m", "4"]);
+    let mut client = server.connect();
+    for command in ["set a 0 0 1\r\n1", "cas a 0 0 1 1\r\n2", "mg a", "get b", "get c", "incr a 1"]
+    {
+        client.ask(command);
+    }
+    let metrics = scrape(&server);
+    for (series, value) in [
+        (r#"memcached_commands_total{command="set",status="hit"}"#, 1.0),
+        (r#"memcached_commands_total{command="cas",status="badval"}"#, 1.0),
+        (r#"memcached_commands_total{command="get",status="miss"}"#, 2.0),
+        (r#"ringcache_command_duration_seconds_count{command="get"}"#, 3.0),
+        (r#"ringcache_command_duration_seconds_count{command="incr"}"#, 1.0),
+        (r#"ringcache_role{role="standalone"}"#, 1.0),
+    ] {
+        assert_eq!(metrics.get(series), Some(&value), "{series}");
+    }
+    load(&mut client, 0);
+    let evictions = || {
+        let metrics = scrape(&server);
+        [metrics["memcached_items_evicted_total"], metrics["ringcache_eviction_age_seconds_count"]]
+    };
+    await_value(evictions, |[all, by_age]| *all > 0.0 && all == by_age);
+}
+
+#[test]
+fn latency_includes_the_wait_for_another_node() {
+    let nodes = Nodes::formed(2, &["--http", "-1", "-t", "1"]);
+    let (key, server) = (nodes.key_of(1), &nodes.node(0).server);
+    let mut client = server.connect();
+    nodes.node(1).server.signal("STOP");
+    let state = || fs::read_to_string(format!("/proc/{}/status", nodes.node(1).server.pid()));
+    await_value(|| state().expect("it runs"), |state| state.contains("(stopped)"));
+    client.send(format!("mg {key}\r\n"));
+    await_value(|| scrape(server)["memcached_read_bytes_total"], |bytes| *bytes > 0.0);
+    std::thread::sleep(Duration::from_millis(100));
+    nodes.node(1).server.signal("CONT");
+    client.receive_line();
+    assert!(scrape(server)[r#"ringcache_command_duration_seconds_sum{command="get"}"#] >= 0.1);
+}
+
+/// Goal: no source in the table is misspelled, which would only leave its series out.
+#[test]
+fn every_series_of_the_table_exists() {
+    let nodes = Nodes::formed(1, &["--http", "-1"]);
+    let server = &nodes.node(0).server;
+    await_value(|| server.connect().ask("set a 0 0 1\r\nx"), |reply| reply == "STORED");
+    let metrics = scrape(server);
+    let table = include_str!("../../net/monitor/src/metrics/table.txt").lines();
+    for (series, _) in table.filter_map(|line| line.split_once(' ')) {
+        let is_optional =
+            ["#", "_tls_", "_upstream_", "_open_fds"].iter().any(|part| series.contains(part));
+        assert!(is_optional || metrics.contains_key(series), "{series}");
+    }
+}
+
+/// A Prometheus with the rules. Dropping it kills the process.
+struct Prometheus {
+    process: Child,
+    port: u16,
+    directory: Directory,
+}
+
+impl Prometheus {
+    fn start(nodes: &Nodes) -> Self {
+        let directory = Directory::create();
+        let targets = nodes.running().map(|node| format!("127.0.0.1:{}", http_port(&node.server)));
+        let job = json!({ "job_name": "cache", "static_configs": [{ "targets": targets.collect::<Vec<_>>() }] });
+        let global = json!({ "scrape_interval": "2s", "evaluation_interval": "1s" });
+        let config =
+            json!({ "global": global, "rule_files": ["rules.yml"], "scrape_configs": [job] });
+        for (name, text) in [("rules.yml", RULES), ("config.yml", &config.to_string())] {
+            fs::write(directory.path().join(name), text).expect("the folder is writable");
+        }
+        let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+        let address = free.expect("loopback has free ports");
+        let process = Command::new("prometheus")
+            .args(["--config.file=config.yml", "--storage.tsdb.path=data"])
+            .arg(format!("--web.listen-address={address}"))
+            .current_dir(directory.path())
+            .stderr(File::create(directory.path().join("log")).expect("the folder is writable"))
+            .spawn();
+        let prometheus =
+            Self { process: process.expect("it is installed"), port: address.port(), directory };
+        let log =
+            || fs::read_to_string(prometheus.directory.path().join("log")).unwrap_or_default();
+        await_value(log, |log| log.contains("ready to receive"));
+        prometheus
+    }
+
+    fn api(&self, path: &str) -> Value {
+        let (status, body) = exchange(self.port, &format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n"));
+        assert_eq!(status, 200, "{body}");
+        serde_json::from_str::<Value>(&body).expect("JSON")["data"].take()
+    }
+
+    fn has_data(&self, query: &str) -> bool {
+        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        list(&self.api(&format!("query?query={encoded}"))["result"])
+            .any(|series| series["value"][1] != "NaN")
+    }
+
+    fn await_data(&self, query: &str) {
+        await_value(|| (query, self.has_data(query)), |(_, has_data)| *has_data);
+    }
+}
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+/// The queries of all panels, with the variables that Grafana would insert.
+fn dashboard_queries() -> Vec<String> {
+    let filled = DASHBOARD.replace("$job", "cache").replace("$instance", ".+");
+    let dashboard: Value =
+        serde_json::from_str(&filled.replace("$__rate_interval", "5m")).expect("JSON");
+    let targets = list(&dashboard["panels"]).flat_map(|panel| list(&panel["targets"]));
+    targets.map(|target| target["expr"].as_str().expect("a query").to_owned()).collect()
+}
+
+#[test]
+fn every_panel_has_data_and_failures_raise_alerts() {
+    let Some(_) = peer_program("prometheus") else { return };
+    let mut nodes = Nodes::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1", "-m", "8"]);
+    nodes.running().for_each(|node| await_ready(&node.server));
+    let prometheus = Prometheus::start(&nodes);
+    prometheus.await_data("sum(up) == 4");
+    (0..3).for_each(|round| load(&mut nodes.node(0).server.connect(), round));
+    let mut queries = dashboard_queries();
+    assert!(queries.len() > 25, "{queries:?}");
+    queries.extend(EXPORTER_SERIES.split_whitespace().map(|series| format!("memcached_{series}")));
+    let rules = RULES.lines().filter(|line| !line.contains('#'));
+    let words = rules.flat_map(|line| line.split([' ', '(', ')', '[', '{']));
+    let names =
+        words.filter(|word| word.starts_with("ringcache_") || word.starts_with("memcached_"));
+    queries.iter().map(String::as_str).chain(names).for_each(|query| prometheus.await_data(query));
+    prometheus.await_data(r#"absent(ALERTS{alertname=~".*(Down|Degraded|NoMajority|Unserved)"})"#);
+    nodes.kill(3);
+    prometheus.await_data("memcached_up == 0");
+    prometheus.await_data(r#"count(ALERTS{alertname=~"RingcacheDown|RingcacheDegraded"}) == 2"#);
+    (1..3).for_each(|at| nodes.kill(at));
+    prometheus.await_data(r#"ALERTS{alertname="RingcacheNoMajority"}"#);
+    for rule in list(&prometheus.api("rules")["groups"]).flat_map(|group| list(&group["rules"])) {
+        assert_eq!(rule["health"], "ok", "{rule}");
+    }
+}
+
+/// Prometheus itself asks for OpenMetrics, so this covers the other format.
+#[test]
+fn promtool_finds_no_fault() {
+    let Some(promtool) = peer_program("promtool") else { return };
+    let (nodes, directory) = (Nodes::formed(1, &["--http", "-1"]), Directory::create());
+    let (server, path) = (&nodes.node(0).server, directory.path().join("metrics"));
+    server.connect().ask("set a 0 0 1\r\nx");
+    fs::write(&path, get(server, "/metrics", &[]).1).expect("the folder is writable");
+    let input = File::open(path).expect("it was just written");
+    let output = Command::new(promtool)
+        .args(["check", "metrics"])
+        .stdin(input)
+        .output()
+        .expect("it is installed");
+    assert!(output.status.success(), "{}", text(&output.stderr));
+}
