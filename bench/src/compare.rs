@@ -13,6 +13,7 @@ mod large;
 mod latency;
 mod memory;
 mod misses;
+mod monitoring;
 mod remote;
 pub mod report;
 pub mod requests;
@@ -83,6 +84,7 @@ const FAMILIES: &[&[Row]] = &[
     storm::ROWS,
     writes::ROWS,
     tls::ROWS,
+    monitoring::ROWS,
     scaling::ROWS,
 ];
 
