@@ -71,8 +71,8 @@ pub use record::{
     tombstone_of,
 };
 pub use shard::{
-    BackupTimes, ClockGap, Damaged, Evicted, InstallMode, Installed, LostRecord, Receive,
-    ScrubCursor, Scrubbed, Shard, SlotClear,
+    BackupTimes, ClockGap, Damaged, Evicted, InstallMode, Installed, KeyHistory, LostRecord,
+    Receive, RemovalCause, ScrubCursor, Scrubbed, Shard, SlotClear,
 };
 pub use shared::EngineOptions;
 pub use stats::{Counter, EvictionAges, ShardStats};

@@ -91,6 +91,12 @@ pub const MARKS_PER_STEP: usize = 2048;
 pub const SWEEP_KEYS: usize = 256;
 /// Evicted records that a shard remembers until the caller collects them.
 pub const EVICTED_MAX: usize = 1024;
+/// A shard remembers one removed key, in 8 bytes, for this many bytes of its memory at the start.
+pub const BYTES_PER_REMOVAL: u64 = 4096;
+/// The fewest removed keys that a shard remembers.
+pub const REMOVALS_MIN: u64 = 1 << 12;
+/// The most. A worker searches all of them in one turn.
+pub const REMOVALS_MAX: u64 = 1 << 18;
 /// Corrupted places that a shard remembers until the caller collects them.
 pub const DAMAGED_MAX: usize = 16 * 1024;
 /// Corrupted slabs that one pass over the index can clean up.

@@ -24,6 +24,7 @@ mod load;
 mod price;
 mod receive;
 mod reclaim;
+mod removals;
 mod save;
 mod scrub;
 mod store;
@@ -40,6 +41,7 @@ pub use clears::SlotClear;
 pub use damage::{Damaged, LostRecord};
 pub use install::{BackupTimes, ClockGap, InstallMode, Installed};
 pub use receive::Receive;
+pub use removals::{KeyHistory, RemovalCause};
 pub use scrub::{ScrubCursor, Scrubbed};
 
 use crate::hash::{KeyHash, ShardId};
@@ -55,6 +57,7 @@ use crate::shard::damage::Damage;
 use crate::shard::filling::Filling;
 use crate::shard::price::Prices;
 use crate::shard::reclaim::Job;
+use crate::shard::removals::Removals;
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{SlabId, Slabs};
 use crate::time::{Expiry, Now, Seconds};
@@ -138,6 +141,7 @@ pub(crate) struct Owner {
     pinned: Vec<(SlabNumber, u64)>,
     /// Records evicted since the last [`Shard::take_evicted`]; `None` if they are not collected.
     evicted: Option<Vec<Evicted>>,
+    removals: Removals,
     /// Number of changes that were ever logged.
     pub(crate) changes: u64,
     /// Version of the last logged change of a record in place.
@@ -185,6 +189,7 @@ impl Shard {
             waiting: VecDeque::new(),
             pinned: Vec::new(),
             evicted: None,
+            removals: Removals::new(&shared.options),
             changes: 0,
             touched: Version::ZERO,
             given: Version::ZERO,
@@ -343,6 +348,7 @@ impl Owner {
             RecordState::Deleted => None,
             RecordState::Expired | RecordState::Flushed => {
                 self.count_reclaimed(shared, view);
+                self.remember_removal(shared, write.hash, view, now);
                 self.end(shared, place, now);
                 None
             }

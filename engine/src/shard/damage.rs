@@ -197,7 +197,7 @@ impl Owner {
         }
         // Append it again: readers of the log may have skipped it because of a corrupted length.
         if !self.renew(shared, place, now) {
-            self.note_eviction(shared, place.location, now);
+            self.note_eviction(shared, view.hash(), place.location, now);
             self.end(shared, place, now);
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::index::Place;
 use crate::record::{Draft, RecordView, TOKEN_STALE};
-use crate::shard::Owner;
+use crate::shard::{Owner, RemovalCause};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
 use crate::write::{Delete, Outcome, Status, Write};
@@ -47,25 +47,26 @@ impl Owner {
     /// anyway.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
         if !shared.options.log_changes {
-            return self.take_key_out(shared, write);
+            return self.take_key_out(shared, write, now);
         }
         let tombstone = Draft::tombstone(self.clock.next(now.unix_millis), write.key, now);
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         if !has_room {
-            self.take_key_out(shared, write);
+            self.take_key_out(shared, write, now);
             has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         }
         // The open slab may have space although there is no memory for another one.
         let may_fit = has_room || shared.options.evictions;
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
-            self.take_key_out(shared, write);
+            self.take_key_out(shared, write, now);
             self.forget(tombstone.version);
         }
     }
 
-    fn take_key_out(&mut self, shared: &Shared, write: &Write<'_>) {
+    fn take_key_out(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
         if let Some(place) = self.find(shared, write.hash, write.key) {
+            self.removals.push(write.hash, RemovalCause::Deleted, now.wall);
             self.remove_key(shared, place);
         }
     }

@@ -44,7 +44,7 @@ impl Owner {
                 self.lose_unreadable(shared, &entry);
                 continue;
             }
-            self.note_eviction(shared, entry.location, now);
+            self.note_eviction(shared, read(entry.location), entry.location, now);
             self.log_removal(shared, entry.location);
             self.mark_dead(shared, entry.location);
         }

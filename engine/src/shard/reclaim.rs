@@ -9,13 +9,14 @@
 use std::sync::atomic::Ordering;
 
 use crate::expiry::ExpirySpan;
+use crate::hash::KeyHash;
 use crate::index::Place;
 use crate::limits::EVICTED_MAX;
 use crate::reader::{RecordState, state};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
 };
-use crate::shard::{Evicted, Owner};
+use crate::shard::{Evicted, Owner, RemovalCause};
 use crate::shared::Shared;
 use crate::slab::{Queue, SlabId, State};
 use crate::time::{Expiry, Now};
@@ -298,8 +299,8 @@ impl Owner {
     /// Decides what happens to one record of the job's slab.
     fn decide(&mut self, shared: &Shared, location: Location, now: Now, force: bool) {
         let view = RecordView::at(&shared.arena, location);
-        let index = &self.part(shared).index;
-        let Some(place) = self.index.find(index, view.hash(), |other| other == location) else {
+        let (index, hash) = (&self.part(shared).index, view.hash());
+        let Some(place) = self.index.find(index, hash, |other| other == location) else {
             return;
         };
         let state = state(view, self.flushed(shared), now);
@@ -307,6 +308,7 @@ impl Owner {
         match (state, job.purpose) {
             (RecordState::Expired | RecordState::Flushed, _) => {
                 self.count_reclaimed(shared, view);
+                self.remember_removal(shared, hash, view, now);
                 self.end(shared, place, now);
             }
             (_, Purpose::Sweep) => job.stays.include(view.expiry()),
@@ -314,13 +316,20 @@ impl Owner {
                 let queue = self.slabs.get(job.id).queue.when_cleaned();
                 self.carry(shared, place, queue, view.access(), now);
             }
-            (_, Purpose::Evict) => self.evict_or_keep(shared, place, now, force),
+            (_, Purpose::Evict) => self.evict_or_keep(shared, hash, place, now, force),
         }
     }
 
     /// Evicts a record at the end of a queue, or moves it to the main queue if its credit covers
     /// its price.
-    fn evict_or_keep(&mut self, shared: &Shared, place: Place, now: Now, force: bool) {
+    fn evict_or_keep(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        place: Place,
+        now: Now,
+        force: bool,
+    ) {
         let view = RecordView::at(&shared.arena, place.location);
         let queue = self.slabs.get(self.slab_of(shared, place.location)).queue.base();
         let price = self.prices.price(view.total() as u64);
@@ -342,21 +351,28 @@ impl Owner {
             return self.carry(shared, place, Queue::Main, access, now);
         }
         self.balance.count_eviction(queue);
-        self.index.remember_ghost(&self.part(shared).index, view.hash(), queue);
-        self.evict_record(shared, place, now);
+        self.index.remember_ghost(&self.part(shared).index, hash, queue);
+        self.evict_record(shared, hash, place, now);
     }
 
-    fn evict_record(&mut self, shared: &Shared, place: Place, now: Now) {
-        self.note_eviction(shared, place.location, now);
+    fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
+        self.note_eviction(shared, hash, place.location, now);
         self.end(shared, place, now);
     }
 
     /// Counts the eviction of a live record and reports it to observers. Tombstones do not count.
-    pub(super) fn note_eviction(&mut self, shared: &Shared, location: Location, now: Now) {
+    pub(super) fn note_eviction(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        location: Location,
+        now: Now,
+    ) {
         let view = RecordView::at(&shared.arena, location);
         if view.kind() == RecordKind::Tombstone {
-            return;
+            return self.remember_removal(shared, hash, view, now);
         }
+        self.removals.push(hash, RemovalCause::Evicted, now.wall);
         let counters = &self.part(shared).counters;
         counters.evictions.add(1);
         let age = view.idle_seconds(now.seconds);
@@ -401,7 +417,7 @@ impl Owner {
                     self.slabs.include_age(class, self.slabs.get(id).age);
                 }
             }
-            false if shared.options.evictions => self.evict_record(shared, place, now),
+            false if shared.options.evictions => self.evict_record(shared, view.hash(), place, now),
             false => self.job = None,
         }
     }

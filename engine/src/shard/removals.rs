@@ -1,0 +1,150 @@
+//! Remembers why keys were removed, so that an operator can ask why a read misses.
+//!
+//! The history is a ring of 8 bytes per removal. Adding to it is a sequential write without a cache
+//! miss. Only the rare question pays for the search.
+
+use std::collections::VecDeque;
+
+use crate::hash::KeyHash;
+use crate::limits::{BYTES_PER_REMOVAL, REMOVALS_MAX, REMOVALS_MIN};
+use crate::reader::{RecordRef, RecordState, state};
+use crate::record::{RecordKind, RecordView, TOKEN_EVICTED};
+use crate::shard::{Owner, Shard};
+use crate::shared::{EngineOptions, Shared};
+use crate::time::{Now, Seconds};
+
+/// Why a record no longer exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemovalCause {
+    /// By a delete, or by a set whose value could not be stored.
+    Deleted,
+    /// Its time to live ended.
+    Expired,
+    /// Its memory was needed.
+    Evicted,
+    /// By `flush_all`.
+    Flushed,
+}
+
+/// What a shard knows about a key.
+pub enum KeyHistory<'s> {
+    /// The key has a live record.
+    Present(RecordRef<'s>),
+    /// The last known removal of the key. Keys are remembered by 30 bits of their hash, so up to
+    /// one answer in 4,000 is about another key.
+    Removed {
+        /// Why it was removed.
+        cause: RemovalCause,
+        /// Unix time of the removal. `None` for an eviction that only the index remembers.
+        at: Option<Seconds>,
+    },
+    /// The key has no record, and none was removed for a [`RemovalCause`] since the shard was
+    /// opened.
+    NeverSeen,
+    /// The key has no record, and the shard has forgotten its oldest removals.
+    Unknown {
+        /// The number of removals that were searched.
+        remembered: usize,
+    },
+}
+
+/// The latest removals of a shard, the oldest first. Its memory is only touched as it fills.
+pub(super) struct Removals(VecDeque<Removal>);
+
+struct Removal {
+    /// The key's fingerprint, and the cause in the bits of `CAUSE_MASK`.
+    word: u32,
+    at: Seconds,
+}
+
+const CAUSE_MASK: u32 = 3;
+
+impl Removals {
+    pub(super) fn new(options: &EngineOptions) -> Self {
+        let wanted = options.memory_bytes / u64::from(options.shards) / BYTES_PER_REMOVAL;
+        Self(VecDeque::with_capacity(wanted.clamp(REMOVALS_MIN, REMOVALS_MAX) as usize))
+    }
+
+    /// Remembers a removal at the Unix time `at`. Never allocates.
+    #[inline]
+    pub(super) fn push(&mut self, hash: KeyHash, cause: RemovalCause, at: Seconds) {
+        if self.is_full() {
+            self.0.pop_front();
+        }
+        self.0.push_back(Removal { word: fingerprint(hash) | cause as u32, at });
+    }
+
+    fn is_full(&self) -> bool {
+        self.0.len() == self.0.capacity()
+    }
+
+    fn latest(&self, hash: KeyHash) -> Option<(RemovalCause, Seconds)> {
+        use RemovalCause::{Deleted, Evicted, Expired, Flushed};
+        let found = self.0.iter().rfind(|one| one.word & !CAUSE_MASK == fingerprint(hash))?;
+        Some(([Deleted, Expired, Evicted, Flushed][(found.word & CAUSE_MASK) as usize], found.at))
+    }
+}
+
+fn fingerprint(hash: KeyHash) -> u32 {
+    hash.0 as u32 & !CAUSE_MASK
+}
+
+impl Shard {
+    /// Tells what happened to a key of this shard. It does not count as an access. Cost: a scan of
+    /// at most 2 MiB.
+    pub fn history(&self, key: &[u8], now: Now) -> KeyHistory<'_> {
+        let (owner, shared, hash) = (&self.owner, &self.shared, KeyHash::of(key));
+        let place = owner.find(shared, hash, key);
+        let view = place.map(|place| RecordView::at(&shared.arena, place.location));
+        let removal = match view.filter(|view| shared.has_plausible_length(*view)) {
+            Some(view) if state(view, owner.flushed(shared), now) == RecordState::Alive => {
+                return KeyHistory::Present(RecordRef::new(shared, view));
+            }
+            Some(view) => Some(owner.removal_of(shared, view, now)),
+            None => owner.removals.latest(hash),
+        };
+        match removal {
+            Some((cause, at)) => KeyHistory::Removed { cause, at: Some(at) },
+            None if !owner.removals.is_full() => KeyHistory::NeverSeen,
+            None if owner.part(shared).index.find_ghost(hash).is_some() => {
+                KeyHistory::Removed { cause: RemovalCause::Evicted, at: None }
+            }
+            None => KeyHistory::Unknown { remembered: owner.removals.0.len() },
+        }
+    }
+}
+
+impl Owner {
+    /// Remembers a tombstone, or an expired or flushed record, that is about to leave the index.
+    pub(super) fn remember_removal(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        view: RecordView<'_>,
+        now: Now,
+    ) {
+        let (cause, at) = self.removal_of(shared, view, now);
+        self.removals.push(hash, cause, at);
+    }
+
+    /// Why and since when a record that is still in the index is not alive.
+    fn removal_of(
+        &self,
+        shared: &Shared,
+        view: RecordView<'_>,
+        now: Now,
+    ) -> (RemovalCause, Seconds) {
+        let seconds = |unix_millis: u64| Seconds((unix_millis / 1000) as u32);
+        if view.kind() == RecordKind::Tombstone {
+            let is_evicted = view.token() & TOKEN_EVICTED != 0;
+            let cause = if is_evicted { RemovalCause::Evicted } else { RemovalCause::Deleted };
+            (cause, seconds(view.version().unix_millis()))
+        } else if view.version() <= self.flushed(shared) {
+            (RemovalCause::Flushed, seconds(self.flushed(shared).unix_millis()))
+        } else {
+            // Clients can set an expiry in the past.
+            let stored = seconds(view.version().unix_millis());
+            (RemovalCause::Expired, Seconds(view.expiry().unix_seconds(now)).max(stored))
+        }
+    }
+}
