@@ -47,6 +47,8 @@ mod hash_seed;
 mod holdings;
 /// The port of `--http`: probes, access and attacks.
 mod http;
+/// Hot keys, lists of keys, and why a key is missing.
+mod inspection;
 /// A proxy that cuts links and corrupts their data.
 mod interference;
 /// Many connections, too many, idle ones, and ones that never read.

@@ -313,5 +313,9 @@ pub const WARM_WRITTEN_BYTES_MAX: u64 = 64 << 20;
 pub const NODE_SAMPLES_PER_SECOND: usize = 4096;
 /// Bounds of one worker's share of them.
 pub const WORKER_SAMPLES_PER_SECOND: RangeInclusive<usize> = 256..=1024;
+/// Records that a worker checks in one step of `ringctl keys`.
+pub const KEYS_STEP_RECORDS: usize = 256;
+/// How long another node may be silent during `ringctl keys` or `ringctl explain-miss`.
+pub const MEMBER_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The time that a report of hot keys covers.
 pub const HOT_WINDOW_SECONDS: usize = 5;

@@ -46,6 +46,15 @@ impl MemberConnection {
     ///
     /// Errors: the connection breaks or times out; the other node refuses the request.
     pub fn ask(&mut self, request: &AdminRequest) -> Result<Value, Failure> {
+        self.ask_streaming(request, |_| Ok(()))
+    }
+
+    /// As [`MemberConnection::ask`], and passes each line before the result to `receive`.
+    pub fn ask_streaming(
+        &mut self,
+        request: &AdminRequest,
+        mut receive: impl FnMut(AdminReply) -> Result<(), Failure>,
+    ) -> Result<Value, Failure> {
         let mut line = serde_json::to_vec(request).map_err(failure)?;
         line.push(b'\n');
         self.0.get_mut().write_all(&line).map_err(failure)?;
@@ -58,7 +67,7 @@ impl MemberConnection {
             match serde_json::from_slice(&line).map_err(failure)? {
                 AdminReply::Done { result } => return Ok(result),
                 AdminReply::Failed { reason } => return Err(Failure(reason)),
-                _ => {}
+                other => receive(other)?,
             }
         }
     }

@@ -6,6 +6,8 @@ use ringcache_monitor::overview::ChartQuery;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::keys::ListedKey;
+
 /// A command from an operator. Unknown fields are errors, so that no option is silently ignored;
 /// serde checks that only for variants with braces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +89,20 @@ pub enum AdminRequest {
         #[serde(default)]
         charts: ChartQuery,
     },
+    /// Sends the keys of the node or its cluster as [`AdminReply::Keys`], and returns a
+    /// [`ListingEnd`](super::keys::ListingEnd).
+    Keys {
+        /// The start of the keys, [escaped](crate::key_text).
+        #[serde(default)]
+        prefix: String,
+        /// Maximum number of keys.
+        limit: u64,
+    },
+    /// Returns a [`MissExplanation`](super::miss::MissExplanation).
+    ExplainMiss {
+        /// The key, [escaped](crate::key_text).
+        key: String,
+    },
     /// Returns the topology of the cluster as the node sees it.
     ClusterStatus {},
     /// Returns which node serves a key.
@@ -112,11 +128,16 @@ pub enum AdminRequest {
 }
 
 impl AdminRequest {
-    /// Whether the request only reads statistics, so that other nodes of the cluster may send it.
+    /// Whether the request changes nothing, so that other nodes of the cluster may send it.
     pub fn is_read_only(&self) -> bool {
         matches!(
             self,
-            Self::Status {} | Self::ClusterStatus {} | Self::Report { .. } | Self::Hot { .. }
+            Self::Status {}
+                | Self::ClusterStatus {}
+                | Self::Report { .. }
+                | Self::Hot { .. }
+                | Self::Keys { .. }
+                | Self::ExplainMiss { .. }
         )
     }
 }
@@ -131,6 +152,11 @@ pub enum AdminReply {
     Status {
         /// The same object as the result of `status`.
         status: Value,
+    },
+    /// A part of the result of `keys`.
+    Keys {
+        /// The next keys, if any were found.
+        keys: Vec<ListedKey>,
     },
     /// The last line of a successful command.
     Done {

@@ -13,6 +13,7 @@
 //! - `members`: read-only requests between the nodes of a cluster.
 //! - `monitor`: the history of this node, and the overview of its cluster.
 //! - `status`: the result of `status`.
+//! - `keys`, `miss`: the commands `keys` and `explain-miss`.
 //! - `cluster`: the commands of `ringctl cluster`.
 //! - `operator`: the commands about replication; `local_node` is this node's side of a comparison.
 //!
@@ -21,9 +22,11 @@
 
 mod backup;
 mod cluster;
+pub mod keys;
 pub mod local_node;
 pub mod members;
 pub mod messages;
+pub mod miss;
 pub mod monitor;
 pub mod operator;
 pub mod remote;
@@ -203,7 +206,11 @@ impl<'a> ProgressSink<'a> {
             return Ok(());
         }
         self.sent_at = Some(Instant::now());
-        say(self.stream, &AdminReply::Progress(report())).map_err(|_| ReceiverGone)
+        self.send(&AdminReply::Progress(report()))
+    }
+
+    fn send(&mut self, reply: &AdminReply) -> Result<(), ReceiverGone> {
+        say(self.stream, reply).map_err(|_| ReceiverGone)
     }
 }
 
@@ -258,6 +265,12 @@ fn execute(
             Ok(monitor::report(context, seconds, hot).encode().into())
         }
         AdminRequest::Overview { charts } => Ok(monitor::overview(context, &charts).to_json()),
+        AdminRequest::Keys { prefix, limit } => {
+            Ok(json!(keys::list(context, sink, &prefix, limit, origin != Origin::Member)?))
+        }
+        AdminRequest::ExplainMiss { key } => {
+            Ok(json!(miss::explain(context, &key, origin != Origin::Member)?))
+        }
         AdminRequest::ClusterStatus {} => cluster::show(context),
         AdminRequest::ClusterExplain { key } => cluster::explain(context, &key),
         AdminRequest::ClusterSet { name, value } => cluster::set(context, &name, &value),
@@ -284,9 +297,7 @@ fn watch(
 ) -> Result<Value, Failure> {
     let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
     while !context.node.stopping.load(Ordering::Relaxed) {
-        let stream = &mut *sink.stream;
-        say(stream, &AdminReply::Status { status: status::report(context) })
-            .map_err(|_| ReceiverGone)?;
+        sink.send(&AdminReply::Status { status: status::report(context) })?;
         thread::sleep(pause);
     }
     Ok(json!({ "stopping": true }))

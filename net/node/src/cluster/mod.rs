@@ -184,6 +184,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the current routes. Takes a lock, so workers use [`Cluster::newer_routes`].
+    pub fn routes(&self) -> Arc<Routes> {
+        Arc::clone(&self.lock_routes())
+    }
+
     /// Returns the routes if their version is not `known`. Cost: one load if it is.
     pub fn newer_routes(&self, known: u64) -> Option<(u64, Arc<Routes>)> {
         let version = self.version.load(Ordering::Acquire);

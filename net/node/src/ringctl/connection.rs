@@ -56,6 +56,9 @@ pub enum RequestError {
     /// The reply cannot be parsed, possibly because the node has another version.
     #[error("invalid reply from the node: {0}")]
     Answer(#[from] serde_json::Error),
+    /// The standard output cannot be written.
+    #[error("cannot write the output: {0}")]
+    Output(io::Error),
     /// The node refused the request or could not complete it.
     #[error("{0}")]
     Failed(String),
@@ -116,6 +119,7 @@ impl NodeConnection {
             match serde_json::from_slice(&line)? {
                 AdminReply::Progress(progress) => show.progress(&progress),
                 AdminReply::Status { status } => show.status(&status),
+                AdminReply::Keys { keys } => show.keys(&keys).map_err(RequestError::Output)?,
                 AdminReply::Done { result } => return Ok(result),
                 AdminReply::Failed { reason } => return Err(RequestError::Failed(reason)),
             }

@@ -3,11 +3,13 @@
 
 mod cluster;
 mod connection;
+mod inspect;
 mod remote;
 mod search;
 mod show;
 mod top;
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -20,6 +22,7 @@ use serde_json::Value;
 
 use cluster::ClusterCommand;
 use connection::{NodeConnection, RequestError};
+use inspect::InspectCommand;
 use remote::Remote;
 use show::Show;
 
@@ -49,6 +52,8 @@ enum Command {
     Status,
     /// Show the whole cluster live: nodes, moves, charts, hot keys and events
     Top(top::Top),
+    #[command(flatten)]
+    Inspect(InspectCommand),
     /// Make a replica the primary
     Promote {
         /// Promote even if the replica's full copy is incomplete
@@ -116,6 +121,7 @@ impl Command {
         Ok(match self {
             Command::Status => AdminRequest::Status {},
             Command::Top(top) => top.request(),
+            Command::Inspect(command) => command.request(),
             Command::Promote { force, mode } => {
                 AdminRequest::Promote { force: *force, mode: mode.clone() }
             }
@@ -194,9 +200,14 @@ fn main() -> ExitCode {
         Ok(result) => {
             match &cli.command {
                 Command::Cluster(_) => show.cluster(&result),
+                Command::Inspect(command) => show.inspection(command, &result),
                 _ => show.result(&result),
             }
             if result["equal"] == false { ExitCode::from(EXIT_DIFFERS) } else { ExitCode::SUCCESS }
+        }
+        // A reader such as `head` has all that it wants.
+        Err(RequestError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {
+            ExitCode::SUCCESS
         }
         Err(trouble) => fail(&trouble, &show),
     }

@@ -1,14 +1,16 @@
 //! Output for the operator: a progress bar on a terminal, and results as text or JSON.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::io::{self, IsTerminal, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use ringcache_node::admin::keys::ListedKey;
 use ringcache_node::admin::messages::ProgressLine;
 use serde_json::{Value, json};
 
 use crate::cluster;
 use crate::connection::RequestError;
+use crate::inspect::{InspectCommand, KEYS_HEADER, key_row};
 
 /// Redraws of the progress bar per second.
 const REDRAWS_HZ: u8 = 10;
@@ -17,12 +19,13 @@ const REDRAWS_HZ: u8 = 10;
 pub struct Show {
     json: bool,
     bar: OnceCell<ProgressBar>,
+    has_keys_header: Cell<bool>,
 }
 
 impl Show {
     /// Creates an output in JSON or as text.
     pub fn new(json: bool) -> Self {
-        Self { json, bar: OnceCell::new() }
+        Self { json, bar: OnceCell::new(), has_keys_header: Cell::new(false) }
     }
 
     /// Updates the progress bar. Does nothing if stderr is not a terminal.
@@ -45,6 +48,25 @@ impl Show {
         }
         bar.set_message(progress.phase.clone());
         bar.set_position(progress.done_bytes);
+    }
+
+    /// Prints a part of a list of keys, one per line.
+    pub fn keys(&self, keys: &[ListedKey]) -> io::Result<()> {
+        let is_first = !self.json && !keys.is_empty() && !self.has_keys_header.replace(true);
+        let mut text = String::from(if is_first { KEYS_HEADER } else { "" });
+        let line = |key| if self.json { format!("{}\n", json!(key)) } else { key_row(key) };
+        text.extend(keys.iter().map(line));
+        io::stdout().write_all(text.as_bytes())
+    }
+
+    /// Prints the result of a command that looks at keys.
+    pub fn inspection(&self, command: &InspectCommand, result: &Value) {
+        match command.describe(result).filter(|_| !self.json) {
+            // Scripts must not take the remark after a list for a key.
+            Some(remark) if matches!(command, InspectCommand::Keys { .. }) => eprint!("{remark}"),
+            Some(text) => drop(io::stdout().write_all(text.as_bytes())),
+            None => self.result(result),
+        }
     }
 
     /// Prints one report of `watch`.

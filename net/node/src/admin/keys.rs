@@ -1,0 +1,165 @@
+//! `ringctl keys`: lists the keys of a node or of its whole cluster.
+//!
+//! Keys are sent in batches while the workers scan their shards in short steps, so memory does not
+//! grow with the limit. A batch may be empty: it shows that the scan is alive, and fails if the
+//! operator has disconnected.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ringcache_engine::limits::SLOTS;
+use ringcache_engine::{Now, RecordRef, Slot, SlotCursor};
+use serde::{Deserialize, Serialize};
+
+use super::members::MemberConnection;
+use super::messages::{AdminReply, AdminRequest};
+use super::{AdminContext, Failure, ProgressSink};
+use crate::cluster::routes::{Destination, Routes};
+use crate::key_text::{escape, unescape};
+use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
+use crate::tasks::ShardContext;
+
+/// A live record without its value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedKey {
+    /// The key, as [`escape`] returns it.
+    pub key: String,
+    /// Length of the value.
+    pub value_bytes: usize,
+    /// Time until it expires; `None`: never.
+    pub ttl_seconds: Option<u32>,
+    /// Time since its last access.
+    pub idle_seconds: u32,
+}
+
+impl ListedKey {
+    pub(super) fn of(record: &RecordRef<'_>, now: Now) -> Self {
+        Self {
+            key: escape(record.key()),
+            value_bytes: record.value().len(),
+            ttl_seconds: record.expiry().left(now),
+            idle_seconds: record.idle_seconds(now.seconds),
+        }
+    }
+}
+
+/// The result of a listing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListingEnd {
+    /// Number of keys that were sent.
+    pub listed: u64,
+    /// Whether more keys match than the limit allows.
+    pub has_more: bool,
+}
+
+/// Sends up to `limit` keys that start with `prefix`. In a cluster, these are the keys that this
+/// node serves, and with `asks_others` those of all other primaries.
+///
+/// Errors: a part of the cluster cannot be listed; the operator has disconnected.
+pub(super) fn list(
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+    prefix: &str,
+    limit: u64,
+    asks_others: bool,
+) -> Result<ListingEnd, Failure> {
+    let routes = context.node.cluster.as_ref().map(|cluster| cluster.routes());
+    let filter = Arc::new(Filter { prefix: unescape(prefix), routes: routes.clone() });
+    let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
+    if routes.as_ref().is_none_or(|routes| !routes.served.is_empty()) {
+        (0..context.tasks.workers()).try_for_each(|shard| listing.scan(shard, &filter))?;
+    }
+    let Some(routes) = routes else { return Ok(listing.end) };
+    for owner in routes.owners.iter().filter(|_| asks_others) {
+        listing.relay(&owner.address, prefix).map_err(|reason| {
+            Failure(format!("the list is incomplete: {}: {reason}", owner.address))
+        })?;
+    }
+    if !listing.end.has_more && !is_stable(context, &routes) {
+        let why = "the list may be incomplete, because slots have changed their node or have none";
+        return Err(Failure(why.to_owned()));
+    }
+    Ok(listing.end)
+}
+
+/// Whether each slot had a node in `before`, and still has the same one.
+fn is_stable(context: &AdminContext, before: &Routes) -> bool {
+    let Some(cluster) = &context.node.cluster else { return true };
+    let after = cluster.routes();
+    (0..SLOTS as u16).map(Slot).all(|slot| {
+        matches!(before.destination(slot), Destination::Here | Destination::Node(_))
+            && before.destination(slot) == after.destination(slot)
+    })
+}
+
+struct Filter {
+    prefix: Vec<u8>,
+    /// A node of a cluster also has records that it does not serve: as a replica, and during moves.
+    routes: Option<Arc<Routes>>,
+}
+
+impl Filter {
+    /// Returns the matches among the next [`KEYS_STEP_RECORDS`] records.
+    fn step(&self, cursor: &mut SlotCursor, worker: &ShardContext<'_>) -> Vec<ListedKey> {
+        let (mut keys, mut visited) = (Vec::new(), 0);
+        cursor.visit(worker.shard, worker.now, |record| {
+            if record.key().starts_with(&self.prefix)
+                && self.routes.as_ref().is_none_or(|routes| routes.served.has(record.slot()))
+            {
+                keys.push(ListedKey::of(&record, worker.now));
+            }
+            visited += 1;
+            visited < KEYS_STEP_RECORDS
+        });
+        keys
+    }
+}
+
+struct Listing<'a, 's> {
+    context: &'a AdminContext,
+    sink: &'a mut ProgressSink<'s>,
+    limit: u64,
+    end: ListingEnd,
+}
+
+impl Listing<'_, '_> {
+    fn scan(&mut self, shard: u16, filter: &Arc<Filter>) -> Result<(), Failure> {
+        let (mut cursor, mut sent_at) = (SlotCursor::all(), Instant::now());
+        while !cursor.is_done() && !self.end.has_more {
+            let filter = Arc::clone(filter);
+            let step =
+                move |worker: &mut ShardContext<'_>| (filter.step(&mut cursor, worker), cursor);
+            let keys;
+            (keys, cursor) = self.context.tasks.run_on(shard, step)?;
+            let is_due = sent_at.elapsed() >= Duration::from_millis(ADMIN_PROGRESS_MILLIS);
+            if is_due || !keys.is_empty() {
+                self.send(keys)?;
+                sent_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    fn relay(&mut self, address: &str, prefix: &str) -> Result<(), Failure> {
+        if self.end.has_more {
+            return Ok(());
+        }
+        // One more than fits, to learn whether there are more.
+        let limit = (self.limit - self.end.listed).saturating_add(1);
+        let request = AdminRequest::Keys { prefix: prefix.to_owned(), limit };
+        let mut connection = MemberConnection::open(self.context, address, MEMBER_SILENCE_MAX)?;
+        let pass_on = |reply| match reply {
+            AdminReply::Keys { keys } => self.send(keys),
+            _ => Ok(()),
+        };
+        connection.ask_streaming(&request, pass_on).map(drop)
+    }
+
+    fn send(&mut self, mut keys: Vec<ListedKey>) -> Result<(), Failure> {
+        let room = (self.limit - self.end.listed) as usize;
+        self.end.has_more |= keys.len() > room;
+        keys.truncate(room);
+        self.end.listed += keys.len() as u64;
+        Ok(self.sink.send(&AdminReply::Keys { keys })?)
+    }
+}

@@ -1,0 +1,178 @@
+//! The commands that look at keys, and their results as text: `hot`, `keys` and `explain-miss`.
+
+use clap::{Subcommand, ValueEnum};
+use ringcache_node::admin::keys::{ListedKey, ListingEnd};
+use ringcache_node::admin::messages::AdminRequest;
+use ringcache_node::admin::miss::{KeyState, MissExplanation};
+use ringcache_node::traffic::{HotEntry, HotReport};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The first line of a list of keys. The key comes last, because its width is unknown.
+pub const KEYS_HEADER: &str = "     BYTES       TTL      IDLE  KEY\n";
+
+/// A command that looks at keys.
+#[derive(Subcommand)]
+pub enum InspectCommand {
+    /// Show the node's busiest keys and prefixes of the last 5 seconds, estimated from samples
+    Hot {
+        /// What to rank by
+        #[arg(long, value_enum, default_value_t = Measure::Requests, value_name = "MEASURE")]
+        by: Measure,
+        /// Rows of each table
+        #[arg(long, default_value_t = 10, value_name = "N")]
+        limit: usize,
+    },
+    /// List the keys of the node, or of its whole cluster, in no particular order
+    Keys {
+        /// Only keys that start with this text; \xNN is any byte
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Stop after this many keys; 0 lists all
+        #[arg(long, default_value_t = 100, value_name = "N")]
+        limit: u64,
+    },
+    /// Tell whether a key was evicted, has expired, was deleted or flushed, or was never seen
+    ExplainMiss {
+        /// The key; \xNN is any byte
+        key: String,
+    },
+}
+
+/// What hot keys are ranked by.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Measure {
+    Requests,
+    Bytes,
+}
+
+impl InspectCommand {
+    /// The request to the node.
+    pub fn request(&self) -> AdminRequest {
+        match self {
+            Self::Hot { limit, .. } => AdminRequest::Hot { limit: *limit },
+            Self::Keys { prefix, limit } => AdminRequest::Keys {
+                prefix: prefix.clone().unwrap_or_default(),
+                limit: if *limit == 0 { u64::MAX } else { *limit },
+            },
+            Self::ExplainMiss { key } => AdminRequest::ExplainMiss { key: key.clone() },
+        }
+    }
+
+    /// The result as text; `None` if it has an unknown form.
+    pub fn describe(&self, result: &Value) -> Option<String> {
+        Some(match self {
+            Self::Hot { by, .. } => hot_tables(&HotReport::deserialize(result).ok()?, *by),
+            Self::Keys { .. } => match ListingEnd::deserialize(result).ok()? {
+                ListingEnd { has_more: true, .. } => "More keys match: raise --limit.\n".to_owned(),
+                ListingEnd { listed: 0, .. } => "No key matches.\n".to_owned(),
+                ListingEnd { .. } => String::new(),
+            },
+            Self::ExplainMiss { .. } => explanation(&MissExplanation::deserialize(result).ok()?),
+        })
+    }
+}
+
+fn hot_tables(report: &HotReport, by: Measure) -> String {
+    let HotReport { seconds, requests_per_second: requests, bytes_per_second: bytes, .. } = *report;
+    if requests == 0.0 {
+        return format!(
+            "This node has executed no request in the last {seconds:.0} s. In a cluster, requests \
+             count at the primary of their key.\n"
+        );
+    }
+    let mut text = format!(
+        "{} requests/s and {} bytes/s in the last {seconds:.0} s\n",
+        rate(requests),
+        rate(bytes)
+    );
+    if report.keys.by_requests.is_empty() {
+        text += "\nNo single key stands out.\n";
+    }
+    for (title, ranking) in [("KEY", &report.keys), ("PREFIX", &report.prefixes)] {
+        let entries = match by {
+            Measure::Requests => &ranking.by_requests,
+            Measure::Bytes => &ranking.by_bytes,
+        };
+        if !entries.is_empty() {
+            text += &format!("\nREQUESTS/S  SHARE  ERROR  WRITES  BYTES/S  SHARE  {title}\n");
+            text.extend(entries.iter().map(|entry| hot_row(entry, report)));
+        }
+    }
+    text
+}
+
+fn hot_row(entry: &HotEntry, all: &HotReport) -> String {
+    format!(
+        "{:>10} {:>5.1}% {:>5.0}% {:>6.0}% {:>8} {:>5.1}%  {}\n",
+        rate(entry.requests_per_second),
+        100.0 * entry.requests_per_second / all.requests_per_second,
+        100.0 * entry.relative_error,
+        100.0 * entry.writes_per_second / entry.requests_per_second,
+        rate(entry.bytes_per_second),
+        100.0 * entry.bytes_per_second / all.bytes_per_second,
+        entry.name
+    )
+}
+
+fn rate(number: f64) -> String {
+    let units = [(1e9, "G"), (1e6, "M"), (1e3, "k")];
+    let (unit, suffix) = units.into_iter().find(|(unit, _)| number >= *unit).unwrap_or((1.0, ""));
+    format!("{:.1}{suffix}", number / unit)
+}
+
+/// A row below [`KEYS_HEADER`].
+pub fn key_row(listed: &ListedKey) -> String {
+    let ttl = listed.ttl_seconds.map_or("-".to_owned(), duration);
+    let idle = duration(listed.idle_seconds);
+    format!("{:>10}  {ttl:>8}  {idle:>8}  {}\n", listed.value_bytes, listed.key)
+}
+
+fn duration(seconds: u32) -> String {
+    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3600 => format!("{minutes}m{:02}s", seconds % 60),
+        3600..86_400 => format!("{hours}h{:02}m", minutes % 60),
+        _ => format!("{}d{:02}h", hours / 24, hours % 24),
+    }
+}
+
+fn explanation(answer: &MissExplanation) -> String {
+    let ago = |seconds: &Option<u32>| {
+        seconds.map_or("at an unknown time".to_owned(), |seconds| duration(seconds) + " ago")
+    };
+    let state = match &answer.state {
+        KeyState::Present { record } => format!(
+            "is in the cache: {} bytes, last used {} ago, {}",
+            record.value_bytes,
+            duration(record.idle_seconds),
+            record.ttl_seconds.map_or("no expiry".to_owned(), |ttl| duration(ttl) + " to live"),
+        ),
+        KeyState::Deleted { seconds_ago } => {
+            format!("was deleted {}, by a delete or by a set that failed", ago(seconds_ago))
+        }
+        KeyState::Expired { seconds_ago } => format!("expired {}", ago(seconds_ago)),
+        KeyState::Evicted { seconds_ago } => {
+            format!("was evicted {}, because its memory was needed", ago(seconds_ago))
+        }
+        KeyState::Flushed { seconds_ago } => {
+            format!("was removed by flush_all {}", ago(seconds_ago))
+        }
+        KeyState::NeverSeen => {
+            format!("was never seen since the node started {} ago", duration(answer.uptime_seconds))
+        }
+        KeyState::Unknown { remembered } => format!(
+            "was never seen, or was removed before the last {remembered} removals of its shard"
+        ),
+    };
+    let mut text = format!("{} {state}.\n", answer.key);
+    if let Some(slot) = answer.slot {
+        let node = answer.node.as_deref().unwrap_or("this node");
+        text += &format!("Its slot {slot} is served by {node}.\n");
+        if matches!(answer.state, KeyState::NeverSeen | KeyState::Unknown { .. }) {
+            text += "If the slot has moved or its node has failed, earlier events are unknown.\n";
+        }
+    }
+    text
+}
