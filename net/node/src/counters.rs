@@ -83,6 +83,8 @@ counters! {
     looks_paid,
     /// Writes whose result is in doubt, because replicas did not confirm them in time.
     writes_in_doubt,
+    /// Bytes of links that the kernel has sent without copying them.
+    zero_copy_bytes,
     /// Writes sent to other workers, and their batches.
     mesh_writes,
     mesh_batches,

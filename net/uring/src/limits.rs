@@ -15,6 +15,13 @@ pub const RECEIVE_BUFFERS_WHOLE: u16 = 256;
 /// Pieces of memory in one send; `UIO_MAXIOV` of the kernel is 1024.
 pub const SEND_PIECES_MAX: usize = 64;
 
+/// Sizes of zero-copy sends. For less, copying is cheaper than pinning the pages. Pinned pages
+/// count towards the limit for locked memory, which is usually 8 MiB.
+pub const ZERO_COPY_BYTES: std::ops::RangeInclusive<usize> = 16 << 10..=2 << 20;
+
+/// Zero-copy sends of a connection that may wait for their acknowledgement. More are copied.
+pub const ZERO_COPY_SENDS_MAX: usize = 4;
+
 /// Size of one receive buffer of a ring.
 pub const RECEIVE_BUFFER_BYTES: usize = 16 * 1024;
 

@@ -21,8 +21,8 @@ pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
     lines.line("history", histories.current);
     lines.line("refuses_empty_primary", u8::from(replication.refuses_empty()));
     write_links(replication, node.began.elapsed(), lines);
-    write_totals(replication, lines);
     let counters = Baseline::take(&node.workers, &node.engine).counters;
+    write_totals(replication, counters.zero_copy_bytes, lines);
     lines.line("writes_refused", counters.commands.writes_refused);
     lines.line("writes_in_doubt", counters.writes_in_doubt);
 }
@@ -60,7 +60,7 @@ fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
 }
 
 /// Writes the totals of all links since the start.
-fn write_totals(replication: &Replication, lines: &mut Lines<'_>) {
+fn write_totals(replication: &Replication, zero_copy_bytes: u64, lines: &mut Lines<'_>) {
     let totals = replication.totals();
     lines.line("lag_p50_ms", totals.lag_millis(500));
     lines.line("lag_p99_ms", totals.lag_millis(990));
@@ -69,9 +69,9 @@ fn write_totals(replication: &Replication, lines: &mut Lines<'_>) {
     lines.line("record_bytes", totals.record_bytes);
     let amplification = totals.sent_bytes as f64 / totals.record_bytes.max(1) as f64;
     lines.line("amplification", format_args!("{amplification:.3}"));
-    // Batches are copied to compute their checksums, and large values are sent by plain vectored
-    // sends (decisions/0015).
-    lines.line("copied_percent", 100);
+    lines.line("zero_copy_bytes", zero_copy_bytes);
+    let saved_percent = zero_copy_bytes.saturating_mul(100) / totals.sent_bytes.max(1);
+    lines.line("copied_percent", 100 - saved_percent.min(100));
     lines.line("resumes", totals.resumes);
     for (cause, count) in Cause::ALL.iter().zip(totals.copies) {
         lines.line(&format!("full_copies_{}", cause.name()), count);

@@ -5,6 +5,7 @@
 
 use std::mem;
 use std::os::fd::OwnedFd;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use ringcache_engine::Version;
@@ -57,7 +58,8 @@ impl LinkConnections {
         admitted: Option<AdmittedNode>,
         driver: &mut Driver,
     ) {
-        let connection = PeerConnection::open(socket, channel, connection_id(link), driver);
+        let mut connection = PeerConnection::open(socket, channel, connection_id(link), driver);
+        connection.zero_copy = Some(Rc::default());
         let place = link.place as usize;
         if place == self.open.len() {
             self.open.push(None);
@@ -217,6 +219,8 @@ impl Worker {
         let link = link_id(connection_id);
         let connection = connections.find(link);
         connection.handle_sent(connection_id, outgoing, result, &mut self.driver);
+        let saved = connection.zero_copy.as_ref().map_or(0, |state| state.take_saved_bytes());
+        self.local.counters().zero_copy_bytes.add(saved);
         if let Some(reason) = connection.ending() {
             state.handle_failure(link, reason);
         }

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
 
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::driver::{Driver, Outgoing, Received};
+use ringcache_uring::driver::{Driver, Outgoing, Received, ZeroCopy};
 use ringcache_uring::sys;
 
 use super::connections::Receiving;
@@ -24,6 +25,8 @@ pub(super) struct PeerConnection {
     /// A buffer for reuse.
     spare: Option<Box<Outgoing>>,
     flight: Option<u32>,
+    /// Set for connections that send records in bulk.
+    pub zero_copy: Option<Rc<ZeroCopy>>,
     receiving: Receiving,
     /// The reason why it is closing. It is closed when its kernel requests have completed.
     ending: Option<String>,
@@ -39,7 +42,15 @@ impl PeerConnection {
     ) -> Self {
         driver.receive(connection_id, socket.as_fd());
         let sealed = channel.map(|channel| Box::new(Sealed::new(channel)));
-        Self { socket, sealed, spare: None, flight: None, receiving: Receiving::On, ending: None }
+        Self {
+            socket,
+            sealed,
+            spare: None,
+            flight: None,
+            zero_copy: None,
+            receiving: Receiving::On,
+            ending: None,
+        }
     }
 
     /// Starts to close the connection. Only the first reason is kept.
@@ -122,8 +133,20 @@ impl PeerConnection {
         if self.flight.is_none()
             && let Some(outgoing) = self.next_outgoing(output)
         {
-            self.flight = Some(driver.send(connection_id, self.socket.as_fd(), outgoing, false));
+            self.start_send(connection_id, outgoing, driver);
         }
+    }
+
+    fn start_send(
+        &mut self,
+        connection_id: ConnectionId,
+        outgoing: Box<Outgoing>,
+        driver: &mut Driver,
+    ) {
+        self.flight = Some(match &self.zero_copy {
+            Some(state) => driver.send_bulk(connection_id, self.socket.as_fd(), outgoing, state),
+            None => driver.send(connection_id, self.socket.as_fd(), outgoing, false),
+        });
     }
 
     /// Takes the next data to send.
@@ -149,8 +172,7 @@ impl PeerConnection {
         self.flight = None;
         match result {
             Ok(_) | Err(libc::EAGAIN | libc::EINTR) if outgoing.left() > 0 && !self.is_ending() => {
-                self.flight =
-                    Some(driver.send(connection_id, self.socket.as_fd(), outgoing, false));
+                self.start_send(connection_id, outgoing, driver);
                 return;
             }
             Ok(_) | Err(libc::EAGAIN | libc::EINTR) => {}
@@ -180,6 +202,9 @@ impl PeerConnection {
 
     /// Closes the socket and returns the reason. Requires [`PeerConnection::is_quiet`].
     pub fn close(self, driver: &mut Driver) -> String {
+        if self.zero_copy.as_ref().is_some_and(|state| state.has_pinned()) {
+            self.discard_unsent();
+        }
         driver.close(self.socket);
         self.ending.expect("a connection is only closed after `end`")
     }

@@ -10,6 +10,7 @@ mod places;
 mod support;
 mod tag;
 mod uring;
+mod zero_copy;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,6 +19,7 @@ pub use datagram::OutgoingDatagram;
 pub use outgoing::Outgoing;
 pub use support::{UnsupportedMachine, check};
 pub use uring::{Chunk, Driver};
+pub use zero_copy::ZeroCopy;
 
 use ringcache_engine::IncomingRecord;
 

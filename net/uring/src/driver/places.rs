@@ -29,8 +29,8 @@ impl<T> Places<T> {
     }
 
     /// The value at an index, if there is one.
-    pub fn find(&self, place: u32) -> Option<&T> {
-        self.values.get(place as usize)?.as_deref()
+    pub fn find(&mut self, place: u32) -> Option<&mut T> {
+        self.values.get_mut(place as usize)?.as_deref_mut()
     }
 
     /// Removes the value and frees its index.

@@ -20,6 +20,8 @@ pub enum Tag {
     Receive(ConnectionId),
     /// Sending the replies at this index.
     Send(u32),
+    /// Sending the bytes at this index without a copy, which completes twice.
+    SendZeroCopy(u32),
     /// Another worker woke this one.
     Woken,
     /// A thread without a ring has signalled the worker's eventfd.
@@ -57,6 +59,7 @@ impl Tag {
             Tag::ReceiveDatagrams(socket) => (8, socket, 0),
             Tag::SendDatagram(flight) => (9, flight, 0),
             Tag::ReceiveValue(place) => (10, place, 0),
+            Tag::SendZeroCopy(flight) => (11, flight, 0),
         };
         debug_assert!(place < PLACES_MAX, "places have 28 bits");
         kind << KIND_SHIFT | u64::from(place) << PLACE_SHIFT | u64::from(generation)
@@ -77,6 +80,7 @@ impl Tag {
             8 => Tag::ReceiveDatagrams(place),
             9 => Tag::SendDatagram(place),
             10 => Tag::ReceiveValue(place),
+            11 => Tag::SendZeroCopy(place),
             kind => panic!("a completion of kind {kind}, which no request has"),
         }
     }
@@ -103,6 +107,7 @@ mod tests {
             Tag::ReceiveDatagrams(2),
             Tag::SendDatagram(3),
             Tag::ReceiveValue(4),
+            Tag::SendZeroCopy(5),
         ];
         for tag in tags {
             assert_eq!(Tag::from_bits(tag.to_bits()), tag);

@@ -5,11 +5,12 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::uring::buffers::Buffering;
-use super::{Completion, Driver, Outgoing, Received, Wait};
+use super::{Completion, Driver, Outgoing, Received, Wait, ZeroCopy};
 use crate::connection::ConnectionId;
 use crate::limits::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS_WHOLE};
 use crate::wakers::Wakers;
@@ -296,4 +297,43 @@ fn completions_of_prompt_sends_are_not_news() {
     assert!(matches!(bench.next(), Completion::Sent { result: Ok(5), .. }));
     assert!(matches!(bench.next(), Completion::Received { .. }));
     assert!(!bench.driver.has_news());
+}
+
+/// Goal: buffers can be reused as soon as a send has completed. Loopback copies after all, and Unix
+/// sockets refuse zero-copy sends; both then get plain ones.
+#[test]
+fn zero_copy_sends_fall_back_without_losing_a_byte() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
+    let tcp = TcpStream::connect(listener.local_addr().expect("it is bound")).expect("it listens");
+    let (unix, accepted) = (pair(), listener.accept().expect("it was connected").0);
+    for (ours, theirs) in [(tcp.into(), OwnedFd::from(accepted)), (unix.0, unix.1.into())] {
+        let (mut bench, state) = (Bench::new(Buffering::Best), Rc::<ZeroCopy>::default());
+        let reader = std::thread::spawn(move || {
+            let mut received = vec![];
+            std::fs::File::from(theirs).read_to_end(&mut received).map(|_| received)
+        });
+        let (all, mut buffer) = (pattern(3_000_000), Box::<Outgoing>::default());
+        for piece in all.chunks(300_001) {
+            buffer.output.push(piece);
+            while buffer.left() > 0 {
+                bench.driver.send_bulk(CONNECTION, ours.as_fd(), buffer, &state);
+                let Completion::Sent { outgoing, result: Ok(_) | Err(libc::EAGAIN), .. } =
+                    bench.next()
+                else {
+                    panic!("the send has failed")
+                };
+                buffer = outgoing;
+            }
+            buffer.reuse();
+        }
+        drop(ours);
+        assert!(reader.join().expect("it does not panic").expect("it can read") == all);
+        for _ in (0..1000).take_while(|_| state.has_pinned()) {
+            bench.driver.submit(Wait::UpTo(Duration::from_millis(10)));
+            bench.driver.take(&mut bench.completions, &bench.wakers);
+        }
+        buffer.output.push(&all[..300_000]);
+        assert!(!state.has_pinned() && !state.suits(&buffer));
+        assert_eq!(Rc::strong_count(&state), 1, "a flight is left");
+    }
 }

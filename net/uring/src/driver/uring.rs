@@ -4,8 +4,8 @@
 //! inside `enter` (DEFER_TASKRUN), so nothing interrupts a turn. Ownership of memory:
 //!
 //! 1. Receive buffers alternate between the kernel and the worker; see `buffers`.
-//! 2. `flights` owns everything that is being sent until its completion, and `values` every large
-//!    value that is being received.
+//! 2. `flights` owns everything that is being sent until its last completion, and `values` every
+//!    large value that is being received.
 //! 3. The ring, the receive buffers, the event's counter and the alarm's time are never freed: a
 //!    worker lives as long as the process, and only the kernel knows when its last access was.
 #![allow(unsafe_code)]
@@ -207,8 +207,11 @@ impl Driver {
 
     /// Cancels a send, which still completes, unless another connection has the index by now.
     pub fn stop_sending(&mut self, connection_id: ConnectionId, flight: u32) {
-        if self.flights.find(flight).is_some_and(|flight| flight.connection_id == connection_id) {
-            self.cancel(Tag::Send(flight));
+        if let Some(found) = self.flights.find(flight)
+            && found.connection_id == connection_id
+        {
+            let tag = if found.zero_copy.is_some() { Tag::SendZeroCopy } else { Tag::Send };
+            self.cancel(tag(flight));
         }
     }
 
@@ -344,8 +347,8 @@ impl Driver {
         self.completions.sync();
         while let Some(entry) = self.completions.next() {
             let more = cqueue::more(entry.flags());
-            let result =
-                if entry.result() < 0 { Err(-entry.result()) } else { Ok(entry.result() as u32) };
+            // The notification of a zero-copy send has flags here, which can be `i32::MIN`.
+            let result = u32::try_from(entry.result()).map_err(|_| entry.result().wrapping_neg());
             match Tag::from_bits(entry.user_data()) {
                 Tag::Ignored | Tag::Woken => {}
                 Tag::Event => self.await_event(),
@@ -375,6 +378,7 @@ impl Driver {
                     outgoing.advance(result.unwrap_or(0));
                     into.push_back(Completion::Sent { connection_id, outgoing, result });
                 }
+                Tag::SendZeroCopy(place) => into.extend(self.complete_zero_copy(place, &entry)),
                 Tag::ReceiveValue(place) => {
                     let IncomingValue { connection_id, record, next, .. } =
                         *self.values.take(place);

@@ -1,20 +1,29 @@
 //! Requests in flight whose memory the kernel accesses: sends, and large values being received.
 
 use std::mem;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::rc::Rc;
 
-use io_uring::opcode;
 use io_uring::squeue::Entry;
 use io_uring::types::Fd;
+use io_uring::{cqueue, opcode};
 use ringcache_engine::IncomingRecord;
 
 use crate::connection::ConnectionId;
-use crate::driver::Outgoing;
+use crate::driver::tag::Tag;
+use crate::driver::{Completion, Driver, Outgoing, ZeroCopy};
 use crate::limits::{SEND_PIECES_MAX, UPLOAD_STEP_BYTES};
+
+/// `IORING_SEND_ZC_REPORT_USAGE`, since Linux 6.2.
+const REPORT_USAGE: u16 = 1 << 3;
+/// `IORING_NOTIF_USAGE_ZC_COPIED`.
+const USAGE_COPIED: i32 = i32::MIN;
 
 /// A send in flight. Boxed, because the kernel has pointers into it.
 pub(super) struct Flight {
     pub(super) connection_id: ConnectionId,
     pub(super) outgoing: Box<Outgoing>,
+    pub(super) zero_copy: Option<Rc<ZeroCopy>>,
     pub(super) pieces: Vec<libc::iovec>,
     pub(super) header: libc::msghdr,
 }
@@ -33,7 +42,11 @@ impl Flight {
     pub(super) fn new(connection_id: ConnectionId, outgoing: Box<Outgoing>) -> Box<Self> {
         // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
         let header = unsafe { mem::zeroed() };
-        Box::new(Self { connection_id, outgoing, pieces: Vec::new(), header })
+        Box::new(Self { connection_id, outgoing, zero_copy: None, pieces: Vec::new(), header })
+    }
+
+    fn has_sent(&self) -> bool {
+        self.outgoing.left() < self.outgoing.output.len()
     }
 
     /// The request that sends the rest, with pointers into `self`. One piece needs no header.
@@ -42,6 +55,10 @@ impl Flight {
         let first = pieces.next().unwrap_or_default();
         let Some(second) = pieces.next() else {
             let length = u32::try_from(first.len()).unwrap_or(u32::MAX);
+            if self.zero_copy.is_some() {
+                let entry = opcode::SendZc::new(socket, first.as_ptr(), length);
+                return entry.flags(flags).zc_flags(REPORT_USAGE).build();
+            }
             return opcode::Send::new(socket, first.as_ptr(), length).flags(flags).build();
         };
         let all = [first, second].into_iter().chain(pieces).take(SEND_PIECES_MAX);
@@ -53,7 +70,56 @@ impl Flight {
             .collect();
         self.header.msg_iov = self.pieces.as_mut_ptr();
         self.header.msg_iovlen = self.pieces.len();
+        if self.zero_copy.is_some() {
+            let entry = opcode::SendMsgZc::new(socket, &raw const self.header);
+            return entry.flags(flags as u32).ioprio(REPORT_USAGE).build();
+        }
         opcode::SendMsg::new(socket, &raw const self.header).flags(flags as u32).build()
+    }
+}
+
+impl Driver {
+    /// As [`Driver::send`] without `prompt`, but the kernel reads the bytes where they are if
+    /// `state` says that this helps. The completion then has another buffer.
+    pub fn send_bulk(
+        &mut self,
+        connection_id: ConnectionId,
+        socket: BorrowedFd<'_>,
+        outgoing: Box<Outgoing>,
+        state: &Rc<ZeroCopy>,
+    ) -> u32 {
+        if !state.suits(&outgoing) {
+            return self.send(connection_id, socket, outgoing, false);
+        }
+        let (place, flight) = self.flights.insert(Flight::new(connection_id, outgoing));
+        flight.zero_copy = Some(Rc::clone(state));
+        let entry = flight.entry(Fd(socket.as_raw_fd()), libc::MSG_WAITALL | libc::MSG_NOSIGNAL);
+        // SAFETY: the pointers lead into the flight. It stays where it is, and its bytes do not
+        // change, until a completion without `more` has arrived.
+        unsafe { self.ask(entry, Tag::SendZeroCopy(place)) }
+        place
+    }
+
+    /// Handles either completion of a zero-copy send. A send that the kernel refuses has only one.
+    pub(super) fn complete_zero_copy(
+        &mut self,
+        place: u32,
+        entry: &cqueue::Entry,
+    ) -> Option<Completion> {
+        let flight = self.flights.find(place).expect("a flight stays until its last completion");
+        let state = flight.zero_copy.clone().expect("it has the tag of a zero-copy send");
+        let is_notification = cqueue::notif(entry.flags());
+        let sent = (!is_notification).then(|| {
+            let result = usize::try_from(entry.result()).map_err(|_| -entry.result());
+            let (outgoing, result) = state.note_sent(&mut flight.outgoing, result);
+            Completion::Sent { connection_id: flight.connection_id, outgoing, result }
+        });
+        if !cqueue::more(entry.flags()) {
+            let was_copied =
+                is_notification && flight.has_sent() && entry.result() & USAGE_COPIED != 0;
+            state.note_released(self.flights.take(place).outgoing, was_copied);
+        }
+        sent
     }
 }
 

@@ -1,0 +1,112 @@
+//! Decides for one connection whether the kernel sends from our memory instead of copying it.
+//!
+//! A zero-copy send completes twice: when the socket has accepted the bytes, and when the other end
+//! has acknowledged them. Until then the memory must not change, so the connection continues with
+//! another buffer. The second completion also reports whether the kernel had to copy after all, as
+//! it does on loopback and for some network cards. That costs more than a plain send.
+
+use std::cell::{Cell, RefCell};
+
+use super::Outgoing;
+use crate::limits::{SEND_PIECES_MAX, ZERO_COPY_BYTES, ZERO_COPY_SENDS_MAX};
+
+/// Plain sends after a refusal. Locked memory may be available again later.
+const PAUSE_SENDS: u32 = 1000;
+
+/// The zero-copy state of a connection, which its sends in flight share.
+#[derive(Default)]
+pub struct ZeroCopy {
+    is_useless: Cell<bool>,
+    /// Sends that are plain because the kernel has refused one.
+    pause: Cell<u32>,
+    /// Sends whose memory the kernel still uses.
+    pinned: Cell<usize>,
+    saved_bytes: Cell<u64>,
+    #[expect(clippy::vec_box, reason = "the boxes themselves are reused")]
+    spare: RefCell<Vec<Box<Outgoing>>>,
+}
+
+impl ZeroCopy {
+    /// Whether the kernel still uses the memory of a send. Close such a connection with a reset:
+    /// otherwise the memory stays in use for as long as the kernel retransmits.
+    pub fn has_pinned(&self) -> bool {
+        self.pinned.get() > 0
+    }
+
+    /// The bytes that were sent without a copy since the last call.
+    pub fn take_saved_bytes(&self) -> u64 {
+        self.saved_bytes.take()
+    }
+
+    /// Whether to send these bytes without a copy. Call it once per send.
+    pub(super) fn suits(&self, outgoing: &Outgoing) -> bool {
+        !self.is_useless.get()
+            && self.pause.replace(self.pause.get().saturating_sub(1)) == 0
+            && ZERO_COPY_BYTES.contains(&outgoing.left())
+            && self.pinned.get() < ZERO_COPY_SENDS_MAX
+            && outgoing.pieces().nth(SEND_PIECES_MAX).is_none()
+    }
+
+    /// Handles the first completion, and returns the buffer and the result for the connection. The
+    /// buffer has a copy of what was not sent. If the kernel refuses, because it is too old or
+    /// because of the limit for locked memory, the result asks for another send, which is plain.
+    pub(super) fn note_sent(
+        &self,
+        sent: &mut Outgoing,
+        result: Result<usize, i32>,
+    ) -> (Box<Outgoing>, Result<usize, i32>) {
+        self.pinned.set(self.pinned.get() + 1);
+        sent.advance(result.unwrap_or(0));
+        let mut rest = self.spare.borrow_mut().pop().unwrap_or_default();
+        sent.pieces().for_each(|piece| rest.output.push(piece));
+        if let Err(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOMEM | libc::ENOBUFS | libc::EFAULT) =
+            result
+        {
+            self.pause.set(PAUSE_SENDS);
+            return (rest, Err(libc::EAGAIN));
+        }
+        (rest, result)
+    }
+
+    /// Handles the second completion: the kernel no longer uses the buffer.
+    pub(super) fn note_released(&self, mut sent: Box<Outgoing>, was_copied: bool) {
+        self.pinned.set(self.pinned.get() - 1);
+        if was_copied {
+            self.is_useless.set(true);
+            return self.spare.borrow_mut().clear();
+        }
+        self.saved_bytes.set(self.saved_bytes.get() + (sent.output.len() - sent.left()) as u64);
+        sent.reuse();
+        self.spare.borrow_mut().push(sent);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outgoing(bytes: usize) -> Box<Outgoing> {
+        let mut outgoing = Box::<Outgoing>::default();
+        outgoing.output.bytes.extend((0..bytes).map(|at| at as u8));
+        outgoing
+    }
+
+    #[test]
+    fn pinned_buffers_are_limited_and_reused() {
+        let (state, mut pinned) = (ZeroCopy::default(), vec![]);
+        assert!(!state.suits(&outgoing(1000)));
+        while state.suits(&outgoing(20_000)) {
+            let mut sent = outgoing(20_000);
+            assert_eq!(state.note_sent(&mut sent, Ok(20_000)).0.left(), 0);
+            pinned.push(sent);
+        }
+        assert_eq!(pinned.len(), ZERO_COPY_SENDS_MAX);
+        state.note_released(pinned.remove(0), false);
+        assert!(state.suits(&outgoing(20_000)));
+        let (rest, _) = state.note_sent(&mut outgoing(20_000), Ok(19_998));
+        assert!(rest.output.bytes == [30, 31] && rest.output.bytes.capacity() >= 20_000);
+        state.note_released(pinned.remove(0), true);
+        assert!(!state.suits(&outgoing(20_000)));
+        assert_eq!(state.take_saved_bytes(), 20_000);
+    }
+}
