@@ -132,6 +132,17 @@ impl ForwardReader {
         Ok(Some((header, payload)))
     }
 
+    /// The payloads of the complete frames that [`ForwardReader::next_frame`] will return.
+    pub fn upcoming(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.buffer[self.taken..];
+        std::iter::from_fn(move || {
+            let (header, after) = rest.split_first_chunk()?;
+            let bytes = ForwardHeader::read(header).ok()?.payload_bytes;
+            rest = after;
+            rest.split_off(..bytes as usize)
+        })
+    }
+
     /// Number of bytes that were not returned yet.
     pub fn waiting_bytes(&self) -> usize {
         self.buffer.len() - self.taken

@@ -257,6 +257,9 @@ impl Worker {
         link.line.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
             reader.push(bytes);
             *received_at = at;
+            // Links must share the turn with the clients of other nodes too.
+            self.local.received_at = at;
+            self.local.received_bytes += bytes.len();
             Ok(())
         });
     }
@@ -308,10 +311,12 @@ impl Worker {
         // Taken out of the table, so that the frames can be borrowed while sessions handle them.
         let Some(mut link) = place.link.take() else { return };
         // At least one, because the node's own clients alone could use up the output of every turn.
-        let mut is_first = true;
-        while !link.line.is_ending()
-            && (std::mem::take(&mut is_first) || !self.has_replied_enough())
-        {
+        let mut taken = 0;
+        while !link.line.is_ending() && (taken == 0 || !self.has_replied_enough()) {
+            if taken % frames::PREFETCH_FRAMES == 0 && link.end == ForwardEnd::Proxy {
+                self.prefetch_frames(&link);
+            }
+            taken += 1;
             match self.take_frame(&mut link, connection_id) {
                 Ok(true) => {}
                 Ok(false) => break,

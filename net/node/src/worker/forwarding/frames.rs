@@ -1,7 +1,8 @@
 //! Handles the frames of other nodes: replies to the commands of this worker's clients, and
 //! commands to execute.
 
-use ringcache_engine::Version;
+use ringcache_engine::{KeyHash, Version};
+use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
 
 use super::relays::{self, Origin};
@@ -9,7 +10,23 @@ use super::{ForwardLink, Worker};
 use crate::forwarding::frame::{ForwardKind, InvalidFrame, parse_flush};
 use crate::worker::message::ForwardEnd;
 
+/// Number of forwarded commands whose records are prefetched together.
+pub(super) const PREFETCH_FRAMES: usize = 16;
+
 impl Worker {
+    /// Prefetches the index buckets and records of the next reads. They are executed one by one, so
+    /// their cache misses would not overlap otherwise.
+    pub(super) fn prefetch_frames(&self, link: &ForwardLink) {
+        let (reader, mut hashes) = (&self.local.reader, [None; PREFETCH_FRAMES]);
+        for (hash, command) in hashes.iter_mut().zip(link.reader.upcoming()) {
+            *hash = peek::first_key(command).map(KeyHash::of);
+            hash.inspect(|hash| _ = reader.prefetch_bucket(*hash));
+        }
+        for hash in hashes.into_iter().flatten() {
+            reader.probe(reader.prefetch_bucket(hash), hash);
+        }
+    }
+
     /// Handles one frame. Returns false if there is none, or if the other node has to wait.
     pub(super) fn take_frame(
         &mut self,
