@@ -189,6 +189,11 @@ impl LogCursor {
         self.doubts = true;
     }
 
+    /// Whether everything was returned that the log contained when the cursor started.
+    pub fn has_read_past(&self) -> bool {
+        self.has_begun && self.past.is_read()
+    }
+
     /// Every live record up to this version was returned.
     pub fn position(&self) -> Version {
         self.position

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::peers::free_port;
+use crate::ports::free_port;
 use crate::replication::await_that;
 use crate::server::{Connection, Directory, Server, ringctl_path};
 

@@ -1,6 +1,5 @@
 //! Nodes of a cluster (`--cluster`): they find each other, agree, and replace a failed primary.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::admin::{ServerWithAdmin, text};
+use crate::ports::free_port;
 use crate::server::{Connection, Directory, Server};
 
 /// Longest wait for a change of the cluster. A passing test waits for a second at most.
@@ -21,21 +21,14 @@ pub struct Nodes {
     pub ports: Vec<u16>,
     /// `etcd://...`: takes the place of the list.
     pub etcd: Option<String>,
-    flags: Vec<String>,
+    pub flags: Vec<String>,
     directory: Directory,
 }
 
 impl Nodes {
     /// Chooses the ports of `count` nodes, and starts none of them.
     pub fn new(count: usize, flags: &[&str]) -> Self {
-        // All listeners exist at the same time, so the ports differ.
-        let free: Vec<TcpListener> = (0..count)
-            .map(|_| TcpListener::bind("127.0.0.1:0").expect("loopback has free ports"))
-            .collect();
-        let ports = free
-            .iter()
-            .map(|listener| listener.local_addr().expect("the socket is bound").port())
-            .collect();
+        let ports = (0..count).map(|_| free_port()).collect();
         Self {
             nodes: (0..count).map(|_| None).collect(),
             ports,
@@ -90,8 +83,13 @@ impl Nodes {
         self.nodes[at] = Some(ServerWithAdmin::start(&flags));
     }
 
-    fn voter_directory(&self, at: usize) -> std::path::PathBuf {
+    pub fn voter_directory(&self, at: usize) -> std::path::PathBuf {
         Path::new(self.directory.path()).join(at.to_string())
+    }
+
+    /// The address of a node in the topology.
+    pub fn address(&self, at: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[at])
     }
 
     pub fn node(&self, at: usize) -> &ServerWithAdmin {
@@ -217,7 +215,7 @@ fn any_node_serves_any_key() {
 impl Nodes {
     /// A key that this node serves.
     pub fn key_of(&self, at: usize) -> String {
-        let address = format!("127.0.0.1:{}", self.ports[at]);
+        let address = self.address(at);
         let is_served = |key: &String| {
             let explained = self.node(0).ringctl(&["cluster", "explain", key, "--json"]);
             let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");

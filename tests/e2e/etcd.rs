@@ -1,6 +1,5 @@
 //! Clusters whose topology is in etcd (`--cluster etcd://...`), with a real etcd on loopback.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -121,9 +120,7 @@ impl Drop for EtcdServer {
 }
 
 fn free_ports() -> [u16; 2] {
-    // Both listeners exist at the same time, so the ports differ.
-    let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("loopback has free ports"));
-    free.map(|listener| listener.local_addr().expect("the socket is bound").port())
+    [(); 2].map(|()| crate::ports::free_port())
 }
 
 fn await_that(what: &str, mut holds: impl FnMut() -> bool) {

@@ -62,6 +62,8 @@ mod memory;
 mod meta;
 /// `/metrics`, with a real Prometheus.
 mod metrics;
+/// Nodes of a cluster with a wrong secret, file, disk or clock.
+mod misfits;
 /// Slots that move between the nodes of a cluster while clients use them.
 mod moves;
 /// Certificates and keys as `openssl` writes them.
@@ -74,6 +76,10 @@ mod page;
 mod panic;
 /// Several nodes that all accept writes.
 mod peers;
+/// Operators who move slots, and hot slots that move without them.
+mod placement;
+/// Ports that a test must know before its server starts.
+mod ports;
 /// `ringctl` from another machine.
 mod remote_operators;
 /// Primaries and replicas: equal copies, promotions, semi-synchronous writes, and invalid

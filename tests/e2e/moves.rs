@@ -16,23 +16,23 @@ use crate::server::Connection;
 const KEYS: u64 = 500;
 
 /// A client that changes its own keys all the time, and knows what each of them may be.
-struct Client {
+pub struct Client {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Ledger>,
 }
 
 /// What a client has written.
-struct Ledger {
+pub struct Ledger {
     name: char,
     /// The values that each key may have, or `None` for no value. More than one if the outcome of a
     /// write is unknown.
     keys: HashMap<u64, Vec<Option<u64>>>,
     commands: u64,
-    errors: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 impl Client {
-    fn start(mut connection: Connection, name: char) -> Self {
+    pub fn start(mut connection: Connection, name: char) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let is_over = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
@@ -45,7 +45,7 @@ impl Client {
         Self { stop, thread }
     }
 
-    fn finish(self) -> Ledger {
+    pub fn finish(self) -> Ledger {
         self.stop.store(true, Ordering::Relaxed);
         let ledger = self.thread.join().expect("every reply was possible");
         assert!(ledger.commands > 100, "only {} commands", ledger.commands);
@@ -119,20 +119,20 @@ impl Ledger {
     }
 
     /// Reads all keys.
-    fn check_all(&mut self, connection: &mut Connection) {
+    pub fn check_all(&mut self, connection: &mut Connection) {
         let errors = self.errors.len();
         let keys: Vec<u64> = self.keys.keys().copied().collect();
         keys.into_iter().for_each(|key| self.check(key, connection));
         assert_eq!(self.errors.len(), errors, "{:?}", self.errors.last());
     }
 
-    fn live_keys(&self) -> u64 {
+    pub fn live_keys(&self) -> u64 {
         self.keys.values().filter(|possible| possible[0].is_some()).count() as u64
     }
 }
 
 /// Stores this many keys that nobody changes.
-fn fill(connection: &mut Connection, keys: u64) {
+pub fn fill(connection: &mut Connection, keys: u64) {
     for key in 0..keys {
         let value = format!("{key:0100}");
         connection.send(format!("set still{key} {key} 5000 100 noreply\r\n{value}\r\n"));
@@ -141,7 +141,7 @@ fn fill(connection: &mut Connection, keys: u64) {
 }
 
 /// Value, flags, CAS unique and time to live of the keys of [`fill`].
-fn read_filled(connection: &mut Connection, keys: u64) -> Vec<String> {
+pub fn read_filled(connection: &mut Connection, keys: u64) -> Vec<String> {
     let read = |key| {
         connection.send(format!("mg still{key} v f c t\r\n"));
         let line = connection.receive_line();
@@ -154,7 +154,7 @@ fn read_filled(connection: &mut Connection, keys: u64) -> Vec<String> {
 }
 
 /// Whether each of `count` groups has its share of the slots.
-fn is_balanced(status: &Value, count: u64) -> bool {
+pub fn is_balanced(status: &Value, count: u64) -> bool {
     let groups = status["groups"].as_array().expect("a list");
     let is_fair = |group: &Value| {
         group["slots"].as_u64().is_some_and(|slots| slots.abs_diff(16384 / count) <= 1)
@@ -165,7 +165,7 @@ fn is_balanced(status: &Value, count: u64) -> bool {
 }
 
 /// Waits until the nodes together have this number of records.
-fn await_records(nodes: &[&ServerWithAdmin], expected: u64) {
+pub fn await_records(nodes: &[&ServerWithAdmin], expected: u64) {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let records = || nodes.iter().map(|node| node.server.stat_number("curr_items")).sum::<u64>();
     while records() != expected {
@@ -225,7 +225,7 @@ fn a_drained_node_hands_its_records_over() {
 impl Nodes {
     /// Waits until slots with records move, and returns the current primary of one of the two
     /// groups: `from_group` or `to_group`.
-    fn await_move(&self, end: &str) -> usize {
+    pub fn await_move(&self, end: &str) -> usize {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let status = status(self.running().next().expect("a node is running"));
@@ -242,7 +242,7 @@ impl Nodes {
     }
 
     /// Changes a setting of the cluster.
-    fn set(&self, name: &str, value: &str) {
+    pub fn set(&self, name: &str, value: &str) {
         let set = self.node(0).ringctl(&["cluster", "set", name, value]);
         assert!(set.status.success(), "{}", text(&set.stderr));
     }

@@ -1,22 +1,10 @@
 //! Several nodes that all accept writes: they end with the same records, and the last write to each
 //! key wins.
 
-use std::net::TcpListener;
-use std::sync::atomic::{AtomicU16, Ordering};
-
 use crate::admin::text;
 use crate::interference::Proxy;
+use crate::ports::free_port;
 use crate::replication::{Node, await_equal, await_that, write_some};
-
-/// A free port, for nodes whose port must be known before they start. The kernel assigns none of
-/// these ports automatically.
-pub fn free_port() -> u16 {
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
-    let first = std::process::id() as u16 % 1_000 * 10;
-    let next = || 20_000 + first + TAKEN.fetch_add(1, Ordering::Relaxed);
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    std::iter::repeat_with(next).take(1_000).find(is_free).expect("one of a thousand ports is free")
-}
 
 fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
     [(); COUNT].map(|()| free_port())

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::admin::text;
 use crate::certificates::Authority;
-use crate::peers::free_port;
+use crate::ports::free_port;
 use crate::replication::{Node, await_equal, await_that, write_some};
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringctl_path};
 

@@ -14,7 +14,7 @@ use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_replication::wire::message::{FollowRequest, Welcome};
 
 use crate::admin::text;
-use crate::peers::free_port;
+use crate::ports::free_port;
 use crate::replication::{Node, await_equal, await_that, write_some};
 use crate::server::{Directory, Server, ringcached_path, run_ringcached};
 

@@ -24,8 +24,8 @@ pub const FRAME_HEADER_BYTES: usize = 8;
 /// Why a message or a voter file cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A newer version wrote it.
-    #[error("format {0} is newer than this version of Ringcache")]
+    /// Another version wrote it.
+    #[error("format {0} belongs to another version of Ringcache")]
     Format(u16),
     /// The bytes end early, are followed by others, or exceed a limit.
     #[error("the data is truncated or too long")]
@@ -160,6 +160,14 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads an enum without fields. `variants` are in the order of their declaration.
+    pub fn one_of<T: Copy, const N: usize>(&mut self, variants: [T; N]) -> Result<T, DecodeError> {
+        variants
+            .get(usize::from(self.u8()?))
+            .copied()
+            .ok_or(DecodeError::Invalid("unknown variant"))
+    }
+
     pub fn duration(&mut self) -> Result<Duration, DecodeError> {
         self.u64().map(Duration::from_millis)
     }
@@ -185,7 +193,7 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| read(self)).collect()
     }
 
-    fn set<T: Ord>(
+    pub fn set<T: Ord>(
         &mut self,
         count_max: usize,
         read: impl Fn(&mut Self) -> Result<T, DecodeError>,

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Address, ClusterId, Epoch, GroupId, HandoverToken, NodeId, Settings, VoterId};
+use crate::{
+    Address, ClusterId, Epoch, GroupId, HandoverToken, NodeId, Placement, Settings, Topology,
+    VoterId,
+};
 
 /// A node's message to all voters. It renews the node's lease and contains its report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,14 +70,66 @@ pub struct NodeReport {
     pub in_sync: Option<InSyncRequest>,
     /// Hand-over that can be committed: all data has arrived, also at the in-sync replicas.
     pub ready: Option<HandoverToken>,
-    /// Bytes that a target has received. A hand-over without progress is cancelled.
-    pub progress: u64,
-    /// Bytes that the target expects in total.
-    pub expected: u64,
     /// Hand-over whose fence has lasted for too long.
     pub stalled: Option<HandoverToken>,
-    /// Settings that an operator wants.
+    /// Settings and placement that an operator wants.
     pub settings: Option<SettingsRequest>,
+    /// How busy and how full the node is.
+    pub activity: NodeActivity,
+    /// The busiest slots, at most [`HOT_SLOTS_MAX`](crate::limits::HOT_SLOTS_MAX).
+    pub hot_slots: Vec<(u16, RequestRate)>,
+}
+
+/// The figures of a report. The leader passes them on to the nodes that do not vote.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeActivity {
+    /// How busy and how full the node is.
+    pub load: NodeLoad,
+    /// The latest slots that it has begun to receive.
+    pub copy: Option<CopyProgress>,
+}
+
+/// How busy and how full a node is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeLoad {
+    /// Requests for the slots that the node serves.
+    pub rate: RequestRate,
+    /// CPU time of the process. 100 means one core for each worker.
+    pub cpu_percent: u8,
+    /// Size of all records.
+    pub record_bytes: u64,
+    /// The memory limit. 0: the node has not reported yet.
+    pub memory_bytes: u64,
+}
+
+/// Requests and their bytes per second, estimated from samples.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestRate {
+    /// Keys that were read or written.
+    pub requests: u64,
+    /// Size of their values.
+    pub bytes: u64,
+}
+
+impl RequestRate {
+    /// Below this [`cost`](Self::cost), a node needs no help and has too few samples.
+    pub const BUSY_COST: u64 = 1000;
+
+    /// The work per second, in small requests: to transfer 4 KiB costs about as much as one.
+    pub fn cost(self) -> u64 {
+        self.requests.saturating_add(self.bytes / 4096)
+    }
+}
+
+/// How far the target of a hand-over is. A hand-over without progress is cancelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyProgress {
+    /// Number of the hand-over.
+    pub handover: u64,
+    /// Size of the records that have arrived.
+    pub received_bytes: u64,
+    /// The source's estimate for all of them.
+    pub expected_bytes: u64,
 }
 
 /// What a node is about to do.
@@ -86,8 +141,6 @@ pub enum Intent {
     /// It exits soon and will probably be restarted (SIGTERM): a primary hands its role to a
     /// replica.
     Restart,
-    /// It leaves for good (`drain`): its roles and slots move away.
-    Leave,
     /// It no longer serves and exits now.
     Exit,
 }
@@ -103,13 +156,22 @@ pub struct InSyncRequest {
     pub replicas: BTreeSet<NodeId>,
 }
 
-/// An operator's request to change the settings of the cluster.
+/// An operator's request to change the settings of the cluster or its placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsRequest {
     /// Term of the settings that the request replaces.
     pub term: Epoch,
     /// The new settings.
     pub settings: Settings,
+    /// The new placement.
+    pub placement: Placement,
+}
+
+impl SettingsRequest {
+    /// Requests the settings and the placement of a changed copy of the newest topology.
+    pub fn of(wanted: Topology) -> Self {
+        Self { term: wanted.settings_term, settings: wanted.settings, placement: wanted.placement }
+    }
 }
 
 /// Nodes and voters that a voter has not heard for 500 ms.

@@ -14,6 +14,7 @@
 //! `docs/cluster.md` explains the protocol. Comments refer to its sections.
 #![forbid(unsafe_code)]
 
+mod command;
 mod encoding;
 mod heartbeat;
 mod ids;
@@ -28,25 +29,27 @@ mod store;
 pub mod timing;
 mod topology;
 
+pub use command::{PlacementCommand, PlacementError};
 pub use encoding::{
     DecodeError, Envelope, FRAME_HEADER_BYTES, MESSAGE_BYTES_MAX, VOTER_FILE_BYTES, VoterFile,
     VoterFileWrite,
 };
 pub use heartbeat::{
-    Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeReport, SettingsRequest, Silence,
+    CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
+    NodeReport, RequestRate, SettingsRequest, Silence,
 };
 pub use ids::{Address, ClusterId, Epoch, GroupId, NodeId, Time, VoterId, host};
 pub use node::{
     ClusterMessage, ClusterNode, Effect, Introduction, NodeOptions, RecoveryError, WaitReason,
 };
 pub use observations::Observations;
-pub use plan::{Founder, first_topology, plan};
+pub use plan::{Founder, first_topology, forecast, plan};
 pub use register::{
     AcceptedProposal, Ballot, Proposer, ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome,
     Voter, VoterState, VoterWrite,
 };
 pub use store::{Revision, StoreContent, StoreReply, StoreRequest};
 pub use topology::{
-    ControlPlane, Group, Handover, HandoverToken, Member, Settings, SlotMap, SlotRange, Topology,
-    Transfer, VoterEntry, WithoutMajority, limits,
+    Balancing, ControlPlane, Group, Handover, HandoverToken, Member, MoveReason, Placement,
+    Settings, SlotMap, SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority, limits,
 };

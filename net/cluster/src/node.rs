@@ -10,7 +10,6 @@ mod storing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use backend::Backend;
 use joining::Joining;
@@ -23,9 +22,9 @@ use crate::lease::Lease;
 use crate::ownership::Ownership;
 use crate::random::Random;
 use crate::{
-    Address, ClusterId, Founder, HandoverToken, Heartbeat, Intent, NodeId, NodeReport,
-    Observations, Settings, SettingsRequest, Silence, Time, Topology, VoterId, VoterState,
-    WithoutMajority, limits, timing,
+    Address, ClusterId, CopyProgress, Founder, HandoverToken, Heartbeat, Intent, NodeId, NodeLoad,
+    NodeReport, Observations, RequestRate, Settings, SettingsRequest, Silence, SlotRange, Time,
+    Topology, VoterId, VoterState, WithoutMajority, limits, timing,
 };
 
 /// What a node is started with.
@@ -143,10 +142,14 @@ impl ClusterNode {
         self.ownership.topology()
     }
 
-    /// Whether the topology gives the slot to this node, and no hand-over has fenced it. Without a
-    /// lease, the node may not answer nevertheless.
-    pub fn owns(&self, slot: u16) -> bool {
-        self.ownership.owns(slot)
+    /// The slots that this node has stopped serving because of a hand-over.
+    pub fn fenced(&self) -> Option<SlotRange> {
+        self.ownership.fenced()
+    }
+
+    /// What this node has heard of all nodes.
+    pub fn observations(&self) -> &Observations {
+        &self.seen
     }
 
     /// Whether this node may execute commands for a slot and answer them. In `stop` mode, ask again
@@ -210,40 +213,33 @@ impl ClusterNode {
         self.settle(now);
     }
 
-    /// Reports the log position of the slowest shard, and the bytes that a hand-over has received.
-    pub fn report_progress(&mut self, position: u64, received: u64) {
-        (self.report.position, self.report.progress) = (position, received);
+    /// Reports the log position of the slowest shard.
+    pub fn report_position(&mut self, position: u64) {
+        self.report.position = position;
     }
 
-    /// Reports how many bytes of moving slots have arrived, and how many are expected.
-    pub fn report_copy(&mut self, received: u64, expected: u64) {
-        (self.report.progress, self.report.expected) = (received, expected);
+    /// Reports how much of the slots has arrived that this node receives.
+    pub fn report_copy(&mut self, copy: CopyProgress) {
+        self.report.activity.copy = Some(copy);
     }
 
-    /// The bytes that the primary `target` has received of moving slots and expects in total, and
-    /// how long this hand-over has lasted. `None` if this node has no heartbeat of the target,
-    /// because it does not vote.
-    pub fn copied(&self, target: NodeId, handover: u64, now: Time) -> Option<(u64, u64, Duration)> {
-        let report = self.seen.report(target)?;
-        Some((report.progress, report.expected, self.seen.time_in_handover(handover, now)))
+    /// Reports the load of this node, and its slots with the most requests, busiest first.
+    pub fn report_load(&mut self, load: NodeLoad, hot_slots: &[(u16, RequestRate)]) {
+        self.report.activity.load = load;
+        self.report.hot_slots = hot_slots.iter().take(limits::HOT_SLOTS_MAX).copied().collect();
     }
 
-    /// Announces that the node is about to leave or to exit.
+    /// Announces that the node is about to exit.
     pub fn announce(&mut self, intent: Intent, now: Time) {
         let has_changed = std::mem::replace(&mut self.report.intent, intent) != intent;
         self.hurry(has_changed, now);
         self.settle(now);
     }
 
-    /// Whether the node has announced that it leaves for good.
-    pub fn is_leaving(&self) -> bool {
-        self.report.intent == Intent::Leave
-    }
-
-    /// Requests other settings for the whole cluster.
-    pub fn request_settings(&mut self, settings: Settings, now: Time) {
-        let term = self.topology().map(|topology| topology.settings_term);
-        self.report.settings = term.map(|term| SettingsRequest { term, settings });
+    /// Requests other settings or another placement, in place of an earlier request. The request
+    /// ends with its term, whether or not it was granted. `None` withdraws it.
+    pub fn request_settings(&mut self, request: Option<SettingsRequest>, now: Time) {
+        self.report.settings = request;
         self.hurry(true, now);
         self.settle(now);
     }
@@ -282,6 +278,7 @@ impl ClusterNode {
             if now >= self.next_heartbeat {
                 self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
                 self.send_heartbeat(&topology, now);
+                self.share_activities(&topology);
             } else if std::mem::take(&mut self.has_news) {
                 self.lead(&topology, now);
             } else {

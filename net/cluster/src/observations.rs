@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::{
-    Epoch, GroupId, Heartbeat, NodeId, NodeReport, Silence, Time, Topology, Transfer, VoterId,
-    timing,
+    CopyProgress, Epoch, GroupId, Heartbeat, NodeActivity, NodeId, NodeReport, Silence, Time,
+    Topology, Transfer, VoterId, timing,
 };
 
 /// Heartbeats that a voter has received, and the time of each change that matters for
 /// [`plan`](crate::plan).
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Observations {
     nodes: BTreeMap<NodeId, Heard>,
     voters: BTreeMap<VoterId, Time>,
@@ -22,10 +22,16 @@ pub struct Observations {
     handovers: BTreeMap<u64, Progress>,
     /// Cancelled hand-overs, by source and target.
     retries: BTreeMap<(GroupId, GroupId), Retry>,
+    /// The figures of all nodes, from their heartbeats or from the leader.
+    activities: BTreeMap<NodeId, NodeActivity>,
+    /// When this node learned of each pin for a hot slot, and the group that it names.
+    hot_pins: BTreeMap<(u16, GroupId), Time>,
+    /// When this node learned the newest topology.
+    learned_at: Time,
     last_tick: Time,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Heard {
     /// `None`: the topology contains the node, but it has not been heard yet.
     heartbeat: Option<Heartbeat>,
@@ -33,31 +39,15 @@ struct Heard {
 }
 
 /// How far a hand-over is, as its receiver reports it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Progress {
-    value: u64,
+    /// A copy that begins again makes no progress until it is further than before.
+    most_bytes: u64,
     since: Time,
     began: Time,
-    has_fallen: bool,
 }
 
-impl Progress {
-    fn new(now: Time) -> Self {
-        Self { value: 0, since: now, began: now, has_fallen: false }
-    }
-
-    /// A copy that begins again and again makes no progress until it is further than before. But
-    /// the first reports can be those of the receiver's previous hand-over, so one fall counts.
-    fn update(&mut self, value: u64, now: Time) {
-        if value > self.value {
-            (self.value, self.since) = (value, now);
-        } else if value < self.value && !self.has_fallen {
-            (self.value, self.has_fallen) = (value, true);
-        }
-    }
-}
-
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Retry {
     failures: u32,
     not_before: Time,
@@ -72,6 +62,9 @@ impl Observations {
             terms: BTreeMap::new(),
             handovers: BTreeMap::new(),
             retries: BTreeMap::new(),
+            activities: BTreeMap::new(),
+            hot_pins: BTreeMap::new(),
+            learned_at: now,
             last_tick: now,
         }
     }
@@ -82,12 +75,8 @@ impl Observations {
         if last.is_some_and(|last| last.number >= heartbeat.number) {
             return false;
         }
-        let news = |heartbeat: &Heartbeat| {
-            let report =
-                NodeReport { position: 0, progress: 0, expected: 0, ..heartbeat.report.clone() };
-            (report, heartbeat.silence.clone())
-        };
-        let has_news = last.map(news) != Some(news(heartbeat));
+        let has_news = last.is_none_or(|last| news(last) != news(heartbeat));
+        self.activities.insert(heartbeat.node, heartbeat.report.activity);
         // A deaf node has waited for the failure timeout already.
         let latest =
             if heartbeat.is_deaf { now.saturating_sub(timing::FAILURE_TIMEOUT) } else { now };
@@ -100,6 +89,11 @@ impl Observations {
         let at = at(self.nodes.get(&heartbeat.node).map(|heard| heard.at));
         self.nodes.insert(heartbeat.node, Heard { heartbeat: Some(heartbeat.clone()), at });
         has_news
+    }
+
+    /// Takes note of the figures that the leader has passed on.
+    pub fn hear_activities(&mut self, activities: Vec<(NodeId, NodeActivity)>) {
+        self.activities.extend(activities);
     }
 
     /// Takes note of a new topology.
@@ -120,17 +114,29 @@ impl Observations {
         self.handovers
             .retain(|number, _| new.handovers.iter().any(|handover| handover.number == *number));
         for handover in &new.handovers {
-            self.handovers.entry(handover.number).or_insert_with(|| Progress::new(now));
+            self.handovers.entry(handover.number).or_insert(Progress {
+                most_bytes: 0,
+                since: now,
+                began: now,
+            });
         }
+        let hot = new.placement.pins.iter().filter(|pin| !pin.is_manual);
+        let with_time = |pin| (pin, self.hot_pins.get(&pin).copied().unwrap_or(now));
+        self.hot_pins = hot.map(|pin| with_time((pin.range.first, pin.group))).collect();
+        self.learned_at = now;
     }
 
-    /// A cancelled hand-over is not tried again at once. Others may begin meanwhile.
+    /// A cancelled hand-over is not tried again at once. Others may begin meanwhile. The command of
+    /// an operator ends all such waits.
     fn note_ended_handovers(&mut self, old: &Topology, new: &Topology, now: Time) {
+        if old.settings_term != new.settings_term {
+            return self.retries.clear();
+        }
         let ended = old.handovers.iter().filter(|old| !new.handovers.contains(old));
         for handover in ended {
             let (groups, is_done) = match handover.transfer {
                 Transfer::Slots { source: None, .. } => continue,
-                Transfer::Slots { range, source: Some(source), target } => {
+                Transfer::Slots { range, source: Some(source), target, .. } => {
                     ((source, target), new.slots.owner(range.first) == Some(target))
                 }
                 Transfer::Role { group, target } => {
@@ -161,15 +167,34 @@ impl Observations {
         let is_recent = |at: Time| now.saturating_sub(at) < timing::GIVE_UP_AFTER;
         self.nodes.retain(|id, heard| topology.node(*id).is_some() || is_recent(heard.at));
         self.voters.retain(|id, at| topology.voter(*id).is_some() || is_recent(*at));
-        for handover in &topology.handovers {
-            let Transfer::Slots { target, .. } = handover.transfer else { continue };
-            let receiver = topology.group(target).map(|group| group.primary);
-            let value =
-                receiver.and_then(|node| self.report(node)).map_or(0, |report| report.progress);
-            if let Some(progress) = self.handovers.get_mut(&handover.number) {
-                progress.update(value, now);
+        self.activities.retain(|id, _| self.nodes.contains_key(id));
+        for copy in self.activities.values().filter_map(|activity| activity.copy) {
+            if let Some(progress) = self.handovers.get_mut(&copy.handover)
+                && copy.received_bytes > progress.most_bytes
+            {
+                (progress.most_bytes, progress.since) = (copy.received_bytes, now);
             }
         }
+    }
+
+    /// The newest figures of a node, or zeros.
+    pub fn activity(&self, node: NodeId) -> NodeActivity {
+        self.activities.get(&node).copied().unwrap_or_default()
+    }
+
+    /// How far the primary `target` is with a hand-over, if it has begun.
+    pub fn copy(&self, target: NodeId, handover: u64) -> Option<CopyProgress> {
+        self.activity(target).copy.filter(|copy| copy.handover == handover)
+    }
+
+    /// How long this node has known the newest topology.
+    pub fn time_without_change(&self, now: Time) -> Duration {
+        now.saturating_sub(self.learned_at)
+    }
+
+    /// Whether the slot was pinned to the group less than [`timing::HOT_SLOT_STAY`] ago.
+    pub fn has_just_moved(&self, slot: u16, group: GroupId, now: Time) -> bool {
+        self.hot_pins.get(&(slot, group)).is_some_and(|at| now < *at + timing::HOT_SLOT_STAY)
     }
 
     /// The newest heartbeat of a node.
@@ -256,24 +281,8 @@ impl Observations {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::Progress;
-    use crate::Time;
-
-    #[test]
-    fn copy_makes_progress_after_a_larger_one_but_not_endlessly() {
-        let at = Time::from_secs;
-        let mut progress = Progress::new(at(0));
-        // The first report is about the previous hand-over.
-        progress.update(1000, at(1));
-        progress.update(0, at(2));
-        assert_eq!(progress.since, at(1));
-        progress.update(5, at(40));
-        assert_eq!(progress.since, at(40));
-        for second in 41..99 {
-            progress.update(second % 5, at(second));
-        }
-        assert_eq!(progress.since, at(40), "it has begun again without getting further");
-    }
+/// The parts of a heartbeat to which the leader must react at once.
+fn news(heartbeat: &Heartbeat) -> impl PartialEq + '_ {
+    let NodeReport { intent, in_sync, ready, stalled, settings, .. } = &heartbeat.report;
+    (intent, in_sync, ready, stalled, settings, &heartbeat.silence)
 }

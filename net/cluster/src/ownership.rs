@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::{Group, HandoverToken, InSyncRequest, NodeId, Time, Topology, Transfer, timing};
+use crate::{
+    Group, HandoverToken, InSyncRequest, NodeId, SlotRange, Time, Topology, Transfer, timing,
+};
 
 /// The newest topology that a node has applied, as far as it concerns the node's own slots.
 #[derive(Debug)]
@@ -46,15 +48,17 @@ impl Ownership {
         let Some((topology, group)) = self.topology.as_ref().zip(self.group()) else {
             return false;
         };
-        topology.slots.owner(slot) == Some(group.id) && !self.is_fenced(topology, slot)
+        topology.slots.owner(slot) == Some(group.id)
+            && !self.fenced().is_some_and(|fenced| fenced.contains(slot))
     }
 
-    fn is_fenced(&self, topology: &Topology, slot: u16) -> bool {
-        let handover = self.fence.and_then(|(token, _)| topology.handover(token));
-        handover.is_some_and(|handover| match &handover.transfer {
-            Transfer::Slots { range, .. } => range.contains(slot),
-            Transfer::Role { .. } => true,
-        })
+    /// The slots that this node has stopped serving because of a hand-over.
+    pub(crate) fn fenced(&self) -> Option<SlotRange> {
+        let (token, _) = self.fence?;
+        match self.topology.as_ref()?.handover(token)?.transfer {
+            Transfer::Slots { range, .. } => Some(range),
+            Transfer::Role { .. } => Some(SlotRange::ALL),
+        }
     }
 
     /// Stops serving the slots that the hand-over affects. Returns `false` if the token is not the

@@ -8,6 +8,8 @@ mod failures;
 mod forming;
 mod groups;
 mod handovers;
+mod load;
+mod shares;
 mod voters;
 
 use std::time::Duration;
@@ -15,8 +17,8 @@ use std::time::Duration;
 pub use forming::{Founder, first_topology};
 
 use crate::{
-    Address, Epoch, Intent, Member, NodeId, NodeReport, Observations, Silence, Time, Topology,
-    VoterId, WithoutMajority, timing,
+    Address, Epoch, Group, Intent, Member, NodeId, NodeLoad, NodeReport, Observations, Silence,
+    Time, Topology, Transfer, VoterId, WithoutMajority, timing,
 };
 
 /// Changes `next`, whose epoch is already the new one. Returns `false` if there is nothing to
@@ -24,23 +26,25 @@ use crate::{
 type Rule = fn(&View<'_>, &mut Topology) -> bool;
 
 /// The most urgent changes come first. Each rule ends: it makes its own precondition false.
-const RULES: [Rule; 17] = [
+const RULES: [Rule; 19] = [
     failures::mark_down,
     failures::mark_up,
     failures::promote,
     groups::change_in_sync,
     handovers::commit,
     handovers::cancel,
+    change_settings,
     failures::give_up,
     voters::change,
     failures::add_nodes,
     groups::remove_replicas,
     groups::add_replica,
     groups::form_group,
+    groups::separate,
     groups::dissolve,
     failures::remove_nodes,
     handovers::begin,
-    change_settings,
+    load::pin_hot_slots,
     change_format,
 ];
 
@@ -54,8 +58,37 @@ pub fn plan(
     let view = View { topology, seen, silence: seen.agreed_silence(topology, now), now };
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
     let has_changed = RULES.iter().any(|rule| rule(&view, &mut next));
-    handovers::drop_orphans(&mut next);
+    drop_obsolete(&mut next);
+    if next.placement != topology.placement {
+        next.settings_term = next.epoch;
+    }
     (has_changed || topology.leader != leader).then_some(next)
+}
+
+/// The hand-overs that are in progress and those that will follow, if no node fails or joins.
+pub fn forecast(topology: &Topology, seen: &Observations) -> Vec<Transfer> {
+    // At the end of time, no hand-over has to wait.
+    let view = View { topology, seen, silence: Silence::default(), now: Time::MAX };
+    let (mut next, mut transfers) = (topology.clone(), vec![]);
+    drop_obsolete(&mut next);
+    while handovers::begin(&view, &mut next) || !next.handovers.is_empty() {
+        for handover in std::mem::take(&mut next.handovers) {
+            handovers::complete(&handover.transfer, &mut next);
+            transfers.push(handover.transfer);
+        }
+    }
+    transfers
+}
+
+/// Removes what refers to a node or a group that is gone or leaving.
+fn drop_obsolete(next: &mut Topology) {
+    let mut placement = next.placement.clone();
+    let stays = |id| next.group(id).is_some_and(|group| !next.is_leaving(group));
+    placement.drained.retain(|node| next.node(*node).is_some());
+    placement.pins.retain(|pin| stays(pin.group));
+    placement.pins.iter_mut().filter(|pin| !stays(pin.home)).for_each(|pin| pin.home = pin.group);
+    next.placement = placement;
+    handovers::drop_obsolete(next);
 }
 
 /// What a plan is based on.
@@ -84,12 +117,31 @@ impl View<'_> {
 
     /// Whether the node may get another role.
     fn is_staying(&self, node: NodeId) -> bool {
-        self.intent(node) == Intent::Stay
+        self.intent(node) == Intent::Stay && !self.topology.is_drained(node)
     }
 
-    /// Whether the node's roles and slots should move away.
-    fn is_leaving(&self, node: NodeId) -> bool {
-        self.intent(node) == Intent::Leave
+    /// Whether the group may receive slots with records. Without enough replicas, it would refuse
+    /// writes to them. It also waits for a replica that another group is about to release.
+    fn may_receive(&self, group: &Group) -> bool {
+        let wanted = usize::from(self.topology.settings.replicas);
+        let awaits_replica = group.replicas.len() < wanted
+            && self.topology.groups.iter().any(|other| other.replicas.len() > wanted);
+        !awaits_replica
+            && self.topology.is_up(group.primary)
+            && self.is_staying(group.primary)
+            && group.in_sync.len() >= usize::from(self.topology.settings.min_replicas)
+    }
+
+    fn has_settled(&self, node: NodeId) -> bool {
+        self.time_in_state(node) >= self.topology.settings.settling_time
+    }
+
+    fn load(&self, group: &Group) -> NodeLoad {
+        self.seen.activity(group.primary).load
+    }
+
+    fn host(&self, node: NodeId) -> Option<&str> {
+        self.address(node).map(|address| crate::host(address))
     }
 
     fn time_in_state(&self, node: NodeId) -> Duration {
@@ -128,10 +180,11 @@ impl View<'_> {
 fn change_settings(view: &View<'_>, next: &mut Topology) -> bool {
     let reports = next.nodes.iter().filter_map(|node| view.report(node.id));
     let mut requests = reports.filter_map(|report| report.settings.as_ref());
-    let request = requests
-        .find(|request| request.term == next.settings_term && request.settings != next.settings);
-    let Some(request) = request else { return false };
-    (next.settings, next.settings_term) = (request.settings.clone(), next.epoch);
+    let Some(request) = requests.find(|request| request.term == next.settings_term) else {
+        return false;
+    };
+    (next.settings, next.placement) = (request.settings.clone(), request.placement.clone());
+    next.settings_term = next.epoch;
     true
 }
 

@@ -31,3 +31,9 @@ pub const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const HANDOVER_RETRY: Duration = Duration::from_secs(10);
 /// Longest time before a cancelled hand-over is tried again.
 pub const HANDOVER_RETRY_MAX: Duration = Duration::from_secs(600);
+/// A node measures its load in windows of this length, and reports the lower one of the last two.
+pub const LOAD_WINDOW: Duration = Duration::from_secs(3);
+/// After a change of the topology, reports of load may be outdated for this time.
+pub const LOAD_SETTLING: Duration = Duration::from_secs(3 * LOAD_WINDOW.as_secs() + 1);
+/// A slot that has moved because of its load stays for at least this time.
+pub const HOT_SLOT_STAY: Duration = Duration::from_secs(300);

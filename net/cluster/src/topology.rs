@@ -2,11 +2,13 @@
 //! compare-and-set.
 
 mod encoding;
+mod placement;
 mod slots;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+pub use placement::{Placement, SlotPin};
 pub use slots::{SlotMap, SlotRange};
 
 use crate::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
@@ -19,6 +21,10 @@ pub mod limits {
     pub const NODES_MAX: usize = 64;
     /// Voters of a cluster.
     pub const VOTERS_MAX: usize = 5;
+    /// Ranges of pinned slots. Half of them are reserved for operators.
+    pub const PINS_MAX: usize = 250;
+    /// Busy slots that a node names in its report.
+    pub const HOT_SLOTS_MAX: usize = 16;
     /// Bytes of an address: the longest host name, a colon and a port.
     pub const ADDRESS_BYTES_MAX: usize = 259;
     /// Bytes of an encoded topology.
@@ -26,7 +32,7 @@ pub mod limits {
     /// Highest epoch: never reached, and low enough to calculate with.
     pub const EPOCH_MAX: u64 = 1 << 48;
     /// Newest format of an encoded topology that this version reads and writes.
-    pub const FORMAT: u16 = 1;
+    pub const FORMAT: u16 = 2;
 }
 
 /// The record that the nodes of a cluster agree on.
@@ -42,7 +48,9 @@ pub struct Topology {
     pub control_plane: ControlPlane,
     /// What operators have chosen for the whole cluster.
     pub settings: Settings,
-    /// Epoch in which the settings last changed.
+    /// Drained nodes and pinned slots.
+    pub placement: Placement,
+    /// Epoch in which the settings or the placement last changed.
     pub settings_term: Epoch,
     /// The voters that decide on the **next** topology.
     pub voters: Vec<VoterEntry>,
@@ -89,8 +97,8 @@ pub struct Settings {
     pub copy_timeout: Duration,
     /// A node is up for this time before slots or roles move to it to balance the cluster.
     pub settling_time: Duration,
-    /// Whether slots with data move to balance the groups. Those of leaving nodes always do.
-    pub moves_slots: bool,
+    /// Which slots move without a command of an operator.
+    pub balance: Balancing,
     /// Megabytes per second that a primary receives of moving slots at most. 0: no limit.
     pub move_rate: u64,
 }
@@ -106,10 +114,21 @@ impl Default for Settings {
             removal_timeout: Duration::from_secs(600),
             copy_timeout: Duration::from_secs(30),
             settling_time: Duration::from_secs(10),
-            moves_slots: true,
+            balance: Balancing::Load,
             move_rate: 0,
         }
     }
+}
+
+/// Which slots the leader moves without a command of an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Balancing {
+    /// Only slots without a group.
+    Off,
+    /// Each group gets slots in proportion to its memory.
+    Memory,
+    /// In addition, hot slots move from busy groups to idle ones.
+    Load,
 }
 
 /// What a node does when no majority of voters answers it (section 2).
@@ -192,6 +211,8 @@ pub enum Transfer {
         source: Option<GroupId>,
         /// The group that receives them.
         target: GroupId,
+        /// The hand-over is cancelled when this no longer applies.
+        reason: MoveReason,
     },
     /// The primary's role to an in-sync replica of the same group.
     Role {
@@ -200,6 +221,17 @@ pub enum Transfer {
         /// The next primary.
         target: NodeId,
     },
+}
+
+/// Why slots move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MoveReason {
+    /// The target has less than its share.
+    Share,
+    /// The primary of the source is drained.
+    Drain,
+    /// They are pinned to the target.
+    Pin,
 }
 
 /// One attempt at a hand-over. A fence or a "ready" report that names it is void as soon as the
@@ -223,6 +255,34 @@ impl Topology {
     /// Whether the node is known and marked as up.
     pub fn is_up(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|node| node.is_up)
+    }
+
+    /// Whether the node's roles and slots should move away.
+    pub fn is_drained(&self, id: NodeId) -> bool {
+        self.placement.drained.contains(&id)
+    }
+
+    /// Whether the group must give up its slots: its primary is drained, and so is every replica
+    /// that could take over.
+    pub fn is_leaving(&self, group: &Group) -> bool {
+        group.in_sync.iter().chain([&group.primary]).all(|node| self.is_drained(*node))
+    }
+
+    /// The group towards whose share each slot counts: its owner, unless it is pinned.
+    pub fn homes(&self) -> SlotMap {
+        let mut homes = self.slots.clone();
+        self.placement.pins.iter().for_each(|pin| homes.assign(pin.range, Some(pin.home)));
+        homes
+    }
+
+    /// The pinned slots that have not arrived yet, each range with its pin and its present owner.
+    pub fn misplaced(&self) -> impl Iterator<Item = (SlotRange, &SlotPin, GroupId)> {
+        let parts = self.placement.pins.iter().flat_map(|pin| {
+            self.slots
+                .within(pin.range)
+                .filter_map(move |(range, owner)| Some((range, pin, owner?)))
+        });
+        parts.filter(|(_, pin, owner)| pin.group != *owner)
     }
 
     /// The group with this number.

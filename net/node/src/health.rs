@@ -60,10 +60,10 @@ fn has_caught_up(replication: &Replication) -> bool {
 }
 
 fn check_member(cluster: &Cluster) -> Result<(), Unready> {
-    let state = cluster.call(|node, _| (node.topology().cloned(), node.id(), node.is_leaving()));
-    let (topology, id, is_leaving) = state.map_err(|_| Unready::Stopping)?;
-    require(!is_leaving, Unready::Leaving)?;
+    let state = cluster.call(|node, _| (node.topology().cloned(), node.id()));
+    let (topology, id) = state.map_err(|_| Unready::Stopping)?;
     let topology = topology.ok_or(Unready::NotJoined)?;
+    require(!topology.is_drained(id), Unready::Leaving)?;
     check_role(&topology, id)?;
     require(topology.led_by(id).is_none() || cluster.has_lease(), Unready::NoLease)
 }

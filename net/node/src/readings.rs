@@ -112,15 +112,16 @@ fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
 /// `None` for hand-overs that copy no records.
 fn slot_move(node: &ClusterNode, handover: &Handover, now: Time) -> Option<SlotMove> {
     let Transfer::Slots { range, source, target, .. } = &handover.transfer else { return None };
-    let copied = node.copied(node.topology()?.group(*target)?.primary, handover.number, now);
+    let seen = node.observations();
+    let copy = seen.copy(node.topology()?.group(*target)?.primary, handover.number);
+    let seconds = seen.time_in_handover(handover.number, now).as_secs_f64();
     Some(SlotMove {
         number: handover.number,
         first: range.first,
         count: range.count,
         from: (*source)?.0,
         to: target.0,
-        progress: copied.map(|(received, expected, time)| {
-            MoveProgress::new(received, expected, time.as_secs_f64())
-        }),
+        progress: copy
+            .map(|copy| MoveProgress::new(copy.received_bytes, copy.expected_bytes, seconds)),
     })
 }

@@ -312,6 +312,12 @@ impl WorkerLinks {
                     }
                 })?
             }
+            // The previous link must close first, because this one may resume its copy.
+            End::Sender { sender, .. }
+                if !sender.has_started() && self.senders().any(|(peer, _)| peer == link.peer) =>
+            {
+                true
+            }
             End::Sender { sender, reader } => {
                 self.handle_frames(sender, reader, link.peer, context, output)?;
                 link.drains |= sender.is_refused();

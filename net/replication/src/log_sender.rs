@@ -32,7 +32,6 @@ use crate::guarantee::Guarantee;
 use crate::history::{Cause, HistoryId, HistoryStart};
 use crate::limits::{LINK_BATCH_BYTES, LINK_NACKS_MAX};
 use crate::log_sender::compression::AdaptiveCompression;
-use crate::log_sender::suspended::SuspendedCopy;
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
@@ -85,8 +84,8 @@ pub struct LogSender {
     is_rewound: bool,
     /// Both ends accept writes, so only the writes of this node are sent.
     is_peer: bool,
-    /// The other end is a primary that is about to own these slots.
-    pub(crate) slots: Option<SlotSpan>,
+    /// The ID of the copy, if the other end is a primary that is about to own some slots.
+    pub(crate) export: Option<u64>,
     pace: Option<Pace>,
     /// Damaged batches since the last acknowledgement.
     nacks: u32,
@@ -154,7 +153,7 @@ impl LogSender {
             sequence: 0,
             is_rewound: false,
             is_peer: false,
-            slots: None,
+            export: None,
             pace: None,
             nacks: 0,
             position: Version::ZERO,
@@ -238,8 +237,7 @@ impl LogSender {
         out: &mut SendBuffer,
     ) {
         assert!(name != 0, "a full copy has an ID");
-        (self.is_peer, self.slots) = (request.is_peer, request.slots);
-        self.pace = Pace::of(request.bytes_per_second);
+        self.accept(request, name);
         let (phase, mut cursor, copy) = match start {
             HistoryStart::After(position) => {
                 self.counters.note_resume();
@@ -248,7 +246,7 @@ impl LogSender {
             }
             HistoryStart::Copy(cause) => {
                 self.note_copy(cause);
-                let slots = self.slots.unwrap_or(SlotSpan::ALL);
+                let slots = request.slots.unwrap_or(SlotSpan::ALL);
                 (Phase::Copying { name }, LogCursor::new(Version::ZERO).of_slots(slots), name)
             }
         };
@@ -259,6 +257,11 @@ impl LogSender {
         self.acked = cursor.clone();
         self.cursor = cursor;
         self.welcome(history, copy, false, shard, out);
+    }
+
+    fn accept(&mut self, request: &FollowRequest, name: u64) {
+        (self.is_peer, self.export) = (request.is_peer, request.slots.and(Some(name)));
+        self.pace = Pace::of(request.bytes_per_second);
     }
 
     fn welcome(
@@ -275,35 +278,10 @@ impl LogSender {
         frame::push(&mut out.bytes, FrameKind::Welcome, 0, 0, &welcome.to_bytes());
     }
 
-    /// Resumes a full copy that was interrupted.
-    pub fn resume(
-        &mut self,
-        suspended: SuspendedCopy,
-        request: &FollowRequest,
-        history: HistoryId,
-        shard: &Shard,
-        out: &mut SendBuffer,
-    ) {
-        self.is_peer = request.is_peer;
-        self.phase = Phase::Copying { name: suspended.name };
-        self.acked = suspended.cursor.clone();
-        self.cursor = suspended.cursor;
-        self.counters.note_resume();
-        self.welcome(history, suspended.name, true, shard, out);
-    }
-
     /// Refuses the replica. Close the link when `out` has been sent.
     pub fn refuse(&mut self, why: Refuse, out: &mut SendBuffer) {
         self.phase = Phase::Refused;
         frame::push(&mut out.bytes, FrameKind::Refuse, 0, 0, &[why as u8]);
-    }
-
-    /// Returns the state of an unfinished full copy, so that another link can resume it.
-    pub fn suspend(self) -> Option<SuspendedCopy> {
-        match self.phase {
-            Phase::Copying { name } => Some(SuspendedCopy { name, cursor: self.acked }),
-            _ => None,
-        }
     }
 
     /// Restricts the cursor to what the other end needs. A peer gets only the writes of this node,
@@ -414,6 +392,8 @@ impl LogSender {
         turn_bytes: usize,
         out: &mut SendBuffer,
     ) -> Result<bool, LinkError> {
+        // With a limit for the changes too, the other end might never catch up with the clients.
+        self.pace.take_if(|_| self.cursor.has_read_past());
         let allowed = self.pace.as_mut().map_or(usize::MAX, |pace| pace.allowance(moment.at));
         let mut left = turn_bytes.min(allowed);
         while left > 0 {
@@ -455,6 +435,11 @@ impl LogSender {
     /// Whether the replica has applied everything that the last read found.
     pub fn is_level(&self) -> bool {
         self.is_caught_up && self.in_flight.is_empty()
+    }
+
+    /// Whether the replica's first frame has been answered.
+    pub fn has_started(&self) -> bool {
+        self.phase != Phase::Greeted
     }
 
     /// Whether the replica has a full copy and receives new writes.

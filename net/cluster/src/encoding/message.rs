@@ -1,15 +1,16 @@
 //! The bytes of a message between two nodes.
 
 use super::{DecodeError, FRAME_HEADER_BYTES, Reader, Writer, open_frame, read_header};
-use crate::limits::{NODES_MAX, TOPOLOGY_BYTES_MAX, VOTERS_MAX};
+use crate::limits::{HOT_SLOTS_MAX, NODES_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX};
 use crate::{
-    AcceptedProposal, Address, Ballot, ClusterId, ClusterMessage, Founder, GroupId, HandoverToken,
-    Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, Introduction, NodeId, NodeReport,
-    RegisterReply, RegisterRequest, Settings, SettingsRequest, Silence, VoteOutcome, VoterId,
+    AcceptedProposal, Address, Ballot, ClusterId, ClusterMessage, CopyProgress, Founder, GroupId,
+    HandoverToken, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, Introduction, NodeActivity,
+    NodeId, NodeLoad, NodeReport, Placement, RegisterReply, RegisterRequest, RequestRate, Settings,
+    SettingsRequest, Silence, VoteOutcome, VoterId,
 };
 
 /// Version of this format.
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// Largest payload of a message: two topologies, and the fields of a request. An introduction with
 /// the longest addresses and a heartbeat are smaller.
@@ -83,6 +84,9 @@ fn write_message(out: &mut Writer, message: &ClusterMessage) {
             out.u8(6).u64(reply.voter.0).ballot(reply.ballot).u64(reply.epoch);
             write_outcome(out, &reply.outcome);
         }
+        ClusterMessage::Activities(all) => {
+            out.u8(7).list(all, |out, (node, activity)| write_activity(out.u64(node.0), activity));
+        }
     }
 }
 
@@ -112,6 +116,9 @@ fn read_message(input: &mut Reader<'_>) -> Result<ClusterMessage, DecodeError> {
             epoch: input.u64()?,
             outcome: read_outcome(input)?,
         }),
+        7 => ClusterMessage::Activities(
+            input.list(NODES_MAX, |input| Ok((NodeId(input.u64()?), read_activity(input)?)))?,
+        ),
         _ => return Err(DecodeError::Invalid("unknown kind of message")),
     })
 }
@@ -125,6 +132,10 @@ impl Writer {
         self.option(accepted, |out, accepted| {
             _ = out.ballot(accepted.ballot).topology(&accepted.topology)
         });
+    }
+
+    fn rate(&mut self, rate: RequestRate) -> &mut Self {
+        self.u64(rate.requests).u64(rate.bytes)
     }
 
     fn token(&mut self, token: Option<HandoverToken>) -> &mut Self {
@@ -143,6 +154,10 @@ impl Reader<'_> {
         self.option(|input| {
             Ok(AcceptedProposal { ballot: input.ballot()?, topology: input.topology()? })
         })
+    }
+
+    fn rate(&mut self) -> Result<RequestRate, DecodeError> {
+        Ok(RequestRate { requests: self.u64()?, bytes: self.u64()? })
     }
 
     fn token(&mut self) -> Result<Option<HandoverToken>, DecodeError> {
@@ -206,26 +221,24 @@ fn read_heartbeat(input: &mut Reader<'_>) -> Result<Heartbeat, DecodeError> {
     })
 }
 
-/// By number in a message.
-const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Restart, Intent::Leave, Intent::Exit];
-
 fn write_report(out: &mut Writer, report: &NodeReport) {
     out.u8(report.intent as u8).u64(report.position);
     out.option(report.in_sync.as_ref(), |out, request| {
         out.u8(request.group.0).u64(request.term);
         out.list(&request.replicas, |out, node| _ = out.u64(node.0));
     });
-    out.token(report.ready).u64(report.progress).u64(report.expected);
-    out.token(report.stalled);
+    out.token(report.ready).token(report.stalled);
     out.option(report.settings.as_ref(), |out, request| {
-        request.settings.encode(out.u64(request.term))
+        request.settings.encode(out.u64(request.term));
+        request.placement.encode(out);
     });
+    write_activity(out, &report.activity);
+    out.list(&report.hot_slots, |out, (slot, rate)| _ = out.u16(*slot).rate(*rate));
 }
 
 fn read_report(input: &mut Reader<'_>) -> Result<NodeReport, DecodeError> {
-    let intent = INTENTS.get(usize::from(input.u8()?)).copied();
     Ok(NodeReport {
-        intent: intent.ok_or(DecodeError::Invalid("unknown intent"))?,
+        intent: input.one_of([Intent::Stay, Intent::Restart, Intent::Exit])?,
         position: input.u64()?,
         in_sync: input.option(|input| {
             let (group, term) = (GroupId(input.u8()?), input.u64()?);
@@ -233,11 +246,39 @@ fn read_report(input: &mut Reader<'_>) -> Result<NodeReport, DecodeError> {
             Ok(InSyncRequest { group, term, replicas })
         })?,
         ready: input.token()?,
-        progress: input.u64()?,
-        expected: input.u64()?,
         stalled: input.token()?,
         settings: input.option(|input| {
-            Ok(SettingsRequest { term: input.u64()?, settings: Settings::decode(input)? })
+            let (term, settings) = (input.u64()?, Settings::decode(input)?);
+            Ok(SettingsRequest { term, settings, placement: Placement::decode(input)? })
+        })?,
+        activity: read_activity(input)?,
+        hot_slots: input.list(HOT_SLOTS_MAX, |input| match input.u16()? {
+            slot @ ..SLOTS => Ok((slot, input.rate()?)),
+            _ => Err(DecodeError::Invalid("a slot exceeds the key space")),
+        })?,
+    })
+}
+
+fn write_activity(out: &mut Writer, activity: &NodeActivity) {
+    let NodeLoad { rate, cpu_percent, record_bytes, memory_bytes } = activity.load;
+    out.rate(rate).u8(cpu_percent).u64(record_bytes).u64(memory_bytes);
+    out.option(activity.copy, |out, copy| {
+        out.u64(copy.handover).u64(copy.received_bytes).u64(copy.expected_bytes);
+    });
+}
+
+fn read_activity(input: &mut Reader<'_>) -> Result<NodeActivity, DecodeError> {
+    let (rate, cpu_percent) = (input.rate()?, input.u8()?);
+    Ok(NodeActivity {
+        load: NodeLoad {
+            rate,
+            cpu_percent,
+            record_bytes: input.u64()?,
+            memory_bytes: input.u64()?,
+        },
+        copy: input.option(|input| {
+            let (handover, received_bytes) = (input.u64()?, input.u64()?);
+            Ok(CopyProgress { handover, received_bytes, expected_bytes: input.u64()? })
         })?,
     })
 }

@@ -8,10 +8,10 @@ use super::*;
 use crate::limits::{NODES_MAX, VOTERS_MAX};
 use crate::random::Random;
 use crate::{
-    AcceptedProposal, Ballot, ClusterId, ClusterMessage, Founder, GroupId, HandoverToken,
-    Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, Introduction, NodeId, NodeReport,
-    RegisterReply, RegisterRequest, Settings, SettingsRequest, Silence, VoteOutcome, VoterId,
-    VoterState, first_topology,
+    AcceptedProposal, Ballot, ClusterId, ClusterMessage, CopyProgress, Founder, GroupId,
+    HandoverToken, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, Introduction, NodeActivity,
+    NodeId, NodeLoad, NodeReport, Placement, RegisterReply, RegisterRequest, RequestRate, Settings,
+    SettingsRequest, Silence, VoteOutcome, VoterId, VoterState, first_topology,
 };
 
 /// Creates random values of everything that is encoded.
@@ -76,6 +76,19 @@ impl Source {
         HandoverToken { number, source_term, target_term }
     }
 
+    fn rate(&mut self) -> RequestRate {
+        RequestRate { requests: self.number(), bytes: self.number() }
+    }
+
+    fn activity(&mut self) -> NodeActivity {
+        let [record_bytes, memory_bytes, handover, received_bytes, expected_bytes] =
+            [(); 5].map(|()| self.number());
+        NodeActivity {
+            load: NodeLoad { rate: self.rate(), cpu_percent: 7, record_bytes, memory_bytes },
+            copy: self.option(|_| CopyProgress { handover, received_bytes, expected_bytes }),
+        }
+    }
+
     fn heartbeat(&mut self) -> Heartbeat {
         let founder = self.founder();
         Heartbeat {
@@ -92,8 +105,7 @@ impl Source {
             voters_term: self.number(),
             is_deaf: self.0.below(2) == 0,
             report: NodeReport {
-                intent: [Intent::Stay, Intent::Restart, Intent::Leave, Intent::Exit]
-                    [self.0.below(4) as usize],
+                intent: [Intent::Stay, Intent::Restart, Intent::Exit][self.0.below(3) as usize],
                 position: self.number(),
                 in_sync: self.option(|source| InSyncRequest {
                     group: GroupId(source.number() as u8),
@@ -104,12 +116,16 @@ impl Source {
                         .collect(),
                 }),
                 ready: self.option(Self::token),
-                progress: self.number(),
-                expected: self.number(),
+                activity: self.activity(),
+                hot_slots: self.list(16, |source| (source.0.below(16384) as u16, source.rate())),
                 stalled: self.option(Self::token),
                 settings: self.option(|source| SettingsRequest {
                     term: source.number(),
                     settings: source.settings(),
+                    placement: Placement {
+                        drained: [NodeId(source.number())].into(),
+                        pins: vec![],
+                    },
                 }),
             },
             silence: Silence {
@@ -131,7 +147,10 @@ impl Source {
     }
 
     fn message(&mut self) -> ClusterMessage {
-        match self.0.below(7) {
+        match self.0.below(8) {
+            7 => ClusterMessage::Activities(
+                self.list(9, |source| (NodeId(source.number()), source.activity())),
+            ),
             0 => ClusterMessage::Inquiry(self.introduction()),
             1 => ClusterMessage::NoCluster {
                 to: NodeId(self.number()),

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use super::backend::Backend;
 use super::recovering::with_only_voter;
-use super::{ClusterNode, Effect};
+use super::{ClusterMessage, ClusterNode, Effect};
 use crate::{Time, Topology, plan, timing};
+
+/// The leader shares the figures of all nodes once per this number of heartbeats.
+const SHARE_EVERY: u64 = 4;
 
 /// Since when a majority of voters has not heard the leader.
 #[derive(Debug, Default)]
@@ -45,6 +48,21 @@ impl ClusterNode {
             }
         };
         self.follow_up(event, now);
+    }
+
+    /// Only voters receive heartbeats. The leader passes their figures on, so that operators can
+    /// see them on any node.
+    pub(super) fn share_activities(&mut self, topology: &Topology) {
+        if topology.leader != self.voter() || !self.heartbeat_number.is_multiple_of(SHARE_EVERY) {
+            return;
+        }
+        let live = || topology.nodes.iter().filter(|node| node.is_up);
+        let all: Vec<_> = live().map(|node| (node.id, self.seen.activity(node.id))).collect();
+        for node in live() {
+            if topology.voters.iter().all(|voter| voter.address != node.address) {
+                self.send(&node.address, ClusterMessage::Activities(all.clone()));
+            }
+        }
     }
 
     /// There is no election: the live voters take over in the order of the topology, each a little

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::backend::Backend;
 use super::{ClusterNode, Introduction};
 use crate::{
-    Address, ClusterId, ControlPlane, Heartbeat, HeartbeatAnswer, NodeId, ProposerEvent,
-    RegisterReply, RegisterRequest, StoreRequest, Time, Topology, VoterWrite,
+    Address, ClusterId, ControlPlane, Heartbeat, HeartbeatAnswer, NodeActivity, NodeId,
+    ProposerEvent, RegisterReply, RegisterRequest, StoreRequest, Time, Topology, VoterWrite,
 };
 
 /// A message between two nodes. Messages may be lost, late and repeated.
@@ -31,6 +31,8 @@ pub enum ClusterMessage {
     Request(RegisterRequest),
     /// From a voter to the leader.
     Reply(RegisterReply),
+    /// From the leader to the nodes that do not vote.
+    Activities(Vec<(NodeId, NodeActivity)>),
 }
 
 /// What the caller of a [`ClusterNode`] must do.
@@ -78,6 +80,7 @@ impl ClusterNode {
                     self.lease.answered(&answer);
                 }
             }
+            ClusterMessage::Activities(all) => self.seen.hear_activities(all),
             ClusterMessage::Request(request) => self.receive_request(from, &request, now),
             ClusterMessage::Reply(reply) => {
                 let Backend::Register { proposer: Some(proposer), .. } = &mut self.backend else {

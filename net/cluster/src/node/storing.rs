@@ -8,8 +8,8 @@ use super::{ClusterMessage, ClusterNode, Effect};
 use crate::limits::FORMAT;
 use crate::store::{StoreContent, StoreReply};
 use crate::{
-    ClusterId, ControlPlane, Settings, SlotMap, Time, Topology, VoterEntry, WithoutMajority,
-    first_topology, timing,
+    ClusterId, ControlPlane, Placement, Settings, SlotMap, Time, Topology, VoterEntry,
+    WithoutMajority, first_topology, timing,
 };
 
 impl ClusterNode {
@@ -115,6 +115,7 @@ fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Top
         format: FORMAT,
         control_plane: ControlPlane::Store,
         settings: settings.clone(),
+        placement: Placement::default(),
         settings_term: 0,
         voters: vec![VoterEntry { id: host.voter, address: host.address.clone() }],
         voters_term: 0,

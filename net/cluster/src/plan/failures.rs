@@ -98,12 +98,13 @@ pub(super) fn add_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     next.nodes.len() > count
 }
 
-/// Nodes without a role that were restarted or were down for a long time.
+/// Nodes without a role that were restarted, down for a long time, or drained and then stopped.
 pub(super) fn remove_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
     let is_gone = |node: &Member| {
         let is_old = !node.is_up && view.time_in_state(node.id) >= next.settings.removal_timeout;
-        next.group_of(node.id).is_none() && (is_old || view.was_restarted(node))
+        let has_left = next.is_drained(node.id) && view.intent(node.id) == Intent::Exit;
+        next.group_of(node.id).is_none() && (is_old || has_left || view.was_restarted(node))
     };
     let gone: Vec<NodeId> =
         next.nodes.iter().filter(|node| is_gone(node)).map(|node| node.id).collect();

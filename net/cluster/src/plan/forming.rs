@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::limits::{FORMAT, NODES_MAX, SLOTS};
 use crate::{
-    Address, ClusterId, ControlPlane, Group, GroupId, Member, NodeId, Settings, SlotMap, SlotRange,
-    Topology, VoterEntry, VoterId, host,
+    Address, ClusterId, ControlPlane, Group, GroupId, Member, NodeId, Placement, Settings, SlotMap,
+    SlotRange, Topology, VoterEntry, VoterId, host,
 };
 
 /// A node that takes part when a cluster is formed.
@@ -32,6 +32,7 @@ pub fn first_topology(cluster: ClusterId, founders: &[Founder], settings: Settin
         cluster,
         format: FORMAT,
         control_plane: ControlPlane::Register,
+        placement: Placement::default(),
         settings_term: 1,
         voters_term: 1,
         leader: founders[0].voter,

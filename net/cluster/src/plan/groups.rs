@@ -1,8 +1,8 @@
 //! Which nodes form a group, and which of them may take over.
 
 use super::failures::remove_group;
-use super::{View, forming};
-use crate::{Group, GroupId, Member, NodeId, Topology};
+use super::{View, forming, handovers};
+use crate::{Balancing, Epoch, Group, GroupId, Member, NodeId, Topology};
 
 /// A primary removes a replica that doesn't acknowledge, and adds one that has caught up. The
 /// request is void in any other term: a late one must not add a replica that has missed writes
@@ -37,22 +37,64 @@ pub(super) fn remove_replicas(view: &View<'_>, next: &mut Topology) -> bool {
     for group in next.groups.iter_mut().filter(|group| view.topology.is_up(group.primary)) {
         let is_in_sync = |id: &NodeId| group.in_sync.contains(id);
         let (leaving, staying): (Vec<_>, Vec<_>) =
-            group.replicas.iter().partition(|id| view.is_leaving(**id));
+            group.replicas.iter().partition(|id| view.topology.is_drained(**id));
         let gone = staying.iter().find(|id| !is_in_sync(id) && is_gone(view, **id, has_spare));
-        let surplus =
-            staying.iter().max_by_key(|id| !is_in_sync(id)).filter(|_| staying.len() > wanted);
+        let surplus = (staying.len() > wanted).then(|| surplus(view, group, &staying)).flatten();
         let is_replaced = staying.iter().any(is_in_sync) || staying.is_empty() && !has_spare;
         let left = leaving.iter().find(|id| is_replaced || !is_in_sync(id));
         if let Some(replica) = gone.or(surplus).or(left).copied() {
-            group.replicas.remove(&replica);
-            group.in_sync.remove(&replica);
-            // Makes a request void that would add this replica: it would never be granted, or only
-            // after the replica has returned without the writes since.
-            group.term = epoch;
+            remove_replica(group, replica, epoch);
             return true;
         }
     }
     false
+}
+
+/// The replica that a group with too many can spare. If another group lacks one, that is a replica
+/// on another host than its primary, and only when all are in sync: see [`separate`].
+fn surplus<'a>(view: &View<'_>, group: &Group, staying: &'a [NodeId]) -> Option<&'a NodeId> {
+    let wanted = usize::from(view.topology.settings.replicas);
+    let behind = staying.iter().rfind(|id| !group.in_sync.contains(id));
+    match view.topology.groups.iter().find(|other| other.replicas.len() < wanted) {
+        None => behind.or(staying.last()),
+        Some(_) if behind.is_some() => behind.filter(|id| !view.topology.is_up(**id)),
+        Some(needy) => staying.iter().max_by_key(|id| view.host(**id) != view.host(needy.primary)),
+    }
+}
+
+/// The nodes of one new machine must not replicate each other, because they fail together. While
+/// their group has no slots, a replica joins a group on other hosts. When it is in sync there, that
+/// group releases one of its own replicas in exchange. So no group loses protection meanwhile.
+pub(super) fn separate(view: &View<'_>, next: &mut Topology) -> bool {
+    let wanted = usize::from(next.settings.replicas);
+    let is_partner = |group: &Group, replica| {
+        let mut members = group.replicas.iter().chain([&group.primary]);
+        (group.replicas.len(), group.in_sync.len()) == (wanted, wanted)
+            && view.may_receive(group)
+            && members.all(|node| view.host(*node) != view.host(replica))
+    };
+    let exchange = next.groups.iter().enumerate().find_map(|(at, group)| {
+        let is_beside = |node: &&NodeId| view.host(**node) == view.host(group.primary);
+        let replica = *group.replicas.iter().find(is_beside)?;
+        let is_new = handovers::idle_groups(view, next).any(|idle| idle.id == group.id)
+            && next.slots.count(Some(group.id)) == 0
+            && group.replicas.len() <= wanted;
+        let partner = next.groups.iter().position(|other| is_partner(other, replica))?;
+        (is_new && view.topology.is_up(replica) && view.is_staying(replica))
+            .then_some((at, replica, partner))
+    });
+    let Some((at, replica, partner)) = exchange else { return false };
+    remove_replica(&mut next.groups[at], replica, next.epoch);
+    next.groups[partner].replicas.insert(replica);
+    true
+}
+
+fn remove_replica(group: &mut Group, replica: NodeId, epoch: Epoch) {
+    group.replicas.remove(&replica);
+    group.in_sync.remove(&replica);
+    // Makes a request void that would add this replica: it would never be granted, or only after
+    // the replica has returned without the writes since.
+    group.term = epoch;
 }
 
 /// Whether a replica will not return, or a spare can take its place.
@@ -67,7 +109,8 @@ fn is_gone(view: &View<'_>, replica: NodeId, has_spare: bool) -> bool {
 pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
     let spares: Vec<_> = view.spares().map(|node| (node.id, node.address.clone())).collect();
-    let staying = |group: &Group| group.replicas.iter().filter(|id| !view.is_leaving(**id)).count();
+    let staying =
+        |group: &Group| group.replicas.iter().filter(|id| !view.topology.is_drained(**id)).count();
     let needy = next.groups.iter_mut().filter(|group| staying(group) < wanted);
     let Some(group) = needy.min_by_key(|group| staying(group)) else { return false };
     let members = group.replicas.iter().chain([&group.primary]);
@@ -80,7 +123,7 @@ pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
 /// Enough spares become a new group. It has no slots yet. If slots with records don't move, a group
 /// is useful only for slots that nobody has; otherwise spares are more useful as replicas.
 pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
-    if !next.settings.moves_slots && next.slots.count(None) == 0 {
+    if next.settings.balance == Balancing::Off && next.slots.count(None) == 0 {
         return false;
     }
     let spares: Vec<_> = view.spares().map(|node| (node.id, node.address.clone())).collect();
@@ -101,11 +144,8 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
 }
 
 /// A group whose nodes are leaving, and whose slots have all moved away.
-pub(super) fn dissolve(view: &View<'_>, next: &mut Topology) -> bool {
-    let is_done = |group: &&Group| {
-        let is_empty = next.slots.count(Some(group.id)) == 0;
-        is_empty && group.in_sync.iter().chain([&group.primary]).all(|node| view.is_leaving(*node))
-    };
+pub(super) fn dissolve(_: &View<'_>, next: &mut Topology) -> bool {
+    let is_done = |group: &&Group| next.is_leaving(group) && next.slots.count(Some(group.id)) == 0;
     let Some(id) = next.groups.iter().find(is_done).map(|group| group.id) else { return false };
     remove_group(next, id);
     true

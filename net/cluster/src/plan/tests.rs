@@ -1,9 +1,11 @@
 //! Goal: a plan follows only from reports that are about the current topology.
 
+mod placement;
+
 use super::*;
 use crate::{
-    ClusterId, GroupId, Handover, HandoverToken, Heartbeat, InSyncRequest, Settings, SlotRange,
-    Transfer, host,
+    Balancing, ClusterId, GroupId, Handover, HandoverToken, Heartbeat, InSyncRequest, MoveReason,
+    Settings, SlotRange, Transfer, host,
 };
 
 const NOW: Time = Time::from_secs(100);
@@ -46,7 +48,8 @@ fn plan_after(topology: &Topology, node: NodeId, report: NodeReport) -> Option<T
     let mut seen = Observations::new(NOW);
     seen.learn(None, topology, NOW);
     for member in &topology.nodes {
-        let report = if member.id == node { report.clone() } else { NodeReport::default() };
+        let mut report = if member.id == node { report.clone() } else { NodeReport::default() };
+        report.activity.load.memory_bytes = 1 << 30;
         seen.hear(&heartbeat(topology, member.id, report), NOW);
     }
     plan(topology, &seen, topology.leader, NOW)
@@ -108,7 +111,7 @@ fn report_of_another_attempt_commits_nothing() {
 #[test]
 fn spares_wait_unless_there_are_free_slots() {
     let mut topology = topology(WithoutMajority::Serve);
-    topology.settings.moves_slots = false;
+    topology.settings.balance = Balancing::Off;
     let (lost, heir) = (topology.groups.remove(2).id, topology.groups[0].id);
     topology.slots.replace(lost, Some(heir));
     assert_eq!(plan_after(&topology, NodeId(0), NodeReport::default()), None);
@@ -146,7 +149,12 @@ fn primary_that_restarts_moves_no_slots() {
     let mut topology = topology(WithoutMajority::Serve);
     let [source, target] = [0, 1].map(|at: usize| topology.groups[at].clone());
     let range = SlotRange { first: 0, count: 9 };
-    let transfer = Transfer::Slots { range, source: Some(source.id), target: target.id };
+    let transfer = Transfer::Slots {
+        range,
+        source: Some(source.id),
+        target: target.id,
+        reason: MoveReason::Share,
+    };
     topology.handovers = vec![Handover { number: 70, transfer }];
     assert_eq!(plan_after(&topology, source.primary, NodeReport::default()), None);
     for primary in [source.primary, target.primary] {

@@ -50,7 +50,7 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
 
 /// Restarted nodes count once, nodes that leave for good don't count.
 fn wanted_count(view: &View<'_>) -> usize {
-    let nodes = view.topology.nodes.iter().filter(|node| !view.is_leaving(node.id));
+    let nodes = view.topology.nodes.iter().filter(|node| !view.topology.is_drained(node.id));
     voter_count(nodes.map(|node| &node.address).collect::<BTreeSet<_>>().len())
 }
 
@@ -59,10 +59,9 @@ fn is_useful(view: &View<'_>, voter: &VoterEntry, can_avoid_primary: bool) -> bo
         view.seen.voter_silence(voter.id, view.now) >= view.topology.settings.voter_timeout;
     let mut live = view.seen.live_heartbeats(view.now);
     let heartbeat = live.find(|heartbeat| heartbeat.voter == Some(voter.id));
-    let is_misplaced = |heartbeat: &Heartbeat| {
-        view.is_leaving(heartbeat.node) || can_avoid_primary && is_primary(view, heartbeat)
-    };
-    !is_silent && !heartbeat.is_some_and(is_misplaced)
+    let is_misplaced = can_avoid_primary && heartbeat.is_some_and(|own| is_primary(view, own));
+    let newest = view.topology.nodes.iter().rfind(|node| node.address == voter.address);
+    !is_silent && !is_misplaced && !newest.is_some_and(|node| view.topology.is_drained(node.id))
 }
 
 /// Live nodes that can vote and don't.

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use super::limits::{EPOCH_MAX, FORMAT, NODES_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX};
+use super::limits::{
+    EPOCH_MAX, FORMAT, NODES_MAX, PINS_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX,
+};
 use super::{
-    ControlPlane, Group, Handover, Member, Settings, SlotMap, SlotRange, Topology, Transfer,
-    VoterEntry, WithoutMajority,
+    Balancing, ControlPlane, Group, Handover, Member, MoveReason, Placement, Settings, SlotMap,
+    SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority,
 };
 use crate::encoding::{Reader, Writer};
 use crate::{ClusterId, DecodeError, GroupId, NodeId, VoterId};
@@ -24,6 +26,7 @@ impl Topology {
         out.u16(FORMAT).u64(self.epoch).u64(self.cluster.0).u16(self.format);
         out.flag(self.control_plane == ControlPlane::Store);
         self.settings.encode(&mut out);
+        self.placement.encode(&mut out);
         out.u64(self.settings_term).u64(self.voters_term).u64(self.leader.0);
         out.list(&self.voters, |out, voter| _ = out.u64(voter.id.0).address(&voter.address));
         out.list(&self.nodes, |out, node| {
@@ -60,6 +63,7 @@ impl Topology {
                 false => ControlPlane::Register,
             },
             settings: Settings::decode(&mut input)?,
+            placement: Placement::decode(&mut input)?,
             settings_term: input.u64()?,
             voters_term: input.u64()?,
             leader: VoterId(input.u64()?),
@@ -83,8 +87,8 @@ impl Topology {
             || self.groups.iter().flat_map(|group| group.replicas.iter().chain([&group.primary]));
         let is_group = |id: GroupId| self.group(id).is_some();
         let has_groups = |handover: &Handover| match &handover.transfer {
-            Transfer::Slots { range, source, target } => {
-                is_group(*target) && range.slots().all(|slot| self.slots.owner(slot) == *source)
+            Transfer::Slots { range, source, target, .. } => {
+                is_group(*target) && self.slots.within(*range).all(|(_, owner)| owner == *source)
             }
             Transfer::Role { group, target } => {
                 self.group(*group).is_some_and(|group| group.in_sync.contains(target))
@@ -119,6 +123,10 @@ impl Topology {
                 "a hand-over exists twice",
             ),
             (self.handovers.iter().all(has_groups), "a hand-over doesn't match the groups"),
+            (
+                self.placement.pins.iter().all(|pin| is_group(pin.group) && is_group(pin.home)),
+                "slots are pinned to an unknown group",
+            ),
         ];
         rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, broken)| Err(broken))
     }
@@ -134,8 +142,8 @@ impl Settings {
         out.u8(self.replicas).flag(self.is_semi_sync).u8(self.min_replicas);
         out.flag(self.without_majority == WithoutMajority::Stop);
         out.duration(self.voter_timeout).duration(self.removal_timeout);
-        out.duration(self.copy_timeout).duration(self.settling_time).flag(self.moves_slots);
-        out.u64(self.move_rate);
+        out.duration(self.copy_timeout).duration(self.settling_time);
+        out.u8(self.balance as u8).u64(self.move_rate);
     }
 
     pub(crate) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -152,9 +160,34 @@ impl Settings {
             removal_timeout: input.duration()?,
             copy_timeout: input.duration()?,
             settling_time: input.duration()?,
-            moves_slots: input.flag()?,
+            balance: input.one_of([Balancing::Off, Balancing::Memory, Balancing::Load])?,
             move_rate: input.u64()?,
         })
+    }
+}
+
+impl Placement {
+    pub(crate) fn encode(&self, out: &mut Writer) {
+        out.list(&self.drained, |out, node| _ = out.u64(node.0));
+        out.list(&self.pins, |out, pin| {
+            out.u16(pin.range.first).u16(pin.range.count);
+            out.u8(pin.group.0).u8(pin.home.0).flag(pin.is_manual);
+        });
+    }
+
+    pub(crate) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let placement = Self {
+            drained: input.set(NODES_MAX, |input| input.u64().map(NodeId))?,
+            pins: input.list(PINS_MAX, |input| {
+                let (range, group, home) =
+                    (input.range()?, GroupId(input.u8()?), GroupId(input.u8()?));
+                Ok(SlotPin { range, group, home, is_manual: input.flag()? })
+            })?,
+        };
+        if placement.has_overlap() {
+            return Err(DecodeError::Invalid("a slot is pinned twice"));
+        }
+        Ok(placement)
     }
 }
 
@@ -198,9 +231,9 @@ impl Handover {
     fn encode(&self, out: &mut Writer) {
         out.u64(self.number);
         match &self.transfer {
-            Transfer::Slots { range, source, target } => {
+            Transfer::Slots { range, source, target, reason } => {
                 out.flag(false).u16(range.first).u16(range.count);
-                out.u8(source.map_or(NO_GROUP, |group| group.0)).u8(target.0)
+                out.u8(source.map_or(NO_GROUP, |group| group.0)).u8(target.0).u8(*reason as u8)
             }
             Transfer::Role { group, target } => out.flag(true).u8(group.0).u64(target.0),
         };
@@ -212,7 +245,12 @@ impl Handover {
             Transfer::Role { group: GroupId(input.u8()?), target: NodeId(input.u64()?) }
         } else {
             let range = input.range()?;
-            Transfer::Slots { range, source: input.owner()?, target: GroupId(input.u8()?) }
+            Transfer::Slots {
+                range,
+                source: input.owner()?,
+                target: GroupId(input.u8()?),
+                reason: input.one_of([MoveReason::Share, MoveReason::Drain, MoveReason::Pin])?,
+            }
         };
         Ok(Self { number, transfer })
     }

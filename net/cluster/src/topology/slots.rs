@@ -1,5 +1,7 @@
 //! The group of each slot.
 
+use std::fmt;
+
 use super::limits::SLOTS;
 use crate::GroupId;
 
@@ -13,14 +15,48 @@ pub struct SlotRange {
 }
 
 impl SlotRange {
+    /// The whole key space.
+    pub const ALL: Self = Self { first: 0, count: SLOTS };
+
+    /// The slots from `first` up to but excluding `end`. `None` if there are none, or if they
+    /// exceed the key space.
+    pub fn between(first: u16, end: u16) -> Option<Self> {
+        (first < end && end <= SLOTS).then(|| Self { first, count: end - first })
+    }
+
+    /// The slot after the last one.
+    pub fn end(self) -> u16 {
+        self.first + self.count
+    }
+
+    /// The slots that both ranges contain.
+    pub fn overlap(self, other: Self) -> Option<Self> {
+        Self::between(self.first.max(other.first), self.end().min(other.end()))
+    }
+
+    /// The slots before and after those of `other`.
+    pub fn without(self, other: Self) -> impl Iterator<Item = Self> {
+        let before = Self::between(self.first, self.end().min(other.first));
+        before.into_iter().chain(Self::between(self.first.max(other.end()), self.end()))
+    }
+
     /// All slots of the range.
     pub fn slots(self) -> impl Iterator<Item = u16> {
-        self.first..self.first + self.count
+        self.first..self.end()
     }
 
     /// Whether the slot belongs to the range.
     pub fn contains(self, slot: u16) -> bool {
         slot >= self.first && slot - self.first < self.count
+    }
+}
+
+impl fmt::Display for SlotRange {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            1 => write!(out, "{}", self.first),
+            _ => write!(out, "{}-{}", self.first, self.end() - 1),
+        }
     }
 }
 
@@ -47,7 +83,7 @@ impl SlotMap {
 
     /// Changes the owner of a range. The range must lie within the key space.
     pub fn assign(&mut self, range: SlotRange, owner: Option<GroupId>) {
-        let end = range.first + range.count;
+        let end = range.end();
         let rest = (end < SLOTS).then(|| (end, self.owner(end)));
         self.ranges.retain(|(first, _)| *first < range.first || *first > end);
         self.ranges.push((range.first, owner));
@@ -79,6 +115,11 @@ impl SlotMap {
     /// Number of slots that a group owns, or that nobody owns.
     pub fn count(&self, owner: Option<GroupId>) -> u16 {
         self.ranges().filter(|(_, other)| *other == owner).map(|(range, _)| range.count).sum()
+    }
+
+    /// The parts of `slots` with one owner each, in order.
+    pub fn within(&self, slots: SlotRange) -> impl Iterator<Item = (SlotRange, Option<GroupId>)> {
+        self.ranges().filter_map(move |(range, owner)| Some((range.overlap(slots)?, owner)))
     }
 
     /// The shortest list of ranges with one owner each, in order.

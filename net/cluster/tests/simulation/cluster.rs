@@ -1,8 +1,9 @@
 //! Whole clusters under random faults.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
-use ringcache_cluster::{Intent, Settings, WithoutMajority};
+use ringcache_cluster::{Intent, PlacementCommand, Settings, SlotRange, WithoutMajority};
 
 use crate::data::SLOTS_WITH_KEY;
 use crate::random::Random;
@@ -53,9 +54,26 @@ impl World {
             }
             10 => self.announce(at, Intent::Restart),
             11 => self.announce(at, Intent::Exit),
-            12 => self.announce(at, Intent::Leave),
-            _ => self.announce(at, Intent::Stay),
+            12 => self.command(at, PlacementCommand::Drain),
+            _ => self.keep(at),
         }
+    }
+
+    fn keep(&mut self, at: usize) {
+        self.announce(at, Intent::Stay);
+        self.command(at, PlacementCommand::Keep);
+    }
+
+    /// An operator moves some keys to a random node, or changes their mind.
+    fn move_slots(&mut self) {
+        let [a, b] = [(); 2].map(|()| SLOTS_WITH_KEY[self.random.below(SLOTS_WITH_KEY.len())]);
+        let slots = SlotRange::between(a.min(b), a.max(b) + 1).expect("slots of keys");
+        let (at, kind) = (self.random.below(self.machines.len()), self.random.below(6));
+        self.command(at, |node| match kind {
+            0 => PlacementCommand::Cancel,
+            1 => PlacementCommand::Unpin(slots),
+            _ => PlacementCommand::Move(slots, node),
+        });
     }
 
     /// Cuts off a node until it is marked as down or replaced. When it returns, it or all nodes
@@ -134,6 +152,7 @@ fn clusters_with_a_store_survive_random_faults() {
 }
 
 fn survive_random_faults(adapt: fn(WorldOptions) -> WorldOptions) {
+    let totals = Mutex::new([0; 3]);
     crate::run_seeds(100, |seed| {
         let mut random = Random(seed);
         let options = adapt(random_options(&mut random));
@@ -148,15 +167,23 @@ fn survive_random_faults(adapt: fn(WorldOptions) -> WorldOptions) {
             if let Some(victim) = world.choose_victim() {
                 world.disturb(victim);
             }
+            if seed % 2 == 1 && world.random.percent(3) {
+                world.move_slots();
+            }
             if world.random.percent(1) {
                 world.start_stopped();
             }
         }
         world.cuts.clear();
         world.store.down_until = 0;
-        (0..world.machines.len()).for_each(|at| world.announce(at, Intent::Stay));
+        (0..world.machines.len()).for_each(|at| world.keep(at));
         world.start_stopped();
         world.run_until(40_000 * MS, World::is_healthy);
         (0..SLOTS_WITH_KEY.len()).for_each(|key| world.use_key(key));
+        let counts = [world.judge.failovers, world.judge.moves, world.judge.cancelled_moves];
+        let mut totals = totals.lock().expect("no panic with the lock");
+        totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
     });
+    let [primaries, moves, cancelled] = totals.into_inner().expect("no panic with the lock");
+    println!("{primaries} new primaries, {moves} completed moves, {cancelled} cancelled moves");
 }

@@ -141,7 +141,7 @@ impl Data {
         now: Time,
         id: &mut u64,
     ) -> Vec<(NodeId, DataMessage)> {
-        node.report_progress(self.log.len() as u64, self.log.len() as u64);
+        node.report_position(self.log.len() as u64);
         let Some(topology) = node.topology().cloned() else { return vec![] };
         match self.primary {
             Some(primary) if primary == self.me => {
@@ -196,7 +196,7 @@ impl Data {
     ) -> Vec<(NodeId, DataMessage)> {
         let mine = topology.group_of(self.me).map(|group| group.id);
         let current = topology.handovers.iter().find_map(|handover| match handover.transfer {
-            Transfer::Slots { range, source, target } if Some(target) == mine => {
+            Transfer::Slots { range, source, target, .. } if Some(target) == mine => {
                 let source = source.and_then(|id| topology.group(id)).map(|group| group.primary);
                 Some(Import {
                     token: topology.token(handover)?,

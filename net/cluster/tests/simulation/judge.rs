@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringcache_cluster::{Settings, Topology, WithoutMajority};
+use ringcache_cluster::{Settings, Topology, Transfer, WithoutMajority};
 
 use crate::data::SLOTS_WITH_KEY;
 use crate::trace::describe;
@@ -28,6 +28,8 @@ pub struct Judge {
     last_version: u64,
     pub writes: usize,
     pub failovers: usize,
+    pub moves: usize,
+    pub cancelled_moves: usize,
 }
 
 impl Judge {
@@ -40,6 +42,8 @@ impl Judge {
             last_version: 0,
             writes: 0,
             failovers: 0,
+            moves: 0,
+            cancelled_moves: 0,
         }
     }
 
@@ -73,6 +77,13 @@ impl Judge {
                 last.group(group.id).is_some_and(|old| old.primary != group.primary)
             };
             self.failovers += topology.groups.iter().filter(promoted).count();
+            for ended in last.handovers.iter().filter(|old| !topology.handovers.contains(old)) {
+                if let Transfer::Slots { range, source: Some(_), target, .. } = ended.transfer {
+                    let is_done = topology.slots.owner(range.first) == Some(target);
+                    self.moves += usize::from(is_done);
+                    self.cancelled_moves += usize::from(!is_done);
+                }
+            }
         }
         if self.prints_changes {
             println!("{now} ms, epoch {}: {}", topology.epoch, describe(self.newest(), topology));

@@ -66,6 +66,7 @@ fn topology(epoch: u64, author: u64, parent: u64) -> Topology {
         format: 1,
         control_plane: ControlPlane::Register,
         settings: Settings::default(),
+        placement: Default::default(),
         settings_term: 0,
         voters: voters(0..3),
         voters_term: 0,

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use ringcache_cluster::{
-    ClusterMessage, Effect, Intent, RecoveryError, Settings, Topology, WaitReason, WithoutMajority,
+    ClusterMessage, Effect, Intent, PlacementCommand, RecoveryError, Settings, SlotRange, Topology,
+    WaitReason, WithoutMajority, host,
 };
 
 use crate::data::SLOTS_WITH_KEY;
@@ -201,7 +202,7 @@ fn drained_node_loses_all_roles() {
     for options in options.into_iter().flat_map(both) {
         let mut world = started(4, options);
         let node = world.machines[1].process.as_ref().expect("it runs").id;
-        world.announce(1, Intent::Leave);
+        world.command(1, PlacementCommand::Drain);
         let is_free = |world: &World| {
             let topology = newest(world);
             let address = &world.machines[1].address;
@@ -330,4 +331,56 @@ fn stuck_handover_is_cancelled() {
             "the new node has received no slots"
         );
     }
+}
+
+/// Goal: a node that was drained and stopped does not count for the number of voters any more.
+#[test]
+fn nodes_are_drained_one_after_the_other() {
+    for last_word in [Intent::Stay, Intent::Exit] {
+        let mut world = started(14, options(5, 0, WithoutMajority::Serve));
+        for at in (1..5).rev() {
+            world.command(at, PlacementCommand::Drain);
+            world.run_for(3_000 * MS);
+            assert!(!voters(&world).contains(&at) && newest(&world).groups.len() == at);
+            world.announce(at, last_word);
+            world.run_for(20 * MS);
+            world.crash(at);
+        }
+        assert!(is_served(&world));
+    }
+}
+
+/// Goal: the two nodes of a new machine do not replicate each other, and no slot is without a
+/// replica while they are separated.
+#[test]
+fn a_new_machine_shares_its_groups() {
+    let options =
+        WorldOptions { nodes_per_host: 2, listed: 6, ..options(8, 1, WithoutMajority::Serve) };
+    let mut world = World::new(15, options);
+    (0..6).for_each(|at| world.start(at));
+    world.run_until(2_000 * MS, is_served);
+    (6..8).for_each(|at| world.start(at));
+    for _ in 0..20_000 {
+        world.run_for(MS);
+        let topology = newest(&world);
+        let host_of = |node| host(&topology.node(node).expect("a member").address);
+        for group in topology.groups.iter().filter(|group| topology.slots.count(Some(group.id)) > 0)
+        {
+            assert!(group.in_sync.iter().any(|node| host_of(*node) != host_of(group.primary)));
+        }
+    }
+    let topology = newest(&world);
+    assert!(topology.groups.iter().all(|group| topology.slots.count(Some(group.id)) == 4096));
+}
+
+/// Goal: the other slots of the source are served during the whole hand-over.
+#[test]
+fn a_fence_stops_only_the_moving_slots() {
+    let mut world = started(16, options(3, 0, WithoutMajority::Serve));
+    let target = world.owners(KEYS - 1)[0];
+    world.command(target, |node| PlacementCommand::Move(SlotRange { first: 0, count: 1 }, node));
+    world.run_until(1_000 * MS, |world| {
+        assert!((1..KEYS).all(|key| world.owners(key).len() == 1));
+        world.owners(0) == [target]
+    });
 }

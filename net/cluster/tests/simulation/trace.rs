@@ -66,7 +66,7 @@ fn describe_roles(
         new.handovers.iter().filter(|new| old.is_none_or(|old| !old.handovers.contains(new)))
     {
         match &handover.transfer {
-            Transfer::Slots { range, source, target } => {
+            Transfer::Slots { range, source, target, .. } => {
                 write!(out, "{} slots from {source:?} to {}, ", range.count, target.0)?;
             }
             Transfer::Role { target, .. } => write!(out, "role to {}, ", target.0)?,

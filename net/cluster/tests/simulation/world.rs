@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringcache_cluster::{
-    Address, ClusterMessage, ClusterNode, Effect, Intent, NodeId, NodeOptions, RecoveryError,
-    Settings, StoreReply, StoreRequest, Time, VoterState, VoterWrite,
+    Address, ClusterMessage, ClusterNode, Effect, Intent, NodeId, NodeLoad, NodeOptions,
+    PlacementCommand, RecoveryError, Settings, SettingsRequest, StoreReply, StoreRequest, Time,
+    Topology, VoterState, VoterWrite,
 };
 
 use crate::data::{Data, DataMessage, SLOTS_WITH_KEY};
@@ -159,7 +160,8 @@ impl World {
             settings: self.options.settings.clone(),
             seed,
         };
-        let node = ClusterNode::new(options, machine.disk.clone(), machine.clock(self.now));
+        let mut node = ClusterNode::new(options, machine.disk.clone(), machine.clock(self.now));
+        node.report_load(NodeLoad { memory_bytes: 1 << 30, ..NodeLoad::default() }, &[]);
         machine.process = Some(Process { id, node, data: Data::new(id) });
         machine.suspended_until = 0;
         self.schedule(0, Event::Tick(at, id));
@@ -175,6 +177,16 @@ impl World {
         let now = self.machines[at].clock(self.now);
         if let Some(process) = &mut self.machines[at].process {
             process.node.announce(intent, now);
+        }
+    }
+
+    /// An operator gives a command at a machine, about the node that runs there. It may be refused.
+    pub fn command(&mut self, at: usize, command: impl FnOnce(NodeId) -> PlacementCommand) {
+        let now = self.machines[at].clock(self.now);
+        let Some(Process { id, node, .. }) = &mut self.machines[at].process else { return };
+        let Some(mut wanted) = node.topology().map(|known| Topology::clone(known)) else { return };
+        if command(*id).apply(&mut wanted, node.observations()).is_ok() {
+            node.request_settings(Some(SettingsRequest::of(wanted)), now);
         }
     }
 

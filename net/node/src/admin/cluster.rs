@@ -1,10 +1,13 @@
 //! The commands of `ringctl cluster`.
 
+mod hot;
+mod move_plan;
+mod placement;
+
 use std::collections::BTreeMap;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use ringcache_cluster::{ClusterNode, Intent, NodeId, Transfer};
+use ringcache_cluster::{NodeId, Observations, SettingsRequest, Topology};
 use ringcache_engine::KeyHash;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
@@ -12,13 +15,11 @@ use serde_json::{Value, json};
 
 use super::{AdminContext, Failure};
 use crate::cluster::{Cluster, ClusterStopped, settings, status};
+pub(super) use hot::hot;
+pub(super) use placement::{cancel, drain, move_slots, unpin};
 
 /// How long a change of the topology may take before the operator is told that it has failed.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
-/// How long a node that leaves may wait while nothing moves: another replica may have to be copied
-/// first.
-const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 impl From<ClusterStopped> for Failure {
     fn from(stopped: ClusterStopped) -> Self {
@@ -72,74 +73,46 @@ pub(super) fn explain(context: &AdminContext, key: &str) -> Result<Value, Failur
 
 /// Changes a setting of the whole cluster, and waits until the change is committed.
 pub(super) fn set(context: &AdminContext, name: &str, value: &str) -> Result<Value, Failure> {
-    let cluster = cluster(context)?;
-    let current =
-        || cluster.call(|node, _| node.topology().map(|topology| topology.settings.clone()));
-    let before = current()?.ok_or_else(|| Failure("the cluster is not formed yet".to_owned()))?;
-    let mut wanted = before.clone();
-    settings::set(&mut wanted, name, value).map_err(Failure)?;
-    settings::check(&wanted).map_err(Failure)?;
-    if wanted != before {
-        let request = wanted.clone();
-        cluster.call(move |node, now| node.request_settings(request, now))?;
-        await_that(CHANGE_TIME_MAX, || Ok(current()?.as_ref() == Some(&wanted)))?;
-    }
-    Ok(json!({ "settings": settings::describe(&wanted) }))
+    let topology = change(cluster(context)?, |wanted, _| {
+        settings::set(&mut wanted.settings, name, value).map_err(Failure)?;
+        settings::check(&wanted.settings).map_err(Failure)
+    })?;
+    Ok(json!({ "settings": settings::describe(&topology.settings) }))
 }
 
-/// Moves the roles and slots of this node to others, and waits until it has none.
-pub(super) fn drain(context: &AdminContext) -> Result<Value, Failure> {
-    let cluster = cluster(context)?;
-    if !cluster.call(|node, _| has_successor(node))? {
-        let why = "no other node could take over the records of this one: add a node first, or stop this one and \
-                   lose its records";
-        return Err(Failure(why.to_owned()));
-    }
-    cluster.call(|node, now| node.announce(Intent::Leave, now))?;
-    let mut moved_at = Instant::now();
-    while cluster.call(|node, _| has_role(node))? {
-        if !cluster.call(|node, _| node.is_leaving())? {
-            return Err(Failure("another operator has cancelled this".to_owned()));
+/// A copy of what this node knows, so that long calculations do not delay the cluster thread.
+fn snapshot(cluster: &Cluster) -> Result<(Topology, Observations), Failure> {
+    let known = cluster
+        .call(|node, _| Some((Topology::clone(node.topology()?), node.observations().clone())))?;
+    known.ok_or_else(|| Failure("the cluster is not formed yet".to_owned()))
+}
+
+/// Changes the settings or the placement, and returns the first topology that shows the change.
+/// `edit` must be idempotent: it is repeated until it changes nothing, because another operator may
+/// have been faster.
+fn change(
+    cluster: &Cluster,
+    edit: impl Fn(&mut Topology, &Observations) -> Result<(), Failure>,
+) -> Result<Topology, Failure> {
+    let mut requested = None;
+    let changed = await_some(cluster, || {
+        let (topology, seen) = snapshot(cluster)?;
+        let mut wanted = topology.clone();
+        edit(&mut wanted, &seen)?;
+        if wanted == topology {
+            return Ok(Some(topology));
         }
-        if cluster.call(|node, _| hands_over(node))? {
-            moved_at = Instant::now();
+        if requested.replace(topology.settings_term) != Some(topology.settings_term) {
+            cluster
+                .call(|node, now| node.request_settings(Some(SettingsRequest::of(wanted)), now))?;
         }
-        if moved_at.elapsed() >= DRAIN_PAUSE_MAX {
-            return Err(too_slow());
-        }
-        thread::sleep(LOOK_EVERY);
+        Ok(None)
+    });
+    if changed.is_err() && requested.is_some() {
+        // A command that has failed must not take effect hours later, when the voters return.
+        cluster.call(|node, now| node.request_settings(None, now))?;
     }
-    show(context)
-}
-
-/// Ends [`drain`]: this node keeps what it has, and gets its share of the slots back.
-pub(super) fn stay(context: &AdminContext) -> Result<Value, Failure> {
-    cluster(context)?.call(|node, now| node.announce(Intent::Stay, now))?;
-    show(context)
-}
-
-/// Whether a replica could take over this node's role, or another group its slots.
-fn has_successor(node: &ClusterNode) -> bool {
-    let Some(topology) = node.topology() else { return true };
-    let Some(group) = topology.led_by(node.id()) else { return true };
-    let mut others = topology.groups.iter().filter(|other| other.id != group.id);
-    !group.in_sync.is_empty() || others.any(|other| topology.is_up(other.primary))
-}
-
-fn has_role(node: &ClusterNode) -> bool {
-    node.topology().is_some_and(|topology| {
-        topology.group_of(node.id()).is_some() || topology.voter(node.voter()).is_some()
-    })
-}
-
-/// Whether slots of this node are moving. The leader cancels a hand-over that makes no progress.
-fn hands_over(node: &ClusterNode) -> bool {
-    let Some(topology) = node.topology() else { return false };
-    let group = topology.group_of(node.id()).map(|group| group.id);
-    topology.handovers.iter().any(|handover| match handover.transfer {
-        Transfer::Slots { source, .. } => source.is_some() && source == group,
-        Transfer::Role { .. } => false,
-    })
+    changed
 }
 
 /// Makes this node the only voter, after a majority of voters was lost for good.
@@ -149,26 +122,26 @@ pub(super) fn recover(context: &AdminContext) -> Result<Value, Failure> {
         |cluster: &Cluster| cluster.call(|node, _| node.topology().map(|topology| topology.epoch));
     let before = epoch(cluster)?;
     cluster.call(|node, now| node.recover(now))?.map_err(|error| Failure(error.to_string()))?;
-    await_that(CHANGE_TIME_MAX, || Ok(epoch(cluster)? > before))?;
+    await_some(cluster, || Ok((epoch(cluster)? > before).then_some(())))?;
     show(context)
 }
 
-fn await_that(
-    most: Duration,
-    mut holds: impl FnMut() -> Result<bool, Failure>,
-) -> Result<(), Failure> {
-    let deadline = Instant::now() + most;
-    while !holds()? {
-        if Instant::now() >= deadline {
-            return Err(too_slow());
+/// Calls `look` for each new topology until it returns a value.
+fn await_some<T>(
+    cluster: &Cluster,
+    mut look: impl FnMut() -> Result<Option<T>, Failure>,
+) -> Result<T, Failure> {
+    let deadline = Instant::now() + CHANGE_TIME_MAX;
+    let mut version = cluster.await_change(0, Duration::ZERO);
+    loop {
+        if let Some(value) = look()? {
+            return Ok(value);
         }
-        thread::sleep(LOOK_EVERY);
+        let Some(left) = deadline.checked_duration_since(Instant::now()) else {
+            let why =
+                "the cluster has not agreed on the change in time: see `ringctl cluster status`";
+            return Err(Failure(why.to_owned()));
+        };
+        version = cluster.await_change(version, left);
     }
-    Ok(())
-}
-
-fn too_slow() -> Failure {
-    Failure(
-        "the cluster has not agreed on the change in time: see `ringctl cluster status`".to_owned(),
-    )
 }

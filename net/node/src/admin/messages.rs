@@ -117,12 +117,37 @@ pub enum AdminRequest {
         /// The new value.
         value: String,
     },
-    /// Moves the records and roles of the node away, so that it can be removed.
+    /// Moves the records and roles of a node away, so that it can be removed.
     ClusterDrain {
+        /// Address of the node. By default, the one that receives the request.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        node: Option<String>,
         /// Keeps the node after all.
         #[serde(default)]
         cancel: bool,
+        /// How the records move.
+        #[serde(default)]
+        options: MoveOptions,
     },
+    /// Moves slots to the group of a node, and pins them there.
+    ClusterMove {
+        /// First and last slot of each range.
+        slots: Vec<(u16, u16)>,
+        /// Address of the node.
+        node: String,
+        /// How the records move.
+        #[serde(default)]
+        options: MoveOptions,
+    },
+    /// Lets the cluster move pinned slots again.
+    ClusterUnpin {
+        /// First and last slot of each range.
+        slots: Vec<(u16, u16)>,
+    },
+    /// Stops all moves.
+    ClusterCancel {},
+    /// Returns the busiest slots and keys of the whole cluster.
+    ClusterHot {},
     /// Makes the node the only voter of its cluster.
     ClusterRecover {},
 }
@@ -140,6 +165,21 @@ impl AdminRequest {
                 | Self::ExplainMiss { .. }
         )
     }
+}
+
+/// Options of the commands that move records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[serde(default, deny_unknown_fields)]
+pub struct MoveOptions {
+    /// Show slots, bytes and the expected time, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Change the cluster's setting move-rate first; 0 for no limit
+    #[arg(long, value_name = "MB/s")]
+    pub move_rate: Option<u64>,
+    /// Continue even if a node must evict records to make room
+    #[arg(long)]
+    pub evict: bool,
 }
 
 /// One line of a reply.

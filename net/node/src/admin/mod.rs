@@ -274,8 +274,15 @@ fn execute(
         AdminRequest::ClusterStatus {} => cluster::show(context),
         AdminRequest::ClusterExplain { key } => cluster::explain(context, &key),
         AdminRequest::ClusterSet { name, value } => cluster::set(context, &name, &value),
-        AdminRequest::ClusterDrain { cancel: false } => cluster::drain(context),
-        AdminRequest::ClusterDrain { cancel: true } => cluster::stay(context),
+        AdminRequest::ClusterDrain { node, cancel, options } => {
+            cluster::drain(context, sink, node.as_deref(), cancel, options)
+        }
+        AdminRequest::ClusterMove { slots, node, options } => {
+            cluster::move_slots(context, sink, &slots, &node, options)
+        }
+        AdminRequest::ClusterUnpin { slots } => cluster::unpin(context, &slots),
+        AdminRequest::ClusterCancel {} => cluster::cancel(context),
+        AdminRequest::ClusterHot {} => cluster::hot(context),
         AdminRequest::ClusterRecover {} => cluster::recover(context),
     }
 }

@@ -4,19 +4,18 @@
 //! This has a separate thread, because it waits for workers. It looks every `LOOK_EVERY`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringcache_cluster::{Group, Handover, HandoverToken, NodeId, Time, Topology, Transfer, timing};
 use ringcache_engine::Version;
 use ringcache_uring::sys;
 
-use super::{Cluster, ClusterStopped};
-use crate::tasks::TaskSender;
+use super::ClusterStopped;
+use super::moves::MoveContext;
 use ringcache_replication::role::Role;
-use ringcache_replication::state::{LinkInfo, Replication};
+use ringcache_replication::state::LinkInfo;
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How often a fenced primary checks whether its replicas have everything.
@@ -26,11 +25,7 @@ const CANDIDATE_LAG_MAX: Duration = Duration::from_millis(100);
 
 /// Looks after the group of this node.
 pub struct GroupKeeper {
-    cluster: Arc<Cluster>,
-    replication: Arc<Replication>,
-    tasks: TaskSender,
-    /// When the node has started.
-    began: Instant,
+    context: MoveContext,
     /// When each in-sync replica last had all recent writes.
     followed_at: BTreeMap<NodeId, Time>,
     /// Replicas that writes already wait for, and what they must have to be in sync.
@@ -78,37 +73,31 @@ impl Followers {
 
 impl GroupKeeper {
     /// Creates the state of a node that has no group yet.
-    pub fn new(
-        cluster: Arc<Cluster>,
-        replication: Arc<Replication>,
-        tasks: TaskSender,
-        began: Instant,
-    ) -> Self {
-        let (followed_at, candidates) = (BTreeMap::new(), BTreeMap::new());
-        Self { cluster, replication, tasks, began, followed_at, candidates }
+    pub fn new(context: MoveContext) -> Self {
+        Self { context, followed_at: BTreeMap::new(), candidates: BTreeMap::new() }
     }
 
     /// Runs until the node stops.
     pub fn run(mut self) {
+        let mut seen = 0;
         while self.look().is_ok() {
-            thread::sleep(LOOK_EVERY);
+            seen = self.context.cluster.await_change(seen, LOOK_EVERY);
         }
     }
 
     fn look(&mut self) -> Result<(), ClusterStopped> {
-        let known = self
-            .cluster
-            .call(|node, _| node.topology().cloned().map(|known| (node.id(), known)))?;
-        let Some((me, topology)) = known else { return Ok(()) };
+        let Some((me, topology)) = self.context.topology()? else { return Ok(()) };
         let group = topology.led_by(me);
-        if let Some(group) = group.filter(|_| self.replication.role() == Role::Primary) {
+        if let Some(group) = group.filter(|_| self.context.replication.role() == Role::Primary) {
             self.keep_in_sync(&topology, group)?;
             return self.hand_over(&topology, group);
         }
         self.followed_at.clear();
         self.candidates.clear();
         match self.position() {
-            Some(position) => self.cluster.call(move |node, _| node.report_progress(position, 0)),
+            Some(position) => {
+                self.context.cluster.call(move |node, _| node.report_position(position))
+            }
             // The links may have ended because the primary has failed.
             None => Ok(()),
         }
@@ -116,7 +105,7 @@ impl GroupKeeper {
 
     /// The position in the slowest shard of the primary, if this node follows all of them.
     fn position(&self) -> Option<u64> {
-        let links = self.replication.entries();
+        let links = self.context.replication.entries();
         let positions = links.iter().filter_map(|link| match link {
             LinkInfo::Receiver { shards, counters, .. } => {
                 Some((*shards, counters.position.load(Ordering::Relaxed)))
@@ -127,13 +116,9 @@ impl GroupKeeper {
         (positions.count() == usize::from(shards)).then_some(position)
     }
 
-    fn followers(&self) -> Followers {
-        Followers::of(&self.replication.entries(), self.began.elapsed())
-    }
-
     fn keep_in_sync(&mut self, topology: &Topology, group: &Group) -> Result<(), ClusterStopped> {
-        let followers = self.followers();
-        let (now, shards) = (sys::boot_time(), self.tasks.workers());
+        let followers = self.context.followers();
+        let (now, shards) = (sys::boot_time(), self.context.tasks.workers());
         // Without acknowledgements to wait for, a replica may be behind and still take over.
         let most =
             if topology.settings.is_semi_sync { timing::FAILURE_TIMEOUT } else { Duration::MAX };
@@ -162,7 +147,7 @@ impl GroupKeeper {
         if in_sync == group.in_sync {
             return Ok(());
         }
-        self.cluster.call(move |node, now| node.request_in_sync(in_sync, now)).map(drop)
+        self.context.cluster.call(move |node, now| node.request_in_sync(in_sync, now)).map(drop)
     }
 
     /// Changes for which replicas writes wait although they are not in sync. A new one must then
@@ -173,9 +158,9 @@ impl GroupKeeper {
         }
         self.candidates.retain(|replica, _| replicas.contains(replica));
         let all = replicas.clone();
-        self.cluster.call(move |node, _| node.set_candidates(all))?;
-        self.cluster.publish()?;
-        let written = self.tasks.run_on_all(|context| context.shard.new_position())?;
+        self.context.cluster.call(move |node, _| node.set_candidates(all))?;
+        self.context.cluster.publish()?;
+        let written = self.context.tasks.run_on_all(|context| context.shard.new_position())?;
         for replica in replicas {
             self.candidates.entry(replica).or_insert_with(|| written.clone());
         }
@@ -190,7 +175,7 @@ impl GroupKeeper {
             return Ok(());
         };
         if self.prepare_successors(token, group)? {
-            self.cluster.call(move |node, now| node.report_ready(token, now))?;
+            self.context.cluster.call(move |node, now| node.report_ready(token, now))?;
         }
         Ok(())
     }
@@ -202,19 +187,17 @@ impl GroupKeeper {
         token: HandoverToken,
         group: &Group,
     ) -> Result<bool, ClusterStopped> {
-        if !self.cluster.call(move |node, now| node.fence(token, now))? {
+        if !self.context.cluster.call(move |node, now| node.fence(token, now))? {
             return Ok(false);
         }
-        self.cluster.publish()?;
-        // After the second pass, every worker has finished the turn in which it saw the fence, and
-        // after the third one also the writes that others had sent to it until then.
-        for _ in 0..3 {
-            self.tasks.run_on_all(|_| ())?;
+        self.context.cluster.publish()?;
+        if !self.context.host.finish_writes(timing::FENCE_TIMEOUT) {
+            return Ok(false);
         }
-        let written = self.tasks.run_on_all(|context| context.shard.new_position())?;
+        let written = self.context.tasks.run_on_all(|context| context.shard.new_position())?;
         let deadline = sys::boot_time() + timing::FENCE_TIMEOUT;
         loop {
-            let followers = self.followers();
+            let followers = self.context.followers();
             if group.in_sync.iter().all(|replica| followers.has_reached(*replica, &written)) {
                 return Ok(true);
             }

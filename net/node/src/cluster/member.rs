@@ -151,8 +151,9 @@ impl Member {
             }
         }
         let is_ready = self.assignment == Some((self.assumed, Assignment::Primary));
+        let paused = [node.fenced(), self.cluster.held()];
         let mut routes = Routes::of(topology, node.id(), |slot| {
-            is_ready && node.owns(slot) && !self.cluster.is_held(slot)
+            is_ready && !paused.iter().flatten().any(|range| range.contains(slot))
         });
         routes.node_list = node_list::encode(topology, &self.ip_addresses);
         self.cluster.set_routes(routes);
@@ -192,11 +193,19 @@ impl Member {
     fn meet_foreigner(&mut self, ours: ClusterId, theirs: ClusterId) {
         let (error, now) =
             (ClusterError::TwoClusters { ours: ours.0, theirs: theirs.0 }, sys::boot_time());
-        if now < self.started + JUST_STARTED {
+        if now < self.started + JUST_STARTED && !self.is_needed() {
             self.cluster.fail(error);
         } else if self.may_report(now) {
             tracing::error!("{error}");
         }
+    }
+
+    /// Whether this process has formed the cluster or has slots. Then the other node is the one
+    /// that is wrong.
+    fn is_needed(&self) -> bool {
+        let (Some(topology), me) = (self.node.topology(), self.node.id()) else { return false };
+        topology.node(me).is_some_and(|member| member.term == 1)
+            || topology.group_of(me).is_some_and(|group| topology.slots.count(Some(group.id)) > 0)
     }
 
     fn may_report(&mut self, now: Time) -> bool {

@@ -15,6 +15,7 @@
 //! - `roles`: makes the node a primary or a replica.
 //! - `group`: decides which replicas are in sync, and prepares hand-overs of the role.
 //! - `moves`: receives slots from other nodes, and hands them over.
+//! - `load`: measures how busy the node and its slots are.
 //! - `routes`: which node serves which slot, for workers.
 //! - `node_list`: the list of nodes for clients.
 //! - `settings`, `status`: what operators can change and see.
@@ -25,6 +26,7 @@
 mod etcd;
 mod group;
 mod latest;
+mod load;
 mod member;
 pub mod moves;
 mod node_list;
@@ -40,7 +42,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender, TrySendError};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -89,6 +91,8 @@ pub struct ClusterOptions {
     pub directory: PathBuf,
     /// `--advertise`: the address of this node for other nodes.
     pub advertise: Option<Address>,
+    /// The replication port on the host that `-l` names, if it names one.
+    pub bound: Option<Address>,
 }
 
 /// Why this node cannot take part in a cluster.
@@ -156,6 +160,7 @@ pub struct Cluster {
     pub address: Address,
     events: SyncSender<Event>,
     routes: Mutex<Arc<Routes>>,
+    routes_changed: Condvar,
     /// Slots that this node does not serve for a moment, although it owns them.
     held: Mutex<Option<SlotRange>>,
     /// Changes with `routes`, so that workers need not lock them.
@@ -176,6 +181,7 @@ impl Cluster {
             address,
             events,
             routes: Mutex::default(),
+            routes_changed: Condvar::new(),
             held: Mutex::default(),
             version: AtomicU64::new(0),
             serves_until: AtomicU64::new(0),
@@ -195,11 +201,23 @@ impl Cluster {
         (version != known).then(|| (version, Arc::clone(&self.lock_routes())))
     }
 
+    /// Waits until the version of the routes is not `known`, for `most` at most, and returns it.
+    /// Every new topology changes the version.
+    pub fn await_change(&self, known: u64, most: Duration) -> u64 {
+        let version = || self.version.load(Ordering::Acquire);
+        drop(
+            self.routes_changed
+                .wait_timeout_while(self.lock_routes(), most, |_| version() == known),
+        );
+        version()
+    }
+
     fn set_routes(&self, routes: Routes) {
         let mut current = self.lock_routes();
         if **current != routes {
             *current = Arc::new(routes);
             self.version.fetch_add(1, Ordering::Release);
+            self.routes_changed.notify_all();
         }
     }
 
@@ -246,9 +264,8 @@ impl Cluster {
         self.publish()
     }
 
-    fn is_held(&self, slot: u16) -> bool {
-        let held = *self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.is_some_and(|held| held.contains(slot))
+    fn held(&self) -> Option<SlotRange> {
+        *self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns when the workers can see the effects of earlier calls. They do so in their next
@@ -351,7 +368,9 @@ impl OpenedCluster {
         let address = match (&cluster.advertise, &cluster.etcd) {
             (Some(address), _) => Ok(address.clone()),
             (None, Some(etcd)) => own_address::towards(&etcd.endpoints, port),
-            (None, None) => own_address::find(&cluster.listed, port),
+            (None, None) => own_address::find(&cluster.listed, port).map(|found| {
+                cluster.bound.clone().filter(|_| !cluster.listed.contains(&found)).unwrap_or(found)
+            }),
         };
         let address = address.map_err(ClusterError::Address)?;
         let options = NodeOptions {
@@ -377,7 +396,7 @@ impl OpenedCluster {
         moves: MoveContext,
     ) -> Result<(), ClusterError> {
         let Self { cluster, options, saved, storage, heard } = self;
-        let MoveContext { replication, tasks, began, .. } = moves.clone();
+        let MoveContext { replication, tasks, .. } = moves.clone();
         let is_first = cluster.dial.set(dial_forwarding).is_ok();
         assert!(is_first, "a node is started once");
         let (writes, requests) = storage.start(&cluster)?;
@@ -392,9 +411,10 @@ impl OpenedCluster {
         let look_up =
             move || events.send(Event::LookedUp(node_list::look_up(asked.take()))).is_ok();
         spawn("names", move || while look_up() {})?;
-        let group =
-            GroupKeeper::new(Arc::clone(&cluster), Arc::clone(&replication), tasks.clone(), began);
+        let group = GroupKeeper::new(moves.clone());
         spawn("group", move || group.run())?;
+        let measured = moves.clone();
+        spawn("load", move || load::report_load(&measured))?;
         spawn("moves", move || SlotMover::new(moves).run())?;
         let peers = Peers::new(options.address.clone(), dial);
         let node = ClusterNode::new(options, saved, sys::boot_time());

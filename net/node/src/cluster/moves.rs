@@ -12,13 +12,14 @@
 //!   reports "ready" to the voters
 //! ```
 //!
-//! - `import`: the target.
+//! - `import`: the target; `copy` is its part until the source is fenced.
 //! - `export`: the source.
 //! - `protocol`: the messages between the two.
 //!
 //! The topology decides everything: the hand-over can be cancelled at any time before it is
 //! committed, and then the source serves the slots again.
 
+mod copy;
 mod export;
 mod import;
 mod protocol;
@@ -26,11 +27,11 @@ mod protocol;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::{GroupId, NodeId, SlotRange, Topology};
 use ringcache_engine::{ClearCursor, Slot, SlotSpan};
+use ringcache_protocol::sampler::Volume;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::Replication;
 use ringcache_replication::state::import::Import;
@@ -42,7 +43,7 @@ use crate::tasks::{Stopped, TaskSender};
 pub use export::export;
 use import::{Intake, MoveError};
 
-/// How often the thread checks whether the topology has changed.
+/// How often the thread checks whether the role of the node has changed.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// First pause before a failed copy begins again; it doubles each time.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -68,6 +69,12 @@ pub trait MoveHost: Send + Sync {
     /// Size of all records of this node.
     fn record_bytes(&self) -> u64;
 
+    /// The memory limit of this node.
+    fn memory_bytes(&self) -> u64;
+
+    /// The sampled requests of each slot since the node started.
+    fn slot_volumes(&self) -> Vec<Volume>;
+
     /// Records will be removed without a trace in the log.
     fn note_clear(&self);
 }
@@ -89,11 +96,11 @@ pub struct MoveContext {
 
 impl MoveContext {
     /// How far the replicas and the target of a hand-over have followed this node.
-    fn followers(&self) -> Followers {
+    pub(super) fn followers(&self) -> Followers {
         Followers::of(&self.replication.entries(), self.began.elapsed())
     }
 
-    fn topology(&self) -> Result<Option<(NodeId, Arc<Topology>)>, ClusterStopped> {
+    pub(super) fn topology(&self) -> Result<Option<(NodeId, Arc<Topology>)>, ClusterStopped> {
         self.cluster.call(|node, _| node.topology().cloned().map(|known| (node.id(), known)))
     }
 
@@ -153,13 +160,13 @@ impl SlotMover {
                     while self.context.cluster.newer_routes(seen).is_none()
                         && self.context.replication.role() == role
                     {
-                        thread::sleep(LOOK_EVERY);
+                        self.context.cluster.await_change(seen, LOOK_EVERY);
                     }
                 }
                 Err(MoveError::Stopped) => return,
                 Err(error) => {
                     tracing::info!("cannot receive slots yet: {error}");
-                    thread::sleep(pause);
+                    self.context.cluster.await_change(version, pause);
                     pause = (2 * pause).min(RETRY_PAUSE_MAX);
                 }
             }

@@ -135,8 +135,17 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
             }
             Err(error) => {
                 stream = None;
+                // A wrong secret, certificate or version needs an operator.
+                let is_refusal = matches!(
+                    error.kind(),
+                    io::ErrorKind::PermissionDenied
+                        | io::ErrorKind::InvalidData
+                        | io::ErrorKind::Other
+                );
                 let error = error.to_string();
-                if failure != error {
+                if failure != error && is_refusal {
+                    tracing::warn!(node = %address, "cannot connect to a node of the cluster: {error}");
+                } else if failure != error {
                     tracing::info!(node = %address, "cannot send to a node of the cluster: {error}");
                 }
                 failure = error;

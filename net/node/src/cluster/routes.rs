@@ -95,13 +95,13 @@ impl Routes {
                 _ if can_recover => UNKNOWN,
                 _ => LOST,
             };
-            for slot in range.slots() {
-                let is_fenced = destination == HERE && !serves(slot);
-                routes.is_whole &= !is_fenced;
-                routes.destinations[usize::from(slot)] =
-                    if is_fenced { UNKNOWN } else { destination };
-                if destination == HERE && !is_fenced {
+            routes.destinations[range.first.into()..range.end().into()].fill(destination);
+            for slot in range.slots().take_while(|_| destination == HERE) {
+                if serves(slot) {
                     routes.served.insert(Slot(slot));
+                } else {
+                    routes.destinations[usize::from(slot)] = UNKNOWN;
+                    routes.is_whole = false;
                 }
             }
         }

@@ -2,13 +2,12 @@
 //! status.
 
 use ringcache_cluster::limits::NODES_MAX;
-use ringcache_cluster::{Settings, WithoutMajority};
+use ringcache_cluster::{Balancing, Settings, WithoutMajority};
 use serde_json::{Value, json};
 
 /// The settings that operators can change, by the names of their flags.
-pub const NAMES: [&str; 4] = ["replicas", "replication-mode", "min-replicas", "without-majority"];
-/// Settings that have no flags, because they matter only when the cluster changes.
-const OTHER_NAMES: [&str; 2] = ["balance", "move-rate"];
+pub const NAMES: [&str; 6] =
+    ["replicas", "replication-mode", "min-replicas", "without-majority", "balance", "move-rate"];
 /// Highest limit for moves, in megabytes per second.
 const MOVE_RATE_MAX: u64 = 100_000;
 
@@ -32,9 +31,10 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
         ("without-majority", "serve") => settings.without_majority = WithoutMajority::Serve,
         ("without-majority", "stop") => settings.without_majority = WithoutMajority::Stop,
         ("without-majority", _) => return Err(format!("{name} takes serve or stop, not {value}")),
-        ("balance", "on") => settings.moves_slots = true,
-        ("balance", "off") => settings.moves_slots = false,
-        ("balance", _) => return Err(format!("{name} takes on or off, not {value}")),
+        ("balance", "on") => settings.balance = Balancing::Load,
+        ("balance", "memory") => settings.balance = Balancing::Memory,
+        ("balance", "off") => settings.balance = Balancing::Off,
+        ("balance", _) => return Err(format!("{name} takes on, memory or off, not {value}")),
         ("move-rate", _) => {
             let rate = value.parse().ok().filter(|rate| *rate <= MOVE_RATE_MAX);
             let wrong = || {
@@ -45,7 +45,7 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
             settings.move_rate = rate.ok_or_else(wrong)?;
         }
         _ => {
-            let names = [&NAMES[..], &OTHER_NAMES].concat().join(", ");
+            let names = NAMES.join(", ");
             return Err(format!("a cluster has no setting {name}, but {names}"));
         }
     }
@@ -73,7 +73,11 @@ pub fn describe(settings: &Settings) -> Value {
             WithoutMajority::Serve => "serve",
             WithoutMajority::Stop => "stop",
         },
-        "balance": if settings.moves_slots { "on" } else { "off" },
+        "balance": match settings.balance {
+            Balancing::Load => "on",
+            Balancing::Memory => "memory",
+            Balancing::Off => "off",
+        },
         "move-rate": settings.move_rate,
     })
 }
@@ -82,18 +86,17 @@ pub fn describe(settings: &Settings) -> Value {
 mod tests {
     use ringcache_cluster::Settings;
 
-    use super::{NAMES, OTHER_NAMES, check, describe, set};
+    use super::{NAMES, check, describe, set};
 
     #[test]
     fn settings_are_read_as_they_are_shown() {
         let mut settings = Settings::default();
-        let names = || NAMES.into_iter().chain(OTHER_NAMES);
-        for (name, value) in names().zip(["2", "semi-sync", "1", "stop", "off", "100"]) {
+        for (name, value) in NAMES.into_iter().zip(["2", "semi-sync", "1", "stop", "off", "100"]) {
             set(&mut settings, name, value).expect("a valid value");
         }
         let shown = describe(&settings);
         let mut copy = Settings::default();
-        for name in names() {
+        for name in NAMES {
             let value = shown[name].as_str().map_or_else(|| shown[name].to_string(), str::to_owned);
             set(&mut copy, name, &value).expect("a value that was shown");
         }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use ringcache_cluster::{
-    ClusterNode, ControlPlane, Group, Handover, Member, NodeId, Time, Topology, Transfer,
+    ClusterNode, ControlPlane, Group, Handover, Member, MoveReason, NodeId, NodeLoad, SlotRange,
+    Time, Topology, Transfer,
 };
 use serde_json::{Value, json};
 
@@ -30,10 +31,17 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         "this_node": address(topology, node.id()),
         "settings": settings::describe(&topology.settings),
         "nodes": topology.nodes.iter().map(|member| {
-            describe_member(topology, member, lags.get(&member.id).copied())
+            let load = node.observations().activity(member.id).load;
+            describe_member(topology, member, lags.get(&member.id).copied(), load)
         }).collect::<Vec<_>>(),
         "groups": topology.groups.iter().map(|group| describe_group(topology, group)).collect::<Vec<_>>(),
         "slots_without_group": topology.slots.count(None),
+        "pins": topology.placement.pins.iter().map(|pin| json!({
+            "range": pin.range.to_string(),
+            "group": pin.group.0,
+            "reason": reason_name(topology, MoveReason::Pin, pin.range),
+            "has_arrived": topology.misplaced().all(|(_, waiting, _)| waiting != pin),
+        })).collect::<Vec<_>>(),
         "handovers": topology.handovers.iter().map(|handover| {
             describe_handover(node, topology, handover, now)
         }).collect::<Vec<_>>(),
@@ -47,17 +55,20 @@ fn describe_handover(
     now: Time,
 ) -> Value {
     match &handover.transfer {
-        Transfer::Slots { range, source, target } => {
+        Transfer::Slots { range, source, target, reason } => {
             let target_node = topology.group(*target).map(|group| group.primary);
-            let copied = target_node.and_then(|target| node.copied(target, handover.number, now));
+            let seen = node.observations();
+            let copy = target_node.and_then(|target| seen.copy(target, handover.number));
             json!({
                 "number": handover.number,
                 "slots": range.count,
                 "from_group": source.map(|group| group.0),
                 "to_group": target.0,
-                "received_bytes": copied.map(|(received, ..)| received),
-                "expected_bytes": copied.map(|(_, expected, _)| expected),
-                "seconds": copied.map(|(.., time)| time.as_secs_f64()),
+                "range": range.to_string(),
+                "reason": reason_name(topology, *reason, *range),
+                "received_bytes": copy.map(|copy| copy.received_bytes),
+                "expected_bytes": copy.map(|copy| copy.expected_bytes),
+                "seconds": seen.time_in_handover(handover.number, now).as_secs_f64(),
             })
         }
         Transfer::Role { group, target } => json!({
@@ -68,11 +79,28 @@ fn describe_handover(
     }
 }
 
-fn address(topology: &Topology, node: NodeId) -> Option<&str> {
+/// Why these slots move, in one word.
+pub fn reason_name(topology: &Topology, reason: MoveReason, range: SlotRange) -> &'static str {
+    let is_manual = topology.placement.pin_of(range.first).is_some_and(|pin| pin.is_manual);
+    match reason {
+        MoveReason::Share => "balance",
+        MoveReason::Drain => "drain",
+        MoveReason::Pin if is_manual => "operator",
+        MoveReason::Pin => "load",
+    }
+}
+
+/// The address of a node's replication port.
+pub fn address(topology: &Topology, node: NodeId) -> Option<&str> {
     topology.node(node).map(|member| &*member.address)
 }
 
-fn describe_member(topology: &Topology, member: &Member, lag: Option<u64>) -> Value {
+fn describe_member(
+    topology: &Topology,
+    member: &Member,
+    lag: Option<u64>,
+    load: NodeLoad,
+) -> Value {
     let group = topology.group_of(member.id);
     let role = match group {
         _ if member.is_witness => "witness",
@@ -92,12 +120,21 @@ fn describe_member(topology: &Topology, member: &Member, lag: Option<u64>) -> Va
         "slots": slots,
         "is_in_sync": group.filter(|_| role == "replica").map(|group| group.in_sync.contains(&member.id)),
         "lag_ms": lag.filter(|_| role == "replica"),
+        "is_drained": topology.is_drained(member.id),
+        "load": (member.is_up && load.memory_bytes > 0).then(|| json!({
+            "requests_per_second": load.rate.requests,
+            "bytes_per_second": load.rate.bytes,
+            "cpu_percent": load.cpu_percent,
+            "record_bytes": load.record_bytes,
+            "memory_bytes": load.memory_bytes,
+        })),
         "is_voter": topology.voters.iter().any(|voter| voter.address == member.address),
     })
 }
 
 fn describe_group(topology: &Topology, group: &Group) -> Value {
     let wanted = usize::from(topology.settings.replicas);
+    let ranges = topology.slots.ranges().filter(|(_, owner)| *owner == Some(group.id));
     json!({
         "group": group.id.0,
         "primary": address(topology, group.primary),
@@ -106,6 +143,7 @@ fn describe_group(topology: &Topology, group: &Group) -> Value {
         "is_served": topology.is_up(group.primary),
         "is_degraded": group.in_sync.len() < wanted || !topology.is_up(group.primary),
         "slots": topology.slots.count(Some(group.id)),
+        "ranges": ranges.map(|(range, _)| range.to_string()).collect::<Vec<_>>(),
         "term": group.term,
     })
 }

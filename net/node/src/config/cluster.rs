@@ -23,7 +23,8 @@ const ETCD_SCHEME: &str = "etcd://";
 const ETCD_NAME_BYTES_MAX: usize = 255;
 
 /// Flags that only nodes of a cluster have.
-const CLUSTER_FLAGS: [&str; 4] = ["replicas", "without-majority", "cluster-dir", "advertise"];
+const CLUSTER_FLAGS: [&str; 6] =
+    ["replicas", "balance", "move-rate", "without-majority", "cluster-dir", "advertise"];
 
 /// Flags that contradict `--cluster`, and what to do instead.
 const REFUSED_FLAGS: [(&str, &str); 9] = [
@@ -80,6 +81,7 @@ impl Config {
             listed: if etcd.is_some() { vec![] } else { read_list(text)? },
             etcd,
             settings: read_settings(flags)?,
+            bound: None,
             is_witness: flags.given("witness"),
             directory: directory
                 .unwrap_or_else(|| [STATE_DIRECTORY, &number_of_directory].iter().collect()),
@@ -104,8 +106,9 @@ impl Config {
     /// Errors: a combination that a cluster does not support, with what to do about it.
     pub(super) fn check_cluster(&mut self) -> Result<(), ConfigError> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        cluster.bound = own_address(&self.listen, self.replication.port);
         if cluster.etcd.is_some() && cluster.advertise.is_none() {
-            cluster.advertise = own_address(&self.listen, self.replication.port);
+            cluster.advertise = cluster.bound.clone();
         }
         let listens_locally = |listen: &Listen| listen.host.as_deref().is_some_and(is_local);
         let is_reachable = (self.port.is_some() || cluster.etcd.is_some())

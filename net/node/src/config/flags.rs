@@ -352,7 +352,7 @@ fn replication_flags() -> [Arg; 17] {
     ]
 }
 
-fn cluster_flags() -> [Arg; 6] {
+fn cluster_flags() -> [Arg; 8] {
     [
         long_only(
             "cluster",
@@ -364,6 +364,16 @@ fn cluster_flags() -> [Arg; 6] {
             "without-majority",
             "mode",
             "serve or stop while most voters do not answer (default: serve)",
+        ),
+        long_only(
+            "balance",
+            "mode",
+            "move slots by memory and load: on, memory or off (default: on)",
+        ),
+        long_only(
+            "move-rate",
+            "MB/s",
+            "limit for the records that a node takes over (default: none)",
         ),
         Arg::new("witness")
             .long("witness")

@@ -82,6 +82,7 @@ impl Show {
 
     /// Prints the result of a command about a cluster.
     pub fn cluster(&self, result: &Value) {
+        self.clear();
         match cluster::table(result).filter(|_| !self.json) {
             // A reader such as `head` may close the pipe early.
             Some(table) => drop(io::stdout().write_all(table.as_bytes())),

@@ -50,10 +50,10 @@ impl Opened {
                 Some(Self { owner: LinkOwner::Roles(source), shard, request, progress })
             }
             LinkEnd::Import { import, shard } => {
-                let (slots, bytes_per_second) = (Some(import.slots), import.bytes_per_second);
+                let (slots, bytes_per_second) = (Some(import.slots), import.bytes_per_second());
                 let request = FollowRequest { slots, bytes_per_second, ..FollowRequest::default() };
-                let owner = LinkOwner::Import(import);
-                Some(Self { owner, shard, request, progress: Progress::default() })
+                let progress = import.progress(shard);
+                Some(Self { owner: LinkOwner::Import(import), shard, request, progress })
             }
         }
     }

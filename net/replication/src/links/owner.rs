@@ -27,10 +27,13 @@ impl LinkOwner {
     }
 
     pub fn note_welcomed(&self, shard: u16, welcome: &Welcome, replication: &Replication) {
-        if let LinkOwner::Roles(source) = *self {
-            let (history, copies, seed) = (welcome.history, welcome.copy != 0, welcome.seed);
-            replication.adopt_guarantee(welcome.guarantee);
-            replication.tell(RoleEvent::Welcomed { source, shard, history, copies, seed });
+        match *self {
+            LinkOwner::Import(ref import) => import.note_welcomed(shard, welcome.copy),
+            LinkOwner::Roles(source) => {
+                let (history, copies, seed) = (welcome.history, welcome.copy != 0, welcome.seed);
+                replication.adopt_guarantee(welcome.guarantee);
+                replication.tell(RoleEvent::Welcomed { source, shard, history, copies, seed });
+            }
         }
     }
 
@@ -51,7 +54,7 @@ impl LinkOwner {
             LinkOwner::Roles(source) => {
                 replication.tell(RoleEvent::Closed { source, shard, progress, reason });
             }
-            LinkOwner::Import(import) => import.fail(reason),
+            LinkOwner::Import(import) => import.note_closed(shard, reason),
         }
     }
 }

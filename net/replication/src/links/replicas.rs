@@ -151,18 +151,16 @@ impl Replicas {
         if let Some(seat) = sender.seat {
             replication.leave_seat(seat, shard, wake);
         }
-        if sender.slots.is_some() {
-            // A primary that copies slots begins again on its next link.
-            return;
-        }
         let until = moment.at + replication.options.timeout.max(LINK_RETENTION_TIME);
-        if sender.is_following() {
+        if sender.is_following() && sender.export.is_none() {
             let (position, has_left) = (sender.position(), sender.is_leaving);
             self.add_disconnected(DisconnectedReplica { node: peer, position, until, has_left });
         }
         if let Some(suspended) = sender.suspend() {
             if self.suspended.len() >= SUSPENDED_COPIES_MAX {
-                self.suspended.remove(0);
+                // Most copies of slots are complete when their link ends.
+                let export = self.suspended.iter().position(|(copy, _)| copy.is_export);
+                self.suspended.remove(export.unwrap_or(0));
             }
             self.suspended.push((suspended, until));
         }

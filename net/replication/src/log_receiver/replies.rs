@@ -42,7 +42,7 @@ impl LogReceiver {
         self.last_ack = ack;
         self.sent += 1;
         frame::push(&mut out.bytes, FrameKind::Ack, 0, 0, &ack.to_bytes());
-        self.counters.position.store(position.0, std::sync::atomic::Ordering::Relaxed);
+        self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);
         tell(ReceiverEvent::Applied(position));
     }
 

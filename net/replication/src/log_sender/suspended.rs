@@ -1,12 +1,19 @@
 //! An interrupted full copy, which the replica can resume on its next link.
 
+use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LogCursor, Shard, Version};
+
+use super::{LogSender, Phase};
+use crate::history::HistoryId;
+use crate::wire::message::FollowRequest;
 
 /// The state of an interrupted full copy, which the replica can resume on its next link.
 #[derive(Clone)]
 pub struct SuspendedCopy {
     /// The ID of the copy.
     pub name: u64,
+    /// Whether it is for a primary that takes over some slots.
+    pub is_export: bool,
     /// The end of the last acknowledged batch.
     pub(super) cursor: LogCursor,
 }
@@ -20,5 +27,31 @@ impl SuspendedCopy {
     /// Whether the log no longer has all changes that the replica lacks.
     pub fn has_lost(&self, shard: &Shard) -> bool {
         self.cursor.has_lost(shard)
+    }
+}
+
+impl LogSender {
+    /// Resumes a full copy that was interrupted.
+    pub fn resume(
+        &mut self,
+        suspended: SuspendedCopy,
+        request: &FollowRequest,
+        history: HistoryId,
+        shard: &Shard,
+        out: &mut SendBuffer,
+    ) {
+        self.accept(request, suspended.name);
+        self.phase = Phase::Copying { name: suspended.name };
+        self.acked = suspended.cursor.clone();
+        self.cursor = suspended.cursor;
+        self.counters.note_resume();
+        self.welcome(history, suspended.name, true, shard, out);
+    }
+
+    /// Returns the state of an unfinished full copy, so that another link can resume it. A copy of
+    /// some slots counts as unfinished as long as it has a link.
+    pub fn suspend(self) -> Option<SuspendedCopy> {
+        let name = if let Phase::Copying { name } = self.phase { name } else { self.export? };
+        Some(SuspendedCopy { name, is_export: self.export.is_some(), cursor: self.acked })
     }
 }

@@ -1,39 +1,70 @@
 //! Slots that a primary copies from another primary before it owns them.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
-use ringcache_engine::{SlotSpan, Version};
+use ringcache_engine::{CopyMark, SlotSpan, Version};
 
+use super::lock;
 use crate::counters::ReceiverCounters;
+use crate::history::Progress;
 
 /// The copy of some slots: one link for each shard of the other primary. The links and the thread
 /// that decides about the copy share this.
 ///
-/// A copy whose link has ended is useless, because the records that it lacks may be deletes. Clear
-/// the slots and begin another one.
+/// Open a link for each shard that [`Import::take_closed`] returns. It resumes where the previous
+/// one ended. If the other primary cannot do that, the copy [has a gap](Import::has_gap) and is
+/// useless, because the records that it lacks may be deletes. Then clear the slots and begin again.
 pub struct Import {
     /// The slots.
     pub slots: SlotSpan,
-    /// How fast each link may send. 0: no limit.
-    pub bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
     /// By shard of the other primary.
     links: Box<[Arc<ReceiverCounters>]>,
     is_sealed: AtomicBool,
-    failure: OnceLock<String>,
+    state: Mutex<LinkStates>,
+}
+
+struct LinkStates {
+    /// By shard: the ID of the copy on the other primary.
+    copies: Vec<Option<u64>>,
+    /// Shards without a link, and why the previous one has ended.
+    closed: Vec<(u16, Option<String>)>,
+    has_gap: bool,
 }
 
 impl Import {
     /// Creates a copy without links from a primary with `shards` shards.
-    pub fn new(slots: SlotSpan, shards: u16, bytes_per_second: u64) -> Self {
-        let links = (0..shards).map(|_| Arc::default()).collect();
+    pub fn new(slots: SlotSpan, shards: u16) -> Self {
+        let closed = (0..shards).map(|shard| (shard, None)).collect();
         Self {
             slots,
-            bytes_per_second,
-            links,
+            bytes_per_second: AtomicU64::new(0),
+            links: (0..shards).map(|_| Arc::default()).collect(),
             is_sealed: AtomicBool::new(false),
-            failure: OnceLock::new(),
+            state: Mutex::new(LinkStates {
+                copies: vec![None; shards.into()],
+                closed,
+                has_gap: false,
+            }),
         }
+    }
+
+    /// Limits the bytes per second of all links together; 0 means no limit. Returns whether the
+    /// limit has changed. Only new links use it.
+    pub fn set_rate(&self, bytes_per_second: u64) -> bool {
+        let each = bytes_per_second.div_ceil(self.links.len().max(1) as u64);
+        self.bytes_per_second.swap(each, Ordering::Relaxed) != each
+    }
+
+    /// The number of shards of the other primary.
+    pub fn shards(&self) -> usize {
+        self.links.len()
+    }
+
+    /// How fast each link may send. 0: no limit.
+    pub fn bytes_per_second(&self) -> u64 {
+        self.bytes_per_second.load(Ordering::Relaxed)
     }
 
     /// The counters of the link for a shard of the other primary.
@@ -73,15 +104,32 @@ impl Import {
         self.is_sealed.load(Ordering::Acquire)
     }
 
-    /// A link has ended. Only the first reason is kept.
-    pub fn fail(&self, reason: String) {
-        // It may be set already.
-        let _ = self.failure.set(reason);
+    /// The state with which a new link resumes. Imported records get no mark.
+    pub(crate) fn progress(&self, shard: u16) -> Progress {
+        let copy = lock(&self.state).copies[usize::from(shard)];
+        Progress { copy: copy.map(|name| (name, CopyMark::FIRST)), ..Progress::default() }
     }
 
-    /// Why the first link has ended, if one has.
-    pub fn failure(&self) -> Option<&str> {
-        self.failure.get().map(String::as_str)
+    /// The other primary sends the copy with this ID.
+    pub(crate) fn note_welcomed(&self, shard: u16, copy: u64) {
+        let mut state = lock(&self.state);
+        let before = state.copies[usize::from(shard)].replace(copy);
+        state.has_gap |= before.is_some_and(|before| before != copy);
+    }
+
+    /// A link has ended, or could not be opened.
+    pub fn note_closed(&self, shard: u16, reason: String) {
+        lock(&self.state).closed.push((shard, Some(reason)));
+    }
+
+    /// Returns a shard that needs a link, and why its previous one has ended.
+    pub fn take_closed(&self) -> Option<(u16, Option<String>)> {
+        lock(&self.state).closed.pop()
+    }
+
+    /// Whether a link could not resume. Check this after [`Import::has_reached`].
+    pub fn has_gap(&self) -> bool {
+        lock(&self.state).has_gap
     }
 }
 
@@ -95,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_copy_is_as_far_as_its_slowest_link() {
-        let import = Import::new(SlotSpan::ALL, 2, 0);
+        let import = Import::new(SlotSpan::ALL, 2);
         import.counters(0).position.store(50, Ordering::Relaxed);
         assert!(!import.is_following());
         import.counters(1).position.store(40, Ordering::Relaxed);
@@ -103,8 +151,14 @@ mod tests {
         assert!(import.has_reached(&[Version(50), Version(40)]));
         assert!(!import.has_reached(&[Version(50), Version(41)]));
         assert!(!import.has_reached(&[Version(50)]), "a position is missing");
-        import.fail("first".to_owned());
-        import.fail("second".to_owned());
-        assert_eq!(import.failure(), Some("first"));
+    }
+
+    #[test]
+    fn another_copy_of_a_shard_is_a_gap() {
+        let import = Import::new(SlotSpan::ALL, 2);
+        for (shard, copy, has_gap) in [(0, 5, false), (1, 7, false), (0, 5, false), (1, 9, true)] {
+            import.note_welcomed(shard, copy);
+            assert_eq!(import.has_gap(), has_gap);
+        }
     }
 }

@@ -25,7 +25,14 @@ fn largest() -> Topology {
             range: SlotRange { first: n as u16, count: 1 },
             source: Some(GroupId(n as u8)),
             target: GroupId((n as u8 + 1) % NODES_MAX as u8),
+            reason: [MoveReason::Share, MoveReason::Drain, MoveReason::Pin][n % 3],
         },
+    };
+    let pin = |n: u16| SlotPin {
+        range: SlotRange { first: 2 * n, count: 2 },
+        group: GroupId(n as u8 / 4),
+        home: GroupId(n as u8 / 5),
+        is_manual: n > 0,
     };
     Topology {
         epoch: 7,
@@ -33,6 +40,10 @@ fn largest() -> Topology {
         format: FORMAT,
         control_plane: ControlPlane::Store,
         settings: Settings { without_majority: WithoutMajority::Stop, ..Settings::default() },
+        placement: Placement {
+            drained: (0..NODES_MAX).map(node).collect(),
+            pins: (0..PINS_MAX as u16).map(pin).collect(),
+        },
         settings_term: 2,
         voters: (0..VOTERS_MAX)
             .map(|n| VoterEntry { id: VoterId(n as u64), address: address(n) })
@@ -61,6 +72,7 @@ fn small() -> Topology {
     let mut topology = largest();
     topology.nodes.truncate(4);
     topology.voters.truncate(3);
+    topology.placement.pins.truncate(2);
     topology.nodes.iter_mut().for_each(|node| node.address = "10.0.0.1:12211".into());
     topology.voters.iter_mut().for_each(|voter| voter.address = "cache-1:12211".into());
     topology.groups.truncate(1);

@@ -45,10 +45,15 @@ pub fn export(
 
 impl MoveContext {
     fn begin(&self, token: HandoverToken) -> Result<MoveReply, ClusterStopped> {
-        match self.cluster.call(move |node, _| outgoing(node, token))? {
-            Some((slots, owned)) => self.serving(slots, owned),
-            None => Ok(MoveReply::Unknown),
+        // The target may have learned of the hand-over a moment earlier.
+        let (deadline, mut seen) = (Instant::now() + timing::HEARTBEAT_INTERVAL, 0);
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            seen = self.cluster.await_change(seen, left);
+            if let Some((slots, owned)) = self.cluster.call(move |node, _| outgoing(node, token))? {
+                return self.serving(slots, owned);
+            }
         }
+        Ok(MoveReply::Unknown)
     }
 
     /// `owned` is the number of slots that this node has.

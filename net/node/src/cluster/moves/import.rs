@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,17 +9,14 @@ use ringcache_cluster::{Address, GroupId, HandoverToken, NodeId, Topology, Trans
 use ringcache_engine::{SlotSpan, Version};
 use ringcache_replication::state::import::Import;
 
-use super::protocol::{MoveReply, MoveRequest};
+use super::copy::SlotCopy;
 use super::{MoveContext, span};
 use crate::cluster::ClusterStopped;
 use crate::cluster::group::Followers;
-use crate::peer::PeerStream;
 use crate::tasks::Stopped;
 
 /// How often the target checks its progress while records are copied.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// How often it makes sure that the source still knows the hand-over.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// How often the target checks its progress while clients wait for the slots.
 const LOOK_FENCED_EVERY: Duration = Duration::from_micros(200);
 /// In-sync replicas must be this close before clients have to wait for them.
@@ -37,8 +33,8 @@ pub(super) enum MoveError {
     NotReady,
     #[error("{0}")]
     Connection(#[from] io::Error),
-    #[error("a link was closed: {0}")]
-    Link(String),
+    #[error("a link was closed, and the other node cannot resume the copy")]
+    Gap,
     #[error("the other node was flushed")]
     Flushed,
     #[error("the last records or a replica were too slow")]
@@ -62,7 +58,7 @@ impl From<Stopped> for MoveError {
 /// A hand-over in which this primary receives slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Intake {
-    number: u64,
+    pub number: u64,
     pub slots: SlotSpan,
     /// The primary that has the slots. `None`: nobody has them.
     source: Option<(NodeId, Address)>,
@@ -72,7 +68,7 @@ impl Intake {
     /// The hand-over in which this group receives slots, if there is one.
     pub fn of(topology: &Topology, group: GroupId) -> Option<Self> {
         topology.handovers.iter().find_map(|handover| match handover.transfer {
-            Transfer::Slots { range, source, target } if target == group => {
+            Transfer::Slots { range, source, target, .. } if target == group => {
                 let primary = |id| topology.node(topology.group(id)?.primary);
                 let source = match source {
                     Some(id) => primary(id).map(|node| Some((node.id, node.address.clone())))?,
@@ -106,7 +102,7 @@ impl Intake {
     /// The current attempt.
     ///
     /// Errors: the hand-over has ended, or its source has another primary.
-    fn token(&self, context: &MoveContext) -> Result<HandoverToken, MoveError> {
+    pub fn token(&self, context: &MoveContext) -> Result<HandoverToken, MoveError> {
         let token = context.topology()?.and_then(|(me, topology)| {
             let current = Intake::of(&topology, topology.led_by(me)?.id)?;
             let mut handovers = topology.handovers.iter();
@@ -118,89 +114,14 @@ impl Intake {
 
     /// Copies the records, and returns their size in bytes.
     fn copy(&self, address: &str, context: &MoveContext) -> Result<u64, MoveError> {
-        let (mut stream, shards) = context.host.dial(address)?;
-        MoveRequest::Begin(self.token(context)?).write(&mut stream)?;
-        let MoveReply::Serving { flushed, bytes } = MoveReply::read(&mut stream)? else {
-            return Err(MoveError::NotReady);
-        };
-        let rate = context.topology()?.map_or(0, |(_, topology)| topology.settings.move_rate);
-        let bytes_per_second = rate * 1_000_000 / u64::from(shards.max(1));
-        let import = Arc::new(Import::new(self.slots, shards, bytes_per_second));
-        let opened =
-            (0..shards).try_for_each(|shard| context.host.open_link(address, shard, &import));
-        let copied = match opened {
-            Ok(()) => self.follow(&import, &mut stream, (flushed, bytes), context),
-            Err(error) => Err(error.into()),
-        };
-        import.seal();
-        context.host.close_links();
-        copied.map(|()| import.received_bytes())
-    }
-
-    /// `flushed_before` and `expected` are what the source has said at the beginning.
-    fn follow(
-        &self,
-        import: &Import,
-        stream: &mut PeerStream,
-        (flushed_before, expected): (Version, u64),
-        context: &MoveContext,
-    ) -> Result<(), MoveError> {
-        let (mut asked_at, mut copied) = (Instant::now(), 0);
-        // A request also lets links continue that wait because of the limit for the rate.
-        let ask_every = if import.bytes_per_second > 0 { LOOK_EVERY } else { ASK_EVERY };
-        loop {
-            let token = self.token(context)?;
-            if let Some(reason) = import.failure() {
-                return Err(MoveError::Link(reason.to_owned()));
-            }
-            check_memory(import)?;
-            let is_following = import.is_following();
-            if !is_following {
-                // Later bytes are no progress: they could arrive endlessly.
-                copied = import.received_bytes();
-            }
-            context.cluster.call(move |node, _| node.report_copy(copied, expected))?;
-            let is_near = is_following && context.has_near_replicas()?;
-            if is_near || asked_at.elapsed() >= ask_every {
-                asked_at = Instant::now();
-                let request =
-                    if is_near { MoveRequest::Fence(token) } else { MoveRequest::Begin(token) };
-                request.write(stream)?;
-                let (flushed, positions) = match MoveReply::read(stream)? {
-                    // One of the two nodes will learn of a newer topology.
-                    MoveReply::Unknown => (flushed_before, None),
-                    MoveReply::Serving { flushed, .. } => (flushed, None),
-                    MoveReply::Fenced { flushed, positions } => (flushed, Some(positions)),
-                };
-                if flushed != flushed_before {
-                    // Records that were copied before are still here.
-                    return Err(MoveError::Flushed);
-                }
-                if let Some(positions) = positions {
-                    return self.finish(token, import, &positions, context);
-                }
-            }
-            thread::sleep(LOOK_EVERY);
-        }
-    }
-
-    /// Waits for the last records. The source has stopped to serve the slots.
-    fn finish(
-        &self,
-        token: HandoverToken,
-        import: &Import,
-        positions: &[Version],
-        context: &MoveContext,
-    ) -> Result<(), MoveError> {
-        let has_arrived = || match import.failure() {
-            Some(reason) => Err(MoveError::Link(reason.to_owned())),
-            None => Ok(import.has_reached(positions)),
-        };
-        await_fenced(has_arrived)?;
-        import.seal();
-        check_memory(import)?;
-        let highest = positions.iter().max().copied().unwrap_or_default();
-        self.report_when_replicated(token, highest, context)
+        let mut copy = SlotCopy::begin(self, address, context)?;
+        let (token, positions) = copy.follow_until_fenced()?;
+        await_fenced(|| Ok(copy.import.has_reached(&positions)))?;
+        copy.import.seal();
+        check_complete(&copy.import)?;
+        let highest = positions.into_iter().max().unwrap_or_default();
+        self.report_when_replicated(token, highest, context)?;
+        Ok(copy.import.received_bytes())
     }
 
     /// Reports that the slots can be assigned to this group when all in-sync replicas have
@@ -225,9 +146,11 @@ impl Intake {
             None => self.await_while_current(token, is_replicated, context)?,
         }
         context.cluster.call(move |node, now| node.report_ready(token, now))?;
+        let mut seen = 0;
         loop {
+            seen = context.cluster.await_change(seen, timing::FENCE_TIMEOUT);
             match self.token(context) {
-                Ok(current) if current == token => thread::sleep(LOOK_FENCED_EVERY),
+                Ok(current) if current == token => {}
                 Ok(_) => return Err(MoveError::Changed),
                 Err(MoveError::Changed) => return self.check_received(context),
                 Err(error) => return Err(error),
@@ -260,9 +183,10 @@ impl Intake {
     }
 }
 
-/// Errors: this node cannot store everything that it has received.
-fn check_memory(import: &Import) -> Result<(), MoveError> {
+/// Errors: this node has not received or not stored some records.
+pub(super) fn check_complete(import: &Import) -> Result<(), MoveError> {
     match import.lost_records() {
+        _ if import.has_gap() => Err(MoveError::Gap),
         0 => Ok(()),
         records => Err(MoveError::NoMemory(records)),
     }
@@ -297,7 +221,7 @@ impl MoveContext {
         Ok((replicas, self.followers()))
     }
 
-    fn has_near_replicas(&self) -> Result<bool, MoveError> {
+    pub(super) fn has_near_replicas(&self) -> Result<bool, MoveError> {
         let ((replicas, followers), shards) = (self.replicas()?, self.tasks.workers());
         let is_near = |replica: &NodeId| followers.is_near(*replica, shards, REPLICA_LAG_MAX);
         Ok(replicas.iter().all(is_near))

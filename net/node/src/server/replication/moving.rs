@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::ShardId;
+use ringcache_protocol::sampler::Volume;
 use ringcache_replication::state::LinkEnd;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
@@ -49,6 +50,14 @@ impl MoveHost for ThreadContext {
     fn record_bytes(&self) -> u64 {
         let shards = 0..self.tasks.workers();
         shards.map(|shard| self.node.engine.stats(ShardId(shard)).bytes).sum()
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.node.engine.memory_limit()
+    }
+
+    fn slot_volumes(&self) -> Vec<Volume> {
+        self.node.traffic.slots.totals().collect()
     }
 
     fn note_clear(&self) {

@@ -1,0 +1,94 @@
+//! `ringctl cluster hot`: the busiest slots and keys of all primaries.
+
+use std::cmp::Reverse;
+use std::thread;
+use std::time::Duration;
+
+use ringcache_cluster::RequestRate;
+use serde_json::{Value, json};
+
+use super::{cluster, snapshot};
+use crate::admin::members::MemberConnection;
+use crate::admin::messages::AdminRequest;
+use crate::admin::{AdminContext, Failure};
+use crate::cluster::status;
+use crate::traffic::{HotEntry, HotRanking, HotReport};
+
+/// Length of each list.
+const LIMIT: usize = 10;
+const REPLY_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Asks all primaries at the same time. Those that do not answer are named in the result.
+pub fn hot(context: &AdminContext) -> Result<Value, Failure> {
+    let cluster = cluster(context)?;
+    let (topology, _) = snapshot(cluster)?;
+    let own = status::address(&topology, cluster.call(|node, _| node.id())?);
+    let nodes =
+        topology.groups.iter().filter_map(|group| status::address(&topology, group.primary));
+    let (mut reports, mut errors) = (Vec::new(), Vec::new());
+    thread::scope(|scope| {
+        let start = |node| {
+            (node, thread::Builder::new().spawn_scoped(scope, move || ask(context, node, own)))
+        };
+        for (node, asking) in nodes.map(start).collect::<Vec<_>>() {
+            let asking = asking.map_err(|error| Failure(error.to_string()));
+            match asking.and_then(|asking| asking.join().expect("a request does not panic")) {
+                Ok(report) => reports.push((node, report)),
+                Err(Failure(why)) => errors.push(format!("{node}: {why}")),
+            }
+        }
+    });
+    Ok(json!({
+        "slots": ranking(&reports, |report| &report.slots, "slot"),
+        "keys": ranking(&reports, |report| &report.keys, "key"),
+        "errors": errors,
+    }))
+}
+
+fn ask(context: &AdminContext, node: &str, own: Option<&str>) -> Result<HotReport, Failure> {
+    if Some(node) == own {
+        return Ok(context.node.traffic.hottest(LIMIT));
+    }
+    let mut connection = MemberConnection::open(context, node, REPLY_TIME_MAX)?;
+    let report = connection.ask(&AdminRequest::Hot { limit: LIMIT })?;
+    serde_json::from_value(report).map_err(|error| Failure(error.to_string()))
+}
+
+fn rate(requests: f64, bytes: f64) -> RequestRate {
+    RequestRate { requests: requests as u64, bytes: bytes as u64 }
+}
+
+/// The entries with the highest cost. One that exceeds the average of the nodes is too hot: any
+/// node that gets it is busier than the others.
+fn ranking(
+    reports: &[(&str, HotReport)],
+    list: fn(&HotReport) -> &HotRanking,
+    name: &str,
+) -> Vec<Value> {
+    let totals = reports.iter().map(|(_, all)| rate(all.requests_per_second, all.bytes_per_second));
+    let total = totals.map(|total| total.cost() as f64).sum::<f64>().max(1.0);
+    let mut entries: Vec<(&str, &HotEntry, RequestRate)> = Vec::new();
+    for (node, report) in reports {
+        let HotRanking { by_requests, by_bytes } = list(report);
+        let all =
+            by_requests.iter().chain(by_bytes.iter().filter(|entry| !by_requests.contains(entry)));
+        entries.extend(
+            all.map(|entry| {
+                (*node, entry, rate(entry.requests_per_second, entry.bytes_per_second))
+            }),
+        );
+    }
+    entries.sort_by_key(|(.., rate)| Reverse(rate.cost()));
+    let describe = |(node, entry, rate): (&str, &HotEntry, RequestRate)| {
+        let share = rate.cost() as f64 / total;
+        json!({
+            name: entry.name,
+            "node": node,
+            "requests_per_second": rate.requests,
+            "bytes_per_second": rate.bytes,
+            "percent": (1000.0 * share).round() / 10.0,
+            "is_too_hot": rate.cost() >= RequestRate::BUSY_COST && share * reports.len() as f64 > 1.0,
+        })
+    };
+    entries.into_iter().take(LIMIT).map(describe).collect()
+}

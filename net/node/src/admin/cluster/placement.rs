@@ -1,0 +1,247 @@
+//! The commands that decide where slots are: `move`, `drain`, `unpin` and `cancel`.
+//!
+//! Each changes the placement in the topology, and the leader does the rest. So a move continues
+//! when the operator disconnects or this node fails.
+
+use std::time::{Duration, Instant};
+
+use ringcache_cluster::limits::SLOTS;
+use ringcache_cluster::{
+    GroupId, Member, NodeId, Observations, PlacementCommand, PlacementError, SlotRange, Topology,
+    Transfer, host,
+};
+use serde_json::Value;
+
+use super::move_plan::{MovePlan, bytes_of};
+use super::{change, cluster, show, snapshot};
+use crate::admin::messages::{MoveOptions, ProgressLine};
+use crate::admin::{AdminContext, Failure, ProgressSink};
+use crate::cluster::{Cluster, settings};
+
+/// How long a command waits for slots that do not move: a failed hand-over and its first retry.
+const MOVE_PAUSE_MAX: Duration = Duration::from_secs(90);
+/// How long it waits for a node without slots to lose its roles: a replica may have to be copied.
+const ROLE_PAUSE_MAX: Duration = Duration::from_secs(600);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// The slots that still have to move, with their owners. `None`: the command is complete.
+type Remaining = Option<Vec<(SlotRange, GroupId)>>;
+
+impl From<PlacementError> for Failure {
+    fn from(error: PlacementError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// Moves slots to the group of a node, and waits until it has them.
+pub fn move_slots(
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+    slots: &[(u16, u16)],
+    node: &str,
+    options: MoveOptions,
+) -> Result<Value, Failure> {
+    let (cluster, ranges) = (cluster(context)?, ranges(slots)?);
+    let node = find_node(&snapshot(cluster)?.0, node)?;
+    let commands: Vec<_> =
+        ranges.iter().map(|range| PlacementCommand::Move(*range, node)).collect();
+    if options.dry_run {
+        return preview(cluster, &commands, options);
+    }
+    let group = commit(cluster, &commands, options)?.group_of(node).map(|group| group.id);
+    follow(cluster, sink, |topology| {
+        let parts = ranges.iter().flat_map(|range| topology.slots.within(*range));
+        let elsewhere: Vec<_> = parts.filter(|(_, owner)| *owner != group).collect();
+        let pinned_to = |slot| topology.placement.pin_of(slot).map(|pin| pin.group);
+        if elsewhere.iter().any(|(range, _)| pinned_to(range.first) != group) {
+            let why = "the move was cancelled, or its target was drained or lost: see `ringctl cluster status`";
+            return Err(Failure(why.to_owned()));
+        }
+        let owned = elsewhere.iter().filter_map(|(range, owner)| Some((*range, (*owner)?)));
+        Ok((!elsewhere.is_empty()).then(|| owned.collect()))
+    })?;
+    show(context)
+}
+
+/// Moves the roles and slots of a node to others, and waits until it has none. With `cancel`, the
+/// node gets its share again.
+pub fn drain(
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+    node: Option<&str>,
+    cancel: bool,
+    options: MoveOptions,
+) -> Result<Value, Failure> {
+    let cluster = cluster(context)?;
+    let node = match node {
+        Some(name) => find_node(&snapshot(cluster)?.0, name)?,
+        None => cluster.call(|node, _| node.id())?,
+    };
+    let command = if cancel { PlacementCommand::Keep(node) } else { PlacementCommand::Drain(node) };
+    if options.dry_run {
+        return preview(cluster, &[command], options);
+    }
+    let was_up =
+        commit(cluster, &[command], MoveOptions { evict: options.evict || cancel, ..options })?
+            .is_up(node);
+    if !cancel {
+        follow(cluster, sink, |topology| left_on(node, was_up, topology))?;
+    }
+    show(context)
+}
+
+fn left_on(node: NodeId, was_up: bool, topology: &Topology) -> Result<Remaining, Failure> {
+    if was_up && !topology.is_up(node) {
+        let why = "the node has failed before it was empty: see `ringctl cluster status`";
+        return Err(Failure(why.to_owned()));
+    }
+    let Some(member) = topology.node(node) else { return Ok(None) };
+    if !topology.is_drained(node) {
+        return Err(Failure("another operator has cancelled this".to_owned()));
+    }
+    let Some(group) = topology.group_of(node) else {
+        return Ok(topology
+            .voters
+            .iter()
+            .any(|voter| voter.address == member.address)
+            .then(Vec::new));
+    };
+    let is_leaving = topology.is_leaving(group);
+    let own = topology.slots.ranges().filter(|(_, owner)| is_leaving && *owner == Some(group.id));
+    Ok(Some(own.map(|(range, _)| (range, group.id)).collect()))
+}
+
+/// Lets the leader move these slots again.
+pub fn unpin(context: &AdminContext, slots: &[(u16, u16)]) -> Result<Value, Failure> {
+    let commands: Vec<_> = ranges(slots)?.into_iter().map(PlacementCommand::Unpin).collect();
+    change(cluster(context)?, |wanted, seen| apply(&commands, None, wanted, seen))?;
+    show(context)
+}
+
+/// Stops all moves.
+pub fn cancel(context: &AdminContext) -> Result<Value, Failure> {
+    change(cluster(context)?, |wanted, seen| Ok(PlacementCommand::Cancel.apply(wanted, seen)?))?;
+    show(context)
+}
+
+/// Checks the ranges, sorts them, and joins those that touch each other.
+fn ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, Failure> {
+    let (mut sorted, mut ranges) = (slots.to_vec(), Vec::<SlotRange>::new());
+    sorted.sort_unstable();
+    for (first, last) in sorted {
+        let range = SlotRange::between(first, last.saturating_add(1));
+        let range = range.ok_or_else(|| Failure(format!("slots are 0 to {}", SLOTS - 1)))?;
+        match ranges.last_mut() {
+            Some(before) if first <= before.end() => {
+                before.count = before.count.max(range.end() - before.first)
+            }
+            _ => ranges.push(range),
+        }
+    }
+    Ok(ranges)
+}
+
+/// Finds a node by its host with either of its ports, or by its host alone if that is unique.
+fn find_node(topology: &Topology, name: &str) -> Result<NodeId, Failure> {
+    let is_named = |node: &&Member| {
+        let host = host(&node.address);
+        [&*node.address, host, &format!("{host}:{}", node.client_port)].contains(&name)
+    };
+    // A restarted node comes after its predecessor.
+    let mut named = topology.nodes.iter().rev().filter(is_named);
+    let unique = named.next().filter(|first| named.all(|other| other.address == first.address));
+    unique.map(|node| node.id).ok_or_else(|| {
+        let all: Vec<&str> = topology.nodes.iter().map(|node| &*node.address).collect();
+        Failure(format!("{name} does not name one node; the nodes are {}", all.join(", ")))
+    })
+}
+
+fn apply(
+    commands: &[PlacementCommand],
+    move_rate: Option<u64>,
+    wanted: &mut Topology,
+    seen: &Observations,
+) -> Result<(), Failure> {
+    if let Some(rate) = move_rate {
+        settings::set(&mut wanted.settings, "move-rate", &rate.to_string()).map_err(Failure)?;
+    }
+    Ok(commands.iter().try_for_each(|command| command.apply(wanted, seen))?)
+}
+
+fn preview(
+    cluster: &Cluster,
+    commands: &[PlacementCommand],
+    options: MoveOptions,
+) -> Result<Value, Failure> {
+    let (mut wanted, seen) = snapshot(cluster)?;
+    apply(commands, options.move_rate, &mut wanted, &seen)?;
+    Ok(MovePlan::of(&wanted, &seen).describe())
+}
+
+fn commit(
+    cluster: &Cluster,
+    commands: &[PlacementCommand],
+    options: MoveOptions,
+) -> Result<Topology, Failure> {
+    change(cluster, |wanted, seen| {
+        let before = wanted.placement.clone();
+        apply(commands, options.move_rate, wanted, seen)?;
+        if options.evict || wanted.placement == before {
+            return Ok(());
+        }
+        MovePlan::of(wanted, seen).shortage().map_or(Ok(()), |why| Err(Failure(why)))
+    })
+}
+
+/// Reports progress until nothing remains.
+fn follow(
+    cluster: &Cluster,
+    sink: &mut ProgressSink<'_>,
+    remaining: impl Fn(&Topology) -> Result<Remaining, Failure>,
+) -> Result<(), Failure> {
+    let (mut version, mut total_bytes, mut done_bytes) = (0, 0, 0);
+    let (mut last, mut moved_at) = (None, Instant::now());
+    loop {
+        version = cluster.await_change(version, LOOK_EVERY);
+        let (topology, seen) = snapshot(cluster)?;
+        let Some(ranges) = remaining(&topology)? else { return Ok(()) };
+        let bytes =
+            |(range, owner): &(SlotRange, GroupId)| bytes_of(&topology, &seen, *owner, range.count);
+        let left_bytes: u64 = ranges.iter().map(bytes).sum();
+        let received = received_bytes(&ranges, &topology, &seen);
+        total_bytes = left_bytes.max(total_bytes);
+        done_bytes = (total_bytes - left_bytes.saturating_sub(received)).max(done_bytes);
+        sink.tell(|| ProgressLine { phase: "moving".into(), done_bytes, total_bytes, records: 0 })?;
+        // These slots may also wait for other hand-overs of the same groups.
+        let copies = topology.groups.iter().filter_map(|group| seen.activity(group.primary).copy);
+        let state = (ranges.clone(), copies.map(|copy| copy.received_bytes).collect::<Vec<_>>());
+        if last.as_ref() != Some(&state) {
+            (last, moved_at) = (Some(state), Instant::now());
+        }
+        let most = if ranges.is_empty() { ROLE_PAUSE_MAX } else { MOVE_PAUSE_MAX };
+        if moved_at.elapsed() >= most {
+            return Err(Failure(format!(
+                "no progress for {} s; the log of the target has the reason. The cluster keeps trying \
+                 until you run `ringctl cluster cancel`",
+                most.as_secs()
+            )));
+        }
+    }
+}
+
+/// The bytes that running hand-overs have copied from the owners of these slots.
+fn received_bytes(
+    ranges: &[(SlotRange, GroupId)],
+    topology: &Topology,
+    seen: &Observations,
+) -> u64 {
+    let copies = topology.handovers.iter().filter_map(|handover| match handover.transfer {
+        Transfer::Slots { source, target, .. }
+            if ranges.iter().any(|(_, owner)| source == Some(*owner)) =>
+        {
+            seen.copy(topology.group(target)?.primary, handover.number)
+        }
+        _ => None,
+    });
+    copies.map(|copy| copy.received_bytes).sum()
+}

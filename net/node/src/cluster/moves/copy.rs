@@ -1,0 +1,177 @@
+//! The connections of a hand-over's target to its source. After an interruption they are opened
+//! again, and the copy resumes.
+
+use std::io;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ringcache_cluster::{CopyProgress, HandoverToken};
+use ringcache_engine::Version;
+use ringcache_replication::state::import::Import;
+
+use super::MoveContext;
+use super::import::{Intake, LOOK_EVERY, MoveError, check_complete};
+use super::protocol::{MoveReply, MoveRequest};
+use crate::peer::PeerStream;
+
+/// How often the target makes sure that the source still knows the hand-over.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// Least time between two attempts to connect.
+const REDIAL_PAUSE: Duration = Duration::from_millis(100);
+/// A copy that has received this multiple of the expected bytes is slower than the writes of
+/// clients, so the source must slow them down.
+const OUTRUN_AT: u64 = 2;
+/// Bytes beyond this multiple are no progress, because they could arrive endlessly.
+const HOPELESS_AT: u64 = 4;
+/// The expected bytes are an estimate, which is poor for a few slots with large values.
+const ESTIMATE_SLACK_BYTES: u64 = 8 << 20;
+
+/// A copy in progress. Dropping it closes its links.
+pub(super) struct SlotCopy<'a> {
+    pub import: Arc<Import>,
+    intake: &'a Intake,
+    address: &'a str,
+    context: &'a MoveContext,
+    /// The connection for requests, unless it is broken.
+    stream: Option<PeerStream>,
+    /// The last flush of the source before the copy.
+    flushed: Version,
+    progress: CopyProgress,
+    asked_at: Instant,
+    redial_at: Instant,
+}
+
+impl<'a> SlotCopy<'a> {
+    /// Errors: the source cannot be reached, or does not know the hand-over.
+    pub fn begin(
+        intake: &'a Intake,
+        address: &'a str,
+        context: &'a MoveContext,
+    ) -> Result<Self, MoveError> {
+        let (mut stream, shards) = context.host.dial(address)?;
+        MoveRequest::Begin(intake.token(context)?).write(&mut stream)?;
+        let MoveReply::Serving { flushed, bytes } = MoveReply::read(&mut stream)? else {
+            return Err(MoveError::NotReady);
+        };
+        Ok(Self {
+            import: Arc::new(Import::new(intake.slots, shards)),
+            intake,
+            address,
+            context,
+            stream: Some(stream),
+            flushed,
+            progress: CopyProgress {
+                handover: intake.number,
+                received_bytes: 0,
+                expected_bytes: bytes,
+            },
+            asked_at: Instant::now(),
+            redial_at: Instant::now(),
+        })
+    }
+
+    /// Returns when the source has stopped serving the slots: the attempt, and the end of the log
+    /// of each shard.
+    pub fn follow_until_fenced(&mut self) -> Result<(HandoverToken, Vec<Version>), MoveError> {
+        loop {
+            let token = self.intake.token(self.context)?;
+            check_complete(&self.import)?;
+            self.update_rate()?;
+            if let Err(error) = self.connect() {
+                tracing::debug!(node = self.address, "cannot resume a move yet: {error}");
+            }
+            self.report()?;
+            if let Some(request) = self.next_request(token)?
+                && let Some(positions) = self.ask(request)?
+            {
+                return Ok((token, positions));
+            }
+            thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    fn update_rate(&self) -> Result<(), MoveError> {
+        let rate = self.context.topology()?.map_or(0, |(_, known)| known.settings.move_rate);
+        if self.import.set_rate(rate.saturating_mul(1_000_000)) {
+            self.context.host.close_links();
+        }
+        Ok(())
+    }
+
+    /// Opens the connections that are missing.
+    fn connect(&mut self) -> io::Result<()> {
+        if Instant::now() < self.redial_at {
+            return Ok(());
+        }
+        self.redial_at = Instant::now() + REDIAL_PAUSE;
+        if self.stream.is_none() {
+            self.stream = Some(self.context.host.dial(self.address)?.0);
+        }
+        // A link that fails at once must not keep this loop running.
+        let closed = std::iter::from_fn(|| self.import.take_closed());
+        for (shard, reason) in closed.take(self.import.shards()) {
+            let opened = self.context.host.open_link(self.address, shard, &self.import);
+            opened.inspect_err(|error| self.import.note_closed(shard, error.to_string()))?;
+            if let Some(reason) = reason {
+                tracing::info!(shard, "a move resumes after its link was interrupted: {reason}");
+            }
+        }
+        Ok(())
+    }
+
+    fn has_received(&self, multiple: u64) -> bool {
+        let expected = self.progress.expected_bytes.saturating_add(ESTIMATE_SLACK_BYTES);
+        self.import.received_bytes() / multiple > expected
+    }
+
+    fn report(&mut self) -> Result<(), MoveError> {
+        if !self.import.is_following() && !self.has_received(HOPELESS_AT) {
+            self.progress.received_bytes = self.import.received_bytes();
+        }
+        let progress = self.progress;
+        Ok(self.context.cluster.call(move |node, _| node.report_copy(progress))?)
+    }
+
+    fn next_request(&self, token: HandoverToken) -> Result<Option<MoveRequest>, MoveError> {
+        // With a limit, the copy is slow on purpose, and clients must not pay for that.
+        let is_limited = self.import.bytes_per_second() > 0;
+        let is_outrun = self.has_received(if is_limited { HOPELESS_AT } else { OUTRUN_AT });
+        if (self.import.is_following() || is_outrun) && self.context.has_near_replicas()? {
+            return Ok(Some(MoveRequest::Fence(token)));
+        }
+        // A request also wakes the links that wait because of the limit.
+        Ok((is_limited || self.asked_at.elapsed() >= ASK_EVERY)
+            .then_some(MoveRequest::Begin(token)))
+    }
+
+    /// Returns the ends of the source's logs if it is fenced.
+    fn ask(&mut self, request: MoveRequest) -> Result<Option<Vec<Version>>, MoveError> {
+        let Some(stream) = &mut self.stream else { return Ok(None) };
+        self.asked_at = Instant::now();
+        match request.write(stream).and_then(|()| MoveReply::read(stream)) {
+            // Records that were copied before the flush are still here.
+            Ok(MoveReply::Serving { flushed, .. } | MoveReply::Fenced { flushed, .. })
+                if flushed != self.flushed =>
+            {
+                return Err(MoveError::Flushed);
+            }
+            Ok(MoveReply::Fenced { positions, .. }) => return Ok(Some(positions)),
+            Ok(MoveReply::Serving { bytes, .. }) => self.progress.expected_bytes = bytes,
+            // One of the two nodes will learn of a newer topology.
+            Ok(MoveReply::Unknown) => {}
+            Err(error) => {
+                tracing::info!(node = self.address, "a move was interrupted: {error}");
+                self.stream = None;
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Drop for SlotCopy<'_> {
+    fn drop(&mut self) {
+        self.import.seal();
+        self.context.host.close_links();
+    }
+}

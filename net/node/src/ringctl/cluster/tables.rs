@@ -1,0 +1,216 @@
+//! The results of `ringctl cluster` as text for people.
+
+use std::iter::once;
+
+use serde_json::Value;
+
+/// Formats a status, a plan or a list of hot keys. Returns `None` for other results.
+pub fn table(result: &Value) -> Option<String> {
+    let paragraphs = if result["groups"].is_array() {
+        status(result)
+    } else if result["moves"].is_array() {
+        plan(result)
+    } else if result["keys"].is_array() {
+        hot(result)
+    } else {
+        return None;
+    };
+    let paragraphs: Vec<_> = paragraphs.into_iter().filter(|text| !text.is_empty()).collect();
+    Some(paragraphs.join("\n\n") + "\n")
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn megabytes(bytes: &Value) -> String {
+    bytes.as_f64().map_or("-".to_owned(), |bytes| format!("{:.1}", bytes / 1e6))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Aligns the rows below their titles, numbers to the right. Without rows, the text is empty.
+fn columns<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows: Vec<_> = once(titles.map(str::to_owned)).chain(rows).collect();
+    let mut lines = vec![String::new(); rows.len()];
+    for column in 0..N {
+        let cells = || rows.iter().map(|row| &row[column]);
+        let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
+        let has_numbers = cells().skip(1).all(|cell| cell == "-" || cell.parse::<f64>().is_ok());
+        for (line, cell) in lines.iter_mut().zip(cells()) {
+            *line +=
+                &if has_numbers { format!("{cell:>width$}  ") } else { format!("{cell:width$}  ") };
+        }
+    }
+    let lines = lines.iter().map(|line| line.trim_end()).filter(|_| rows.len() > 1);
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+fn status(status: &Value) -> Vec<String> {
+    let [cluster, epoch, leader] = ["cluster", "epoch", "leader"].map(|name| text(&status[name]));
+    let settings = status["settings"].as_object().into_iter().flatten();
+    let settings: Vec<_> =
+        settings.map(|(name, value)| format!("{name} {}", text(value))).collect();
+    let titles = ["NODE", "ROLE", "GROUP", "SLOTS", "MB", "REQUESTS/S", "CPU %", "STATE"];
+    let pins = items(&status["pins"]).map(|pin| {
+        let state = if pin["has_arrived"] == true { "there" } else { "not there yet" };
+        [text(&pin["range"]), text(&pin["group"]), text(&pin["reason"]), state.to_owned()]
+    });
+    let mut paragraphs = vec![
+        format!("cluster {cluster}, epoch {epoch}, leader {leader}\n{}", settings.join(", ")),
+        columns(titles, items(&status["nodes"]).map(node_row)),
+        columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
+    ];
+    paragraphs.extend(items(&status["handovers"]).map(describe_handover));
+    paragraphs.extend(warnings(status));
+    paragraphs
+}
+
+fn node_row(node: &Value) -> [String; 8] {
+    let is_free = node["group"].is_null() && node["is_voter"] == false;
+    let states = [
+        (node["is_up"] == false, "down"),
+        (node["is_up"] == true, "up"),
+        (node["is_in_sync"] == false, "not in sync"),
+        (node["is_in_sync"] == true, "in sync"),
+        (node["is_voter"] == true, "voter"),
+        (node["is_drained"] == true, if is_free { "drained" } else { "draining" }),
+    ];
+    let mut states: Vec<String> =
+        states.iter().filter(|(holds, _)| *holds).map(|(_, name)| (*name).to_owned()).collect();
+    states.extend(node["lag_ms"].as_u64().map(|lag| format!("{lag} ms behind")));
+    let [address, role, group, slots] =
+        ["address", "role", "group", "slots"].map(|name| text(&node[name]));
+    let [requests, cpu] =
+        ["requests_per_second", "cpu_percent"].map(|name| text(&node["load"][name]));
+    [
+        address,
+        role,
+        group,
+        slots,
+        megabytes(&node["load"]["record_bytes"]),
+        requests,
+        cpu,
+        states.join(", "),
+    ]
+}
+
+fn plan(plan: &Value) -> Vec<String> {
+    let moves = items(&plan["moves"]).map(|planned| {
+        let [range, from, to, reason] =
+            ["range", "from", "to", "reason"].map(|name| text(&planned[name]));
+        [range, from, to, megabytes(&planned["bytes"]), reason]
+    });
+    let mut paragraphs = vec![columns(["SLOTS", "FROM", "TO", "MB", "REASON"], moves)];
+    paragraphs.extend(items(&plan["roles"]).map(|role| {
+        format!("{} would replace {} as primary.", text(&role["to"]), text(&role["from"]))
+    }));
+    paragraphs.push(format!(
+        "{} slots with about {} MB would move, in {:.1} s at {} MB/s. Nothing was changed.",
+        plan["slots"],
+        megabytes(&plan["bytes"]),
+        plan["seconds"].as_f64().unwrap_or(0.0),
+        plan["megabytes_per_second"]
+    ));
+    paragraphs.extend(plan["warning"].as_str().map(|warning| format!("{warning}.")));
+    paragraphs
+}
+
+fn hot(hot: &Value) -> Vec<String> {
+    let rows = |list, name| {
+        items(&hot[list]).map(move |item| {
+            let [name, node, requests, percent] = [name, "node", "requests_per_second", "percent"]
+                .map(|name: &str| text(&item[name]));
+            [name, node, requests, megabytes(&item["bytes_per_second"]), percent]
+        })
+    };
+    let titles = |first| [first, "NODE", "REQUESTS/S", "MB/S", "% OF ALL LOAD"];
+    let mut paragraphs = vec![
+        columns(titles("SLOT"), rows("slots", "slot")),
+        columns(titles("KEY"), rows("keys", "key")),
+    ];
+    if paragraphs.iter().all(String::is_empty) {
+        paragraphs.push("No key stands out at the moment.".to_owned());
+    }
+    paragraphs.extend(items(&hot["keys"]).filter(|key| key["is_too_hot"] == true).map(|key| {
+        format!(
+            "No move can help with {}: this key alone has more than one node's share of the load. \
+             Cache it in the clients, or store copies under several keys.",
+            text(&key["key"])
+        )
+    }));
+    paragraphs.extend(items(&hot["errors"]).map(|error| format!("Not included: {}.", text(error))));
+    paragraphs
+}
+
+/// What is moving, and for slots with records how fast and how much longer.
+fn describe_handover(handover: &Value) -> String {
+    let Some(slots) = handover["slots"].as_u64() else {
+        return format!("Group {} gets another primary.", handover["role_of_group"]);
+    };
+    let (from, to) = (&handover["from_group"], &handover["to_group"]);
+    if from.is_null() {
+        return format!("{slots} slots without a group go to group {to}.");
+    }
+    let megabytes = |name| handover[name].as_f64().map(|bytes| bytes / 1e6);
+    let [range, reason] = ["range", "reason"].map(|name| text(&handover[name]));
+    let mut text =
+        format!("{slots} slots move from group {from} to group {to} ({range}, {reason})");
+    if let (Some(received), Some(expected), Some(seconds)) =
+        (megabytes("received_bytes"), megabytes("expected_bytes"), handover["seconds"].as_f64())
+    {
+        let rate = received / seconds.max(0.001);
+        text += &format!(": {received:.0} of about {expected:.0} MB, {rate:.0} MB/s");
+        if rate > 0.0 && expected > received {
+            text += &format!(", {:.0} s left", (expected - received) / rate);
+        }
+    }
+    text + "."
+}
+
+/// What is wrong, and what to do about it.
+fn warnings(status: &Value) -> Vec<String> {
+    let mut warnings = vec![];
+    if status["etcd"] == "has lost the record" {
+        warnings.push(
+            "etcd no longer has the newest record of this cluster, so nothing can change. Run `ringctl cluster \
+             recover` on one node."
+                .to_owned(),
+        );
+    } else if status["etcd"] == "does not answer" {
+        warnings.push(
+            "etcd does not answer this node, so nothing can change. The log of the node has the reason.".to_owned(),
+        );
+    } else if status["has_majority"] == false {
+        warnings.push(
+            "Most voters do not answer this node, so nothing can change. Start them again, or, if they are lost for \
+             good, run `ringctl cluster recover`."
+                .to_owned(),
+        );
+    }
+    if status["slots_without_group"].as_u64().is_some_and(|slots| slots > 0) {
+        warnings.push(format!(
+            "{} slots are served by no node at the moment.",
+            status["slots_without_group"]
+        ));
+    }
+    let groups = status["groups"].as_array().into_iter().flatten();
+    for group in groups.filter(|group| group["is_degraded"] == true) {
+        let what = match group["is_served"] == true {
+            true => {
+                "has fewer replicas in sync than it should have: start another node, or wait until they have caught up"
+            }
+            false => {
+                "has lost its primary. Within some seconds a replica or another group takes over its slots"
+            }
+        };
+        warnings.push(format!("Group {} {what}.", group["group"]));
+    }
+    warnings
+}

@@ -1,0 +1,183 @@
+//! `ringctl cluster move`, `drain`, `cancel` and `hot`, and balancing by load.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::{Value, json};
+
+use crate::admin::text;
+use crate::cluster::{Nodes, status};
+use crate::interference::Proxy;
+use crate::moves::{Client, await_records, fill, is_balanced, read_filled};
+
+impl Nodes {
+    /// The output of `ringctl cluster` at the first node, or its error.
+    fn command(&self, words: &str) -> Result<String, String> {
+        let output =
+            self.node(0).ringctl(&format!("cluster {words}").split(' ').collect::<Vec<_>>());
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+
+    fn json(&self, words: &str) -> Value {
+        serde_json::from_str(&self.command(&format!("{words} --json")).expect(words)).expect("JSON")
+    }
+
+    fn assert_refuses(&self, words: &str, reason: &str) {
+        let error = self.command(words).expect_err(words);
+        assert!(error.contains(reason), "{words}: {error}");
+    }
+
+    /// Stores records of 10 kB.
+    fn fill_megabytes(&self, megabytes: u64) {
+        let (mut connection, value) = (self.node(0).server.connect(), "x".repeat(10_000));
+        for key in 0..100 * megabytes {
+            assert_eq!(connection.ask(&format!("set large{key} 0 0 10000\r\n{value}")), "STORED");
+        }
+        self.await_that("the nodes have reported their records", |status| {
+            let nodes = status["nodes"].as_array().expect("a list").iter();
+            nodes.filter_map(|node| node["load"]["record_bytes"].as_u64()).sum::<u64>()
+                >= megabytes * 1_000_000
+        });
+    }
+
+    fn await_received(&self, bytes: u64) {
+        self.await_that("records arrive", |status| {
+            status["handovers"][0]["received_bytes"].as_u64() >= Some(bytes)
+        });
+    }
+}
+
+#[test]
+fn an_operator_plans_and_moves_slots() {
+    let nodes = Nodes::formed(3, &["-t", "2", "-m", "64"]);
+    let mut connection = nodes.node(0).server.connect();
+    let client = Client::start(nodes.node(1).server.connect(), 'a');
+    fill(&mut connection, 1_000);
+    let before = read_filled(&mut connection, 1_000);
+    nodes.fill_megabytes(8);
+    let command = format!("move 0-4000,3000-8190,9000 {}", nodes.address(2));
+    let plan = nodes.json(&format!("{command} --dry-run --move-rate 2"));
+    assert_eq!(plan["slots"], 8192, "{plan}");
+    assert!((1.5..2.5).contains(&plan["seconds"].as_f64().expect("a number")), "{plan}");
+    assert!(nodes.command(&format!("{command} --dry-run")).expect("a plan").contains("5461-8190"));
+    assert_eq!(status(nodes.node(0))["pins"], json!([]));
+    assert_eq!(
+        nodes.json(&command)["groups"][2]["ranges"],
+        json!(["0-8190", "9000", "10922-16383"])
+    );
+    nodes.assert_refuses("move 5 127.0.0.1", "does not name one node");
+    nodes.assert_refuses(&format!("move 16384 {}", nodes.address(1)), "slots are 0 to 16383");
+    nodes.json("unpin");
+    nodes.await_that("all groups have their share again", |status| is_balanced(status, 3));
+    let mut ledger = client.finish();
+    assert_eq!(ledger.errors, [""; 0]);
+    ledger.check_all(&mut connection);
+    assert_eq!(read_filled(&mut connection, 1_000), before);
+}
+
+/// Goal: conflicting commands get clear answers, and no record is lost or left over.
+#[test]
+fn operators_disagree_about_a_slow_move() {
+    let nodes = Nodes::formed(3, &["-t", "1", "-m", "128"]);
+    nodes.fill_megabytes(45);
+    let [first, second, third] = [0, 1, 2].map(|at| nodes.address(at));
+    for end in ["cancel".to_owned(), format!("drain {second} --move-rate 0")] {
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                nodes.assert_refuses(
+                    &format!("move 0-5000 {second} --move-rate 1"),
+                    "the move was cancelled",
+                )
+            });
+            nodes.await_received(1);
+            nodes.assert_refuses(
+                &format!("move 4000-6000 {third}"),
+                "slots 4000-5000 are already moving",
+            );
+            (0..2).for_each(|_| assert_eq!(nodes.json(&end)["pins"], json!([])));
+        });
+        await_records(&nodes.running().collect::<Vec<_>>(), 4_500);
+    }
+    nodes.assert_refuses(&format!("move 1 {second}"), "is drained");
+    nodes.json(&format!("drain {third}"));
+    nodes.assert_refuses(&format!("drain {first}"), "no other node could take over");
+    await_records(&[nodes.node(0)], 4_500);
+}
+
+#[test]
+fn a_small_node_gets_only_what_fits() {
+    let mut nodes = Nodes::new(2, &["-t", "1", "-m", "112"]);
+    nodes.form_first(1);
+    nodes.fill_megabytes(50);
+    nodes.flags = ["-t", "1", "-m", "16"].map(str::to_owned).into();
+    nodes.start_with(1, &nodes.list(1));
+    nodes.await_that("it has its share", |status| status["groups"][1]["slots"] == 2048);
+    nodes.assert_refuses(&format!("move 0-9999 {}", nodes.address(1)), "but has room for");
+    nodes.assert_refuses("drain", "--evict");
+    await_records(&nodes.running().collect::<Vec<_>>(), 5_000);
+    assert_eq!(nodes.json("drain --evict")["groups"][0]["slots"], 16384);
+}
+
+/// Goal: a copy survives broken connections and a new limit, and misses no change meanwhile.
+#[test]
+fn an_interrupted_move_resumes() {
+    let mut nodes = Nodes::new(2, &["-t", "2", "-m", "64"]);
+    let way = Proxy::start(nodes.ports[1]);
+    let source = format!("127.0.0.1:{}", way.port());
+    nodes.form_first(1);
+    nodes.flags.extend(["--advertise".to_owned(), source.clone()]);
+    nodes.start_with(1, &nodes.list(1));
+    nodes.await_that("the new node has a group", |status| status["groups"][1].is_object());
+    nodes.json(&format!("move 0-16383 {source}"));
+    nodes.fill_megabytes(20);
+    let client = Client::start(nodes.node(1).server.connect(), 'a');
+    std::thread::scope(|scope| {
+        scope.spawn(|| nodes.json(&format!("move 0-16000 {} --move-rate 1", nodes.address(0))));
+        for bytes in [500_000, 1_500_000] {
+            nodes.await_received(bytes);
+            way.cut();
+        }
+        nodes.await_received(2_500_000);
+        nodes.set("move-rate", "0");
+    });
+    let mut ledger = client.finish();
+    ledger.check_all(&mut nodes.node(0).server.connect());
+    await_records(&nodes.running().collect::<Vec<_>>(), 2_000 + ledger.live_keys());
+    assert!(nodes.node(0).server.stderr().contains("a move resumes"));
+    assert_eq!(
+        nodes.node(1).server.stderr().matches("a full copy begins").count(),
+        2,
+        "one per shard"
+    );
+}
+
+/// Goal: of two hot keys on one node, one moves away. Each is still too much for a third of the
+/// cluster, and the operator is told so.
+#[test]
+fn hot_keys_are_separated_and_named() {
+    let nodes = Nodes::formed(3, &["-t", "1", "-m", "64"]);
+    let owner = |key: &String| nodes.json(&format!("explain {key}"))["node"].clone();
+    let keys = (0..).map(|number| format!("hot{number}"));
+    let keys: Vec<_> = keys.filter(|key| owner(key) == nodes.address(0)).take(2).collect();
+    let (mut connection, is_done) = (nodes.node(0).server.connect(), AtomicBool::new(false));
+    keys.iter()
+        .for_each(|key| assert_eq!(connection.ask(&format!("set {key} 0 0 1\r\nx")), "STORED"));
+    let request = format!("get{}\r\n", format!(" {}", keys.join(" ")).repeat(100));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for _ in (0..5_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                connection.send(&request);
+                assert_eq!(
+                    text(&connection.receive_until(b"END\r\n")).matches("VALUE").count(),
+                    200
+                );
+                std::thread::sleep(std::time::Duration::from_millis(10));
+            }
+        });
+        nodes.await_that("the keys are named", |_| {
+            nodes.command("hot").expect("a list").matches("No move can help").count() == 2
+        });
+        nodes.await_that("a slot moves", |status| status["pins"][0]["has_arrived"] == true);
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert_ne!(owner(&keys[0]), owner(&keys[1]));
+}
