@@ -6,19 +6,22 @@ use std::time::Duration;
 use async_memcached::{AsciiProtocol, MetaProtocol};
 use memcache::exp::{Memcache, Ttl};
 
+use crate::cluster::alone_and_in_cluster;
 use crate::server::{Address, Server, Transport};
 use crate::{PASSWORD, USER, users};
 
 #[test]
 fn crate_memcache_works_in_text() {
-    let server = Server::ringcached(&["-t", "2"]);
-    use_crate_memcache(&format!("127.0.0.1:{}", server.port()), "ascii");
+    alone_and_in_cluster(Server::ringcached, |server| {
+        use_crate_memcache(&format!("127.0.0.1:{}", server.port()), "ascii");
+    });
 }
 
 #[test]
 fn crate_memcache_works_in_binary() {
-    let server = Server::ringcached(&["-t", "2"]);
-    use_crate_memcache(&format!("127.0.0.1:{}", server.port()), "binary");
+    alone_and_in_cluster(Server::ringcached, |server| {
+        use_crate_memcache(&format!("127.0.0.1:{}", server.port()), "binary");
+    });
 }
 
 #[test]
@@ -99,51 +102,55 @@ fn use_crate_memcache(server: &str, protocol: &str) {
 
 #[test]
 fn crate_memcache_works_in_meta() {
-    let server = Server::ringcached(&["-t", "2"]);
-    let cache =
-        Memcache::connect([format!("127.0.0.1:{}", server.port())]).expect("the client connects");
-    let ttl = Ttl::secs(600);
-    cache.set("text", "hello", ttl).expect("the set succeeds");
-    assert_eq!(cache.get::<String>("text").expect("a reply"), Some("hello".to_owned()));
-    assert_eq!(cache.get::<String>("none").expect("a reply"), None);
-    assert!(!cache.add("text", "other", ttl).expect("a reply"));
-    assert!(!cache.replace("none", "other", ttl).expect("a reply"));
-    cache.append("text", b", world", ttl).expect("the append succeeds");
-    assert_eq!(cache.take::<String>("text").expect("a reply"), Some("hello, world".to_owned()));
-    assert_eq!(cache.get::<String>("text").expect("a reply"), None);
-    assert_eq!(cache.incr("count", 5, ttl).expect("a number"), 5);
-    assert_eq!(cache.incr("count", 5, ttl).expect("a number"), 10);
-    let added = cache.update("sum", ttl, |current: Option<u64>| current.unwrap_or(0) + 7);
-    assert_eq!(added.expect("no other client writes the key"), 7);
-    let pairs: Vec<(String, String)> =
-        (0..100).map(|number| (format!("key{number}"), "x".to_owned())).collect();
-    cache.set_many(pairs.clone(), ttl).expect("the sets succeed");
-    let keys = pairs.iter().map(|(key, _)| key.as_str());
-    assert_eq!(cache.get_many::<String, _>(keys).expect("a reply").len(), pairs.len());
-    // A miss grants the lease. A fresh value is not computed again, and a stale one is computed
-    // once.
-    let made = |text: &str| cache.fetch("made", ttl, || Ok::<_, std::io::Error>(text.to_owned()));
-    assert_eq!(made("first").expect("the value is computed"), "first");
-    assert_eq!(made("second").expect("the value is found"), "first");
-    cache.invalidate("made", Duration::from_secs(60)).expect("the key is marked as stale");
-    assert_eq!(made("third").expect("the client gets the lease"), "third");
-    // A key that must be encoded in base64.
-    cache.set("a key", "value", ttl).expect("the set succeeds");
-    assert_eq!(cache.get::<String>("a key").expect("a reply"), Some("value".to_owned()));
-    assert!(cache.inspect("made").expect("a reply").is_some());
+    alone_and_in_cluster(Server::ringcached, |server| {
+        let cache = Memcache::connect([format!("127.0.0.1:{}", server.port())])
+            .expect("the client connects");
+        let ttl = Ttl::secs(600);
+        cache.set("text", "hello", ttl).expect("the set succeeds");
+        assert_eq!(cache.get::<String>("text").expect("a reply"), Some("hello".to_owned()));
+        assert_eq!(cache.get::<String>("none").expect("a reply"), None);
+        assert!(!cache.add("text", "other", ttl).expect("a reply"));
+        assert!(!cache.replace("none", "other", ttl).expect("a reply"));
+        cache.append("text", b", world", ttl).expect("the append succeeds");
+        assert_eq!(cache.take::<String>("text").expect("a reply"), Some("hello, world".to_owned()));
+        assert_eq!(cache.get::<String>("text").expect("a reply"), None);
+        assert_eq!(cache.incr("count", 5, ttl).expect("a number"), 5);
+        assert_eq!(cache.incr("count", 5, ttl).expect("a number"), 10);
+        let added = cache.update("sum", ttl, |current: Option<u64>| current.unwrap_or(0) + 7);
+        assert_eq!(added.expect("no other client writes the key"), 7);
+        let pairs: Vec<(String, String)> =
+            (0..100).map(|number| (format!("key{number}"), "x".to_owned())).collect();
+        cache.set_many(pairs.clone(), ttl).expect("the sets succeed");
+        let keys = pairs.iter().map(|(key, _)| key.as_str());
+        assert_eq!(cache.get_many::<String, _>(keys).expect("a reply").len(), pairs.len());
+        // A miss grants the lease. A fresh value is not computed again, and a stale one is computed
+        // once.
+        let made =
+            |text: &str| cache.fetch("made", ttl, || Ok::<_, std::io::Error>(text.to_owned()));
+        assert_eq!(made("first").expect("the value is computed"), "first");
+        assert_eq!(made("second").expect("the value is found"), "first");
+        cache.invalidate("made", Duration::from_secs(60)).expect("the key is marked as stale");
+        assert_eq!(made("third").expect("the client gets the lease"), "third");
+        // A key that must be encoded in base64.
+        cache.set("a key", "value", ttl).expect("the set succeeds");
+        assert_eq!(cache.get::<String>("a key").expect("a reply"), Some("value".to_owned()));
+        assert!(cache.inspect("made").expect("a reply").is_some());
+    });
 }
 
 #[test]
 fn crate_async_memcached_works() {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let server = Server::ringcached(&["-t", "2"]);
-    runtime.block_on(async {
-        let mut client = async_memcached::Client::new(format!("tcp://127.0.0.1:{}", server.port()))
-            .await
-            .expect("connects");
-        async_classic(&mut client).await;
-        async_meta(&mut client).await;
+    alone_and_in_cluster(Server::ringcached, |server| {
+        runtime.block_on(async {
+            let mut client =
+                async_memcached::Client::new(format!("tcp://127.0.0.1:{}", server.port()))
+                    .await
+                    .expect("connects");
+            async_classic(&mut client).await;
+            async_meta(&mut client).await;
+        });
     });
 }
 
@@ -200,12 +207,13 @@ async fn async_meta(client: &mut async_memcached::Client) {
 fn crate_memcache_async_works() {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let server = Server::ringcached(&["-t", "2"]);
-    runtime.block_on(async {
-        let stream = tokio::net::TcpStream::connect(("127.0.0.1", server.port()))
-            .await
-            .expect("the server accepts connections");
-        use_memcache_async(memcache_async::ascii::Protocol::new(stream)).await;
+    alone_and_in_cluster(Server::ringcached, |server| {
+        runtime.block_on(async {
+            let stream = tokio::net::TcpStream::connect(("127.0.0.1", server.port()))
+                .await
+                .expect("the server accepts connections");
+            use_memcache_async(memcache_async::ascii::Protocol::new(stream)).await;
+        });
     });
 }
 

@@ -1,4 +1,4 @@
-//! Third-party memcached clients, used as in their documentation, against a node.
+//! Third-party memcached clients, used as in their documentation, against a node and a cluster.
 //!
 //! Rust clients are dev-dependencies. `.ci/run peers` installs the others; those for Python and
 //! Node go to the folder in `RINGCACHE_PEERS`, by default `target/peers`. A missing client is
@@ -12,8 +12,13 @@ mod server;
 #[path = "../e2e/certificates.rs"]
 #[allow(dead_code, reason = "each test binary that includes this file uses its own part of it")]
 mod certificates;
+/// Three nodes in place of one server.
+mod cluster;
 /// Rust crates.
 mod crates;
+/// Ports that a test must know before its server starts.
+#[path = "../e2e/ports.rs"]
+mod ports;
 /// Clients in other languages, each with a script that uses it.
 mod scripts;
 /// The clients' own test suites, unchanged.

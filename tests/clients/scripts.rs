@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::certificates::Authority;
+use crate::cluster::{alone_and_in_cluster, in_cluster};
 use crate::server::{Directory, Server, run, skip};
 use crate::{PASSWORD, USER, peers, script, users};
 
@@ -27,6 +28,16 @@ use Login::{File, Nothing, Sasl, Tls};
 #[test]
 fn pymemcache() {
     python("pymemcache", &[("text", Nothing), ("text", Tls)]);
+}
+
+#[test]
+fn python_clients_discover_a_cluster() {
+    let Some(python) = python_with("pymemcache, emcache") else { return };
+    in_cluster(Server::ringcached, |server| {
+        let mut command = Command::new(&python);
+        let output = run(command.arg(script("python/discovery.py")).arg(server.port().to_string()));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    });
 }
 
 #[test]
@@ -205,30 +216,38 @@ fn run_script(interpreter: &str, probe: &[&str], file: &str, runs: &[(&str, Logi
     run_client(file, with_script, runs);
 }
 
-/// Runs a client once for each protocol and login, each time against a new server.
+/// Runs a client once for each protocol and login, each time against new servers.
 fn run_client(name: &str, command: impl Fn() -> Command, runs: &[(&str, Login)]) {
     for &(protocol, login) in runs {
         let ((_directory, file), authority) = (users(), Authority::new());
         let path = file.to_str().expect("UTF-8");
-        let server = match login {
-            Nothing => Server::ringcached(&["-t", "2"]),
-            Sasl => Server::ringcached_with_file("MEMCACHED_SASL_PWDB", &file, &["-S", "-t", "2"]),
-            File => Server::ringcached(&["-Y", path, "-t", "2"]),
-            Tls => authority.server("", &["-t", "2"]),
+        let start = |flags: &[&str]| match login {
+            Nothing => Server::ringcached(flags),
+            Sasl => Server::ringcached_with_file(
+                "MEMCACHED_SASL_PWDB",
+                &file,
+                &[&["-S"], flags].concat(),
+            ),
+            File => Server::ringcached(&[&["-Y", path], flags].concat()),
+            Tls => authority.server("", flags),
         };
-        let mut command = command();
-        command.args([&server.port().to_string(), protocol]).env("SASL_PATH", sasl_mechanisms());
-        match login {
-            Nothing => {}
-            Sasl | File => _ = command.args([USER, PASSWORD]),
-            Tls => _ = command.env("RINGCACHE_TEST_CA", authority.path("ca.pem")),
-        }
-        let output = run(&mut command);
-        let text =
-            String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        let is_ok = output.status.success()
-            && String::from_utf8_lossy(&output.stdout).trim_end().ends_with("ok");
-        assert!(is_ok, "{name}, {protocol}, {login:?}:\n{text}");
+        alone_and_in_cluster(start, |server| {
+            let mut command = command();
+            command
+                .args([&server.port().to_string(), protocol])
+                .env("SASL_PATH", sasl_mechanisms());
+            match login {
+                Nothing => {}
+                Sasl | File => _ = command.args([USER, PASSWORD]),
+                Tls => _ = command.env("RINGCACHE_TEST_CA", authority.path("ca.pem")),
+            }
+            let output = run(&mut command);
+            let text =
+                String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+            let is_ok = output.status.success()
+                && String::from_utf8_lossy(&output.stdout).trim_end().ends_with("ok");
+            assert!(is_ok, "{name}, {protocol}, {login:?}:\n{text}");
+        });
     }
 }
 

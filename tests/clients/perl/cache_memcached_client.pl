@@ -36,6 +36,7 @@ sub use_both {
 
 my $plain = Cache::Memcached->new({ servers => [$server] });
 use_both($plain, 'Cache::Memcached');
+$plain->set("counted$_", "x") for 1 .. 60;
 expect($plain->stats(['misc'])->{hosts}{$server}{misc}{curr_items} > 0, 'statistics');
 $plain->disconnect_all;
 

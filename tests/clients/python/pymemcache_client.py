@@ -81,6 +81,7 @@ def limits(client):
 
 def administration(client):
     assert client.version().startswith(b"1.6.")
+    assert client.set_many({f"counted{number}": "x" for number in range(60)}, noreply=False) == []
     stats = client.stats()
     assert int(stats[b"curr_items"]) > 0 and b"ringcache_version" in stats
     assert client.stats("settings")[b"maxbytes"]
