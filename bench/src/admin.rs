@@ -1,6 +1,7 @@
 //! Requests to a node's admin socket.
 
 use std::io::{BufRead, BufReader, Write};
+use std::ops::RangeInclusive;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -38,7 +39,7 @@ impl Admin {
 
     /// Compares the node's records with those of the node at `address`.
     pub fn verify(&self, address: &str) -> Result<Value, BenchError> {
-        self.ask(&json!({ "command": "verify", "with": address }))
+        self.connect(LONG_TIME_MAX)?.ask(&json!({ "command": "verify", "with": address }))
     }
 
     /// The cluster as the node sees it, as `ringctl --json cluster status` prints it.
@@ -64,12 +65,35 @@ impl Admin {
 
     /// Moves the records of the node to others, and waits until it has none.
     pub fn drain(&self) -> Result<(), BenchError> {
-        self.connect(DRAIN_TIME_MAX)?.ask(&json!({ "command": "cluster_drain" })).map(drop)
+        self.connect(LONG_TIME_MAX)?.ask(&json!({ "command": "cluster_drain" })).map(drop)
     }
 
     /// Lets a drained node have its share of the records again.
     pub fn cancel_drain(&self) -> Result<(), BenchError> {
         self.ask(&json!({ "command": "cluster_drain", "cancel": true })).map(drop)
+    }
+
+    /// Moves slots to the node with this replication address, and waits until it has them. After
+    /// `timeout` this fails, but the move continues.
+    pub fn move_slots(
+        &self,
+        slots: RangeInclusive<u16>,
+        node: &str,
+        timeout: Duration,
+    ) -> Result<(), BenchError> {
+        self.connect(timeout)?
+            .ask(&json!({ "command": "cluster_move", "slots": [slots.into_inner()], "node": node }))
+            .map(drop)
+    }
+
+    /// Stops all moves.
+    pub fn cancel_moves(&self) -> Result<(), BenchError> {
+        self.ask(&json!({ "command": "cluster_cancel" })).map(drop)
+    }
+
+    /// Releases all pinned slots.
+    pub fn unpin(&self) -> Result<(), BenchError> {
+        self.ask(&json!({ "command": "cluster_unpin", "slots": [[0, 16383]] })).map(drop)
     }
 
     fn ask(&self, request: &Value) -> Result<Value, BenchError> {
@@ -122,12 +146,13 @@ impl AdminConnection {
     fn ask(&mut self, request: &Value) -> Result<Value, BenchError> {
         let died = |source| BenchError::Died { source: Some(source) };
         self.0.get_mut().write_all(format!("{request}\n").as_bytes()).map_err(died)?;
+        let (began, timeout) = (Instant::now(), self.0.get_ref().read_timeout().map_err(died)?);
         loop {
             let mut answer = String::new();
             self.0.read_line(&mut answer).map_err(died)?;
             let mut reply: Value = serde_json::from_str(&answer).unwrap_or_default();
             match reply["event"].as_str() {
-                Some("progress") => {}
+                Some("progress") if timeout.is_none_or(|timeout| began.elapsed() < timeout) => {}
                 Some("done") => return Ok(reply["result"].take()),
                 _ => return Err(BenchError::NotAReply { request: "an operator", reply: answer }),
             }
@@ -147,5 +172,5 @@ pub fn number(value: &Value, name: &str) -> u64 {
 /// Interval between two status requests; short compared with every copy that is timed.
 pub const LOOK_PAUSE: Duration = Duration::from_millis(3);
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
-/// A hand-over that was cancelled is tried again after 10 seconds, and then after 20.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(120);
+/// For commands that report progress. A cancelled hand-over is tried again after 10 and 20 seconds.
+const LONG_TIME_MAX: Duration = Duration::from_secs(120);

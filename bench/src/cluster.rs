@@ -4,6 +4,7 @@
 //! ```text
 //! cluster -> failover, start, false_failovers, forward   rows that measure times and costs
 //!    |----> moves -> timed_clients                       waits and guarantees while slots move
+//!    |----> growth, move_speed -> probes, slot_pairs     hit ratio and speed, also of Valkey
 //!    |----> lost, histories                              rows that check guarantees
 //!    |        |-> guarantees -> disturbance              one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
@@ -14,12 +15,17 @@ mod disturbance;
 mod failover;
 mod false_failovers;
 mod forward;
+mod growth;
 mod guarantees;
 mod histories;
 mod lost;
+mod move_speed;
 mod moves;
 mod nodes;
+mod probes;
+mod random_moves;
 mod registers;
+mod slot_pairs;
 mod start;
 mod timed_clients;
 
@@ -31,7 +37,7 @@ use clap::{Args, ValueEnum};
 
 use crate::compare::row::{Goal, Outcome, Row};
 use crate::compare::rows::{FormatArgs, choose, measure_in};
-use crate::compare::setup::program;
+use crate::compare::setup::{find_program, program};
 use crate::error::BenchError;
 use crate::faults::network::Network;
 use crate::load::length;
@@ -47,13 +53,22 @@ pub struct ClusterArgs {
     /// The ringcached to measure; by default, the one next to this program
     #[arg(long)]
     ringcached: Option<PathBuf>,
-    /// Number of disturbances, starts or drained nodes per row and mode; each needs a few seconds
+    /// Number of disturbances, starts, moves or drained nodes per row and mode
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     runs: u32,
     /// Disturbances of the rows `lost` and `histories`, in turn; by default, all that this machine
     /// allows
     #[arg(long, value_delimiter = ',')]
     disturb: Vec<Disturbance>,
+    /// Move slots during these disturbances; without --rows, measure only these two rows
+    #[arg(long)]
+    moves: bool,
+    /// The server of Valkey 9 or later, for the rows `move100` and `move1000`
+    #[arg(long, default_value = "valkey-server")]
+    valkey: PathBuf,
+    /// Folder for the plots of the row `growth`
+    #[arg(long)]
+    plots: Option<PathBuf>,
     /// Duration of the row `false-failovers`, in minutes
     #[arg(long, default_value_t = 3.0)]
     minutes: f64,
@@ -71,10 +86,13 @@ pub struct ClusterArgs {
 pub struct ClusterSetup {
     /// The ringcached to measure.
     ringcached: PathBuf,
-    /// Number of disturbances, starts or drained nodes per row and mode.
+    /// Number of disturbances, starts, moves or drained nodes per row and mode.
     runs: u32,
     /// Disturbances of the rows that check guarantees.
     disturbances: Vec<Disturbance>,
+    /// Whether slots move during the disturbances.
+    moves: bool,
+    valkey: Option<PathBuf>,
     /// Why other disturbances are missing.
     missing: Option<String>,
     /// Duration of the row `false-failovers`.
@@ -86,10 +104,13 @@ pub struct ClusterSetup {
 
 /// Runs the command; exit code 1 if the cluster has violated a guarantee.
 pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
-    let rows = choose(FAMILIES, &args.rows)?;
+    let families =
+        if args.moves && args.rows.is_empty() { &[lost::ROWS, histories::ROWS] } else { FAMILIES };
+    let rows = choose(families, &args.rows)?;
     let setup = args.setup()?;
     let report = measure_in(&setup, rows, vec![version(&setup)?, load_average()?])?;
     args.format.print(&report)?;
+    args.plots.iter().try_for_each(|folder| report.draw(folder))?;
     let guarantees = report.rows.iter().filter_map(|row| match &row.outcome {
         Outcome::Found(finding) => Some((row.name, finding)),
         Outcome::Skipped(_) => None,
@@ -129,6 +150,8 @@ impl ClusterArgs {
             runs: self.runs,
             disturbances,
             missing,
+            moves: self.moves,
+            valkey: find_program(&self.valkey),
             saturated: length(self.minutes * 60.0)?,
             seed: self.seed,
             keep: self.keep.clone(),
@@ -149,6 +172,8 @@ const FAMILIES: &[&[Row<ClusterSetup>]] = &[
     lost::ROWS,
     histories::ROWS,
     moves::ROWS,
+    move_speed::ROWS,
+    growth::ROWS,
     start::ROWS,
     false_failovers::ROWS,
     forward::ROWS,

@@ -126,6 +126,8 @@ impl Placed {
                 (*x > 0.0 && *x < 100.0).then(|| (-(1.0 - x / 100.0).log10(), y.log10()))
             }
             Plot::ThroughputByDepth => Some((x.log2(), *y)),
+            Plot::LatencyByTime => Some((*x, y.log10())),
+            Plot::HitsByTime => Some((*x, *y)),
         };
         Placed {
             plot: curve.plot,
@@ -168,6 +170,7 @@ impl Axis {
                     (0..=to as u32).map(|power| (f64::from(power), (1u64 << power).to_string()));
                 ("requests open on each connection", powers.collect())
             }
+            Plot::LatencyByTime | Plot::HitsByTime => ("seconds", whole_marks(0.0, to, "")),
         };
         // The margin keeps a mark at the very end, despite rounding errors.
         Axis { title, from: 0.0, to: to + 1e-6, marks }.within()
@@ -177,7 +180,11 @@ impl Axis {
         let (least, most) =
             (places.clone().fold(f64::INFINITY, f64::min), places.fold(0.0, f64::max));
         match plot {
-            Plot::LatencyByPercentile => {
+            Plot::HitsByTime => {
+                let from = least.floor().min(95.0);
+                Axis { title: "hit ratio", from, to: 100.5, marks: whole_marks(from, 100.0, " %") }
+            }
+            Plot::LatencyByPercentile | Plot::LatencyByTime => {
                 let powers = least.floor() as i32..=most.ceil() as i32;
                 let steps =
                     powers.flat_map(|power| [1.0, 2.0, 5.0].map(|step| step * 10f64.powi(power)));
@@ -223,6 +230,13 @@ impl ValueFormatter<f64> for Axis {
         let mark = self.marks.iter().find(|(mark, _)| mark == place);
         mark.map(|(_, label)| label.clone()).unwrap_or_default()
     }
+}
+
+/// Marks at whole numbers.
+fn whole_marks(from: f64, to: f64, unit: &str) -> Vec<(f64, String)> {
+    let places =
+        (from as u32..=to as u32).step_by(step_below(((to - from) / 5.0).max(1.0)) as usize);
+    places.map(|place| (f64::from(place), format!("{place}{unit}"))).collect()
 }
 
 /// The largest of 1, 2, 5, 10, 20, ... that is not above `most`.

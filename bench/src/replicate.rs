@@ -19,6 +19,7 @@ use crate::compare::row::Row;
 use crate::compare::rows::{RowsArgs, measure};
 use crate::compare::setup::Site;
 use crate::error::BenchError;
+pub use copying::tcp_copy;
 
 /// Options of `ringbench replicate`.
 #[derive(Args, Debug)]

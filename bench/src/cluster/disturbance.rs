@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use rustix::process::Signal;
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 
 use super::nodes::ClusterNodes;
+use crate::client::{Client, not_a_reply};
 use crate::error::BenchError;
 use crate::faults::network::Network;
+use crate::faults::nodes::Node;
 use crate::keys::Random;
+use crate::reply::Piece;
 
 /// A disturbance of one or two nodes, which ends before a group would be given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -17,6 +20,12 @@ pub enum Disturbance {
     Kill,
     /// The same with the node that leads the cluster, at the same time
     KillBoth,
+    /// Kill a replica with SIGKILL, and start it again
+    KillReplica,
+    /// Let all writes of the leader to its disk fail, and kill a primary meanwhile
+    FullDisk,
+    /// Set a primary's system clock a day forward or back, for up to 3 seconds
+    ClockStep,
     /// Stop a primary with SIGTERM, and start it again
     Restart,
     /// Suspend a primary with SIGSTOP for up to 3 seconds
@@ -59,13 +68,28 @@ impl Disturbance {
         let has_leader = |group: &Vec<usize>| group.contains(&leader);
         let groups: Vec<_> = groups
             .iter()
-            .filter(|group| self != Disturbance::KillBoth || !has_leader(group))
+            .filter(|group| {
+                !matches!(self, Disturbance::KillBoth | Disturbance::FullDisk) || !has_leader(group)
+            })
             .collect();
-        let primary = groups[random.below(groups.len() as u32) as usize][0];
+        let group = groups[random.below(groups.len() as u32) as usize];
+        let primary = group[0];
         let time = Duration::from_millis(u64::from(SHORTEST_MILLIS + random.below(RANGE_MILLIS)));
         match self {
             Disturbance::Kill => kill(nodes, &[primary], time),
             Disturbance::KillBoth => kill(nodes, &[primary, leader], time),
+            Disturbance::KillReplica => kill(nodes, &group[1..], time),
+            Disturbance::FullDisk => {
+                limit_file_size(&nodes.nodes[leader], Some(0))?;
+                kill(nodes, &[primary], time)?;
+                limit_file_size(&nodes.nodes[leader], None)
+            }
+            Disturbance::ClockStep => {
+                let seconds = [DAY_SECONDS, -DAY_SECONDS][random.below(2) as usize];
+                step_clock(&nodes.nodes[primary], seconds)?;
+                std::thread::sleep(time);
+                step_clock(&nodes.nodes[primary], -seconds)
+            }
             Disturbance::Restart => {
                 nodes.nodes[primary].terminate()?;
                 nodes.nodes[primary].restart(None)
@@ -111,6 +135,24 @@ pub fn start_again(nodes: &mut ClusterNodes, places: &[usize]) -> Result<(), Ben
     Ok(())
 }
 
+/// Writes beyond this size fail. A voter file does not grow, so this is harsher than a full disk.
+fn limit_file_size(node: &Node, bytes: Option<u64>) -> Result<(), BenchError> {
+    let (pid, limit) =
+        (Pid::from_raw(node.pid().cast_signed()), Rlimit { current: bytes, maximum: None });
+    prlimit(pid, Resource::Fsize, limit)
+        .map(drop)
+        .map_err(BenchError::machine("cannot limit a node's files"))
+}
+
+/// Changes the system clock for this node only.
+fn step_clock(node: &Node, seconds: i32) -> Result<(), BenchError> {
+    let command = format!("debugtime w{seconds}\r\n");
+    Client::connect(&node.target())?.exchange(command.as_bytes(), 1, |piece| match piece {
+        Piece::Line(b"OK") => Ok(true),
+        _ => Err(not_a_reply("debugtime", piece)),
+    })
+}
+
 /// `set` breaks a link and repairs it.
 fn break_link(
     nodes: &ClusterNodes,
@@ -127,3 +169,4 @@ fn break_link(
 const SHORTEST_MILLIS: u32 = 100;
 const RANGE_MILLIS: u32 = 2_900;
 const BURST: Duration = Duration::from_millis(30);
+const DAY_SECONDS: i32 = 86_400;

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use super::ClusterSetup;
 use super::disturbance::Disturbance;
+use super::moves::failed_attempts;
 use super::nodes::{ClusterNodes, ClusterPlan};
+use super::random_moves::move_during;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Table};
 use crate::error::BenchError;
 use crate::keys::Random;
@@ -45,7 +47,10 @@ pub fn check<W: CheckedClients>(
     disturbances: &[Disturbance],
     flags: &str,
 ) -> Result<Finding, BenchError> {
-    let mut plan = ClusterPlan::replicated(&format!("--replication-mode semi-sync {flags}"));
+    let balance = if setup.moves { "off" } else { "on" };
+    let mut plan = ClusterPlan::replicated(&format!(
+        "--replication-mode semi-sync -o relaxed_privileges --balance {balance} {flags}"
+    ));
     plan.has_network = disturbances.iter().any(|disturbance| disturbance.needs_network());
     let mut nodes = ClusterNodes::start(setup, plan)?;
     let mut random = Random::new(setup.seed);
@@ -58,9 +63,14 @@ pub fn check<W: CheckedClients>(
         // On a busy machine, a replica may just have fallen behind. Then its primary is allowed to
         // lose writes.
         nodes.await_whole()?;
-        let disturbed =
-            disturbance.apply(&mut nodes, &mut random).and_then(|()| nodes.await_whole());
-        let found = disturbed.and_then(|()| clients.check(&nodes));
+        let disturbed = match setup.moves {
+            true => move_during(&mut nodes, random.bits(), |nodes| {
+                disturbance.apply(nodes, &mut random)
+            }),
+            false => disturbance.apply(&mut nodes, &mut random),
+        };
+        let found =
+            disturbed.and_then(|()| nodes.await_whole()).and_then(|()| clients.check(&nodes));
         let found = found.unwrap_or_else(|error| CheckResult {
             figures: vec![0.0; W::FIGURES.len()],
             wrong: vec![error.to_string()],
@@ -80,7 +90,11 @@ pub fn check<W: CheckedClients>(
         nodes.folder().keep_logs(&setup.keep, &wrong.join("\n"))?;
         wrong.push(format!("the logs of the nodes are in {}", setup.keep.display()));
     }
-    Ok(finding::<W>(&lines, failed, wrong))
+    let mut finding = finding::<W>(&lines, failed, wrong);
+    let moves: usize = nodes.nodes.iter().map(|node| node.log().received_slots().len()).sum();
+    finding.ratios.push(("completed moves", moves as f64, None).into());
+    finding.notes.extend(failed_attempts(&nodes));
+    Ok(finding)
 }
 
 fn describe<W: CheckedClients>(found: &CheckResult) -> String {

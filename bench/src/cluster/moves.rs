@@ -136,7 +136,7 @@ fn slowest(moves: &[SlotMove]) -> Vec<String> {
 }
 
 /// Why nodes had to begin again to receive slots.
-fn failed_attempts(nodes: &ClusterNodes) -> Vec<String> {
+pub fn failed_attempts(nodes: &ClusterNodes) -> Vec<String> {
     let mut causes = BTreeMap::<String, u64>::new();
     for (cause, count) in nodes.nodes.iter().flat_map(|node| node.log().failed_receipts()) {
         *causes.entry(cause).or_default() += count;
@@ -213,7 +213,6 @@ fn finding(waits: &Waits, results: &ClientResults, moves: &[SlotMove]) -> Findin
         ("longest wait of each move, median ms", median(longest), None),
         ("MB/s of a move", bytes as f64 / seconds / 1e6, None),
     ];
-    let ratio = |(name, value, goal): (&str, f64, _)| Ratio { name: name.to_string(), value, goal };
     let lines =
         [("before", &waits.before), ("moving slots", &waits.moving), ("other slots", &waits.other)];
     let figures = |waits: &Vec<u64>| {
@@ -225,13 +224,13 @@ fn finding(waits: &Waits, results: &ClientResults, moves: &[SlotMove]) -> Findin
             columns: vec!["requests", "p50 ms", "p99 ms", "p99.9 ms", "max ms"],
             lines: Vec::from(lines.map(|(name, waits)| (name.to_string(), figures(waits)))),
         },
-        ratios: Vec::from(ratios.map(ratio)),
+        ratios: Vec::from(ratios.map(Ratio::from)),
         ..Finding::default()
     }
 }
 
 /// A percentile of sorted times, in milliseconds.
-fn percentile(sorted_ns: &[u64], percentile: f64) -> f64 {
+pub fn percentile(sorted_ns: &[u64], percentile: f64) -> f64 {
     let rank = (sorted_ns.len() as f64 * percentile / 100.0).ceil() as usize;
     sorted_ns.get(rank.max(1) - 1).map_or(f64::NAN, |time| *time as f64 / 1e6)
 }

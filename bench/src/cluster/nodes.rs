@@ -23,7 +23,7 @@ pub struct ClusterNodes {
     folder: Folder,
     plan: ClusterPlan,
     /// The replication address of each node.
-    addresses: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 /// How the nodes are started.
@@ -222,7 +222,7 @@ impl ClusterNodes {
 }
 
 /// Waits until `missing` returns nothing.
-fn await_state(missing: impl Fn() -> Option<String>) -> Result<(), BenchError> {
+pub fn await_state(missing: impl Fn() -> Option<String>) -> Result<(), BenchError> {
     let begun = Instant::now();
     while let Some(missing) = missing() {
         if begun.elapsed() > WHOLE_TIME_MAX {

@@ -68,7 +68,12 @@ impl Report {
             .map_err(BenchError::machine("cannot create the folder for plots"))?;
         for row in &self.rows {
             let Outcome::Found(finding) = &row.outcome else { continue };
-            for plot in [Plot::LatencyByPercentile, Plot::ThroughputByDepth] {
+            for plot in [
+                Plot::LatencyByPercentile,
+                Plot::ThroughputByDepth,
+                Plot::LatencyByTime,
+                Plot::HitsByTime,
+            ] {
                 let curves: Vec<Curve> =
                     finding.curves.iter().filter(|curve| curve.plot == plot).cloned().collect();
                 if !curves.is_empty() {

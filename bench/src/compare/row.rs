@@ -68,6 +68,12 @@ pub struct Ratio {
     pub goal: Option<Goal>,
 }
 
+impl From<(&str, f64, Option<Goal>)> for Ratio {
+    fn from((name, value, goal): (&str, f64, Option<Goal>)) -> Ratio {
+        Ratio { name: name.to_string(), value, goal }
+    }
+}
+
 /// The goal for a ratio.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Goal {
@@ -95,6 +101,10 @@ pub enum Plot {
     LatencyByPercentile,
     /// Requests per second (y) by requests in flight on each connection (x).
     ThroughputByDepth,
+    /// Latency in microseconds (y) by seconds (x).
+    LatencyByTime,
+    /// Hits in percent (y) by seconds (x).
+    HitsByTime,
 }
 
 impl Goal {
@@ -127,13 +137,16 @@ impl Plot {
         match self {
             Plot::LatencyByPercentile => "latency_us_by_percentile",
             Plot::ThroughputByDepth => "requests_per_second_by_depth",
+            Plot::LatencyByTime => "latency_us_by_second",
+            Plot::HitsByTime => "hit_percent_by_second",
         }
     }
 
     /// Name in the file name of a plot.
     pub fn file_name(self) -> &'static str {
         match self {
-            Plot::LatencyByPercentile => "latency",
+            Plot::LatencyByPercentile | Plot::LatencyByTime => "latency",
+            Plot::HitsByTime => "hits",
             Plot::ThroughputByDepth => "throughput",
         }
     }

@@ -54,9 +54,9 @@ fn copy(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
     let (mut copies, mut reused, mut kept) = (Vec::new(), Vec::new(), Vec::new());
     let (mut before, mut during) = (Vec::new(), Vec::new());
     for _ in 0..setup.rounds {
-        reused.push(tcp_copy(setup, living_bytes as usize, false)?);
+        reused.push(tcp_copy([setup.server_cpu, setup.client_cpu], living_bytes as usize, false)?);
         prefault_memory(living_bytes as usize * 3 / 2)?;
-        kept.push(tcp_copy(setup, living_bytes as usize, true)?);
+        kept.push(tcp_copy([setup.server_cpu, setup.client_cpu], living_bytes as usize, true)?);
         let copied = timed_copy(setup, &folder, &primary)?;
         plan.length = Duration::from_secs_f64(copied.seconds.max(0.1) * LOADED_SHARE);
         let loaded = loaded_copy(setup, &folder, &primary, &plan)?;
@@ -149,13 +149,17 @@ fn loaded_copy(
 /// Sends `bytes` over one TCP connection, from a thread on the servers' CPU to one on the client's.
 /// Returns the seconds. The receiver reuses one buffer, or, with `keeps`, stores all bytes in new
 /// memory.
-fn tcp_copy(setup: &Setup, bytes: usize, keeps: bool) -> Result<f64, BenchError> {
+pub fn tcp_copy(
+    [sender_cpu, receiver_cpu]: [usize; 2],
+    bytes: usize,
+    keeps: bool,
+) -> Result<f64, BenchError> {
     let failed = || BenchError::machine("a plain TCP copy failed");
     let listener = TcpListener::bind("127.0.0.1:0").map_err(failed())?;
     let address = listener.local_addr().map_err(failed())?;
     std::thread::scope(|scope| {
         let sender = scope.spawn(move || -> Result<(), BenchError> {
-            pin_thread(&[setup.server_cpu])?;
+            pin_thread(&[sender_cpu])?;
             let mut stream = TcpStream::connect(address).map_err(failed())?;
             let source = vec![7; CHUNK_BYTES];
             let mut left = bytes;
@@ -167,7 +171,7 @@ fn tcp_copy(setup: &Setup, bytes: usize, keeps: bool) -> Result<f64, BenchError>
             Ok(())
         });
         let receiver = scope.spawn(move || -> Result<f64, BenchError> {
-            pin_thread(&[setup.client_cpu])?;
+            pin_thread(&[receiver_cpu])?;
             let (mut stream, _) = listener.accept().map_err(failed())?;
             let mut room = vec![0; if keeps { bytes } else { CHUNK_BYTES }];
             let (start, mut received) = (Instant::now(), 0);

@@ -1,0 +1,200 @@
+//! Rows for the speed of a move: compared with Valkey and with a plain TCP copy, and against
+//! clients that write as fast as they can.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::ClusterSetup;
+use super::moves::percentile;
+use super::probes::{probe_during, waits};
+use super::slot_pairs::{RingcachePair, SlotPair, ValkeyPair};
+use crate::compare::contest::median;
+use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::encoder::KEY_BYTES;
+use crate::error::BenchError;
+use crate::load::{Plan, measure};
+use crate::mix::{Mix, Operation};
+use crate::process::{peak_resident_bytes, prefault_memory, resident_bytes};
+use crate::replicate::tcp_copy;
+use crate::values::Sizes;
+use crate::workload::Workload;
+
+/// The rows of this family.
+pub const ROWS: &[Row<ClusterSetup>] = &[
+    Row {
+        name: "move100",
+        title: "2 nodes, 2,000,000 values of 100 B: half of the slots move, without and with 2,000 writes/s to them",
+        measure: |setup| speed(setup, 2_000_000, 100),
+    },
+    Row {
+        name: "move1000",
+        title: "2 nodes, 500,000 values of 1000 B: half of the slots move, without and with 2,000 writes/s to them",
+        measure: |setup| speed(setup, 500_000, 1000),
+    },
+    Row {
+        name: "move-storm",
+        title: "2 nodes, 200,000 values of 100 B: half of the slots move under SETs at full speed, 50 connections, depth 16",
+        measure: storm,
+    },
+];
+
+/// One system and its measurements.
+struct Mover {
+    name: &'static str,
+    pair: Box<dyn SlotPair>,
+    /// Durations of the moves without and with writers.
+    seconds: [Vec<f64>; 2],
+    /// Of the writes during moves, in nanoseconds.
+    waits: Vec<u64>,
+    errors: usize,
+    /// How much the source has grown during the first move.
+    extra_bytes: Option<u64>,
+}
+
+impl Mover {
+    fn new(name: &'static str, pair: Box<dyn SlotPair>) -> Self {
+        Self {
+            name,
+            pair,
+            seconds: Default::default(),
+            waits: vec![],
+            errors: 0,
+            extra_bytes: None,
+        }
+    }
+
+    fn move_once(&mut self, node: usize, writers: usize, value: &str) -> Result<(), BenchError> {
+        let probes = (0..writers).map(|writer| self.pair.writer(writer * 50, value));
+        prefault_memory(PREFAULT_BYTES)?;
+        let before = resident_bytes(self.pair.first_pid())?;
+        let (time, samples) = probe_during(probes.collect::<Result<_, _>>()?, RATE, || {
+            std::thread::sleep(WARM_UP);
+            let began = Instant::now();
+            self.pair.move_to(node)?;
+            let time = began..Instant::now();
+            std::thread::sleep(CLEAN_UP);
+            Ok(time)
+        })?;
+        let peak = peak_resident_bytes(self.pair.first_pid())?;
+        self.extra_bytes.get_or_insert(peak.saturating_sub(before));
+        self.seconds[usize::from(writers > 0)].push((time.end - time.start).as_secs_f64());
+        self.errors += samples.iter().filter(|sample| !sample.is_success).count();
+        self.waits.extend(waits(samples.iter().filter(|sample| time.contains(&sample.time.start))));
+        self.waits.sort_unstable();
+        Ok(())
+    }
+
+    /// In the order of [`COLUMNS`].
+    fn figures(&self, megabytes: f64) -> [f64; 5] {
+        let [idle, loaded] = self.seconds.clone().map(|seconds| megabytes / median(seconds));
+        let [p99, longest] = [99.0, 100.0].map(|of| percentile(&self.waits, of));
+        [idle, loaded, p99, longest, self.errors as f64]
+    }
+}
+
+/// Speeds count keys and values only, from the command until the target serves the slots.
+fn speed(setup: &ClusterSetup, keys: u32, value_bytes: usize) -> Result<Outcome, BenchError> {
+    let workload = Workload { keys, sizes: Sizes::fixed(value_bytes), ..Workload::default() };
+    let mut movers =
+        vec![Mover::new("ringcached", Box::new(RingcachePair::start(setup, workload.clone())?))];
+    if let Some(valkey) = &setup.valkey {
+        movers.push(Mover::new("valkey", Box::new(ValkeyPair::start(valkey, workload)?)));
+    }
+    let (bytes, value) = (keys as usize / 2 * (KEY_BYTES + value_bytes), "x".repeat(value_bytes));
+    let mut plain = [Vec::new(), Vec::new()];
+    for _ in 0..setup.runs.div_ceil(4) {
+        for (node, writers) in [(1, 0), (0, 0), (1, WRITERS), (0, WRITERS)] {
+            movers.iter_mut().try_for_each(|mover| mover.move_once(node, writers, &value))?;
+        }
+        for keeps in [false, true] {
+            prefault_memory(PREFAULT_BYTES)?;
+            plain[usize::from(keeps)].push(tcp_copy([0, 1], bytes, keeps)?);
+        }
+    }
+    let megabytes = bytes as f64 / 1e6;
+    Ok(Outcome::Found(finding(
+        &movers,
+        megabytes,
+        plain.map(|seconds| megabytes / median(seconds)),
+    )))
+}
+
+fn finding(movers: &[Mover], megabytes: f64, [reused, kept]: [f64; 2]) -> Finding {
+    let (least, most) = (|goal| Some(Goal::AtLeast(goal)), |goal| Some(Goal::AtMost(goal)));
+    let [idle, loaded, p99, longest, errors] = movers[0].figures(megabytes);
+    let extra = movers[0].extra_bytes.unwrap_or(0) as f64 / f64::from(1 << 20);
+    let mut ratios = vec![
+        ("speed/plain TCP copy", idle / reused, least(0.7)),
+        ("speed with writers/plain TCP copy", loaded / reused, least(0.5)),
+        ("extra memory of the source, MiB", extra, most(8.0)),
+        ("error replies", errors, most(0.0)),
+    ];
+    let mut notes = vec![format!(
+        "plain TCP copy: {reused:.0} MB/s into one buffer, {kept:.0} MB/s into new memory"
+    )];
+    match movers.get(1).map(|valkey| valkey.figures(megabytes)) {
+        Some(valkey) => ratios.extend([
+            ("speed, ringcached/valkey", idle / valkey[0], least(3.0)),
+            ("speed with writers, ringcached/valkey", loaded / valkey[1], least(3.0)),
+            ("p99 of writes, ringcached/valkey", p99 / valkey[2], most(0.05)),
+            ("longest write, ringcached/valkey", longest / valkey[3], most(0.05)),
+        ]),
+        None => notes
+            .push("skipped: Valkey is not installed; name its server with --valkey".to_string()),
+    }
+    let lines =
+        movers.iter().map(|mover| (mover.name.to_string(), mover.figures(megabytes).to_vec()));
+    let table = Table { columns: COLUMNS.to_vec(), lines: lines.collect() };
+    Finding {
+        table,
+        ratios: ratios.into_iter().map(Ratio::from).collect(),
+        notes,
+        ..Finding::default()
+    }
+}
+
+fn storm(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+    let workload =
+        Workload { keys: 200_000, mix: Mix::only(Operation::Set), ..Workload::default() };
+    let pair = RingcachePair::start(setup, workload.clone())?;
+    let plan = Plan { workload, depth: 16, ..Plan::default() };
+    let (target, is_done) = (pair.nodes.nodes[0].target(), AtomicBool::new(false));
+    let write = || (!is_done.load(Ordering::Relaxed)).then(|| measure(&target, &plan, None));
+    let (seconds, loads) = std::thread::scope(|scope| {
+        let writers = scope.spawn(|| std::iter::from_fn(write).collect::<Result<Vec<_>, _>>());
+        std::thread::sleep(CLEAN_UP);
+        let moves = (1..=setup.runs as usize).map_while(|run| {
+            let began = Instant::now();
+            pair.move_to(run % 2).ok().map(|()| began.elapsed().as_secs_f64())
+        });
+        let seconds: Vec<f64> = moves.collect();
+        is_done.store(true, Ordering::Relaxed);
+        writers.join().expect("the load does not panic").map(|loads| (seconds, loads))
+    })?;
+    let errors = loads.iter().map(|load| load.figures.errors as f64).sum();
+    let ratios = [
+        ("completed moves", seconds.len() as f64, Some(Goal::AtLeast(setup.runs.into()))),
+        ("error replies", errors, Some(Goal::AtMost(0.0))),
+    ];
+    let longest = seconds.iter().copied().fold(0.0, f64::max);
+    let mean = seconds.iter().sum::<f64>() / seconds.len() as f64;
+    let figures = vec![median(loads.iter().map(|load| load.rate()).collect()), mean, longest];
+    let table = Table {
+        columns: vec!["SET/s", "mean s", "longest s"],
+        lines: vec![("ringcached".to_string(), figures)],
+    };
+    Ok(Outcome::Found(Finding {
+        table,
+        ratios: ratios.map(Ratio::from).into(),
+        ..Finding::default()
+    }))
+}
+
+const COLUMNS: [&str; 5] = ["MB/s", "MB/s with writers", "p99 ms", "max ms", "errors"];
+const WRITERS: usize = 32;
+/// Writes per second of all writers together.
+const RATE: f64 = 2_000.0;
+const WARM_UP: Duration = Duration::from_millis(50);
+/// Time for the source to remove the records that have moved.
+const CLEAN_UP: Duration = Duration::from_secs(1);
+const PREFAULT_BYTES: usize = 512 << 20;

@@ -1,0 +1,100 @@
+//! Clients that send at a constant rate, whatever the protocol, and note when each reply arrives.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::nodes::REPLY_TIME_MAX;
+use crate::error::BenchError;
+use crate::process::sharpen_timers;
+use crate::schedule::Schedule;
+use crate::target::Target;
+
+/// Sends one request and waits for the reply. Returns whether it was a hit or was stored.
+pub type Probe<'a> = Box<dyn FnMut() -> Result<bool, BenchError> + Send + 'a>;
+
+/// One request of a [`Probe`].
+pub struct ProbeSample {
+    /// From the time when it was due until its reply.
+    pub time: Range<Instant>,
+    /// What the probe has returned.
+    pub is_success: bool,
+}
+
+/// Runs `work` on this thread, while the probes together send `rate` requests per second.
+pub fn probe_during<T>(
+    probes: Vec<Probe<'_>>,
+    rate: f64,
+    work: impl FnOnce() -> Result<T, BenchError>,
+) -> Result<(T, Vec<ProbeSample>), BenchError> {
+    let (began, count, is_done) = (Instant::now(), probes.len(), &AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let start = |(number, probe)| {
+            let schedule = Schedule::new(rate, number, count, Duration::from_secs(86_400));
+            scope.spawn(move || run(probe, schedule, began, is_done))
+        };
+        let threads: Vec<_> = probes.into_iter().enumerate().map(start).collect();
+        let result = work();
+        is_done.store(true, Ordering::Relaxed);
+        let mut samples = Vec::new();
+        for thread in threads {
+            samples.extend(thread.join().expect("a probe does not panic")?);
+        }
+        Ok((result?, samples))
+    })
+}
+
+fn run(
+    mut probe: Probe<'_>,
+    mut schedule: Schedule,
+    began: Instant,
+    is_done: &AtomicBool,
+) -> Result<Vec<ProbeSample>, BenchError> {
+    sharpen_timers()?;
+    let (mut samples, now_ns) = (Vec::new(), || began.elapsed().as_nanos() as u64);
+    while !is_done.load(Ordering::Relaxed) {
+        match schedule.take(now_ns()) {
+            Some(due_ns) => {
+                let (due, is_success) = (began + Duration::from_nanos(due_ns), probe()?);
+                samples.push(ProbeSample { time: due..Instant::now(), is_success });
+            }
+            None => std::thread::sleep(schedule.pause(now_ns())),
+        }
+    }
+    Ok(samples)
+}
+
+/// The latencies in nanoseconds, sorted.
+pub fn waits<'a>(samples: impl IntoIterator<Item = &'a ProbeSample>) -> Vec<u64> {
+    let wait = |sample: &ProbeSample| (sample.time.end - sample.time.start).as_nanos() as u64;
+    let mut waits: Vec<u64> = samples.into_iter().map(wait).collect();
+    waits.sort_unstable();
+    waits
+}
+
+/// A TCP connection for requests whose reply is one line.
+pub struct LineConnection(BufReader<TcpStream>);
+
+impl LineConnection {
+    /// Connects.
+    pub fn open(target: &Target) -> Result<Self, BenchError> {
+        let stream = TcpStream::from(target.connect()?);
+        stream
+            .set_read_timeout(Some(REPLY_TIME_MAX))
+            .map_err(BenchError::machine("cannot set the timeout of a socket"))?;
+        Ok(Self(BufReader::new(stream)))
+    }
+
+    /// Sends a request, and returns the reply. Neither has a line end.
+    pub fn ask(&mut self, request: &str) -> Result<String, BenchError> {
+        let died = |source| BenchError::Died { source: Some(source) };
+        self.0.get_mut().write_all(format!("{request}\r\n").as_bytes()).map_err(died)?;
+        let mut reply = String::new();
+        match self.0.read_line(&mut reply).map_err(died)? {
+            0 => Err(BenchError::Died { source: None }),
+            _ => Ok(reply.trim_end().to_string()),
+        }
+    }
+}

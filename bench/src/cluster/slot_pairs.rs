@@ -1,0 +1,181 @@
+//! Two nodes of Ringcache or of Valkey, between which half of the slots move back and forth.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use super::ClusterSetup;
+use super::nodes::{ClusterNodes, ClusterPlan, await_state};
+use super::probes::{LineConnection, Probe};
+use crate::child::{Server, free_ports};
+use crate::encoder::value_key;
+use crate::error::BenchError;
+use crate::folder::Folder;
+use crate::load::{Plan, preload};
+use crate::target::Target;
+use crate::workload::{Protocol, Workload};
+
+/// The slots that move. Both systems have 16,384.
+const MOVING: RangeInclusive<u16> = 0..=8191;
+/// Writers use those of the first keys that are in these slots.
+const WRITTEN_KEYS: u32 = 4000;
+const MOVE_TIME_MAX: Duration = Duration::from_secs(25);
+
+/// Two nodes. At first, node 0 has all slots and all records.
+pub trait SlotPair {
+    /// Returns when node 0 or 1 serves the moving slots.
+    fn move_to(&self, node: usize) -> Result<(), BenchError>;
+
+    /// A client that writes `value` to keys in the moving slots, starting at key number `first`.
+    fn writer<'a>(&'a self, first: usize, value: &'a str) -> Result<Probe<'a>, BenchError>;
+
+    /// The process id of node 0.
+    fn first_pid(&self) -> u32;
+}
+
+fn written_keys() -> impl Iterator<Item = String> {
+    (0..WRITTEN_KEYS).map(|key| String::from_utf8_lossy(&value_key(key)).into_owned())
+}
+
+fn moving_keys(slots: Vec<u16>) -> Vec<String> {
+    written_keys()
+        .zip(slots)
+        .filter(|(_, slot)| MOVING.contains(slot))
+        .map(|(key, _)| key)
+        .collect()
+}
+
+/// Two nodes of Ringcache.
+pub struct RingcachePair {
+    /// The nodes.
+    pub nodes: ClusterNodes,
+    keys: Vec<String>,
+}
+
+impl RingcachePair {
+    /// Starts the nodes, and stores the keys of the workload.
+    pub fn start(setup: &ClusterSetup, workload: Workload) -> Result<Self, BenchError> {
+        let flags = "-m 1024 --balance off".to_string();
+        let plan = ClusterPlan { count: 2, flags, has_ports: true, ..ClusterPlan::default() };
+        let nodes = ClusterNodes::start(setup, plan)?;
+        let first = &nodes.nodes[0];
+        first.admin.move_slots(0..=16383, &nodes.addresses[0], MOVE_TIME_MAX)?;
+        preload(&first.target(), &Plan { workload, ..Plan::default() })?;
+        Ok(Self { keys: moving_keys(first.admin.slots(written_keys())?), nodes })
+    }
+}
+
+impl SlotPair for RingcachePair {
+    fn move_to(&self, node: usize) -> Result<(), BenchError> {
+        self.nodes.nodes[node].admin.move_slots(MOVING, &self.nodes.addresses[node], MOVE_TIME_MAX)
+    }
+
+    fn writer<'a>(&'a self, first: usize, value: &'a str) -> Result<Probe<'a>, BenchError> {
+        let mut connection = LineConnection::open(&self.nodes.nodes[0].target())?;
+        let mut keys = self.keys.iter().cycle().skip(first);
+        Ok(Box::new(move || {
+            let key = keys.next().expect("some keys move");
+            Ok(connection.ask(&format!("set {key} 0 0 {}\r\n{value}", value.len()))? == "STORED")
+        }))
+    }
+
+    fn first_pid(&self) -> u32 {
+        self.nodes.nodes[0].pid()
+    }
+}
+
+/// Two nodes of Valkey 9 or later, which move slots with `CLUSTER MIGRATESLOTS`.
+pub struct ValkeyPair {
+    servers: Vec<Server>,
+    keys: Vec<String>,
+    _folder: Folder,
+}
+
+impl ValkeyPair {
+    /// Starts the nodes, and stores the keys of the workload.
+    pub fn start(program: &Path, workload: Workload) -> Result<Self, BenchError> {
+        let (folder, bus_ports) = (Folder::new("valkey")?, free_ports(2)?);
+        let start = |bus_port| {
+            let flags = format!(
+                "--port {{port}} --bind 127.0.0.1 --dir {} --cluster-enabled yes --cluster-port {bus_port} \
+                 --cluster-config-file {bus_port}.conf --cluster-allow-replica-migration no --save ",
+                folder.path().display()
+            );
+            // The last argument is empty: no snapshots.
+            Server::start(program, &flags.split(' ').collect::<Vec<_>>(), &[])
+        };
+        let servers = bus_ports.iter().map(start).collect::<Result<_, _>>()?;
+        let mut pair = Self { servers, keys: Vec::new(), _folder: folder };
+        let Target::Tcp(second) = pair.servers[1].target() else { unreachable!("it has a port") };
+        pair.command(0, "CLUSTER ADDSLOTSRANGE 0 16383")?;
+        pair.command(0, &format!("CLUSTER MEET 127.0.0.1 {} {}", second.port(), bus_ports[1]))?;
+        pair.await_reply(0, "EXISTS key", ":0")?;
+        pair.await_reply(1, "EXISTS key", "-MOVED")?;
+        let workload = Workload { protocol: Protocol::Resp, ..workload };
+        preload(pair.servers[0].target(), &Plan { workload, ..Plan::default() })?;
+        let mut first = pair.connect(0)?;
+        let slots = written_keys().map(|key| {
+            let reply = first.ask(&format!("CLUSTER KEYSLOT {key}"))?;
+            reply
+                .trim_start_matches(':')
+                .parse()
+                .map_err(|_| BenchError::NotAReply { request: "KEYSLOT", reply })
+        });
+        pair.keys = moving_keys(slots.collect::<Result<_, _>>()?);
+        Ok(pair)
+    }
+
+    fn connect(&self, node: usize) -> Result<LineConnection, BenchError> {
+        LineConnection::open(self.servers[node].target())
+    }
+
+    fn command(&self, node: usize, command: &str) -> Result<(), BenchError> {
+        let reply = self.connect(node)?.ask(command)?;
+        if reply == "+OK" {
+            Ok(())
+        } else {
+            Err(BenchError::NotAReply { request: "CLUSTER", reply })
+        }
+    }
+
+    fn await_reply(&self, node: usize, request: &str, start: &str) -> Result<(), BenchError> {
+        await_state(|| {
+            match self.connect(node).and_then(|mut connection| connection.ask(request)) {
+                Ok(reply) => (!reply.starts_with(start)).then_some(reply),
+                Err(error) => Some(error.to_string()),
+            }
+        })
+    }
+}
+
+impl SlotPair for ValkeyPair {
+    fn move_to(&self, node: usize) -> Result<(), BenchError> {
+        let mut target = self.connect(node)?;
+        // The reply has two lines, and Valkey ignores an empty request.
+        let id = target.ask("CLUSTER MYID").and_then(|_length| target.ask(""))?;
+        let (first, last) = MOVING.into_inner();
+        self.command(
+            1 - node,
+            &format!("CLUSTER MIGRATESLOTS SLOTSRANGE {first} {last} NODE {id}"),
+        )?;
+        self.await_reply(node, &format!("EXISTS {}", self.keys[0]), ":1")
+    }
+
+    fn writer<'a>(&'a self, first: usize, value: &'a str) -> Result<Probe<'a>, BenchError> {
+        let mut connections = [self.connect(0)?, self.connect(1)?];
+        let mut keys = self.keys.iter().cycle().skip(first);
+        Ok(Box::new(move || {
+            let request = format!("SET {} {value}", keys.next().expect("some keys move"));
+            loop {
+                match connections[0].ask(&request)? {
+                    reply if reply.starts_with("-MOVED") => connections.swap(0, 1),
+                    reply => return Ok(reply == "+OK"),
+                }
+            }
+        }))
+    }
+
+    fn first_pid(&self) -> u32 {
+        self.servers[0].pid()
+    }
+}
