@@ -158,15 +158,6 @@ impl ClusterNode {
         self.ownership.owns(slot) && self.serves_until().is_none_or(|end| now < end)
     }
 
-    /// Whether this node may also write to the slot. It refuses writes while fewer replicas are in
-    /// sync than `--min-replicas` asks for.
-    pub fn may_write(&self, slot: u16, now: Time) -> bool {
-        let wanted =
-            self.topology().map_or(0, |topology| usize::from(topology.settings.min_replicas));
-        self.may_answer(slot, now)
-            && self.ownership.group().is_some_and(|group| group.in_sync.len() >= wanted)
-    }
-
     /// When the node must stop serving unless its lease is renewed. `None`: never, in `serve`
     /// mode.
     pub fn serves_until(&self) -> Option<Time> {

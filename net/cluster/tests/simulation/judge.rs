@@ -93,22 +93,33 @@ impl Judge {
 }
 
 impl World {
-    /// A client writes to and reads from each node that may answer for a key.
+    /// A client writes to and reads from each node that may answer for a key: once now, and once
+    /// with a request that is executed in the next tick.
     pub fn use_key(&mut self, key: usize) {
         for at in self.owners(key) {
             if self.machines[at].suspended_until > self.now {
                 continue;
             }
-            self.judge_read(at, key);
-            let now = self.machines[at].clock(self.now);
-            self.judge.last_version += 1;
-            let version = self.judge.last_version;
-            let process = self.machines[at].process.as_mut().expect("an owner is alive");
-            if process.node.may_write(SLOTS_WITH_KEY[key], now) {
-                process.data.write(key, version);
-                self.judge.writes += 1;
+            self.read_and_write(at, key);
+            self.machines[at].process.as_mut().expect("an owner is alive").queued.push(key);
+        }
+    }
+
+    /// A fence or the end of the lease may have come since these requests were accepted.
+    pub fn execute_queued(&mut self, at: usize) {
+        while let Some(key) = self.machines[at].process.as_mut().and_then(|own| own.queued.pop()) {
+            if self.machines[at].serves(key, self.now) {
+                self.read_and_write(at, key);
             }
         }
+    }
+
+    fn read_and_write(&mut self, at: usize, key: usize) {
+        self.judge_read(at, key);
+        self.judge.last_version += 1;
+        self.judge.writes += 1;
+        let process = self.machines[at].process.as_mut().expect("an owner is alive");
+        process.data.write(key, self.judge.last_version);
     }
 
     /// Whether the guarantees hold for what this node answers. Without leases, a node that was

@@ -58,6 +58,8 @@ pub struct Process {
     pub id: NodeId,
     pub node: ClusterNode,
     pub data: Data,
+    /// Keys of requests that were accepted, and wait for a worker.
+    pub queued: Vec<usize>,
 }
 
 pub struct Machine {
@@ -162,7 +164,7 @@ impl World {
         };
         let mut node = ClusterNode::new(options, machine.disk.clone(), machine.clock(self.now));
         node.report_load(NodeLoad { memory_bytes: 1 << 30, ..NodeLoad::default() }, &[]);
-        machine.process = Some(Process { id, node, data: Data::new(id) });
+        machine.process = Some(Process { id, node, data: Data::new(id), queued: vec![] });
         machine.suspended_until = 0;
         self.schedule(0, Event::Tick(at, id));
         self.carry_out(at);
@@ -310,6 +312,7 @@ impl World {
     }
 
     fn tick(&mut self, at: usize) {
+        self.execute_queued(at);
         let now = self.machines[at].clock(self.now);
         let mut id = self.new_id() + (1 << 40);
         let process = self.machines[at].process.as_mut().expect("checked by the caller");
