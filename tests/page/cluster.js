@@ -11,14 +11,13 @@ const { promisify } = require("node:util");
 
 const SECRET = "only for this test";
 const KEYS = 40000;
-const VALUE = "x".repeat(1000);
+const FILL_BATCH = 500;
 /** Each node has its own loopback address, so all can have the same ports. */
 const NETWORK = `127.${1 + (process.pid % 250)}.0`;
 const [CLIENT_PORT, REPLICATION_PORT, HTTP_PORT] = [11311, 12311, 9350];
 
 const host = (at) => `${NETWORK}.${at + 1}`;
 const key = (rank) => `${["user", "product", "session", "feed"][rank % 4]}:${(rank * 7919) % 100003}`;
-const set = (rank, end = "") => `set ${key(rank)} 0 0 ${VALUE.length}${end}\r\n${VALUE}\r\n`;
 
 /** Repeats `read` until it returns a true value. Errors count as false. */
 async function until(what, read) {
@@ -69,12 +68,12 @@ class Cluster {
     return JSON.parse((await promisify(execFile)(program, all)).stdout);
   }
 
-  /** Stores most keys, and starts clients of the first node that run until the process ends. */
-  async startLoad() {
+  /** Starts clients of the first node that run until the process ends, and fills the cache in `seconds`. */
+  async startLoad(seconds) {
+    // Each move must last for some seconds, also in a large cluster.
+    const value = "x".repeat(250 * this.list.length);
+    const set = (rank) => `set ${key(rank)} 0 0 ${value.length}\r\n${value}\r\n`;
     const connect = () => net.connect(CLIENT_PORT, host(0)).setNoDelay().on("error", () => {}).resume();
-    const filler = connect();
-    filler.end(Array.from({ length: KEYS }, (_, rank) => set(rank, " noreply")).join(""));
-    await once(filler, "close");
     const rank = () => Math.floor((2 * KEYS) ** Math.random());
     const read = () => {
       const length = 16 + 4 * Math.sin(Date.now() / 20000);
@@ -85,6 +84,12 @@ class Cluster {
       const client = connect();
       setInterval(() => client.writableNeedDrain || client.write(request()), 10);
     }
+    const filler = connect();
+    for (let first = 0; first < KEYS; first += FILL_BATCH) {
+      filler.write(Array.from({ length: FILL_BATCH }, (_, at) => set(first + at)).join(""));
+      await sleep((1000 * seconds * FILL_BATCH) / KEYS);
+    }
+    await once(filler.end(), "close");
   }
 }
 

@@ -1,7 +1,7 @@
 // Tests the live page in Chromium, with a cluster under load. `cargo test` runs this file.
 //
 // It prints how long the page took, but asserts no time. For the figures in docs/benchmarks.md add
-// `--nodes 12`, and for the pictures `--nodes 6 --history 60 --screenshots docs/monitoring`:
+// `--nodes 12`, and for the pictures `--nodes 6 --history 40 --screenshots docs/monitoring`:
 //
 //   NODE_PATH=target/peers/node_modules node tests/page/page.js \
 //       --ringcached target/release/ringcached --chromium "$(command -v chromium)"
@@ -16,7 +16,7 @@ const { Cluster, SECRET, until } = require("./cluster.js");
 const names = ["ringcached", "chromium", "nodes", "screenshots", "history"];
 const options = parseArgs({ options: Object.fromEntries(names.map((name) => [name, { type: "string" }])) }).values;
 const founders = Number(options.nodes ?? 4);
-const DESKTOP = { width: 1360, height: 940 };
+const DESKTOP = { width: 1360, height: 948 };
 const PHONE = { width: 375, height: 1100 };
 
 const cluster = new Cluster(options.ringcached, founders);
@@ -121,7 +121,7 @@ async function servesTwentyBrowsers(page) {
 
 async function screenshot(page, name, more = {}) {
   if (!options.screenshots) return;
-  await sleep(800);
+  await sleep(1500);
   await page.screenshot({ path: `${options.screenshots}/${name}.png`, caret: "initial", ...more });
 }
 
@@ -133,8 +133,7 @@ async function main() {
   page.on("pageerror", (error) => errors.push(error.message));
   page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
   await cluster.start([...cluster.list.keys()]);
-  await cluster.startLoad();
-  await sleep(1000 * (options.history ?? 0));
+  await cluster.startLoad(options.history ?? 0);
   await opensQuicklyAndAlone(page);
   await showsAFailover(page);
   await showsAMove(page);

@@ -84,11 +84,11 @@ function groupCard(group, { cluster, nodes }) {
 function move({ count: slots, from, to, progress }) {
   const title = `Moving ${plural(slots, "slot")} from group ${from} to group ${to}`;
   const share = progress?.expected_bytes ? progress.received_bytes / progress.expected_bytes : 0;
-  const details = progress?.seconds_left == null ? ["starting"] : [
+  const details = share === 0 ? ["starting"] : [
     `${bytes(progress.received_bytes)} of ${bytes(progress.expected_bytes)}`,
     `${bytes(progress.bytes_per_second)}/s`,
-    share < 1 ? `${duration(progress.seconds_left)} left` : "finishing",
   ];
+  if (progress?.seconds_left) details.push(`${duration(progress.seconds_left)} left`);
   return element("li", { class: color(to) },
     element("p", { class: "spread" }, element("strong", {}, title), muted(details.join(" · "))),
     element("div", { role: "progressbar", "aria-label": title, "aria-valuenow": Math.round(share * 100) }, bar(share)));

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Every node records its own history. It collects the reports of others every second while
-//! somebody watches. With `--http` it otherwise does so every 10 seconds, so that it has the
+//! somebody watches. With `--http` it otherwise does so every 3 seconds, so that it has the
 //! history of a node that fails. Workers use none of these locks.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ use crate::{health, machine, readings};
 /// How often a node of a cluster checks for a new topology.
 const TOPOLOGY_EVERY_MILLIS: u64 = 100;
 /// How often reports are collected while nobody watches.
-const UNWATCHED_EVERY_MILLIS: u64 = 10_000;
+const UNWATCHED_EVERY_MILLIS: u64 = 3000;
 /// Reports are requested this long after a full second, when the other node has its new sample.
 const COLLECT_DELAY: Duration = Duration::from_millis(50);
 /// Ranking the hot keys takes milliseconds, so all readers share one ranking for this time.
@@ -226,7 +226,7 @@ fn hot_spots(AdminContext { node, monitor, .. }: &AdminContext) -> HotSpots {
 }
 
 /// The cluster as this node knows it now. Never waits for another node, so in the first overview
-/// after a pause the figures of others are missing, or up to 10 seconds old.
+/// after a pause the figures of others are missing, or up to 3 seconds old.
 pub fn overview(context: &AdminContext, query: &ChartQuery) -> Overview {
     let AdminContext { node, monitor, .. } = context;
     let (layout, hot) = (readings::read_cluster(node), hot_spots(context));
