@@ -1,4 +1,4 @@
-//! A system clock that is wrong or set: times to live, locks and idle connections keep their
+//! When the system clock is wrong or jumps, times to live, locks and idle connections keep their
 //! durations, and other nodes accept the records.
 
 use std::path::Path;

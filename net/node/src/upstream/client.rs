@@ -20,7 +20,7 @@ use super::written_keys::WrittenKeys;
 use crate::counters::Counters;
 use crate::limits::{TURN_BUDGET_LOW, WARM_SILENCE_MAX, WARM_UNKNOWN_LIFE_SECONDS};
 
-/// What the client works with during one call.
+/// The state that the client borrows for one call.
 pub struct ClientContext<'a> {
     /// The shard that stores the values.
     pub shard: &'a mut Shard,
@@ -28,7 +28,7 @@ pub struct ClientContext<'a> {
     pub reader: &'a Reader,
     /// The keys of this shard that clients have written.
     pub written: &'a mut WrittenKeys,
-    /// Why the shard accepts no writes at the moment, if so.
+    /// Set while the shard refuses writes.
     pub gate: Option<WriteRefusal>,
     /// The settings that limit the size of records.
     pub options: &'a SessionOptions,

@@ -1,4 +1,5 @@
-//! Runs what other threads hand to a worker.
+//! Runs the tasks and requests that other threads send to a worker. A task gets only the shard and
+//! the reader; a request may also open or close connections.
 
 use std::sync::mpsc::Sender;
 
@@ -35,8 +36,8 @@ impl Worker {
         }
     }
 
-    /// Uses the newest routes from now on, and sends copies of `done` after all writes that this
-    /// worker has sent to others before.
+    /// Switches to the newest routes. Each other worker then gets a clone of `done`, which it drops
+    /// when it has executed all earlier writes of this one.
     fn finish_writes(&mut self, done: &Sender<()>) {
         if let Some(cluster) = &mut self.local.cluster {
             cluster.update_routes();
