@@ -132,14 +132,13 @@ impl ForwardReader {
         Ok(Some((header, payload)))
     }
 
-    /// The payloads of the complete frames that [`ForwardReader::next_frame`] will return.
+    /// The payloads of the complete frames that [`ForwardReader::next_frame`] will return. Their
+    /// headers are not verified yet, so use them only as hints.
     pub fn upcoming(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.buffer[self.taken..];
         std::iter::from_fn(move || {
-            let (header, after) = rest.split_first_chunk()?;
-            let bytes = ForwardHeader::read(header).ok()?.payload_bytes;
-            rest = after;
-            rest.split_off(..bytes as usize)
+            let length = rest.split_off(..HEADER_BYTES)?.first_chunk()?;
+            rest.split_off(..u32::from_le_bytes(*length) as usize)
         })
     }
 
