@@ -22,7 +22,7 @@ pub(crate) struct Filling {
     marks: Marks,
     /// The expected number of changes of the shard. It differs once there are other writes.
     changes: u64,
-    /// Whether [`Shard::fill`] is running.
+    /// See [`Shard::set_bulk`].
     is_bulk: bool,
 }
 
@@ -85,14 +85,20 @@ impl Shard {
             && !owner.reclaim(shared, now, RECLAIMED_PER_CALL, false)
     }
 
+    /// Announces that records arrive in bulk, or no longer. Meanwhile the shard requests its memory
+    /// from the kernel in large pieces instead of page by page.
+    pub fn set_bulk(&mut self, is_bulk: bool) {
+        self.owner.filling.is_bulk = is_bulk;
+    }
+
     /// Runs `write`, which installs about `keys` keys in bulk, such as a backup. Costs the same as
     /// [`Shard::prepare_copy`], and also finishes a growing index.
     pub fn fill<T>(&mut self, keys: u64, now: Now, write: impl FnOnce(&mut Shard) -> T) -> T {
         self.owner.reserve_index(&self.shared, keys);
         while !self.reserve(keys, now) {}
-        self.owner.filling.is_bulk = true;
+        self.set_bulk(true);
         let result = write(self);
-        self.owner.filling.is_bulk = false;
+        self.set_bulk(false);
         result
     }
 }

@@ -231,6 +231,10 @@ const _: () = assert!(MESH_QUEUE_MESSAGES.is_power_of_two(), "queue positions ar
 pub const LINK_TURN_BYTES: usize = 256 * 1024;
 /// The same limit while clients send requests, which wait for it.
 pub const BUSY_LINK_TURN_BYTES: usize = 32 * 1024;
+/// A worker that yields during a copy expects its core back within this time.
+pub const LINK_YIELD_TIME_MAX: Duration = Duration::from_micros(1500);
+/// Otherwise it does not yield for this multiple of the time that it has lost.
+pub const LINK_YIELD_BACKOFF: u32 = 10;
 /// After this time without requests a worker expects none.
 pub const LINK_QUIET_TIME: Duration = Duration::from_millis(1);
 /// Largest `--replication-window`, in MiB.

@@ -30,7 +30,7 @@ use ringcache_engine::{HashSeed, LogCursor, Shard, SlotSpan, Version};
 use crate::counters::SenderCounters;
 use crate::guarantee::Guarantee;
 use crate::history::{Cause, HistoryId, HistoryStart};
-use crate::limits::{LINK_BATCH_BYTES, LINK_NACKS_MAX};
+use crate::limits::{LINK_BATCH_BYTES, LINK_NACKS_MAX, MOVE_WINDOW_DIVISOR};
 use crate::log_sender::compression::AdaptiveCompression;
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
@@ -262,6 +262,9 @@ impl LogSender {
     fn accept(&mut self, request: &FollowRequest, name: u64) {
         (self.is_peer, self.export) = (request.is_peer, request.slots.and(Some(name)));
         self.pace = Pace::of(request.bytes_per_second);
+        if self.export.is_some() {
+            self.options.window_bytes = self.options.window_bytes.div_ceil(MOVE_WINDOW_DIVISOR);
+        }
     }
 
     fn welcome(

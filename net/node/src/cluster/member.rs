@@ -144,19 +144,20 @@ impl Member {
         });
         let counted =
             || node.counted_replicas().iter().map(|replica| u128::from(replica.0)).collect();
-        if self.replication.in_sync.set(group.map(|_| counted())) {
-            for worker in 0..self.tasks.workers() {
-                // Wakes the worker. Fails only if the node stops.
-                let _ = self.tasks.send(worker, Box::new(|_| ()));
-            }
-        }
+        let has_other_replicas = self.replication.in_sync.set(group.map(|_| counted()));
         let is_ready = self.assignment == Some((self.assumed, Assignment::Primary));
         let paused = [node.fenced(), self.cluster.held()];
         let mut routes = Routes::of(topology, node.id(), |slot| {
             is_ready && !paused.iter().flatten().any(|range| range.contains(slot))
         });
         routes.node_list = node_list::encode(topology, &self.ip_addresses);
-        self.cluster.set_routes(routes);
+        if !self.cluster.set_routes(routes) && !has_other_replicas {
+            return;
+        }
+        for worker in 0..self.tasks.workers() {
+            // Wakes the worker, whose replies or commands may wait. Fails only if the node stops.
+            let _ = self.tasks.send(worker, Box::new(|_| ()));
+        }
     }
 
     fn apply(&mut self, topology: &Topology) {

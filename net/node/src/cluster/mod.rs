@@ -212,13 +212,16 @@ impl Cluster {
         version()
     }
 
-    fn set_routes(&self, routes: Routes) {
+    /// Returns whether they have changed.
+    fn set_routes(&self, routes: Routes) -> bool {
         let mut current = self.lock_routes();
-        if **current != routes {
+        let has_changed = **current != routes;
+        if has_changed {
             *current = Arc::new(routes);
             self.version.fetch_add(1, Ordering::Release);
             self.routes_changed.notify_all();
         }
+        has_changed
     }
 
     fn lock_routes(&self) -> MutexGuard<'_, Arc<Routes>> {

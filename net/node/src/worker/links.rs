@@ -7,6 +7,7 @@ use std::mem;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use ringcache_engine::Version;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -20,6 +21,7 @@ use super::message::{NewLink, WorkerMessage, WorkerOutbox};
 use super::peer_connection::PeerConnection;
 use super::writes::ReplicationGate;
 use super::{Local, Worker};
+use crate::limits::{LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
 use crate::node::Node;
 use crate::peer::admission::AdmittedNode;
 use crate::tls::ends::EitherChannel;
@@ -28,6 +30,8 @@ use crate::tls::ends::EitherChannel;
 pub struct Links {
     state: WorkerLinks,
     connections: LinkConnections,
+    /// The earliest time for [`Links::share_core`].
+    yield_at: Instant,
 }
 
 /// The connections of links, each at the place of its link.
@@ -138,12 +142,31 @@ impl LinkHost for Host<'_> {
 
 impl Links {
     pub fn new(replication: Arc<Replication>) -> Self {
-        Self { state: WorkerLinks::new(replication), connections: LinkConnections::default() }
+        Self {
+            state: WorkerLinks::new(replication),
+            connections: LinkConnections::default(),
+            yield_at: Instant::now(),
+        }
     }
 
     /// Whether there is work that does not wait for an event.
     pub fn has_more(&self) -> bool {
         self.state.has_more()
+    }
+
+    /// Lets other threads run during a copy. A worker that copies never sleeps, so clients and
+    /// nodes on its core would wait for a whole time slice. If a thread keeps the core for long,
+    /// the worker stops yielding for a while, because its own clients would wait instead.
+    pub fn share_core(&mut self) {
+        let Some(began) = self.has_more().then(Instant::now).filter(|now| *now >= self.yield_at)
+        else {
+            return;
+        };
+        std::thread::yield_now();
+        let away = began.elapsed();
+        if away > LINK_YIELD_TIME_MAX {
+            self.yield_at = began + away * LINK_YIELD_BACKOFF;
+        }
     }
 
     /// Whether records from other nodes wait to be installed.
@@ -165,7 +188,7 @@ impl Worker {
         call: impl FnOnce(&mut WorkerLinks, &mut ReplicationGate, &mut LinkContext<'_>) -> T,
     ) -> Option<T> {
         let Self { links: Some(links), local, driver, .. } = self else { return None };
-        let Links { state, connections } = &mut **links;
+        let Links { state, connections, .. } = &mut **links;
         let moment = local.moment();
         let Local { shard, reader, outbox, node, number, gate, .. } = local;
         let mut host = Host { connections, driver, outbox, node, number: *number };
@@ -194,7 +217,7 @@ impl Worker {
         more: bool,
     ) {
         let moment = self.local.moment();
-        let Links { state, connections } =
+        let Links { state, connections, .. } =
             &mut **self.links.as_mut().expect("only links have such IDs");
         let link = link_id(connection_id);
         let connection = connections.find(link);
@@ -214,7 +237,7 @@ impl Worker {
         outgoing: Box<Outgoing>,
         result: Result<usize, i32>,
     ) {
-        let Links { state, connections } =
+        let Links { state, connections, .. } =
             &mut **self.links.as_mut().expect("only links have such IDs");
         let link = link_id(connection_id);
         let connection = connections.find(link);

@@ -14,7 +14,8 @@ impl Worker {
     pub(super) fn submit(&mut self) {
         let wait = self.wait();
         if wait == Wait::No {
-            return self.driver.submit(wait);
+            self.driver.submit(wait);
+            return self.links.iter_mut().for_each(|links| links.share_core());
         }
         if wait == Wait::Alarm && self.spin.is_due() && self.finds_work() {
             return;

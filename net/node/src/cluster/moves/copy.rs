@@ -14,6 +14,7 @@ use super::MoveContext;
 use super::import::{Intake, LOOK_EVERY, MoveError, check_complete};
 use super::protocol::{MoveReply, MoveRequest};
 use crate::peer::PeerStream;
+use crate::tasks::ShardContext;
 
 /// How often the target makes sure that the source still knows the hand-over.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -26,6 +27,9 @@ const OUTRUN_AT: u64 = 2;
 const HOPELESS_AT: u64 = 4;
 /// The expected bytes are an estimate, which is poor for a few slots with large values.
 const ESTIMATE_SLACK_BYTES: u64 = 8 << 20;
+
+/// Longest time for enlarging the indexes before a copy. The rest is done while records arrive.
+const PREPARE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A copy in progress. Dropping it closes its links.
 pub(super) struct SlotCopy<'a> {
@@ -51,9 +55,10 @@ impl<'a> SlotCopy<'a> {
     ) -> Result<Self, MoveError> {
         let (mut stream, shards) = context.host.dial(address)?;
         MoveRequest::Begin(intake.token(context)?).write(&mut stream)?;
-        let MoveReply::Serving { flushed, bytes } = MoveReply::read(&mut stream)? else {
+        let MoveReply::Serving { flushed, bytes, keys } = MoveReply::read(&mut stream)? else {
             return Err(MoveError::NotReady);
         };
+        context.prepare_shards(keys, bytes)?;
         Ok(Self {
             import: Arc::new(Import::new(intake.slots, shards)),
             intake,
@@ -173,5 +178,25 @@ impl Drop for SlotCopy<'_> {
     fn drop(&mut self) {
         self.import.seal();
         self.context.host.close_links();
+        // Fails only if the node stops.
+        let _ = self.context.tasks.run_on_all(|context| context.shard.set_bulk(false));
+    }
+}
+
+impl MoveContext {
+    /// Gives the indexes their final size. Otherwise they would grow in many steps, each of which
+    /// moves all keys. A node that must evict for the new records needs no larger index.
+    fn prepare_shards(&self, keys: u64, bytes: u64) -> Result<(), MoveError> {
+        if self.host.record_bytes().saturating_add(bytes) > self.host.memory_bytes() {
+            return Ok(());
+        }
+        let (keys, began) = (keys / u64::from(self.tasks.workers()), Instant::now());
+        let step = move |context: &mut ShardContext<'_>| {
+            context.shard.set_bulk(true);
+            let is_few = keys < context.shard.keys() / 4;
+            is_few || context.shard.reserve(keys.saturating_add(keys / 16), context.now)
+        };
+        while self.tasks.run_on_all(step)?.contains(&false) && began.elapsed() < PREPARE_TIME_MAX {}
+        Ok(())
     }
 }

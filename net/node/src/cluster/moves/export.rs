@@ -59,10 +59,12 @@ impl MoveContext {
     /// `owned` is the number of slots that this node has.
     fn serving(&self, slots: SlotRange, owned: u16) -> Result<MoveReply, ClusterStopped> {
         // Also wakes the workers: their links may wait because of the limit for the rate.
-        let flushed = self.tasks.run_on_all(|context| context.shard.flushed())?;
-        let flushed = flushed.into_iter().max().unwrap_or_default();
-        let bytes = self.host.record_bytes() / u64::from(owned.max(1)) * u64::from(slots.count);
-        Ok(MoveReply::Serving { flushed, bytes })
+        let shards =
+            self.tasks.run_on_all(|context| (context.shard.flushed(), context.shard.keys()))?;
+        let flushed = shards.iter().map(|(flushed, _)| *flushed).max().unwrap_or_default();
+        let share = |all: u64| all * u64::from(slots.count) / u64::from(owned.max(1));
+        let keys = share(shards.iter().map(|(_, keys)| keys).sum());
+        Ok(MoveReply::Serving { flushed, bytes: share(self.host.record_bytes()), keys })
     }
 
     /// Stops serving the slots, unless the target is too far behind.

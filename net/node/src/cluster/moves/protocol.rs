@@ -32,6 +32,8 @@ pub enum MoveReply {
         flushed: Version,
         /// Approximate size of the records in the slots.
         bytes: u64,
+        /// Their approximate number.
+        keys: u64,
     },
     /// The source has stopped to serve the slots.
     Fenced {
@@ -71,7 +73,9 @@ impl MoveReply {
     pub fn write(&self, stream: &mut impl Write) -> io::Result<()> {
         match self {
             MoveReply::Unknown => write(stream, 0, &[]),
-            MoveReply::Serving { flushed, bytes } => write(stream, 1, &[flushed.0, *bytes]),
+            MoveReply::Serving { flushed, bytes, keys } => {
+                write(stream, 1, &[flushed.0, *bytes, *keys])
+            }
             MoveReply::Fenced { flushed, positions } => {
                 let words = std::iter::once(flushed).chain(positions).map(|version| version.0);
                 write(stream, 2, &words.collect::<Vec<_>>())
@@ -87,8 +91,8 @@ impl MoveReply {
         };
         match (kind, &words[..]) {
             (0, []) => Ok(MoveReply::Unknown),
-            (1, [flushed, bytes]) => {
-                Ok(MoveReply::Serving { flushed: version(flushed)?, bytes: *bytes })
+            (1, [flushed, bytes, keys]) => {
+                Ok(MoveReply::Serving { flushed: version(flushed)?, bytes: *bytes, keys: *keys })
             }
             (2, [flushed, positions @ ..]) => Ok(MoveReply::Fenced {
                 flushed: version(flushed)?,
@@ -152,7 +156,7 @@ mod tests {
         let positions = vec![Version(8), Version(1 << 60)];
         for reply in [
             MoveReply::Unknown,
-            MoveReply::Serving { flushed, bytes: 9 },
+            MoveReply::Serving { flushed, bytes: 9, keys: 4 },
             MoveReply::Fenced { flushed, positions },
         ] {
             bytes.clear();
