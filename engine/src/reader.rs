@@ -174,6 +174,7 @@ impl Reader {
 
     /// Counts a miss of a recently evicted key, which tunes the eviction queues. The bucket is
     /// already in the cache.
+    #[inline]
     fn miss(&self, hash: KeyHash) -> Lookup<'_> {
         let shard = self.shard(hash);
         if let Some(queue) = shard.index.find_ghost(hash) {
