@@ -36,9 +36,11 @@ use crate::upstream::UpstreamOptions;
 pub use error::ConfigError;
 use error::{failure, usage};
 use flags::Flags;
+pub use flags::command as command_line;
 pub use http::HttpOptions;
 pub use listen::{Listen, Terms};
-pub use operator::AdminSocket;
+pub use operator::{AdminSocket, ServiceManager};
+pub use options::help as extended_help;
 pub use replication::ReplicationConfig;
 
 /// Exit code for most invalid values, as in memcached.
@@ -118,8 +120,8 @@ pub struct Config {
     pub admin_socket: AdminSocket,
     /// `--http` and related flags.
     pub http: Option<HttpOptions>,
-    /// `RUNTIME_DIRECTORY`, which systemd sets: a directory for this service alone.
-    pub service_directory: Option<PathBuf>,
+    /// The variables that systemd sets.
+    pub service: ServiceManager,
     /// `--log-changes`: keep deletes, touches and flushes in the log, for incremental backups.
     pub log_changes: bool,
     /// `--scrub-seconds`: maximum duration of one search for corrupted records; 0: off.
@@ -212,7 +214,7 @@ impl Default for Config {
             memory_file: None,
             admin_socket: AdminSocket::ByPort,
             http: None,
-            service_directory: None,
+            service: ServiceManager::default(),
             log_changes: false,
             scrub_seconds: SCRUB_SECONDS_DEFAULT,
             restore: Vec::new(),

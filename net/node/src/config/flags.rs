@@ -82,7 +82,8 @@ fn help() -> String {
     )
 }
 
-fn command() -> Command {
+/// The definition of all flags, from which completions and the manual page are generated.
+pub fn command() -> Command {
     Command::new("ringcached")
         .disable_help_flag(true)
         .disable_version_flag(true)

@@ -21,6 +21,15 @@ pub enum AdminSocket {
     Off,
 }
 
+/// What a service manager such as systemd passes in the environment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceManager {
+    /// `RUNTIME_DIRECTORY`: a directory for this service alone.
+    pub directory: Option<PathBuf>,
+    /// `NOTIFY_SOCKET`: where to report that the node serves. A path, or `@` and an abstract name.
+    pub notify_socket: Option<String>,
+}
+
 impl Config {
     /// Whether the log keeps deletes, touches and flushes, for incremental backups or replication.
     pub fn logs_changes(&self) -> bool {
@@ -39,8 +48,9 @@ impl Config {
         };
         // systemd may pass several paths, separated by colons.
         let service = env("RUNTIME_DIRECTORY").filter(|paths| !paths.is_empty());
-        self.service_directory =
+        self.service.directory =
             service.and_then(|paths| paths.split(':').next().map(PathBuf::from));
+        self.service.notify_socket = env("NOTIFY_SOCKET");
         self.log_changes = flags.given("log-changes");
         self.restore = flags.paths("restore");
         self.salvage = flags.given("salvage");

@@ -108,7 +108,7 @@ fn kibibytes(value: Option<&str>) -> usize {
 }
 
 /// Returns the part of `-h` that describes `-o`.
-pub(super) fn help() -> String {
+pub fn help() -> String {
     let ignored: Vec<&str> =
         SUB_OPTIONS.iter().map(|known| known.name).filter(|name| !APPLIED.contains(name)).collect();
     let mut text = String::from(

@@ -1,5 +1,7 @@
 //! The commands that look at keys, and their results as text: `hot`, `keys` and `explain-miss`.
 
+use std::num::NonZeroUsize;
+
 use clap::{Subcommand, ValueEnum};
 use ringcache_node::admin::keys::{ListedKey, ListingEnd};
 use ringcache_node::admin::messages::AdminRequest;
@@ -20,8 +22,8 @@ pub enum InspectCommand {
         #[arg(long, value_enum, default_value_t = Measure::Requests, value_name = "MEASURE")]
         by: Measure,
         /// Rows of each table
-        #[arg(long, default_value_t = 10, value_name = "N")]
-        limit: usize,
+        #[arg(long, default_value = "10", value_name = "N")]
+        limit: NonZeroUsize,
     },
     /// List the keys of the node, or of its whole cluster, in no particular order
     Keys {
@@ -50,7 +52,7 @@ impl InspectCommand {
     /// The request to the node.
     pub fn request(&self) -> AdminRequest {
         match self {
-            Self::Hot { limit, .. } => AdminRequest::Hot { limit: *limit },
+            Self::Hot { limit, .. } => AdminRequest::Hot { limit: limit.get() },
             Self::Keys { prefix, limit } => AdminRequest::Keys {
                 prefix: prefix.clone().unwrap_or_default(),
                 limit: if *limit == 0 { u64::MAX } else { *limit },

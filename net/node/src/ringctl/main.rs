@@ -2,8 +2,11 @@
 //! progress and prints the result.
 
 mod cluster;
+mod completions;
 mod connection;
 mod inspect;
+#[cfg(test)]
+mod manual_tests;
 mod remote;
 mod search;
 mod show;
@@ -15,7 +18,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use ringcache_engine::limits::SLOTS;
 use ringcache_node::admin::messages::AdminRequest;
 use serde_json::Value;
@@ -114,6 +117,11 @@ enum Command {
     /// Show and change the cluster that the node belongs to
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Print the shell completions of ringctl and ringcached
+    Completions {
+        /// The shell that will run the script
+        shell: clap_complete::Shell,
+    },
 }
 
 impl Command {
@@ -122,6 +130,7 @@ impl Command {
             Command::Status => AdminRequest::Status {},
             Command::Top(top) => top.request(),
             Command::Inspect(command) => command.request(),
+            Command::Completions { .. } => unreachable!("completions need no node"),
             Command::Promote { force, mode } => {
                 AdminRequest::Promote { force: *force, mode: mode.clone() }
             }
@@ -191,6 +200,10 @@ const EXIT_DIFFERS: u8 = 3;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    if let Command::Completions { shell } = cli.command {
+        completions::print(shell, Cli::command());
+        return ExitCode::SUCCESS;
+    }
     let show = Show::new(cli.json);
     if let Command::Top(top) = cli.command {
         let ended = top.run(cli.json, move || connect(&cli));

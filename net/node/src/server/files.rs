@@ -3,7 +3,10 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::io;
 use std::os::fd::AsRawFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::PathBuf;
 
 use ringcache_uring::sys::{self, Daemon, SocketEnd};
@@ -44,8 +47,8 @@ fn pid_line() -> String {
     format!("{}\n", std::process::id())
 }
 
-/// Reports that the node is ready: through the files, and for a daemon by ending the process that
-/// started it.
+/// Reports that the node is ready: through the files, to systemd, and for a daemon by ending the
+/// process that started it.
 pub(super) struct StartReport {
     /// The ports of the listeners, in the format that memcached's test harness reads.
     ports: String,
@@ -78,6 +81,11 @@ impl StartReport {
         {
             tracing::warn!(path = %path.display(), %error, "cannot write the port file");
         }
+        if let Some(socket) = &config.service.notify_socket
+            && let Err(error) = notify(socket)
+        {
+            tracing::warn!(socket, %error, "cannot notify the service manager");
+        }
         if let Some(daemon) = self.daemon {
             let detached = daemon.detach();
             detached.map_err(|source| ServeError::System {
@@ -87,4 +95,13 @@ impl StartReport {
         }
         Ok(pid_file)
     }
+}
+
+/// Tells the service manager that the start has succeeded, as described in sd_notify(3).
+fn notify(socket: &str) -> io::Result<()> {
+    let address = match socket.strip_prefix('@') {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
 }

@@ -59,7 +59,7 @@ fn default_path(config: &Config, sockets: &Sockets) -> Option<io::Result<PathBuf
     }
     let listener = sockets.listeners.first()?;
     let address = sys::socket_address(listener.socket.as_raw_fd(), SocketEnd::Local)?;
-    Some(socket_path::default_for_port(address.port(), config.service_directory.as_deref()))
+    Some(socket_path::default_for_port(address.port(), config.service.directory.as_deref()))
 }
 
 impl Entry {

@@ -1,0 +1,2 @@
+# Asks the installed program, so that the completions always match its version.
+ringctl completions fish | source

@@ -1,0 +1,158 @@
+"""Replaces each pod of the StatefulSet as Kubernetes does, while a client writes.
+
+Arguments, volumes and probes come from the manifest. Each new pod has a new IP address, and a shared
+hosts file is the DNS. There are no pauses between the pods, so only the readiness probe protects the
+records. tests/packages/container runs this in its namespaces.
+"""
+
+import http.client
+import itertools
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import yaml
+
+MANIFEST, PROFILE = sys.argv[1:]
+[SET] = [one for one in yaml.safe_load_all(Path(MANIFEST).read_text()) if one["kind"] == "StatefulSet"]
+POD = SET["spec"]["template"]["spec"]
+[CONTAINER] = POD["containers"]
+PORTS = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
+NAMES = [f"{SET['metadata']['name']}-{number}" for number in range(SET["spec"]["replicas"])]
+HOSTS = Path("/run/hosts")
+FIRST_RECORDS = 50_000
+BATCH_RECORDS = 100
+
+addresses = {}
+host_numbers = itertools.count(2)
+
+
+def run(command, *more):
+    return subprocess.run([*command.split(), *more], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def create_network(name):
+    number = next(host_numbers)
+    addresses[name] = f"10.0.0.{number}"
+    run(f"ip netns add {name}")
+    run(f"ip link add pod{number} up master pods type veth peer eth0 netns {name}")
+    for command in [f"address add {addresses[name]}/24 dev eth0", "link set eth0 up", "link set lo up"]:
+        run(f"ip -n {name} {command}")
+    HOSTS.write_text("".join(f"{ip} {pod}.{SET['spec']['serviceName']}\n" for pod, ip in addresses.items()))
+
+
+def volume_flag(name, mount):
+    folder = Path("/run/volumes", name, mount["name"])
+    folder.mkdir(parents=True, exist_ok=True)
+    if mount["name"] == "secret":
+        (folder / "secret").write_text("the secret of a cluster in a test")
+    run(f"chgrp -R {POD['securityContext']['fsGroup']} {folder}")
+    run(f"chmod -R g+rwX,o= {folder}")
+    return f"--volume={folder}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
+
+
+def start(name):
+    create_network(name)
+    run(
+        f"podman run --detach --name {name} --network ns:/run/netns/{name} --no-hosts --volume {HOSTS}:/etc/hosts "
+        "--read-only --read-only-tmpfs=false --cap-drop ALL --security-opt no-new-privileges "
+        f"--security-opt seccomp={PROFILE}",
+        *(volume_flag(name, mount) for mount in CONTAINER["volumeMounts"]),
+        "ringcache",
+        *(argument.replace("$(POD_NAME)", name) for argument in CONTAINER["args"]),
+    )
+
+
+def stop(name):
+    run(f"podman stop --time 30 {name}")
+    assert run(f"podman wait {name}") == "0\n", f"{name} has not stopped gracefully"
+    run(f"podman rm {name}")
+    run(f"ip netns delete {name}")
+
+
+def passes(name, probe):
+    target = CONTAINER[probe]["httpGet"]
+    connection = http.client.HTTPConnection(addresses[name], PORTS[target["port"]], timeout=10)
+    try:
+        connection.request("GET", target["path"])
+        return connection.getresponse().status == 200
+    except OSError:
+        return False
+
+
+def await_ready():
+    deadline = time.monotonic() + 120
+    while not all(passes(name, "readinessProbe") for name in NAMES):
+        assert time.monotonic() < deadline, "not all pods become ready"
+        time.sleep(0.05)
+    assert all(passes(name, "livenessProbe") for name in NAMES)
+
+
+def exchange(name, request, keys):
+    """Sends a meta command for each key, and returns the keys for which it succeeds."""
+    with socket.create_connection((addresses[name], PORTS["memcached"]), timeout=60) as connection:
+        connection.sendall(b"".join(request % key for key in keys))
+        replies = connection.makefile("rb")
+        return [key for key in keys if replies.readline() == b"HD\r\n"]
+
+
+class Client:
+    """Writes new keys and remembers those that were acknowledged."""
+
+    def __init__(self):
+        self.sent, self.stored = 0, []
+
+    def write(self, name):
+        keys = range(self.sent, self.sent + BATCH_RECORDS)
+        self.sent = keys.stop
+        self.stored += exchange(name, b"ms %d 1000\r\n" + b"v" * 1000 + b"\r\n", keys)
+
+    def write_until(self, name, done):
+        while not done.wait(0.01):
+            self.write(name)
+
+    def count_lost(self, name):
+        batches = (self.stored[at : at + 1000] for at in range(0, len(self.stored), 1000))
+        return sum(len(keys) - len(exchange(name, b"mg %d\r\n", keys)) for keys in batches)
+
+
+def replace(name, client):
+    done = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit(client.write_until, NAMES[NAMES.index(name) - 1], done)
+        try:
+            stop(name)
+            start(name)
+            await_ready()
+        finally:
+            done.set()
+        writing.result()
+
+
+def main():
+    run("ip link add pods up address 02:00:00:00:00:01 type bridge")
+    run("ip address add 10.0.0.1/24 dev pods")
+    for name in NAMES:
+        start(name)
+    await_ready()
+    client = Client()
+    while client.sent < FIRST_RECORDS:
+        client.write(NAMES[0])
+    for name in reversed(NAMES):
+        replace(name, client)
+    lost = client.count_lost(NAMES[0])
+    print(f"{client.sent} writes, {len(client.stored)} acknowledged, {lost} lost")
+    assert lost == 0 and len(client.stored) > FIRST_RECORDS
+
+
+assert os.environ.get("CONTAINERS_CONF") == "/run/containers.conf", "run tests/packages/container instead"
+try:
+    main()
+except Exception:
+    subprocess.run(["podman", "logs", "--names", "--tail", "25", *addresses])
+    raise
