@@ -214,6 +214,26 @@ impl<'a> ProgressSink<'a> {
     }
 }
 
+/// Why this node does not accept a request from `origin`, if it does not.
+fn refusal(request: &AdminRequest, origin: Origin, is_in_cluster: bool) -> Option<&'static str> {
+    use AdminRequest::{Backup, Demote, Promote, Replicate, Restore};
+    Some(match request {
+        _ if origin == Origin::Member && !request.is_read_only() => {
+            "other nodes may only send requests that change nothing"
+        }
+        Backup { .. } | Restore { .. } if origin == Origin::Elsewhere => {
+            "backups are files on the node's machine: run ringctl there to write or restore one"
+        }
+        Restore { .. } if is_in_cluster => {
+            "a node of a cluster cannot restore a backup: it would also store records that belong to other nodes"
+        }
+        Promote { .. } | Demote { .. } | Replicate { .. } if is_in_cluster => {
+            "the cluster decides the roles of its nodes: see `ringctl cluster status`"
+        }
+        _ => return None,
+    })
+}
+
 /// Executes a request and returns its result.
 fn execute(
     request: AdminRequest,
@@ -221,8 +241,8 @@ fn execute(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
 ) -> Result<Value, Failure> {
-    if origin == Origin::Member && !request.is_read_only() {
-        return Err(Failure("other nodes may only send requests that change nothing".to_owned()));
+    if let Some(reason) = refusal(&request, origin, context.node.cluster.is_some()) {
+        return Err(Failure(reason.to_owned()));
     }
     if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
         // Backups and restores are long and not urgent. All other commands must respond quickly,
@@ -230,24 +250,6 @@ fn execute(
         sys::work_when_idle();
     }
     match request {
-        AdminRequest::Backup { .. } | AdminRequest::Restore { .. }
-            if origin == Origin::Elsewhere =>
-        {
-            let why = "backups are files on the node's machine: run ringctl there to write or restore one";
-            Err(Failure(why.to_owned()))
-        }
-        AdminRequest::Restore { .. } if context.node.cluster.is_some() => {
-            let why = "a node of a cluster cannot restore a backup: it would also store records that belong to other nodes";
-            Err(Failure(why.to_owned()))
-        }
-        AdminRequest::Promote { .. }
-        | AdminRequest::Demote { .. }
-        | AdminRequest::Replicate { .. }
-            if context.node.cluster.is_some() =>
-        {
-            let why = "the cluster decides the roles of its nodes: see `ringctl cluster status`";
-            Err(Failure(why.to_owned()))
-        }
         AdminRequest::Status {} => Ok(status::report(context)),
         AdminRequest::Promote { force, mode } => {
             replicating(context)?.promote(force, mode.as_deref())
