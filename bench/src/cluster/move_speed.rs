@@ -160,12 +160,17 @@ fn storm(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     let plan = Plan { workload, depth: 16, ..Plan::default() };
     let (target, is_done) = (pair.nodes.nodes[0].target(), AtomicBool::new(false));
     let write = || (!is_done.load(Ordering::Relaxed)).then(|| measure(&target, &plan, None));
+    let mut notes = Vec::new();
     let (seconds, loads) = std::thread::scope(|scope| {
         let writers = scope.spawn(|| std::iter::from_fn(write).collect::<Result<Vec<_>, _>>());
         std::thread::sleep(CLEAN_UP);
         let moves = (1..=setup.runs as usize).map_while(|run| {
             let began = Instant::now();
-            pair.move_to(run % 2).ok().map(|()| began.elapsed().as_secs_f64())
+            let moved = pair.move_to(run % 2);
+            moved
+                .map_err(|error| notes.push(format!("move {run}: {error}")))
+                .ok()
+                .map(|()| began.elapsed().as_secs_f64())
         });
         let seconds: Vec<f64> = moves.collect();
         is_done.store(true, Ordering::Relaxed);
@@ -186,6 +191,7 @@ fn storm(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     Ok(Outcome::Found(Finding {
         table,
         ratios: ratios.map(Ratio::from).into(),
+        notes,
         ..Finding::default()
     }))
 }

@@ -7,7 +7,7 @@ mod placement;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use ringcache_cluster::{NodeId, Observations, SettingsRequest, Topology};
+use ringcache_cluster::{NodeId, Observations, SettingsRequest, Topology, timing};
 use ringcache_engine::KeyHash;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
@@ -94,6 +94,11 @@ fn change(
     cluster: &Cluster,
     edit: impl Fn(&mut Topology, &Observations) -> Result<(), Failure>,
 ) -> Result<Topology, Failure> {
+    let (mut known, seen) = snapshot(cluster)?;
+    if edit(&mut known, &seen).is_err() {
+        // The operator's previous command may have ended at a node that is one change ahead.
+        std::thread::sleep(timing::HEARTBEAT_INTERVAL);
+    }
     let mut requested = None;
     let changed = await_some(cluster, || {
         let (topology, seen) = snapshot(cluster)?;
