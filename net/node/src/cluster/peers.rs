@@ -138,9 +138,7 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
                 // A wrong secret, certificate or version needs an operator.
                 let is_refusal = matches!(
                     error.kind(),
-                    io::ErrorKind::PermissionDenied
-                        | io::ErrorKind::InvalidData
-                        | io::ErrorKind::Other
+                    ErrorKind::PermissionDenied | ErrorKind::InvalidData | ErrorKind::Other
                 );
                 let error = error.to_string();
                 if failure != error && is_refusal {

@@ -134,8 +134,15 @@ impl ThreadContext {
             return self
                 .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
-        if let Err(error) = cluster.receive(stream) {
-            tracing::info!(node = address, "a connection of the cluster has ended: {error}");
+        match cluster.receive(stream) {
+            Ok(()) => {}
+            // Usually another version, which an operator must see.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                self.log_refusal(address, &error)
+            }
+            Err(error) => {
+                tracing::info!(node = address, "a connection of the cluster has ended: {error}")
+            }
         }
     }
 
