@@ -1,6 +1,7 @@
 //! Whether a node is alive, and whether it is ready: the answers of `/healthz` and `/readyz`.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ringcache_cluster::{Group, NodeId, Topology};
 use ringcache_replication::role::Role;
@@ -8,6 +9,7 @@ use ringcache_replication::state::Replication;
 use ringcache_replication::state::sources::SourceConnection;
 
 use crate::cluster::Cluster;
+use crate::limits::LINK_DIAL_TIME;
 use crate::node::Node;
 
 /// Why a node is not alive or not ready. The texts name no other node, because anyone may read
@@ -43,19 +45,24 @@ pub fn check_ready(node: &Node) -> Result<(), Unready> {
     require(!node.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
     match (&node.cluster, &node.replication) {
         (Some(cluster), _) => check_member(cluster),
-        (None, Some(replication)) => require(has_caught_up(replication), Unready::NotInSync),
+        (None, Some(replication)) => {
+            require(has_caught_up(replication, node.began.elapsed()), Unready::NotInSync)
+        }
         (None, None) => Ok(()),
     }
 }
 
-fn has_caught_up(replication: &Replication) -> bool {
+fn has_caught_up(replication: &Replication, uptime: Duration) -> bool {
     let sources = replication.sources.all();
     let has = |connection| sources.iter().any(|source| source.connection == connection);
     match replication.role() {
         Role::Primary => true,
         Role::Replica => has(SourceConnection::Up),
-        // A peer serves while other peers are down.
-        Role::Peer => !has(SourceConnection::Copying),
+        // A peer serves while other peers are down, once it has had the time to reach them.
+        Role::Peer => {
+            !has(SourceConnection::Copying)
+                && (has(SourceConnection::Up) || uptime > LINK_DIAL_TIME)
+        }
     }
 }
 
