@@ -23,9 +23,10 @@ pub fn read_node(node: &Node) -> NodeReading {
     let arithmetic =
         commands.incr_hits + commands.incr_misses + commands.decr_hits + commands.decr_misses;
     NodeReading {
-        hits: commands.get_hits,
-        misses: commands.get_misses,
-        writes: commands.cmd_set + commands.cmd_touch + deletes + arithmetic,
+        // `gat` and `mg` with a new time to live count only as touches.
+        hits: commands.get_hits + commands.touch_hits,
+        misses: commands.get_misses + commands.touch_misses,
+        writes: commands.cmd_set + deletes + arithmetic,
         evictions: records.evictions,
         flushes: commands.cmd_flush,
         writes_refused: commands.writes_refused,

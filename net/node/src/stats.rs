@@ -90,6 +90,7 @@ impl<'n> Snapshot<'n> {
             node.baseline.lock().expect("no thread panics while it holds the lock").clone();
         let Baseline { counters, records } =
             Baseline::take(&node.workers, &node.engine).since(&baseline);
+        let tuning = node.sessions.tuning().clone();
         let (cpu_user, cpu_system) = sys::cpu_times();
         Self {
             config: &node.config,
@@ -97,7 +98,7 @@ impl<'n> Snapshot<'n> {
             records,
             memory_limit: node.engine.memory_limit(),
             verbosity: node.verbosity.load(Ordering::Relaxed),
-            tuning: node.sessions.tuning().clone(),
+            tuning,
             crawl_running: node.sessions.crawls.is_running(),
             crawl_starts: node.sessions.crawls.starts(),
             counts_prefixes: node.sessions.observers.counts_prefixes(),
