@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::process::{Child, Command};
 use std::time::Duration;
 
@@ -115,8 +115,7 @@ impl Prometheus {
         for (name, text) in [("rules.yml", RULES), ("config.yml", &config.to_string())] {
             fs::write(directory.path().join(name), text).expect("the folder is writable");
         }
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let address = free.expect("loopback has free ports");
+        let address = SocketAddr::from(([127, 0, 0, 1], crate::ports::free_port()));
         let process = Command::new("prometheus")
             .args(["--config.file=config.yml", "--storage.tsdb.path=data"])
             .arg(format!("--web.listen-address={address}"))
