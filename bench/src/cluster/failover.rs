@@ -78,15 +78,23 @@ fn kill_primary(
     let number = nodes.key_of(primary)?;
     let target = nodes.nodes[survivor].target();
     let mut client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;
+    // A node closes the connection if its own lease expires, which only adds to the wait.
+    let mut is_served = || match client.execute(number, &WRITE_AND_READ) {
+        Err(BenchError::Died { .. }) => {
+            client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;
+            Ok(false)
+        }
+        result => result,
+    };
     // The time since the last heartbeat should be random.
     let begun = Instant::now();
     let warm_up = Duration::from_millis(u64::from(50 + random.below(200)));
-    while !client.execute(number, &WRITE_AND_READ)? || begun.elapsed() < warm_up {
+    while !is_served()? || begun.elapsed() < warm_up {
         check_patience(begun)?;
     }
     let last_reply = Instant::now();
     killed.iter().try_for_each(|place| nodes.nodes[*place].signal(Signal::KILL))?;
-    while !client.execute(number, &WRITE_AND_READ)? {
+    while !is_served()? {
         check_patience(last_reply)?;
         std::thread::sleep(RETRY_PAUSE);
     }
