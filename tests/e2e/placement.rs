@@ -181,3 +181,24 @@ fn hot_keys_are_separated_and_named() {
     });
     assert_ne!(owner(&keys[0]), owner(&keys[1]));
 }
+
+/// Goal: a read whose reply waits for an earlier command finds its record, although the slot moves
+/// away meanwhile.
+#[test]
+fn a_late_reply_finds_a_record_that_has_moved() {
+    let nodes = Nodes::formed(3, &["-t", "2", "-m", "64"]);
+    let (slow, own) = (nodes.key_of(2), nodes.key_of(0));
+    // On one of the two workers, the touch is a write to the other one.
+    let mut clients = [(); 4].map(|()| nodes.node(0).server.connect());
+    assert_eq!(clients[0].ask(&format!("ms {own} 1\r\nx")), "HD");
+    nodes.node(2).server.signal("STOP");
+    for client in &mut clients {
+        client.send(format!("mg {slow}\r\ntouch {own} 0\r\nmg {own} s\r\n"));
+    }
+    nodes.json(&format!("move 0-5460 {}", nodes.address(1)));
+    await_records(&[nodes.node(0)], 0);
+    nodes.node(2).server.signal("CONT");
+    for client in &mut clients {
+        assert_eq!([(); 3].map(|()| client.receive_line())[1..], ["TOUCHED", "HD s1"]);
+    }
+}

@@ -66,6 +66,9 @@ pub trait MoveHost: Send + Sync {
     /// of them has sent to another before. Returns false if this takes longer than `most`.
     fn finish_writes(&self, most: Duration) -> bool;
 
+    /// Whether a pending reply still needs a record in these slots.
+    fn will_read(&self, slots: SlotSpan) -> bool;
+
     /// Size of all records of this node.
     fn record_bytes(&self) -> u64;
 
@@ -108,6 +111,10 @@ impl MoveContext {
     /// between the steps. Ends early if this node becomes a replica: it then receives the records
     /// of its primary, which must stay.
     fn clear(&self, slots: SlotSpan) -> Result<(), Stopped> {
+        // Such replies wait for replicas or other nodes, with a timeout, and no new ones arise.
+        while self.host.will_read(slots) {
+            std::thread::sleep(import::LOOK_EVERY);
+        }
         self.host.note_clear();
         let step = |worker, mut cursor: ClearCursor| {
             let replication = Arc::clone(&self.replication);

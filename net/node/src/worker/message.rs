@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{ShardId, Write};
+use ringcache_engine::{ShardId, SlotSpan, Write};
 use ringcache_protocol::context::SendAway;
 use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::fetch::FetchRequest;
@@ -62,6 +62,8 @@ pub enum WorkerRequest {
     /// Use the newest routes of the cluster. All copies of this sender are dropped when no write is
     /// waiting that any worker has sent to another one because of older routes.
     FinishWrites(Sender<()>),
+    /// Send a message if a pending reply still needs a record in these slots.
+    FindReads(SlotSpan, Sender<()>),
     /// Resume a session whose reply another thread has completed.
     Resume(ConnectionId),
 }

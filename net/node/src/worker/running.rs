@@ -22,6 +22,12 @@ impl Worker {
                 WorkerRequest::OpenForwardLink(link) => self.open_forward_link(*link),
                 WorkerRequest::Undialled(node) => self.handle_undialled(node),
                 WorkerRequest::FinishWrites(done) => self.finish_writes(&done),
+                WorkerRequest::FindReads(slots, found) => {
+                    if self.will_read(slots) {
+                        // Fails if another worker was faster.
+                        let _ = found.send(());
+                    }
+                }
                 WorkerRequest::Resume(connection_id) => {
                     self.resume(connection_id, |session, context, output| {
                         session.handle_resume(context, output)

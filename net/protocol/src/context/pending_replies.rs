@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, ShardId, Status};
+use ringcache_engine::{KeyHash, Outcome, ShardId, Slot, SlotSpan, Status};
 
 use crate::limits::{
     FORWARDED_BYTES_AT_FIRST, OUTPUT_BYTES_HIGH, SESSION_READS_WAITING_MAX,
@@ -124,6 +124,15 @@ pub enum Keys {
     All,
 }
 
+impl Keys {
+    fn slot(self) -> Option<Slot> {
+        match self {
+            Keys::One(hash) => Some(hash.slot()),
+            Keys::All => None,
+        }
+    }
+}
+
 /// A Bloom filter of 1024 bits with one bit per key. With 30 keys, the false-positive rate is about
 /// 1 in 30.
 #[derive(Clone, Copy, Default)]
@@ -158,6 +167,8 @@ fn bit(hash: KeyHash) -> u64 {
 
 struct Answer {
     shard: ShardId,
+    /// The slot of its key. `None` for commands that another server answers.
+    slot: Option<Slot>,
     form: ReplyTemplate,
     /// Length of the write's key and value.
     bytes: usize,
@@ -186,6 +197,14 @@ impl PendingReplies {
     /// Number of pending replies that still wait for an outcome.
     pub fn writes_waiting(&self) -> usize {
         self.waiting.as_ref().map_or(0, |waiting| waiting.unfinished)
+    }
+
+    /// Whether a pending reply will read a record of this node in these slots.
+    pub fn will_read(&self, slots: SlotSpan) -> bool {
+        let mut answers = self.waiting.iter().flat_map(|waiting| &waiting.queue);
+        answers.any(|answer| {
+            answer.form.verb.reads() && answer.slot.is_some_and(|slot| slots.has(slot))
+        })
     }
 
     /// The buffer for a reply that can be encoded immediately: the side buffer if earlier replies
@@ -233,6 +252,7 @@ impl PendingReplies {
         waiting.reads += 1;
         waiting.queue.push_back(Answer {
             shard,
+            slot: read.slot(),
             form: ReplyTemplate { verb, silent: false },
             bytes: 0,
             text: text_at..waiting.text.len(),
@@ -281,6 +301,7 @@ impl PendingReplies {
         waiting.away_bytes += bytes;
         waiting.queue.push_back(Answer {
             shard,
+            slot: written.slot(),
             form,
             bytes,
             text: text_at..waiting.text.len(),
@@ -325,6 +346,7 @@ impl PendingReplies {
         waiting.asked = waiting.asked.wrapping_add(1);
         waiting.queue.push_back(Answer {
             shard,
+            slot: None,
             form: ReplyTemplate { verb, silent: false },
             bytes: 0,
             text: text_at..waiting.text.len(),

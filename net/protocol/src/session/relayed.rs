@@ -2,7 +2,7 @@
 //! has forwarded.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Outcome, ShardId};
+use ringcache_engine::{Outcome, ShardId, SlotSpan};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
@@ -61,6 +61,11 @@ impl RelayedCommand {
         self.stage(progress)
     }
 
+    /// See [`Session::will_read`].
+    pub fn will_read(&self, slots: SlotSpan) -> bool {
+        self.session.will_read(slots)
+    }
+
     fn stage(&self, progress: SessionProgress) -> RelayStage {
         match progress {
             _ if self.session.writes_waiting() > 0 => RelayStage::Outcome,
@@ -92,6 +97,12 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
 }
 
 impl Session {
+    /// Whether a pending reply still needs a record in these slots. Such a reply reads its record
+    /// when all earlier ones are complete, so the record must stay even if its slot has moved.
+    pub fn will_read(&self, slots: SlotSpan) -> bool {
+        self.pending_replies.will_read(slots)
+    }
+
     /// Accepts the reply to a command that another node has executed, then resumes processing
     /// buffered input.
     pub fn handle_forwarded(

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::ShardId;
+use ringcache_engine::{ShardId, SlotSpan};
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::state::LinkEnd;
 use ringcache_replication::state::import::Import;
@@ -45,6 +45,15 @@ impl MoveHost for ThreadContext {
         }
         drop(done);
         finished.recv_timeout(most) == Err(RecvTimeoutError::Disconnected)
+    }
+
+    fn will_read(&self, slots: SlotSpan) -> bool {
+        let (found, any) = mpsc::channel();
+        for worker in 0..self.tasks.workers() {
+            self.request(worker, WorkerRequest::FindReads(slots, found.clone()));
+        }
+        drop(found);
+        any.recv().is_ok()
     }
 
     fn record_bytes(&self) -> u64 {

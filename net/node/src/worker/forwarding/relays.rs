@@ -1,13 +1,14 @@
 //! Commands that other nodes have forwarded to this worker, until their replies are complete.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Outcome, ShardId, Slot, Version};
+use ringcache_engine::{Outcome, ShardId, Slot, SlotSpan, Version};
 use ringcache_protocol::session::relayed::{RelayStage, RelayedCommand};
 use ringcache_uring::connection::ConnectionId;
 
 use crate::forwarding::frame::{ForwardHeader, ForwardKind};
 use crate::limits::FORWARD_SPARE_RELAYS_MAX;
 use crate::worker::Worker;
+use crate::worker::connections::Phase;
 
 /// Where a command comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +85,17 @@ pub(super) fn push_not_served(number: u64, epoch: u64, latest: Version, output: 
 }
 
 impl Worker {
+    /// Whether a pending reply to a client or to another node needs a record in these slots. Cost:
+    /// a pass over all connections.
+    pub(in crate::worker) fn will_read(&self, slots: SlotSpan) -> bool {
+        let places = self.forwarding.iter().flat_map(|forwarding| &forwarding.relays.places);
+        let mut relayed = places.filter_map(|place| place.command.as_ref());
+        let clients = self.connections.connection_ids(|client| {
+            client.phase < Phase::Closing && client.session.will_read(slots)
+        });
+        !clients.is_empty() || relayed.any(|(command, _)| command.will_read(slots))
+    }
+
     /// Executes a command of another node. Returns `None` if the reply follows later.
     pub(super) fn relay(&mut self, origin: Origin, command: &[u8]) -> Option<Box<RelayedCommand>> {
         let relays = &mut self.forwarding.as_mut()?.relays;
