@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringcache_cluster::{Settings, Topology, Transfer, WithoutMajority};
+use ringcache_cluster::{GroupId, Settings, Topology, Transfer, WithoutMajority};
 
 use crate::data::SLOTS_WITH_KEY;
 use crate::trace::describe;
@@ -24,6 +24,8 @@ pub struct Judge {
     /// A single run shows what happens.
     prints_changes: bool,
     committed: BTreeMap<u64, Arc<Topology>>,
+    /// The last epoch in which a group with this number was removed. Numbers are used again.
+    removed: BTreeMap<GroupId, u64>,
     keys: [KeyHistory; SLOTS_WITH_KEY.len()],
     last_version: u64,
     pub writes: usize,
@@ -38,6 +40,7 @@ impl Judge {
             has_leases: settings.without_majority == WithoutMajority::Stop,
             prints_changes: std::env::var(crate::SINGLE_SEED).is_ok(),
             committed: BTreeMap::new(),
+            removed: BTreeMap::new(),
             keys: Default::default(),
             last_version: 0,
             writes: 0,
@@ -73,6 +76,8 @@ impl Judge {
                     *history = KeyHistory { replicated: 0, given_up: self.last_version };
                 }
             }
+            let gone = last.groups.iter().filter(|group| topology.group(group.id).is_none());
+            self.removed.extend(gone.map(|group| (group.id, topology.epoch)));
             let promoted = |group: &&ringcache_cluster::Group| {
                 last.group(group.id).is_some_and(|old| old.primary != group.primary)
             };
@@ -159,8 +164,11 @@ impl World {
         };
         let (id, term) = (group.id, group.term);
         let replicated = process.data.take_replicated(&process.node);
+        // Without leases, a group that was given up may not know it yet.
+        if self.judge.removed.get(&id).is_some_and(|epoch| *epoch > term) {
+            return;
+        }
         for write in replicated {
-            // Without leases, a group that was given up may not know it yet.
             let owner =
                 self.judge.newest().and_then(|topology| topology.owner(SLOTS_WITH_KEY[write.key]));
             if owner.is_some_and(|owner| owner.id == id && owner.term >= term) {
