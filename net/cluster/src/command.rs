@@ -117,7 +117,7 @@ fn drain(node: NodeId, topology: &mut Topology) -> Result<(), PlacementError> {
     let address = address(node, topology)?;
     topology.placement.drained.insert(node);
     let mut live = topology.groups.iter().filter(|group| topology.is_up(group.primary));
-    if topology.group_of(node).is_some() && live.all(|group| topology.is_leaving(group)) {
+    if live.all(|group| topology.is_leaving(group)) {
         return Err(PlacementError::LastNode(address));
     }
     Ok(())

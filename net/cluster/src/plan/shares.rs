@@ -90,7 +90,12 @@ pub(super) fn assign_free_slots(view: &View<'_>, next: &Topology) -> Option<Tran
     let staying = idle.filter(|share| view.is_staying(share.group.primary));
     let target = staying.max_by_key(|share| share.room())?;
     // Clients get errors for these slots, so they do not wait for a group with more room.
-    let count = if target.is_low() { target.room().min(free.count) } else { free.count };
+    let count = match next.placement.pin_of(free.first) {
+        // Pinned slots already count towards a share, so they need no room.
+        Some(pin) => pin.range.overlap(free)?.count,
+        None if target.is_low() => target.room().min(free.count),
+        None => free.count,
+    };
     let (range, target) = (SlotRange { count, ..free }, target.group.id);
     Some(Transfer::Slots { range, source: None, target, reason: MoveReason::Share })
 }

@@ -176,8 +176,12 @@ fn survive_random_faults(adapt: fn(WorldOptions) -> WorldOptions) {
         }
         world.cuts.clear();
         world.store.down_until = 0;
-        (0..world.machines.len()).for_each(|at| world.keep(at));
         world.start_stopped();
+        // Only one request is granted per term, so the operator repeats them, as `ringctl` does.
+        for _ in 0..4 {
+            (0..world.machines.len()).for_each(|at| world.keep(at));
+            world.run_for(250 * MS);
+        }
         world.run_until(40_000 * MS, World::is_healthy);
         (0..SLOTS_WITH_KEY.len()).for_each(|key| world.use_key(key));
         let counts = [world.judge.failovers, world.judge.moves, world.judge.cancelled_moves];

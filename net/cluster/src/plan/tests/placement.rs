@@ -269,3 +269,12 @@ fn a_group_without_replicas_delays_no_drain() {
         .for_each(|transfer| handovers::complete(transfer, &mut topology));
     assert_eq!([0, 1, 2].map(|id| topology.slots.count(Some(GroupId(id)))), [0, 5461, 10923]);
 }
+
+#[test]
+fn pinned_slots_without_a_group_are_assigned_at_once() {
+    let mut bed = Bed::new(&[1; 2]);
+    bed.command(PlacementCommand::Move(SOME, NodeId(1))).unwrap();
+    bed.topology.slots.assign(SlotRange { count: SOME.count + 1, ..SOME }, None);
+    bed.run(3);
+    assert_eq!(bed.topology.slots.count(None), 0);
+}
