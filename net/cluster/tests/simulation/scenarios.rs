@@ -384,3 +384,17 @@ fn a_fence_stops_only_the_moving_slots() {
         world.owners(0) == [target]
     });
 }
+
+/// Goal: a primary that was suspended and replaced executes no request that it accepted before.
+#[test]
+fn a_request_does_not_outlive_the_lease() {
+    let mut world = started(17, options(5, 1, WithoutMajority::Stop));
+    let old = world.owners(0)[0];
+    world.use_key(0);
+    world.machines[old].suspended_until = world.now + 3_000 * MS;
+    world.isolate(old, 4_000 * MS, true, true);
+    world.run_for(2_000 * MS);
+    assert!(world.owners(0).iter().any(|owner| *owner != old));
+    world.use_key(0);
+    world.run_for(2_000 * MS);
+}
