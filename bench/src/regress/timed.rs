@@ -126,7 +126,7 @@ fn processor() -> String {
 /// polls.
 const ROWS: [&str; 5] = ["depth1", "depth16", "multiget50", "set16", "latency"];
 const COMPARED: [&str; 2] = ["CPU per key", "p50"];
-/// Three servers in five rows: three quarters of a minute in all.
+/// Three servers in five rows: about a minute and a half in all.
 const ROUND_TIME: Duration = Duration::from_millis(600);
 const ROUNDS: u32 = 7;
 
