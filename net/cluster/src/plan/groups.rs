@@ -64,7 +64,7 @@ fn surplus<'a>(view: &View<'_>, group: &Group, staying: &'a [NodeId]) -> Option<
 
 /// The nodes of one new machine must not replicate each other, because they fail together. While
 /// their group has no slots, a replica joins a group on other hosts. When it is in sync there, that
-/// group releases one of its own replicas in exchange. So no group loses protection meanwhile.
+/// group releases an old replica in exchange. So no group loses protection meanwhile.
 pub(super) fn separate(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
     let is_partner = |group: &Group, replica| {

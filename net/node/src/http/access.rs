@@ -1,7 +1,7 @@
 //! Who may read the page and the metrics. `docs/security.md` has the rules as a table.
 //!
 //! The metrics need what a client needs for `stats`. The page shows keys and other nodes, so it
-//! also asks for the credentials between nodes, unless it has a password of its own.
+//! also asks for the credentials between nodes, unless it has a separate password.
 
 use std::sync::Arc;
 
