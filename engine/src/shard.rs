@@ -25,13 +25,14 @@ mod price;
 mod receive;
 mod reclaim;
 mod removals;
+mod retired;
 mod save;
 mod scrub;
+mod search;
 mod store;
 mod touch;
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,26 +42,25 @@ pub use clears::SlotClear;
 pub use damage::{Damaged, LostRecord};
 pub use install::{BackupTimes, ClockGap, InstallMode, Installed};
 pub use receive::Receive;
-pub use removals::{KeyHistory, RemovalCause};
+pub use removals::{Evicted, KeyHistory, RemovalCause};
 pub use scrub::{ScrubCursor, Scrubbed};
 
 use crate::hash::{KeyHash, ShardId};
 use crate::index::{Index, Place};
 use crate::marks::Marks;
-use crate::pool::SlabNumber;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
-use crate::shard::append::Rounds;
-use crate::shard::balance::Balance;
 use crate::shard::clears::Clears;
 use crate::shard::damage::Damage;
 use crate::shard::filling::Filling;
-use crate::shard::price::Prices;
-use crate::shard::reclaim::Job;
+use crate::shard::flush::FlushRules;
+use crate::shard::followed::LogState;
+use crate::shard::reclaim::Reclaimer;
 use crate::shard::removals::Removals;
+use crate::shard::retired::RetiredMemory;
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{SlabId, Slabs};
-use crate::time::{Expiry, Now, Seconds};
+use crate::time::Now;
 use crate::version::{Version, VersionClock};
 use crate::write::{Op, Outcome, Write};
 
@@ -95,71 +95,20 @@ pub struct Shard {
     _not_sync: PhantomData<Cell<()>>,
 }
 
-/// A live record that was evicted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Evicted {
-    /// The key.
-    pub key: Box<[u8]>,
-    /// Whether it was fetched since it was stored.
-    pub fetched: bool,
-    /// When it would have expired.
-    pub expiry: Expiry,
-    /// Seconds since its last access.
-    pub idle_seconds: u32,
-    /// Length of its value in bytes.
-    pub value_bytes: usize,
-}
-
-/// Retired memory that can be reused after every reader has ended its turn.
-enum Waiting {
-    Slab(SlabId),
-    OlderTable { table: u32, bytes: u64 },
-}
-
-/// The state of a shard that only its owner accesses.
+/// The state of a shard that only its owner accesses. All operations use the index, the slabs and
+/// the clock. Each other part belongs to the module that defines its type.
 pub(crate) struct Owner {
     id: ShardId,
     pub(crate) index: Index,
     pub(crate) slabs: Slabs,
     pub(crate) clock: VersionClock,
-    /// The slab that is currently swept, cleaned or evicted.
-    job: Option<Job>,
-    /// The credit that records pay to stay.
-    prices: Prices,
-    /// How memory is divided between the two eviction queues.
-    balance: Balance,
-    rounds: Rounds,
-    /// Where the search for expired slabs resumes in the slab table.
-    sweep_at: usize,
-    /// Where the search for sparse slabs resumes in the slab table.
-    sparse_at: usize,
-    /// The second in which the search for expired slabs began.
-    swept: Seconds,
-    /// Retired memory with its stamp, oldest first.
-    waiting: VecDeque<(u64, Waiting)>,
-    /// Retired runs that were still pinned after all readers had ended their turns.
-    pinned: Vec<(SlabNumber, u64)>,
-    /// Records evicted since the last [`Shard::take_evicted`]; `None` if they are not collected.
-    evicted: Option<Vec<Evicted>>,
+    reclaimer: Reclaimer,
+    retired: RetiredMemory,
     removals: Removals,
-    /// Number of changes that were ever logged.
-    pub(crate) changes: u64,
-    /// Version of the last logged change of a record in place.
-    touched: Version,
-    /// The latest position that was returned; followers may have it.
-    pub(crate) given: Version,
-    /// All followers have read the log up to this version.
-    followed: Option<Version>,
-    /// The highest version of a change that is no longer in the log.
-    forgotten: Version,
-    /// Dead slabs that followers need, oldest first, and their total bytes.
-    held: VecDeque<SlabId>,
-    held_bytes: u64,
-    is_replica: bool,
+    pub(crate) log: LogState,
+    flushes: FlushRules,
     /// The slots that were cleared, for followers.
     pub(crate) clears: Clears,
-    /// The version that the next flush deletes everything up to, if other nodes have agreed on it.
-    agreed_flush: Option<Version>,
     /// If other nodes also accept writes: all their writes up to this version have arrived.
     pub(crate) exchanged: Option<Version>,
     /// Marks of full copies that records may have.
@@ -179,27 +128,12 @@ impl Shard {
             index: Index::new(&shared.shards[usize::from(id.0)].index),
             slabs: Slabs::new(shared.slab_bytes),
             clock: VersionClock::new(shared.options.node, id, shared.options.shards),
-            job: None,
-            prices: Prices::default(),
-            balance: Balance::default(),
-            rounds: Rounds::default(),
-            sweep_at: 0,
-            sparse_at: 0,
-            swept: Seconds(0),
-            waiting: VecDeque::new(),
-            pinned: Vec::new(),
-            evicted: None,
+            reclaimer: Reclaimer::default(),
+            retired: RetiredMemory::default(),
             removals: Removals::new(&shared.options),
-            changes: 0,
-            touched: Version::ZERO,
-            given: Version::ZERO,
-            followed: None,
-            forgotten: Version::ZERO,
-            held: VecDeque::new(),
-            held_bytes: 0,
-            is_replica: false,
+            log: LogState::default(),
+            flushes: FlushRules::default(),
             clears: Clears::default(),
-            agreed_flush: None,
             exchanged: None,
             marks: Marks::default(),
             authority: 0,
@@ -252,7 +186,7 @@ impl Shard {
     pub fn maintain(&mut self, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.flush_if_due(shared, now);
-        owner.rounds.in_turn = 0;
+        owner.reclaimer.rounds.in_turn = 0;
         owner.recycle(shared);
         shared.lower_limit();
         shared.pool.tick(&shared.arena, now.seconds);
@@ -261,7 +195,7 @@ impl Shard {
         let is_reclaiming = owner.reclaim_in_background(shared, now);
         let is_evacuating = owner.evacuate(shared, now);
         owner.publish_sizes(shared);
-        is_growing || is_reclaiming || is_evacuating || !owner.waiting.is_empty()
+        is_growing || is_reclaiming || is_evacuating || !owner.retired.is_empty()
     }
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
@@ -296,19 +230,6 @@ impl Shard {
     /// `exchanged`. These tombstones prevent older writes that arrive later from restoring the key.
     pub fn set_exchanged(&mut self, exchanged: Option<Version>) {
         self.owner.exchanged = exchanged;
-    }
-
-    /// Turns the collection of evicted records for [`Shard::take_evicted`] on or off.
-    pub fn remember_evicted(&mut self, on: bool) {
-        if on != self.owner.evicted.is_some() {
-            self.owner.evicted = on.then(Vec::new);
-        }
-    }
-
-    /// Returns the records evicted since the last call, at most
-    /// [`EVICTED_MAX`](crate::limits::EVICTED_MAX).
-    pub fn take_evicted(&mut self) -> Vec<Evicted> {
-        self.owner.evicted.as_mut().map(std::mem::take).unwrap_or_default()
     }
 }
 

@@ -12,7 +12,8 @@ use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
     TOKEN_LATE, publish, with_credit,
 };
-use crate::shard::{Owner, Waiting};
+use crate::shard::Owner;
+use crate::shard::retired::Retired;
 use crate::shared::{Shared, Shortage};
 use crate::slab::{Queue, RUN_MARGIN, SlabId, State};
 use crate::time::{Expiry, Now};
@@ -61,7 +62,7 @@ impl Owner {
         let draft = &Draft { access, ..*draft };
         let location = self.append(shared, draft, queue, now, shared.limit_for_writes());
         let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
-        self.changes += 1;
+        self.log.changes += 1;
         let counters = &self.part(shared).counters;
         counters.total_items.add(1);
         counters.bytes.add(draft.shape().total() as u64);
@@ -97,7 +98,7 @@ impl Owner {
             }
             None => match ghost() {
                 Some(queue) => {
-                    self.balance.count_return(queue);
+                    self.reclaimer.balance.count_return(queue);
                     (Queue::Main, with_credit(access, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS))
                 }
                 None => (Queue::Small, access),
@@ -191,9 +192,10 @@ impl Owner {
             .has(bytes, shared.pool.limit().saturating_sub(self.index_bytes_held(shared)))
         {
             shared.pool.ask(bytes);
-            let is_forced = self.rounds.fruitless > ROUNDS_PATIENT * (self.slabs.used() + 16);
+            let is_forced =
+                self.reclaimer.rounds.fruitless > ROUNDS_PATIENT * (self.slabs.used() + 16);
             let can_wait = shared.options.evictions && self.bytes_held() <= shared.share_bytes();
-            let has_to_wait = self.rounds.in_turn >= ROUNDS_PER_TURN;
+            let has_to_wait = self.reclaimer.rounds.in_turn >= ROUNDS_PER_TURN;
             // Evicted memory can be reused only in a later turn, so evicting helps only while other
             // memory is free.
             if can_wait
@@ -214,10 +216,10 @@ impl Owner {
                     shared.shortage(bytes)
                 });
             }
-            self.rounds.in_turn += 1;
-            self.rounds.fruitless += 1;
+            self.reclaimer.rounds.in_turn += 1;
+            self.reclaimer.rounds.fruitless += 1;
         }
-        self.rounds.fruitless = 0;
+        self.reclaimer.rounds.fruitless = 0;
         Ok(())
     }
 
@@ -381,7 +383,7 @@ impl Owner {
     /// Retires a sealed slab without live records, unless a job is walking it or followers need it.
     pub(super) fn retire_if_dead(&mut self, shared: &Shared, id: SlabId) {
         let slab = self.slabs.get(id);
-        let in_job = self.job.as_ref().is_some_and(|job| job.id == id);
+        let in_job = self.reclaimer.job.as_ref().is_some_and(|job| job.id == id);
         if slab.state != State::Sealed || slab.records != 0 || in_job {
             return;
         }
@@ -398,43 +400,6 @@ impl Owner {
         } else {
             shared.pool.retire_slab()
         }
-        self.waiting.push_back((shared.turns.retire(), Waiting::Slab(id)));
-    }
-
-    /// Releases retired memory that no reader can access any more.
-    pub(super) fn recycle(&mut self, shared: &Shared) {
-        while let Some((stamp, _)) = self.waiting.front()
-            && shared.turns.passed(*stamp)
-        {
-            match self.waiting.pop_front().expect("checked above").1 {
-                Waiting::Slab(id) => self.recycle_slab(shared, id),
-                Waiting::OlderTable { table, bytes } => {
-                    self.index.release(&self.part(shared).index, table);
-                    shared.pool.recycle_table(bytes);
-                }
-            }
-        }
-        let mut pinned = std::mem::take(&mut self.pinned);
-        pinned.retain(|&(number, bytes)| {
-            let is_pinned = shared.is_pinned(number);
-            if !is_pinned {
-                shared.pool.release_run(bytes);
-                shared.pool.recycle_run(&shared.arena, number, bytes);
-            }
-            is_pinned
-        });
-        self.pinned = pinned;
-    }
-
-    fn recycle_slab(&mut self, shared: &Shared, id: SlabId) {
-        let slab = self.slabs.remove(id);
-        if !slab.is_run() {
-            shared.pool.recycle_slab(&shared.arena, slab.number);
-        } else if shared.is_pinned(slab.number) {
-            shared.pool.hold_run(slab.run_bytes);
-            self.pinned.push((slab.number, slab.run_bytes));
-        } else {
-            shared.pool.recycle_run(&shared.arena, slab.number, slab.run_bytes);
-        }
+        self.retired.push(shared, Retired::Slab(id));
     }
 }

@@ -122,7 +122,7 @@ impl Owner {
         let version = version.unwrap_or_else(|| self.clock.next(0));
         self.clock.observe(version);
         let clear = SlotClear { slots, version };
-        let followed = self.followed.unwrap_or(version);
+        let followed = self.log.followed.unwrap_or(version);
         if !self.clears.add(clear, part, &self.slabs, followed) {
             self.invalidate_positions();
         }

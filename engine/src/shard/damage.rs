@@ -79,8 +79,8 @@ impl Owner {
         if matches!(state, State::Damaged | State::Retired) {
             return;
         }
-        if self.job.as_ref().is_some_and(|job| job.id == id) {
-            self.job = None;
+        if self.reclaimer.job.as_ref().is_some_and(|job| job.id == id) {
+            self.reclaimer.job = None;
         }
         self.part(shared).counters.damaged_slabs.add(1);
         self.note_damage(Damaged { offset, lost: None });

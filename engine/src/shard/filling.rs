@@ -53,7 +53,7 @@ impl Shard {
         let filling = &mut owner.filling;
         let is_other_part = |filled: &Filled| filled.part.is_apart_from(part);
         if is_empty {
-            *filling = Filling { changes: owner.changes, ..Filling::default() };
+            *filling = Filling { changes: owner.log.changes, ..Filling::default() };
         } else if filling.copies.is_empty() || !filling.copies.iter().all(is_other_part) {
             *filling = Filling::default();
             return;
@@ -114,14 +114,14 @@ impl Owner {
     #[inline]
     pub(crate) fn note_copied(&mut self, mark: CopyMark, before: u64) {
         if self.filling.marks.has(mark) {
-            self.filling.changes += self.changes - before;
+            self.filling.changes += self.log.changes - before;
         }
     }
 
     /// Whether all records of `part` are known to have this mark.
     pub(crate) fn has_only_copied(&self, part: Part, mark: CopyMark) -> bool {
         let is_asked = |filled: &Filled| filled.part == part && filled.mark == mark;
-        self.filling.changes == self.changes && self.filling.copies.iter().any(is_asked)
+        self.filling.changes == self.log.changes && self.filling.copies.iter().any(is_asked)
     }
 
     /// Marks the copy with this mark as complete.

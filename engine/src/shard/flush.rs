@@ -14,11 +14,20 @@ use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 use crate::write::{Outcome, Status};
 
+/// The part of a flush that other nodes decide.
+#[derive(Default)]
+pub(super) struct FlushRules {
+    /// The primary executes delayed flushes, not this node.
+    is_replica: bool,
+    /// The version that the next flush deletes everything up to, if other nodes have agreed on it.
+    agreed: Option<Version>,
+}
+
 impl Shard {
     /// Sets whether this node is a replica. A replica leaves a delayed flush to its primary: a
     /// version made here could hide later writes of the primary.
     pub fn set_replica(&mut self, is_replica: bool) {
-        self.owner.is_replica = is_replica;
+        self.owner.flushes.is_replica = is_replica;
     }
 
     /// Makes the next flush of this shard delete everything up to exactly `version`, which other
@@ -29,8 +38,8 @@ impl Shard {
     pub fn agree_on_flush(&mut self, version: Version) -> Result<(), Version> {
         self.owner.observe_all(&self.shared);
         let latest = self.owner.clock.latest();
-        self.owner.agreed_flush = (latest <= version).then_some(version);
-        self.owner.agreed_flush.map(drop).ok_or(latest)
+        self.owner.flushes.agreed = (latest <= version).then_some(version);
+        self.owner.flushes.agreed.map(drop).ok_or(latest)
     }
 
     /// The time of the pending flush, if there is one.
@@ -45,7 +54,7 @@ impl Owner {
     /// [`Owner::keep_up`]).
     pub(super) fn flush(&mut self, shared: &Shared, at: Option<Seconds>, now: Now) -> Outcome {
         self.observe_all(shared);
-        let agreed = self.agreed_flush.take().filter(|agreed| *agreed >= self.clock.latest());
+        let agreed = self.flushes.agreed.take().filter(|agreed| *agreed >= self.clock.latest());
         let version = agreed.unwrap_or_else(|| self.clock.next(now.unix_millis));
         self.clock.observe(version);
         match at {
@@ -66,7 +75,7 @@ impl Owner {
     /// so before its next write.
     #[inline]
     pub(super) fn flush_if_due(&mut self, shared: &Shared, now: Now) {
-        if shared.pending_flush.is_due(now) && !self.is_replica {
+        if shared.pending_flush.is_due(now) && !self.flushes.is_replica {
             self.flush_pending(shared, now);
         }
     }
@@ -106,6 +115,6 @@ impl Owner {
         for part in &shared.shards {
             part.flushed.fetch_max(version.0, Ordering::AcqRel);
         }
-        self.sweep_at = 0;
+        self.reclaimer.search.restart();
     }
 }

@@ -5,6 +5,8 @@
 //! record is held until followers have read it, up to a limit. Beyond the limit it is released, and
 //! `forgotten` says which positions are too old to resume from.
 
+use std::collections::VecDeque;
+
 use crate::index::Place;
 use crate::limits::LOG_HOLD_PERCENT;
 use crate::record::{Draft, Location, RecordView, TOKEN_LATE, Touched};
@@ -14,12 +16,30 @@ use crate::slab::{Queue, Slab, SlabId};
 use crate::time::Now;
 use crate::version::Version;
 
+/// What a shard's log contains, and how far its followers have read it.
+#[derive(Default)]
+pub(crate) struct LogState {
+    /// Number of changes that were ever logged.
+    pub(crate) changes: u64,
+    /// Version of the last logged change of a record in place.
+    touched: Version,
+    /// The latest position that was returned; followers may have it.
+    pub(crate) given: Version,
+    /// All followers have read the log up to this version.
+    pub(super) followed: Option<Version>,
+    /// The highest version of a change that is no longer in the log.
+    forgotten: Version,
+    /// Dead slabs that followers need, oldest first, and their total bytes.
+    held: VecDeque<SlabId>,
+    held_bytes: u64,
+}
+
 impl Shard {
     /// The current position of the shard's log: every write so far has a version at or below it,
     /// and every later one a greater version. It does not change while the log is idle.
     pub fn position(&mut self) -> Version {
-        self.owner.given = self.owner.clock.latest();
-        self.owner.given
+        self.owner.log.given = self.owner.clock.latest();
+        self.owner.log.given
     }
 
     /// A position that nobody has reached yet. A follower that reaches it also has all records that
@@ -39,14 +59,14 @@ impl Shard {
     /// The version of the last touch. Touches change earlier records in place, so a follower that
     /// has read some of those records may already have part of the changes up to here.
     pub fn touched(&self) -> Version {
-        self.owner.touched
+        self.owner.log.touched
     }
 
     /// Number of changes ever written to the log: values, tombstones and touches. A follower lacks
     /// at most the difference of two such counts, minus what was overwritten in between.
     #[inline]
     pub fn changes(&self) -> u64 {
-        self.owner.changes
+        self.owner.log.changes
     }
 
     /// Makes every later version of this shard greater than `version`, as when the node takes over
@@ -59,7 +79,7 @@ impl Shard {
     /// [`LogCursor::followed`](crate::LogCursor::followed) that they have acknowledged. `None`:
     /// there are no followers. Costs a check of each held slab.
     pub fn set_followed(&mut self, followed: Option<Version>) {
-        self.owner.followed = followed;
+        self.owner.log.followed = followed;
         self.owner.release_held(&self.shared, |slab| {
             followed.is_none_or(|followed| slab.lost_max <= followed)
         });
@@ -69,7 +89,7 @@ impl Shard {
     /// one of that key: a touch, a tombstone, or a value that was evicted or has expired. A
     /// follower below this version may have outdated records and needs a full copy.
     pub fn forgotten(&self) -> Version {
-        self.owner.forgotten
+        self.owner.log.forgotten
     }
 
     /// The version up to which all records are flushed, the same for all shards of a node.
@@ -87,14 +107,14 @@ impl Shard {
 impl Owner {
     /// Records that the log does not contain a change of this version.
     pub(crate) fn forget(&mut self, version: Version) {
-        self.forgotten = self.forgotten.max(version);
+        self.log.forgotten = self.log.forgotten.max(version);
     }
 
     /// Invalidates all positions returned so far, so that followers need a full copy.
     pub(crate) fn invalidate_positions(&mut self) {
         self.clock.next(0);
         self.forget(self.clock.latest());
-        self.given = Version::ZERO;
+        self.log.given = Version::ZERO;
     }
 
     /// Appends a record that only followers of the log need. It is dead from the start and has no
@@ -106,7 +126,7 @@ impl Owner {
         let Some(location) = self.append(shared, draft, Queue::Small, now, most) else {
             return self.forget(draft.version);
         };
-        self.changes += 1;
+        self.log.changes += 1;
         let id = self.slab_of(shared, location);
         let slab = self.slabs.get_mut(id);
         slab.records -= 1;
@@ -119,8 +139,12 @@ impl Owner {
         if !shared.options.log_changes {
             return;
         }
-        self.touched = self.clock.next(now.unix_millis);
-        self.append_dead(shared, &Draft::touch(self.touched, key, &touched.to_bytes(), now), now);
+        self.log.touched = self.clock.next(now.unix_millis);
+        self.append_dead(
+            shared,
+            &Draft::touch(self.log.touched, key, &touched.to_bytes(), now),
+            now,
+        );
     }
 
     /// Records that a record was removed without a successor.
@@ -141,45 +165,46 @@ impl Owner {
 
     /// Whether followers still need a dead slab.
     pub(super) fn is_needed(&self, id: SlabId) -> bool {
-        self.followed.is_some_and(|followed| self.slabs.get(id).lost_max > followed)
+        self.log.followed.is_some_and(|followed| self.slabs.get(id).lost_max > followed)
     }
 
     /// Holds a dead slab for followers. Releases the oldest ones if they exceed their limit.
     pub(super) fn hold(&mut self, shared: &Shared, id: SlabId) {
-        self.held_bytes += self.slabs.get(id).cost(shared.slab_bytes);
+        self.log.held_bytes += self.slabs.get(id).cost(shared.slab_bytes);
         self.slabs.hold(id);
-        self.held.push_back(id);
-        while self.held_bytes > shared.share_bytes() * LOG_HOLD_PERCENT / 100 {
-            let oldest = self.held.pop_front().expect("held bytes belong to a slab in the list");
+        self.log.held.push_back(id);
+        while self.log.held_bytes > shared.share_bytes() * LOG_HOLD_PERCENT / 100 {
+            let oldest =
+                self.log.held.pop_front().expect("held bytes belong to a slab in the list");
             self.release(shared, oldest);
         }
     }
 
     /// Releases all held slabs because their memory is needed. Returns false if there were none.
     pub(super) fn release_all(&mut self, shared: &Shared) -> bool {
-        let is_held = !self.held.is_empty();
+        let is_held = !self.log.held.is_empty();
         self.release_held(shared, |_| true);
         is_held
     }
 
     fn release_held(&mut self, shared: &Shared, is_released: impl Fn(&Slab) -> bool) {
-        if self.held.is_empty() {
+        if self.log.held.is_empty() {
             return;
         }
-        for id in std::mem::take(&mut self.held) {
+        for id in std::mem::take(&mut self.log.held) {
             if is_released(self.slabs.get(id)) {
                 self.release(shared, id);
             } else {
-                self.held.push_back(id);
+                self.log.held.push_back(id);
             }
         }
     }
 
     /// Retires a dead slab even if followers need it.
     pub(super) fn give_up(&mut self, shared: &Shared, id: SlabId) {
-        match self.held.iter().position(|held| *held == id) {
+        match self.log.held.iter().position(|held| *held == id) {
             Some(at) => {
-                self.held.remove(at);
+                self.log.held.remove(at);
                 self.release(shared, id);
             }
             None => self.retire(shared, id),
@@ -187,7 +212,7 @@ impl Owner {
     }
 
     fn release(&mut self, shared: &Shared, id: SlabId) {
-        self.held_bytes -= self.slabs.get(id).cost(shared.slab_bytes);
+        self.log.held_bytes -= self.slabs.get(id).cost(shared.slab_bytes);
         self.retire(shared, id);
     }
 

@@ -1,6 +1,7 @@
 //! Growth of a shard's index, in steps that writes and turns pay for.
 
-use super::{Owner, Waiting};
+use super::Owner;
+use super::retired::Retired;
 use crate::index::growth::Growth;
 use crate::record::{Location, RecordView};
 use crate::shared::Shared;
@@ -55,7 +56,7 @@ impl Owner {
         }
         if let Growth::Complete { table, bytes } = growth {
             shared.pool.retire_table(bytes);
-            self.waiting.push_back((shared.turns.retire(), Waiting::OlderTable { table, bytes }));
+            self.retired.push(shared, Retired::OlderTable { table, bytes });
         }
         growth != Growth::Blocked
     }

@@ -87,7 +87,7 @@ impl Shard {
                 mode.expiry(draft.expiry, now)
             }
         };
-        let changes = owner.changes;
+        let changes = owner.log.changes;
         let installed = match draft.kind {
             RecordKind::Flush => owner.install_flush(shared, &draft, mode)?,
             RecordKind::Touch => owner.install_touch(shared, &draft, mode, now)?,
@@ -143,7 +143,7 @@ impl Owner {
         }
         let draft = &Draft {
             token: draft.token
-                | if draft.version <= self.given.max(mode.known) { TOKEN_LATE } else { 0 }
+                | if draft.version <= self.log.given.max(mode.known) { TOKEN_LATE } else { 0 }
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft

@@ -48,7 +48,7 @@ impl Shard {
         owner.clock.observe(saved.position.max(saved.flushed));
         owner.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
-        owner.prices = Prices::from_words(saved.prices);
+        owner.reclaimer.prices = Prices::from_words(saved.prices);
         owner.begin_after(saved.position);
         owner.part(shared).index.populate();
         let mut adopted = Loaded::default();
@@ -159,7 +159,7 @@ impl Owner {
     /// Followers of a previous shard may have any position up to its last one, and it is unknown
     /// what its log had lost.
     fn begin_after(&mut self, position: Version) {
-        self.given = position;
+        self.log.given = position;
         self.forget(position);
         self.marks = Marks::ALL;
     }

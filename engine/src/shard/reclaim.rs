@@ -11,12 +11,15 @@ use std::sync::atomic::Ordering;
 use crate::expiry::ExpirySpan;
 use crate::hash::KeyHash;
 use crate::index::Place;
-use crate::limits::EVICTED_MAX;
 use crate::reader::{RecordState, state};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
 };
-use crate::shard::{Evicted, Owner, RemovalCause};
+use crate::shard::Owner;
+use crate::shard::append::Rounds;
+use crate::shard::balance::Balance;
+use crate::shard::price::Prices;
+use crate::shard::search::SlabSearch;
 use crate::shared::Shared;
 use crate::slab::{Queue, SlabId, State};
 use crate::time::{Expiry, Now};
@@ -36,10 +39,6 @@ const RECORDS_PER_TURN: usize = 256;
 const RECORDS_PER_TURN_IN_DEBT: usize = 2048;
 /// Records whose index buckets are prefetched together.
 pub(super) const BATCH: usize = 16;
-/// Slabs that one search for expired or sparse ones checks.
-const SWEEP_SLABS: usize = 64;
-/// A slab is sparse if less than one in this many of its bytes is alive.
-const SPARSE_SHARE: u64 = 4;
 
 /// The records of a slab cannot be walked because a length is corrupted.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +70,19 @@ pub(crate) struct Job {
     in_use: u64,
 }
 
+/// The state of expiry, cleaning and eviction.
+#[derive(Default)]
+pub(super) struct Reclaimer {
+    /// The slab that is currently swept, cleaned or evicted.
+    pub job: Option<Job>,
+    pub search: SlabSearch,
+    /// The credit that records pay to stay.
+    pub prices: Prices,
+    /// How memory is divided between the two eviction queues.
+    pub balance: Balance,
+    pub rounds: Rounds,
+}
+
 impl Owner {
     /// Reclaims some records for a write while memory is short. Only shards above their share of
     /// the memory do so: otherwise the shard with the most misses and writes would evict the most,
@@ -91,13 +103,14 @@ impl Owner {
         if self.evict_in_background(shared, now) {
             return true;
         }
-        if self.job.is_none() {
-            self.job = self.find_expired(shared, now).or_else(|| self.find_sparse(shared));
+        if self.reclaimer.job.is_none() {
+            self.reclaimer.job =
+                self.find_expired(shared, now).or_else(|| self.find_sparse(shared));
         }
-        if self.job.is_some() {
+        if self.reclaimer.job.is_some() {
             self.step(shared, now, RECORDS_PER_TURN, false);
         }
-        self.job.is_some()
+        self.reclaimer.job.is_some()
     }
 
     /// Evicts if this shard has to. Shards above their share come first.
@@ -121,63 +134,37 @@ impl Owner {
         records: usize,
         force: bool,
     ) -> bool {
-        if self.job.is_none() {
-            self.job = self.find_expired(shared, now).or_else(|| self.choose(shared));
+        if self.reclaimer.job.is_none() {
+            self.reclaimer.job = self.find_expired(shared, now).or_else(|| self.choose(shared));
         }
-        if self.job.is_none() {
+        if self.reclaimer.job.is_none() {
             return false;
         }
-        let cleaned =
-            self.job.as_ref().filter(|job| job.purpose == Purpose::Clean).map(|job| job.id);
+        let cleaned = self
+            .reclaimer
+            .job
+            .as_ref()
+            .filter(|job| job.purpose == Purpose::Clean)
+            .map(|job| job.id);
         self.step(shared, now, records, force);
         // If cleaning found no memory, it has left a slab with live records: nothing can be freed.
         let has_given_up = |id| {
             let slab = self.slabs.get(id);
-            self.job.is_none() && slab.state == State::Sealed && slab.records > 0
+            self.reclaimer.job.is_none() && slab.state == State::Sealed && slab.records > 0
         };
         !cleaned.is_some_and(has_given_up)
     }
 
-    /// Searches some slabs for one whose records have expired, all or about half of them. Passes
-    /// over all slabs once per second of the coarse clock, because nothing expires in between.
     fn find_expired(&mut self, shared: &Shared, now: Now) -> Option<Job> {
-        if self.swept != now.seconds && self.sweep_at >= self.slabs.len() {
-            self.swept = now.seconds;
-            self.sweep_at = 0;
-        }
         let flushed = self.flushed(shared);
-        let end = self.slabs.len().min(self.sweep_at + SWEEP_SLABS);
-        while self.sweep_at < end {
-            self.sweep_at += 1;
-            let Some((id, slab)) = self.slabs.at(self.sweep_at - 1) else { continue };
-            let is_over = slab.version_max <= flushed || slab.expiry.is_past(now);
-            if slab.filled == 0 || !(is_over || slab.expiry.is_worth_sweeping(now)) {
-                continue;
-            }
-            if slab.state == State::Open {
-                let (queue, class) = (slab.queue, slab.class);
-                self.slabs.seal(queue, class);
-            }
-            return Some(Job::new(id, Purpose::Sweep));
-        }
-        None
+        let id = self.reclaimer.search.next_expired(&mut self.slabs, flushed, now)?;
+        Some(Job::new(id, Purpose::Sweep))
     }
 
-    /// Searches some slabs for a sparse one while less than half of the shard's memory is alive. So
-    /// a shard returns unused memory even if there is no shortage, and cleaning copies at most a
-    /// third of what it frees.
     fn find_sparse(&mut self, shared: &Shared) -> Option<Job> {
-        let live = self.part(shared).counters.bytes.value();
-        if self.slabs.committed() <= 2 * live {
-            return None;
-        }
-        (0..self.slabs.len().min(SWEEP_SLABS)).find_map(|_| {
-            self.sparse_at = (self.sparse_at + 1) % self.slabs.len();
-            let (id, slab) = self.slabs.at(self.sparse_at)?;
-            let is_sparse = slab.live * SPARSE_SHARE < slab.filled;
-            (slab.state == State::Sealed && !slab.is_run() && is_sparse)
-                .then(|| Job::new(id, Purpose::Clean))
-        })
+        let live_bytes = self.part(shared).counters.bytes.value();
+        let id = self.reclaimer.search.next_sparse(&self.slabs, live_bytes)?;
+        Some(Job::new(id, Purpose::Clean))
     }
 
     /// Chooses a slab to clean or to evict from.
@@ -193,7 +180,8 @@ impl Owner {
             return None;
         }
         let misses = &self.part(shared).ghost_misses;
-        let first = self.balance.choose(misses, self.index.keys(), self.slabs.small_share());
+        let first =
+            self.reclaimer.balance.choose(misses, self.index.keys(), self.slabs.small_share());
         let other = if first == Queue::Small { Queue::Main } else { Queue::Small };
         let id = self
             .oldest(shared, first)
@@ -229,7 +217,7 @@ impl Owner {
     /// record, the same step ends the job, so that evicting a large value frees its memory.
     fn step(&mut self, shared: &Shared, now: Now, records: usize, force: bool) {
         let mut left = records;
-        while let Some(job) = &self.job {
+        while let Some(job) = &self.reclaimer.job {
             let (id, from) = (job.id, job.offset);
             let slab = self.slabs.get(id);
             if from >= slab.filled || slab.records == 0 {
@@ -245,14 +233,14 @@ impl Owner {
                 return self.mark_corrupt(shared, id, start + from);
             };
             for location in batch.into_iter().flatten() {
-                if self.job.is_none() {
+                if self.reclaimer.job.is_none() {
                     return;
                 }
                 self.decide(shared, location, now, force);
                 left = left.saturating_sub(1);
             }
             left = left.saturating_sub(((to - from) / BYTES_PER_RECORD) as usize);
-            if let Some(job) = &mut self.job {
+            if let Some(job) = &mut self.reclaimer.job {
                 job.offset = to;
             }
         }
@@ -291,7 +279,7 @@ impl Owner {
     /// Accounts for a record's new expiry in its slab, and in a sweep of that slab.
     pub(crate) fn widen_expiry(&mut self, id: SlabId, expiry: Expiry) {
         self.slabs.get_mut(id).expiry.include(expiry);
-        if let Some(job) = self.job.as_mut().filter(|job| job.id == id) {
+        if let Some(job) = self.reclaimer.job.as_mut().filter(|job| job.id == id) {
             job.stays.include(expiry);
         }
     }
@@ -304,7 +292,7 @@ impl Owner {
             return;
         };
         let state = state(view, self.flushed(shared), now);
-        let job = self.job.as_mut().expect("records are only checked during a job");
+        let job = self.reclaimer.job.as_mut().expect("records are only checked during a job");
         match (state, job.purpose) {
             (RecordState::Expired | RecordState::Flushed, _) => {
                 self.count_reclaimed(shared, view);
@@ -332,25 +320,28 @@ impl Owner {
     ) {
         let view = RecordView::at(&shared.arena, place.location);
         let queue = self.slabs.get(self.slab_of(shared, place.location)).queue.base();
-        let price = self.prices.price(view.total() as u64);
-        let factor = if queue == Queue::Small { self.balance.promotion_factor() } else { 1.0 };
+        let price = self.reclaimer.prices.price(view.total() as u64);
+        let factor =
+            if queue == Queue::Small { self.reclaimer.balance.promotion_factor() } else { 1.0 };
         let stays_with = match force {
             true => None,
             false if self.is_tombstone_needed(shared, view) => Some(view.access()),
-            false if !self.prices.is_covered(view.credit(), price, factor) => None,
-            false => {
-                self.prices.pay(view.credit(), price).map(|left| with_credit(view.access(), left))
-            }
+            false if !self.reclaimer.prices.is_covered(view.credit(), price, factor) => None,
+            false => self
+                .reclaimer
+                .prices
+                .pay(view.credit(), price)
+                .map(|left| with_credit(view.access(), left)),
         };
         if let Some(access) = stays_with {
-            let job = self.job.as_mut().expect("records are only checked during a job");
+            let job = self.reclaimer.job.as_mut().expect("records are only checked during a job");
             job.kept += view.total() as u64;
             if view.credit() > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS {
                 job.in_use += view.total() as u64;
             }
             return self.carry(shared, place, Queue::Main, access, now);
         }
-        self.balance.count_eviction(queue);
+        self.reclaimer.balance.count_eviction(queue);
         self.index.remember_ghost(&self.part(shared).index, hash, queue);
         self.evict_record(shared, hash, place, now);
     }
@@ -358,38 +349,6 @@ impl Owner {
     fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
         self.note_eviction(shared, hash, place.location, now);
         self.end(shared, place, now);
-    }
-
-    /// Counts the eviction of a live record and reports it to observers. Tombstones do not count.
-    pub(super) fn note_eviction(
-        &mut self,
-        shared: &Shared,
-        hash: KeyHash,
-        location: Location,
-        now: Now,
-    ) {
-        let view = RecordView::at(&shared.arena, location);
-        if view.kind() == RecordKind::Tombstone {
-            return self.remember_removal(shared, hash, view, now);
-        }
-        self.removals.push(hash, RemovalCause::Evicted, now.wall);
-        let counters = &self.part(shared).counters;
-        counters.evictions.add(1);
-        let age = view.idle_seconds(now.seconds);
-        counters.evicted_idle_seconds.set(age.into());
-        counters.eviction_ages.record(age);
-        if !view.fetched() {
-            counters.evicted_unfetched.add(1);
-        }
-        if let Some(evicted) = self.evicted.as_mut().filter(|evicted| evicted.len() < EVICTED_MAX) {
-            evicted.push(Evicted {
-                key: view.key().into(),
-                fetched: view.fetched(),
-                expiry: view.expiry(),
-                idle_seconds: view.idle_seconds(now.seconds),
-                value_bytes: view.value().len(),
-            });
-        }
     }
 
     /// Keeps a live record by copying it to the end of a queue. It is lost only if even the
@@ -418,7 +377,7 @@ impl Owner {
                 }
             }
             false if shared.options.evictions => self.evict_record(shared, view.hash(), place, now),
-            false => self.job = None,
+            false => self.reclaimer.job = None,
         }
     }
 
@@ -448,7 +407,7 @@ impl Owner {
     }
 
     fn end_job(&mut self, shared: &Shared) {
-        let Some(job) = self.job.take() else { return };
+        let Some(job) = self.reclaimer.job.take() else { return };
         let slab = self.slabs.get_mut(job.id);
         let may_stay = match job.purpose {
             Purpose::Sweep => !job.stays.is_empty(),
@@ -465,9 +424,9 @@ impl Owner {
         // A run has only one record, so it says nothing about prices.
         let (is_dead, filled, queue) = (slab.records == 0, slab.filled, slab.queue);
         if job.purpose == Purpose::Evict && !slab.is_run() {
-            self.prices.end_walk(job.kept, filled);
+            self.reclaimer.prices.end_walk(job.kept, filled);
             if queue == Queue::Main {
-                self.balance.end_main_walk(job.in_use, filled, self.slabs.small_share());
+                self.reclaimer.balance.end_main_walk(job.in_use, filled, self.slabs.small_share());
             }
         }
         if is_dead && job.purpose == Purpose::Clean {

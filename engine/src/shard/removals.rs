@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 
 use crate::hash::KeyHash;
-use crate::limits::{BYTES_PER_REMOVAL, REMOVALS_MAX, REMOVALS_MIN};
+use crate::limits::{BYTES_PER_REMOVAL, EVICTED_MAX, REMOVALS_MAX, REMOVALS_MIN};
 use crate::reader::{RecordRef, RecordState, state};
-use crate::record::{RecordKind, RecordView, TOKEN_EVICTED};
+use crate::record::{Location, RecordKind, RecordView, TOKEN_EVICTED};
 use crate::shard::{Owner, Shard};
 use crate::shared::{EngineOptions, Shared};
-use crate::time::{Now, Seconds};
+use crate::time::{Expiry, Now, Seconds};
 
 /// Why a record no longer exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,8 +48,28 @@ pub enum KeyHistory<'s> {
     },
 }
 
-/// The latest removals of a shard, the oldest first. Its memory is only touched as it fills.
-pub(super) struct Removals(VecDeque<Removal>);
+/// A live record that was evicted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Evicted {
+    /// The key.
+    pub key: Box<[u8]>,
+    /// Whether it was fetched since it was stored.
+    pub fetched: bool,
+    /// When it would have expired.
+    pub expiry: Expiry,
+    /// Seconds since its last access.
+    pub idle_seconds: u32,
+    /// Length of its value in bytes.
+    pub value_bytes: usize,
+}
+
+/// The latest removals of a shard.
+pub(super) struct Removals {
+    /// The oldest first. Its memory is only touched as it fills.
+    ring: VecDeque<Removal>,
+    /// Records evicted since the last [`Shard::take_evicted`]; `None` if they are not collected.
+    evicted: Option<Vec<Evicted>>,
+}
 
 struct Removal {
     /// The key's fingerprint, and the cause in the bits of `CAUSE_MASK`.
@@ -62,25 +82,26 @@ const CAUSE_MASK: u32 = 3;
 impl Removals {
     pub(super) fn new(options: &EngineOptions) -> Self {
         let wanted = options.memory_bytes / u64::from(options.shards) / BYTES_PER_REMOVAL;
-        Self(VecDeque::with_capacity(wanted.clamp(REMOVALS_MIN, REMOVALS_MAX) as usize))
+        let ring = VecDeque::with_capacity(wanted.clamp(REMOVALS_MIN, REMOVALS_MAX) as usize);
+        Self { ring, evicted: None }
     }
 
     /// Remembers a removal at the Unix time `at`. Never allocates.
     #[inline]
     pub(super) fn push(&mut self, hash: KeyHash, cause: RemovalCause, at: Seconds) {
         if self.is_full() {
-            self.0.pop_front();
+            self.ring.pop_front();
         }
-        self.0.push_back(Removal { word: fingerprint(hash) | cause as u32, at });
+        self.ring.push_back(Removal { word: fingerprint(hash) | cause as u32, at });
     }
 
     fn is_full(&self) -> bool {
-        self.0.len() == self.0.capacity()
+        self.ring.len() == self.ring.capacity()
     }
 
     fn latest(&self, hash: KeyHash) -> Option<(RemovalCause, Seconds)> {
         use RemovalCause::{Deleted, Evicted, Expired, Flushed};
-        let found = self.0.iter().rfind(|one| one.word & !CAUSE_MASK == fingerprint(hash))?;
+        let found = self.ring.iter().rfind(|one| one.word & !CAUSE_MASK == fingerprint(hash))?;
         Some(([Deleted, Expired, Evicted, Flushed][(found.word & CAUSE_MASK) as usize], found.at))
     }
 }
@@ -90,6 +111,19 @@ fn fingerprint(hash: KeyHash) -> u32 {
 }
 
 impl Shard {
+    /// Turns the collection of evicted records for [`Shard::take_evicted`] on or off.
+    pub fn remember_evicted(&mut self, on: bool) {
+        if on != self.owner.removals.evicted.is_some() {
+            self.owner.removals.evicted = on.then(Vec::new);
+        }
+    }
+
+    /// Returns the records evicted since the last call, at most
+    /// [`EVICTED_MAX`].
+    pub fn take_evicted(&mut self) -> Vec<Evicted> {
+        self.owner.removals.evicted.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
     /// Tells what happened to a key of this shard. It does not count as an access. Cost: a scan of
     /// at most 2 MiB.
     pub fn history(&self, key: &[u8], now: Now) -> KeyHistory<'_> {
@@ -109,12 +143,46 @@ impl Shard {
             None if owner.part(shared).index.find_ghost(hash).is_some() => {
                 KeyHistory::Removed { cause: RemovalCause::Evicted, at: None }
             }
-            None => KeyHistory::Unknown { remembered: owner.removals.0.len() },
+            None => KeyHistory::Unknown { remembered: owner.removals.ring.len() },
         }
     }
 }
 
 impl Owner {
+    /// Counts the eviction of a live record and reports it to observers. Tombstones do not count.
+    pub(super) fn note_eviction(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        location: Location,
+        now: Now,
+    ) {
+        let view = RecordView::at(&shared.arena, location);
+        if view.kind() == RecordKind::Tombstone {
+            return self.remember_removal(shared, hash, view, now);
+        }
+        self.removals.push(hash, RemovalCause::Evicted, now.wall);
+        let counters = &self.part(shared).counters;
+        counters.evictions.add(1);
+        let age = view.idle_seconds(now.seconds);
+        counters.evicted_idle_seconds.set(age.into());
+        counters.eviction_ages.record(age);
+        if !view.fetched() {
+            counters.evicted_unfetched.add(1);
+        }
+        if let Some(evicted) =
+            self.removals.evicted.as_mut().filter(|evicted| evicted.len() < EVICTED_MAX)
+        {
+            evicted.push(Evicted {
+                key: view.key().into(),
+                fetched: view.fetched(),
+                expiry: view.expiry(),
+                idle_seconds: view.idle_seconds(now.seconds),
+                value_bytes: view.value().len(),
+            });
+        }
+    }
+
     /// Remembers a tombstone, or an expired or flushed record, that is about to leave the index.
     pub(super) fn remember_removal(
         &mut self,

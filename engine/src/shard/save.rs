@@ -31,7 +31,7 @@ impl Shard {
             position: owner.clock.latest(),
             flushed: owner.flushed(shared),
             flush_at: shared.pending_flush.get().map(|(_, at)| Seconds(at.to_bits())),
-            prices: owner.prices.to_words(),
+            prices: owner.reclaimer.prices.to_words(),
             slabs,
         }
     }
@@ -40,9 +40,9 @@ impl Shard {
 impl Owner {
     /// Aborts the current job and releases all retired memory: there are no readers to wait for.
     fn release_dead_slabs(&mut self, shared: &Shared) {
-        self.job = None;
+        self.reclaimer.job = None;
         self.slabs.seal_moved();
-        self.followed = None;
+        self.log.followed = None;
         self.release_all(shared);
         let dead: Vec<SlabId> = self.slabs.iter().map(|(id, _)| id).collect();
         dead.into_iter().for_each(|id| self.retire_if_dead(shared, id));

@@ -1,0 +1,70 @@
+//! Finds slabs whose memory can be reclaimed without evicting a record.
+
+use crate::slab::{SlabId, Slabs, State};
+use crate::time::{Now, Seconds};
+use crate::version::Version;
+
+/// Slabs that one search for expired or sparse ones checks.
+const SWEEP_SLABS: usize = 64;
+/// A slab is sparse if less than one in this many of its bytes is alive.
+const SPARSE_SHARE: u64 = 4;
+
+/// Two cursors in the slab table. Each call checks at most [`SWEEP_SLABS`] slabs.
+#[derive(Default)]
+pub(super) struct SlabSearch {
+    expired_at: usize,
+    sparse_at: usize,
+    /// The second in which the current search for expired slabs began.
+    began: Seconds,
+}
+
+impl SlabSearch {
+    /// Restarts the search for expired slabs, because a flush has affected all of them.
+    pub fn restart(&mut self) {
+        self.expired_at = 0;
+    }
+
+    /// Finds and seals a slab whose records have expired, all or about half of them. Passes over
+    /// all slabs once per second of the coarse clock, because nothing expires in between.
+    pub fn next_expired(
+        &mut self,
+        slabs: &mut Slabs,
+        flushed: Version,
+        now: Now,
+    ) -> Option<SlabId> {
+        if self.began != now.seconds && self.expired_at >= slabs.len() {
+            self.began = now.seconds;
+            self.restart();
+        }
+        let end = slabs.len().min(self.expired_at + SWEEP_SLABS);
+        while self.expired_at < end {
+            self.expired_at += 1;
+            let Some((id, slab)) = slabs.at(self.expired_at - 1) else { continue };
+            let has_expired = slab.version_max <= flushed || slab.expiry.is_past(now);
+            if slab.filled == 0 || !(has_expired || slab.expiry.is_worth_sweeping(now)) {
+                continue;
+            }
+            if slab.state == State::Open {
+                let (queue, class) = (slab.queue, slab.class);
+                slabs.seal(queue, class);
+            }
+            return Some(id);
+        }
+        None
+    }
+
+    /// Finds a sparse slab while less than half of the shard's memory is alive. So a shard returns
+    /// unused memory even if there is no shortage, and cleaning copies at most a third of what it
+    /// frees.
+    pub fn next_sparse(&mut self, slabs: &Slabs, live_bytes: u64) -> Option<SlabId> {
+        if slabs.committed() <= 2 * live_bytes {
+            return None;
+        }
+        (0..slabs.len().min(SWEEP_SLABS)).find_map(|_| {
+            self.sparse_at = (self.sparse_at + 1) % slabs.len();
+            let (id, slab) = slabs.at(self.sparse_at)?;
+            let is_sparse = slab.live * SPARSE_SHARE < slab.filled;
+            (slab.state == State::Sealed && !slab.is_run() && is_sparse).then_some(id)
+        })
+    }
+}
