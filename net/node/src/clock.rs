@@ -106,7 +106,7 @@ impl Clock {
         if step.unsigned_abs() >= CLOCK_STEP_MILLIS_MIN
             || self.trial_since.load(Ordering::Relaxed) != 0
         {
-            wall_offset = self.judge_step(time, step, monotonic);
+            wall_offset = self.handle_step(time, step, monotonic);
         }
         let steady = monotonic.saturating_add_signed(self.steady_offset.load(Ordering::Relaxed));
         Now::of_clocks(steady, monotonic.saturating_add_signed(wall_offset))
@@ -115,7 +115,7 @@ impl Clock {
     /// Handles a step of the system's clock. Returns the wall clock's new offset. `monotonic` is
     /// the time as `debugtime` shows it, so that tests can end a trial.
     #[cold]
-    fn judge_step(&self, time: SystemTime, step: i64, monotonic: u64) -> i64 {
+    fn handle_step(&self, time: SystemTime, step: i64, monotonic: u64) -> i64 {
         let present = self.wall_offset.load(Ordering::Relaxed);
         if step.unsigned_abs() < CLOCK_STEP_MILLIS_MIN {
             self.trial_since.store(0, Ordering::Relaxed);

@@ -21,6 +21,8 @@ mod sending;
 mod serving;
 mod sleeping;
 mod spin;
+mod stopping;
+mod table;
 mod tls;
 mod uploads;
 mod upstream;
@@ -35,33 +37,31 @@ use std::time::{Duration, Instant};
 use ringcache_engine::{KeyHash, Reader, Shard, ShardId};
 use ringcache_protocol::observe::events::Reason;
 use ringcache_protocol::wire::peek;
-use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Completion, Driver, Received, UnsupportedMachine};
 use ringcache_uring::wakers::Wakers;
 
 use crate::limits::MESH_QUEUE_MESSAGES;
 use crate::mesh::Message;
 use crate::node::Node;
-use crate::tasks::{Task, WorkerQueue};
-use crate::tls::options::Encryption;
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
-use connections::{Connections, Phase, SpareOutputs};
+use connections::{Connections, SpareOutputs};
 use datagrams::DatagramServer;
+use fairness::Schedule;
 use forwarding::Forwarding;
-use handshakes::{AcceptedQueue, HandshakeQueue};
+use handshakes::HandshakeQueue;
 use latency::LatencySampler;
 use links::Links;
 use local::Local;
 use memory::MemoryAccount;
-use message::{WorkerInbox, WorkerMeshEnd, WorkerMessage, WorkerRequest};
+use message::{WorkerInbox, WorkerMeshEnd, WorkerMessage};
+pub use running::ThreadQueues;
 use spin::Spin;
+use stopping::Shutdown;
 use upstream::WorkerUpstream;
 
-/// Time limit for the last replies when the node stops.
-const STOP_TIME_MAX: Duration = Duration::from_secs(5);
-/// Time limit for sending the last writes to replicas when the node stops.
-const STOP_TIME_OF_LINKS: Duration = Duration::from_secs(1);
+/// Maximum delay of the coarse clock, in milliseconds.
+const CLOCK_STEP_MILLIS: u64 = 5;
 /// How many completions ahead the index bucket of a read is prefetched.
 const BUCKET_PREFETCH_DISTANCE: usize = 8;
 /// How many completions ahead the record of a read is prefetched.
@@ -85,12 +85,8 @@ pub struct WorkerInit {
     pub listeners: Vec<Listener>,
     /// Queue to the handshake thread, for accepted connections with TLS.
     pub handshake_queue: Option<HandshakeQueue>,
-    /// Queue of this worker's TLS connections, with their handshakes completed.
-    pub exit: Option<AcceptedQueue>,
-    /// Tasks from other threads.
-    pub tasks: WorkerQueue<Task>,
-    /// Links and other requests from other threads.
-    pub requests: WorkerQueue<WorkerRequest>,
+    /// Work from other threads.
+    pub queues: ThreadQueues,
 }
 
 /// An io_uring ring, and the UDP sockets that it receives from.
@@ -103,44 +99,38 @@ pub struct Prepared {
 /// until the node stops.
 pub struct Worker {
     local: Local,
+
+    // Sources of work.
     driver: Driver,
+    /// Completions taken from the ring but not yet handled.
+    completions: VecDeque<Completion>,
     inbox: WorkerInbox,
+    queues: ThreadQueues,
     wakers: Arc<Wakers>,
-    connections: Connections,
-    spare: SpareOutputs,
+
+    // Clients.
     acceptor: Option<Acceptor>,
+    connections: Connections,
+    schedule: Schedule,
+    spare: SpareOutputs,
+    holdings: MemoryAccount,
+    latency: LatencySampler,
+    /// With `-U`.
+    datagrams: Option<Box<DatagramServer>>,
+
+    // Other servers.
     /// Replication links, if the node replicates.
     links: Option<Box<Links>>,
     /// With `--warm-from`.
     upstream: Option<Box<WorkerUpstream>>,
     /// With `--cluster`.
     forwarding: Option<Box<Forwarding>>,
-    /// With `-U`.
-    datagrams: Option<Box<DatagramServer>>,
-    handshake_queue: Option<HandshakeQueue>,
-    exit: Option<AcceptedQueue>,
-    tasks: WorkerQueue<Task>,
-    requests: WorkerQueue<WorkerRequest>,
-    /// Completions taken from the ring but not yet handled.
-    completions: VecDeque<Completion>,
-    unsent: Vec<ConnectionId>,
-    /// Sessions to resume in the next turn.
-    resume: Vec<ConnectionId>,
-    /// Work done in this turn for clients with much of it: see `fairness.rs`.
-    turn_work: usize,
-    holdings: MemoryAccount,
-    latency: LatencySampler,
+
     /// Busy polling before sleep (`--spin-us`).
     spin: Spin,
-    /// Connections that stream events.
-    watching: Vec<ConnectionId>,
-    maintains: bool,
     /// The second in which `run_periodic` last ran.
     ran_periodic: u32,
-    stopping: bool,
-    stop_deadline: Option<Instant>,
-    /// Whether `node.draining` no longer counts this worker.
-    drained: bool,
+    shutdown: Option<Shutdown>,
 }
 
 impl Worker {
@@ -157,45 +147,37 @@ impl Worker {
     }
 
     /// Creates the worker. Call it on the thread that called [`Worker::prepare`].
-    pub fn new(seed: WorkerInit, prepared: Prepared) -> Self {
-        let number = seed.shard.id().0;
+    pub fn new(init: WorkerInit, prepared: Prepared) -> Self {
+        let number = init.shard.id().0;
         let Prepared { driver, datagrams } = prepared;
-        seed.wakers.open(number, driver.ring());
-        let spin = Spin::new(Duration::from_micros(u64::from(seed.node.config.spin_us)));
-        let upstream = WorkerUpstream::of(&seed.node);
+        init.wakers.open(number, driver.ring());
+        let spin = Spin::new(Duration::from_micros(u64::from(init.node.config.spin_us)));
+        let upstream = WorkerUpstream::of(&init.node);
         let links =
-            seed.node.replication.clone().map(|replication| Box::new(Links::new(replication)));
-        let local = Local::new(number, seed.node, seed.shard, seed.reader, seed.mesh.outbox);
+            init.node.replication.clone().map(|replication| Box::new(Links::new(replication)));
+        let local = Local::new(number, init.node, init.shard, init.reader, init.mesh.outbox);
         let now = local.now;
         Self {
-            acceptor: (!seed.listeners.is_empty()).then(|| Acceptor::new(seed.listeners)),
-            handshake_queue: seed.handshake_queue,
-            exit: seed.exit,
-            tasks: seed.tasks,
-            requests: seed.requests,
+            acceptor: (!init.listeners.is_empty())
+                .then(|| Acceptor::new(init.listeners, init.handshake_queue)),
+            queues: init.queues,
             forwarding: local.cluster.as_ref().map(|_| Box::default()),
             local,
             links,
             upstream,
             driver,
             datagrams,
-            inbox: seed.mesh.inbox,
-            wakers: seed.wakers,
+            inbox: init.mesh.inbox,
+            wakers: init.wakers,
             connections: Connections::default(),
             spare: SpareOutputs::default(),
             completions: VecDeque::new(),
-            unsent: Vec::new(),
-            resume: Vec::new(),
-            turn_work: 0,
+            schedule: Schedule::default(),
             holdings: MemoryAccount::default(),
             latency: LatencySampler::new(),
             spin,
-            watching: Vec::new(),
-            maintains: false,
             ran_periodic: now.seconds.0,
-            stopping: false,
-            stop_deadline: None,
-            drained: false,
+            shutdown: None,
         }
     }
 
@@ -227,8 +209,8 @@ impl Worker {
         {
             self.drop_late_replies();
         }
-        self.turn_work = 0;
-        self.judge();
+        self.schedule.turn_work = 0;
+        self.check_memory();
         self.handle_messages();
         self.handle_completions();
         self.resume_sessions();
@@ -255,13 +237,13 @@ impl Worker {
         self.serve_observers();
         self.start_sends();
         self.drop_blocked_resumes();
-        self.maintains = self.local.shard.maintain(self.local.now);
+        let shard_has_work = self.local.shard.maintain(self.local.now);
         if self.local.shard.needs_others() {
             self.wake_others();
         }
         self.flush_outbox();
         self.local.reader.end_turn();
-        self.submit();
+        self.submit(shard_has_work);
     }
 
     fn handle_completions(&mut self) {
@@ -286,13 +268,7 @@ impl Worker {
                 Completion::DatagramSent { datagram, result } => {
                     self.handle_datagram_sent(datagram, result)
                 }
-                Completion::Accepted { listener, socket } => {
-                    let acceptor =
-                        self.acceptor.as_mut().expect("only a worker with listeners accepts");
-                    let (node, counters) = (&self.local.node, self.local.counters());
-                    let admitted = acceptor.handle_accepted(listener, socket, node, counters);
-                    admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
-                }
+                Completion::Accepted { listener, socket } => self.handle_accepted(listener, socket),
             }
             if self.has_replied_enough() {
                 break;
@@ -355,31 +331,9 @@ impl Worker {
         }
     }
 
-    fn hand_over(&mut self, admitted: AdmittedClient) {
-        if let Some(handshake_queue) = &self.handshake_queue
-            && admitted.terms.encryption != Encryption::Off
-        {
-            return handshake_queue.submit(admitted);
-        }
-        let AdmittedClient { socket, terms, worker } = admitted;
-        if worker == self.local.number {
-            return self.open(socket, terms);
-        }
-        self.local.outbox.send(worker, WorkerMessage::Connection(socket, terms));
-    }
-
-    fn poll_acceptor(&mut self) {
-        if self.stopping {
-            return;
-        }
-        let Some(acceptor) = &mut self.acceptor else { return };
-        let admitted = acceptor.poll(&mut self.driver, &self.local.node, self.local.counters());
-        admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
-    }
-
     /// Starts a requested shutdown. Once per second, publishes samples and closes idle connections.
     fn run_periodic(&mut self) {
-        if self.local.node.stopping.load(Ordering::Relaxed) && !self.stopping {
+        if self.local.node.stopping.load(Ordering::Relaxed) && self.shutdown.is_none() {
             self.start_shutdown();
         }
         let seconds = self.local.now.seconds.0;
@@ -425,43 +379,4 @@ impl Worker {
             self.local.counters().mesh_batches.add(batches);
         }
     }
-
-    fn start_shutdown(&mut self) {
-        self.stopping = true;
-        self.stop_deadline = Some(Instant::now() + STOP_TIME_MAX);
-        // The flag can be set without waking the workers.
-        self.wakers.wake_all();
-        if let Some(acceptor) = &mut self.acceptor {
-            acceptor.close(&mut self.driver, &self.local.node);
-        }
-        if let Some(datagrams) = &self.datagrams {
-            datagrams.stop(&mut self.driver);
-        }
-        self.leave_sources();
-        for connection_id in
-            self.connections.connection_ids(|connection| connection.phase == Phase::Open)
-        {
-            self.end_input(connection_id);
-        }
-    }
-
-    /// Whether this worker may exit: all workers have sent their last replies and replicas have the
-    /// last write, or the time limit has passed. Until then it executes other workers' writes.
-    fn has_stopped(&mut self) -> bool {
-        let Some(deadline) = self.stop_deadline else { return false };
-        let has_answered = self.connections.is_empty()
-            && self.datagrams.as_ref().is_none_or(|datagrams| datagrams.is_drained());
-        if !self.drained && has_answered && self.local.outbox.is_idle() {
-            self.drained = true;
-            self.local.node.draining.fetch_sub(1, Ordering::Relaxed);
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let waits_for_links = left > STOP_TIME_MAX - STOP_TIME_OF_LINKS;
-        let may_stop =
-            || !waits_for_links || self.links.as_ref().is_none_or(|links| links.may_stop());
-        self.local.node.draining.load(Ordering::Relaxed) == 0 && may_stop() || left.is_zero()
-    }
 }
-
-/// Maximum delay of the coarse clock, in milliseconds.
-const CLOCK_STEP_MILLIS: u64 = 5;

@@ -191,7 +191,7 @@ impl Backup {
         let (blocks, closing) = self.find_blocks(mode, &mut losses).map_err(&at)?;
         let shards = self.header.as_ref().map_or(0, |header| header.since.len());
         let backup = Arc::new(self);
-        let (verdicts, is_whole) = judge_all(&backup, &blocks, mode, tell);
+        let (verdicts, is_whole) = check_payloads(&backup, &blocks, mode, tell);
         if !is_whole {
             return Err(BackupError::Gone);
         }
@@ -299,7 +299,7 @@ fn next_block(file: &[u8], from: usize, identity: Option<u64>) -> Option<Block> 
 }
 
 /// Checks all payloads on several threads. Returns false if `tell` cancelled the check.
-fn judge_all(
+fn check_payloads(
     backup: &Backup,
     blocks: &[Block],
     mode: Mode,
@@ -313,7 +313,7 @@ fn judge_all(
     let judge_some = || {
         let number = next.fetch_add(1, Ordering::Relaxed);
         let Some(block) = blocks.get(number) else { return false };
-        let verdict = judge(backup, block);
+        let verdict = check_block(backup, block);
         checked.fetch_add(u64::from(block.head.stored_bytes), Ordering::Relaxed);
         if verdict.is_err() && mode == Mode::Strict {
             // Only the first damage is reported, so the remaining blocks are skipped.
@@ -366,7 +366,7 @@ impl LastFlush {
 }
 
 /// Checks a block down to each record: checksum, lengths, count and versions.
-fn judge(backup: &Backup, block: &Block) -> Verdict {
+fn check_block(backup: &Backup, block: &Block) -> Verdict {
     let at = block.at as u64;
     backup.verify(block)?;
     let BlockHead { codec, raw_bytes, stored_bytes, .. } = block.head;

@@ -42,7 +42,7 @@ pub struct Handshakes {
     arrivals: mpsc::Receiver<AdmittedClient>,
     event: Arc<OwnedFd>,
     poller: Poller,
-    exits: Vec<mpsc::Sender<TlsConnection>>,
+    accepted_queues: Vec<mpsc::Sender<TlsConnection>>,
     /// Ordered by start, and therefore by deadline.
     handshakes: BTreeMap<u64, PendingHandshake>,
     last_name: u64,
@@ -76,14 +76,15 @@ impl Handshakes {
         let poller = Poller::new()?;
         poller.watch_event(event.as_fd(), ARRIVALS)?;
         let (sender, arrivals) = mpsc::channel();
-        let (exits, ends): (Vec<_>, Vec<_>) = (0..workers).map(|_| mpsc::channel()).unzip();
+        let (accepted_queues, ends): (Vec<_>, Vec<_>) =
+            (0..workers).map(|_| mpsc::channel()).unzip();
         let handshake_queue = HandshakeQueue::new(sender, Arc::clone(&event));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES];
         let handshakes = Self {
             arrivals,
             event,
             poller,
-            exits,
+            accepted_queues,
             handshakes: BTreeMap::new(),
             last_name: ARRIVALS,
             buffer,
@@ -193,7 +194,7 @@ impl Handshakes {
         node.tls.note_session(channel.is_new_session());
         let connection = TlsConnection { socket, terms, channel: Box::new(channel), early };
         // Sending fails only if the worker has ended, and then the process ends too.
-        if self.exits[usize::from(worker)].send(connection).is_ok() {
+        if self.accepted_queues[usize::from(worker)].send(connection).is_ok() {
             sys::signal_event(wakers.event(worker));
         }
     }

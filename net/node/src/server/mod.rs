@@ -59,7 +59,7 @@ use crate::tls::state::Tls;
 use crate::upstream::UpstreamState;
 use crate::worker::handshakes::{AcceptedQueue, HandshakeQueue};
 use crate::worker::message::{RequestSender, WorkerMeshEnd};
-use crate::worker::{Listener, WorkerInit};
+use crate::worker::{Listener, ThreadQueues, WorkerInit};
 pub use error::ServeError;
 use files::StartReport;
 use handshakes::Handshakes;
@@ -316,7 +316,7 @@ fn start_workers(
     worker_parts: WorkerParts,
 ) -> Result<Started, ServeError> {
     let WorkerParts { worker_threads, ends, wakers, listeners, .. } = worker_parts;
-    let (mut handshake_queue, mut exits) = start_handshakes(node, &wakers)?;
+    let (mut handshake_queue, mut accepted_queues) = start_handshakes(node, &wakers)?;
     let (tasks, task_queues) = tasks::queues(node.config.workers, Arc::clone(&wakers));
     let (requests, request_queues) = tasks::queues(node.config.workers, Arc::clone(&wakers));
     let mut listeners = Some(listeners);
@@ -334,9 +334,7 @@ fn start_workers(
             wakers: Arc::clone(&wakers),
             listeners: listeners.take().unwrap_or_default(),
             handshake_queue: handshake_queue.take(),
-            exit: exits.next(),
-            tasks,
-            requests,
+            queues: ThreadQueues { tasks, requests, tls_connections: accepted_queues.next() },
         })
     });
     Ok(Started { workers: workers.collect(), wakers: Arc::clone(&wakers), tasks, requests })
@@ -351,10 +349,10 @@ fn start_handshakes(
     if !node.config.tls.enabled {
         return Ok((None, Vec::new().into_iter()));
     }
-    let (handshakes, handshake_queue, exits) = Handshakes::new(node.config.workers)
+    let (handshakes, handshake_queue, accepted_queues) = Handshakes::new(node.config.workers)
         .map_err(|source| ServeError::System { what: "cannot make events", source })?;
     handshakes.start(Arc::clone(node), Arc::clone(wakers))?;
-    Ok((Some(handshake_queue), exits.into_iter()))
+    Ok((Some(handshake_queue), accepted_queues.into_iter()))
 }
 
 fn allow_core_dumps(config: &Config) -> Result<(), ServeError> {

@@ -8,15 +8,19 @@ use std::time::{Duration, Instant};
 use ringcache_uring::driver::Driver;
 use ringcache_uring::sys;
 
+use super::Worker;
+use super::handshakes::HandshakeQueue;
+use super::message::WorkerMessage;
 use crate::config::Terms;
 use crate::counters::Counters;
 use crate::limits::ACCEPTS_PER_TURN;
 use crate::node::Node;
+use crate::tls::options::Encryption;
 
 /// The reply to a client over the connection limit.
 const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
 /// How long accepting pauses after running out of descriptors.
-const REST: Duration = Duration::from_millis(10);
+const PAUSE: Duration = Duration::from_millis(10);
 
 /// A listening socket.
 pub struct Listener {
@@ -30,11 +34,13 @@ pub struct Listener {
 /// worker.
 pub struct Acceptor {
     listeners: Vec<Armed>,
+    /// With `-Z`.
+    handshake_queue: Option<HandshakeQueue>,
     /// Without `maxconns_fast`: connections accepted over the limit, which wait until others close.
     held: VecDeque<(OwnedFd, Terms)>,
     /// Since when connections have been waiting in `held`.
     holds_since: Option<Instant>,
-    rests_until: Option<Instant>,
+    paused_until: Option<Instant>,
 }
 
 struct Armed {
@@ -57,12 +63,18 @@ pub struct AdmittedClient {
 
 impl Acceptor {
     /// Creates an acceptor for `listeners`. Accepting starts at the first [`Acceptor::poll`].
-    pub fn new(listeners: Vec<Listener>) -> Self {
+    pub fn new(listeners: Vec<Listener>, handshake_queue: Option<HandshakeQueue>) -> Self {
         let listeners = listeners
             .into_iter()
             .map(|listener| Armed { listener, active: 0, wanted: 0 })
             .collect();
-        Self { listeners, held: VecDeque::new(), holds_since: None, rests_until: None }
+        Self {
+            listeners,
+            handshake_queue,
+            held: VecDeque::new(),
+            holds_since: None,
+            paused_until: None,
+        }
     }
 
     /// Handles the result of an accept request. Over the connection limit, the client is refused or
@@ -116,11 +128,11 @@ impl Acceptor {
         match error.raw_os_error() {
             // Several requests can fail in one turn. Only the first one counts.
             Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS | libc::ENOMEM)
-                if self.rests_until.is_none() =>
+                if self.paused_until.is_none() =>
             {
                 tracing::info!(%error, "accepting paused: out of descriptors or memory");
                 counters.listen_disabled.add(1);
-                self.rests_until = Some(Instant::now() + REST);
+                self.paused_until = Some(Instant::now() + PAUSE);
             }
             Some(libc::ECANCELED) => {}
             _ => tracing::debug!(%error, "accepting a connection failed"),
@@ -147,10 +159,10 @@ impl Acceptor {
             counters.not_accepting.sub(1);
             counters.listen_disabled_micros.add(since.elapsed().as_micros() as u64);
         }
-        if self.rests_until.is_some_and(|until| Instant::now() >= until) {
-            self.rests_until = None;
+        if self.paused_until.is_some_and(|until| Instant::now() >= until) {
+            self.paused_until = None;
         }
-        let accepts = self.held.is_empty() && self.rests_until.is_none();
+        let accepts = self.held.is_empty() && self.paused_until.is_none();
         for (number, listener) in (0..).zip(&mut self.listeners) {
             if accepts {
                 let doubled = (2 * listener.wanted).clamp(1, ACCEPTS_PER_TURN);
@@ -171,7 +183,7 @@ impl Acceptor {
     /// Whether it is paused or has waiting connections, and so must be polled even without an
     /// event.
     pub fn is_pausing(&self) -> bool {
-        self.rests_until.is_some() || !self.held.is_empty()
+        self.paused_until.is_some() || !self.held.is_empty()
     }
 
     /// Closes the listeners and all waiting connections.
@@ -185,5 +197,37 @@ impl Acceptor {
             }
             driver.close(listener.socket);
         }
+    }
+}
+
+impl Worker {
+    pub(super) fn handle_accepted(&mut self, listener: u32, socket: io::Result<OwnedFd>) {
+        let acceptor = self.acceptor.as_mut().expect("only a worker with listeners accepts");
+        let (node, counters) = (&self.local.node, self.local.counters());
+        let admitted = acceptor.handle_accepted(listener, socket, node, counters);
+        admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
+    }
+
+    fn hand_over(&mut self, admitted: AdmittedClient) {
+        if let Some(handshake_queue) =
+            self.acceptor.as_ref().and_then(|one| one.handshake_queue.as_ref())
+            && admitted.terms.encryption != Encryption::Off
+        {
+            return handshake_queue.submit(admitted);
+        }
+        let AdmittedClient { socket, terms, worker } = admitted;
+        if worker == self.local.number {
+            return self.open(socket, terms);
+        }
+        self.local.outbox.send(worker, WorkerMessage::Connection(socket, terms));
+    }
+
+    pub(super) fn poll_acceptor(&mut self) {
+        if self.shutdown.is_some() {
+            return;
+        }
+        let Some(acceptor) = &mut self.acceptor else { return };
+        let admitted = acceptor.poll(&mut self.driver, &self.local.node, self.local.counters());
+        admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
     }
 }

@@ -10,6 +10,7 @@ use ringcache_uring::driver::Outgoing;
 use super::fairness::RecentWork;
 use super::latency::Timing;
 use super::memory::ConnectionMemory;
+use super::table::Table;
 use super::tls::Sealed;
 use crate::config::Terms;
 use crate::limits::{
@@ -188,79 +189,50 @@ impl Connection {
 /// Connections by table index. An index is reused with a new generation, so an old [`ConnectionId`]
 /// never refers to a new connection.
 #[derive(Default)]
-pub struct Connections {
-    places: Vec<Place>,
-    free: Vec<u32>,
-}
-
-#[derive(Default)]
-struct Place {
-    generation: u32,
-    connection: Option<Connection>,
-}
+pub struct Connections(Table<Connection>);
 
 impl Connections {
     /// Reserves an ID for the next connection. It refers to nothing until [`Connections::insert`].
     pub fn reserve(&mut self) -> ConnectionId {
-        let connection = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
-            (self.places.len() - 1) as u32
-        });
-        let place = &mut self.places[connection as usize];
-        place.generation = place.generation.wrapping_add(1);
-        ConnectionId { connection, generation: place.generation }
+        let (connection, generation) = self.0.reserve();
+        ConnectionId { connection, generation }
     }
 
     /// Inserts a connection under its reserved ID.
     pub fn insert(&mut self, connection_id: ConnectionId, connection: Connection) {
-        let place = &mut self.places[connection_id.connection as usize];
-        assert!(
-            place.generation == connection_id.generation && place.connection.is_none(),
-            "the ID was reserved"
-        );
-        place.connection = Some(connection);
+        let ConnectionId { connection: index, generation } = connection_id;
+        let was_empty = self.0.value(index).replace(connection).is_none();
+        assert!(was_empty && self.0.generation(index) == generation, "the ID was reserved");
     }
 
     /// The connection with this ID, unless it has been removed.
     #[inline]
     pub fn find(&mut self, connection_id: ConnectionId) -> Option<&mut Connection> {
-        let place = &mut self.places[connection_id.connection as usize];
-        if place.generation == connection_id.generation { place.connection.as_mut() } else { None }
+        self.0.find(connection_id.connection, connection_id.generation)
     }
 
     /// Removes a connection and frees its table entry.
     pub fn remove(&mut self, connection_id: ConnectionId) -> Option<Connection> {
         self.find(connection_id)?;
-        self.free.push(connection_id.connection);
-        self.places[connection_id.connection as usize].connection.take()
+        self.0.release(connection_id.connection)
     }
 
     /// Whether there are no connections.
     pub fn is_empty(&self) -> bool {
-        self.free.len() == self.places.len()
+        self.0.reserved() == 0
     }
 
-    /// The connection at the next place at or after `place` that has one.
-    pub fn next_from(&self, place: usize) -> Option<ConnectionId> {
-        let (ahead, entry) = self
-            .places
-            .get(place..)?
-            .iter()
-            .enumerate()
-            .find(|(_, entry)| entry.connection.is_some())?;
-        Some(ConnectionId { connection: (place + ahead) as u32, generation: entry.generation })
+    /// The first connection at or after `index`.
+    pub fn next_from(&self, index: usize) -> Option<ConnectionId> {
+        let (connection, generation, _) = self.0.iter_from(index).next()?;
+        Some(ConnectionId { connection, generation })
     }
 
     /// The IDs of all connections that match `condition`.
     pub fn connection_ids(&self, condition: impl Fn(&Connection) -> bool) -> Vec<ConnectionId> {
-        let places = self.places.iter().enumerate();
-        let matching =
-            places.filter(|(_, place)| place.connection.as_ref().is_some_and(&condition));
+        let matching = self.0.iter_from(0).filter(|(.., connection)| condition(connection));
         matching
-            .map(|(number, place)| ConnectionId {
-                connection: number as u32,
-                generation: place.generation,
-            })
+            .map(|(connection, generation, _)| ConnectionId { connection, generation })
             .collect()
     }
 }
@@ -345,7 +317,7 @@ mod tests {
         let second = connections.reserve();
         assert_ne!(first.connection, second.connection);
         assert!(connections.find(first).is_none(), "reserved, not inserted");
-        connections.free.push(first.connection);
+        connections.0.release(first.connection);
         let third = connections.reserve();
         assert_eq!(third.connection, first.connection);
         assert_ne!(third.generation, first.generation);

@@ -19,6 +19,7 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Chunk, Driver, OutgoingDatagram, Received, UnsupportedMachine};
 
 use super::Worker;
+use super::table::Table;
 use crate::allowance::free_bytes;
 use crate::counters::Counters;
 use crate::limits::{
@@ -30,9 +31,8 @@ use crate::node::Node;
 /// The UDP sockets of a worker and their requests and replies in flight.
 pub struct DatagramServer {
     sockets: Vec<Socket>,
-    places: Vec<Place>,
-    free: Vec<u32>,
-    exit: SendQueue,
+    requests: Table<PendingRequest>,
+    replies: SendQueue,
 }
 
 struct Socket {
@@ -41,14 +41,8 @@ struct Socket {
     armed: bool,
 }
 
-#[derive(Default)]
-struct Place {
-    generation: u32,
-    asked: Option<Asked>,
-}
-
 /// A request whose commands are being executed.
-struct Asked {
+struct PendingRequest {
     datagram: Datagram,
     origin: Origin,
 }
@@ -71,7 +65,7 @@ struct SendQueue {
     /// Total length of the waiting datagrams and of those in flight.
     unsent_bytes: usize,
     /// Number of sends in flight.
-    under_way: usize,
+    in_flight: usize,
     /// Whether a socket buffer was full. Until there is space, sends wait for it in the kernel.
     is_blocked: bool,
 }
@@ -80,7 +74,7 @@ impl DatagramServer {
     /// Creates the state for `sockets`. Receiving starts at the first [`DatagramServer::poll`].
     pub fn new(sockets: Vec<OwnedFd>) -> Self {
         let sockets = sockets.into_iter().map(|socket| Socket { socket, armed: false }).collect();
-        Self { sockets, places: Vec::new(), free: Vec::new(), exit: SendQueue::default() }
+        Self { sockets, requests: Table::default(), replies: SendQueue::default() }
     }
 
     /// Restarts receiving where it has stopped.
@@ -101,18 +95,18 @@ impl DatagramServer {
 
     /// Whether all replies have been created and sent.
     pub fn is_drained(&self) -> bool {
-        self.free.len() == self.places.len() && self.exit.unsent_bytes == 0
+        self.requests.reserved() == 0 && self.replies.unsent_bytes == 0
     }
 
     /// Whether more datagrams can be sent immediately.
     pub fn has_unsent(&self) -> bool {
-        !self.exit.waiting.is_empty() && !self.exit.is_blocked
+        !self.replies.waiting.is_empty() && !self.replies.is_blocked
     }
 
     /// Starts sends, up to `UDP_SENDS_MAX` in flight.
     pub fn start_sends(&mut self, driver: &mut Driver) {
-        while self.exit.under_way < UDP_SENDS_MAX
-            && let Some(datagram) = self.exit.waiting.pop_front()
+        while self.replies.in_flight < UDP_SENDS_MAX
+            && let Some(datagram) = self.replies.waiting.pop_front()
         {
             self.send(datagram, driver);
         }
@@ -120,42 +114,32 @@ impl DatagramServer {
 
     fn send(&mut self, datagram: Box<OutgoingDatagram>, driver: &mut Driver) {
         let socket = &self.sockets[datagram.socket as usize].socket;
-        self.exit.under_way += 1;
-        driver.send_datagram(socket.as_fd(), datagram, !self.exit.is_blocked);
+        self.replies.in_flight += 1;
+        driver.send_datagram(socket.as_fd(), datagram, !self.replies.is_blocked);
     }
 
     /// Reserves an entry for a request. Returns `None` if all are in use.
     fn reserve(&mut self) -> Option<(u32, ConnectionId)> {
-        if self.free.is_empty() && self.places.len() < UDP_REQUESTS_MAX {
-            self.free.push(self.places.len() as u32);
-            self.places.push(Place::default());
+        if self.requests.reserved() == UDP_REQUESTS_MAX {
+            return None;
         }
-        let place = self.free.pop()?;
-        Some((place, ConnectionId::of_datagram(place, self.places[place as usize].generation)))
+        let (place, generation) = self.requests.reserve();
+        Some((place, ConnectionId::of_datagram(place, generation)))
     }
 
     /// Stores a request that waits for an outcome, or frees the entry of a finished one.
-    fn store_or_free(&mut self, place: u32, asked: Asked, stage: DatagramStage) {
-        let kept = &mut self.places[place as usize];
+    fn store_or_free(&mut self, place: u32, pending: PendingRequest, stage: DatagramStage) {
         if stage == DatagramStage::Waiting {
-            kept.asked = Some(asked);
-            return;
+            *self.requests.value(place) = Some(pending);
+        } else {
+            self.requests.release(place);
         }
-        kept.generation = kept.generation.wrapping_add(1);
-        self.free.push(place);
-    }
-
-    /// Takes the request out of its entry.
-    fn take(&mut self, place: u32, generation: u32) -> Asked {
-        let kept = &mut self.places[place as usize];
-        assert_eq!(kept.generation, generation, "an entry is kept until all outcomes have arrived");
-        kept.asked.take().expect("the request waits for an outcome")
     }
 }
 
 impl SendQueue {
     /// Queues a reply, unless a limit forbids it.
-    fn take(&mut self, origin: &mut Origin, answer: &SendBuffer, bounds: Bounds<'_>) {
+    fn push(&mut self, origin: &mut Origin, answer: &SendBuffer, bounds: Bounds<'_>) {
         let mut parts = ReplyDatagrams::of(origin.request, answer);
         let bytes = parts.bytes();
         if self.unsent_bytes + bytes > UDP_UNSENT_BYTES_MAX {
@@ -164,7 +148,7 @@ impl SendQueue {
         let cost = parts.wire_bytes();
         // Error replies always use the allowance. Otherwise two nodes could answer each other's
         // errors endlessly.
-        let free = if is_complaint(answer) { 0 } else { cost.min(origin.free_bytes) };
+        let free = if is_error(answer) { 0 } else { cost.min(origin.free_bytes) };
         let source = origin.source.ip();
         if cost > free && !bounds.node.allowances.take(source, cost - free, bounds.now_millis) {
             return bounds.counters.udp_limited.add(1);
@@ -223,7 +207,7 @@ impl Worker {
 
     /// Makes sure that every UDP socket is receiving.
     pub(super) fn poll_datagrams(&mut self) {
-        if let Some(datagrams) = self.datagrams.as_mut().filter(|_| !self.stopping) {
+        if let Some(datagrams) = self.datagrams.as_mut().filter(|_| self.shutdown.is_none()) {
             datagrams.poll(&mut self.driver).expect("the buffers were registered at startup");
         }
     }
@@ -251,13 +235,13 @@ impl Worker {
         local.counters().udp_requests.add(1);
         let origin =
             Origin { socket, source, request: request.id, free_bytes: free_bytes(bytes.len()) };
-        let mut asked = Asked { datagram: Datagram::new(), origin };
-        let stage = asked.resume(
+        let mut pending = PendingRequest { datagram: Datagram::new(), origin };
+        let stage = pending.resume(
             local.context_and_node(connection_id),
-            &mut datagrams.exit,
+            &mut datagrams.replies,
             |datagram, context, tell| datagram.begin(request.commands, context, tell),
         );
-        datagrams.store_or_free(place, asked, stage);
+        datagrams.store_or_free(place, pending, stage);
     }
 
     /// Passes the outcome of a write to the request that sent it.
@@ -270,13 +254,14 @@ impl Worker {
     ) {
         let Self { datagrams, local, .. } = self;
         let datagrams = datagrams.as_mut().expect("the request arrived at this worker");
-        let mut asked = datagrams.take(place, connection_id.generation);
-        let stage = asked.resume(
+        let pending = datagrams.requests.take(place, connection_id.generation);
+        let mut pending = pending.expect("a request is kept until all outcomes have arrived");
+        let stage = pending.resume(
             local.context_and_node(connection_id),
-            &mut datagrams.exit,
+            &mut datagrams.replies,
             |datagram, context, tell| datagram.handle_outcome(shard, outcome, context, tell),
         );
-        datagrams.store_or_free(place, asked, stage);
+        datagrams.store_or_free(place, pending, stage);
     }
 
     /// Handles the completion of a send. If the socket buffer was full, sends the datagram again
@@ -287,13 +272,13 @@ impl Worker {
         result: Result<usize, i32>,
     ) {
         let datagrams = self.datagrams.as_mut().expect("the datagram was sent by this worker");
-        datagrams.exit.under_way -= 1;
-        datagrams.exit.is_blocked = matches!(result, Err(libc::EAGAIN | libc::EINTR));
-        if datagrams.exit.is_blocked {
+        datagrams.replies.in_flight -= 1;
+        datagrams.replies.is_blocked = matches!(result, Err(libc::EAGAIN | libc::EINTR));
+        if datagrams.replies.is_blocked {
             return datagrams.send(datagram, &mut self.driver);
         }
-        datagrams.exit.unsent_bytes -= datagram.bytes.len();
-        datagrams.exit.put_spare(datagram);
+        datagrams.replies.unsent_bytes -= datagram.bytes.len();
+        datagrams.replies.put_spare(datagram);
         match result {
             Ok(bytes) => self.local.counters().bytes_written.add(bytes as u64),
             Err(_) => self.local.counters().udp_dropped.add(1),
@@ -302,7 +287,7 @@ impl Worker {
 }
 
 /// Whether a reply is an error: by its text, or by its status in the binary protocol.
-fn is_complaint(answer: &SendBuffer) -> bool {
+fn is_error(answer: &SendBuffer) -> bool {
     match &answer.bytes[..] {
         [RESPONSE, _, _, _, _, _, status @ ..] => !status.starts_with(&[0, 0]),
         text => [&b"ERROR"[..], b"CLIENT_ERROR", b"SERVER_ERROR"]
@@ -311,12 +296,12 @@ fn is_complaint(answer: &SendBuffer) -> bool {
     }
 }
 
-impl Asked {
+impl PendingRequest {
     /// Calls `call` with the request's session, and queues its replies to the sender.
     fn resume(
         &mut self,
         (mut context, node, counters): (SessionContext<'_>, &Node, &Counters),
-        exit: &mut SendQueue,
+        replies: &mut SendQueue,
         call: impl FnOnce(
             &mut Datagram,
             &mut SessionContext<'_>,
@@ -326,7 +311,7 @@ impl Asked {
         let Self { datagram, origin } = self;
         let bounds = Bounds { node, counters, now_millis: context.now.unix_millis };
         let stage = call(datagram, &mut context, &mut |answer| match answer {
-            DatagramReply::Whole(output) => exit.take(origin, output, bounds),
+            DatagramReply::Whole(output) => replies.push(origin, output, bounds),
             DatagramReply::TooLarge => bounds.counters.udp_limited.add(1),
         });
         bounds.counters.udp_malformed.add(u64::from(stage == DatagramStage::Cut));

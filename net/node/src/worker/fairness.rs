@@ -2,14 +2,35 @@
 //!
 //! A client that sends or requests a lot can occupy a worker for milliseconds, and many of them for
 //! seconds. So a worker limits the work that it does for such clients in one turn. Beyond the
-//! limit, their sessions wait in `Worker::resume`, in the order of their requests.
+//! limit, their sessions wait in `Schedule::resume`, in the order of their requests.
 
 use ringcache_protocol::session::Session;
+use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
 use super::Worker;
 use super::connections::Connection;
 use crate::limits::{LIGHT_WORK_MAX, RECEIVED_BYTE_WORK, TURN_WORK_MAX};
+
+/// The connections that the worker serves without waiting for a completion.
+#[derive(Default)]
+pub(super) struct Schedule {
+    /// Connections with replies to send at the end of this turn.
+    pub unsent: Vec<ConnectionId>,
+    /// Sessions to resume in the next turn.
+    pub resume: Vec<ConnectionId>,
+    /// Connections that stream events.
+    pub watching: Vec<ConnectionId>,
+    /// Work done in this turn for clients with much of it, in sent bytes.
+    pub turn_work: usize,
+}
+
+impl Schedule {
+    /// Whether the next turn must begin at once.
+    pub fn has_work(&self) -> bool {
+        !self.resume.is_empty() || !self.unsent.is_empty()
+    }
+}
 
 /// The unfinished work of a session, to compute how much of it a call has done.
 pub struct Backlog {
@@ -59,13 +80,13 @@ impl Worker {
     /// reached.
     #[inline]
     pub(super) fn is_crowded(&self) -> bool {
-        !self.resume.is_empty() || self.has_worked_enough()
+        !self.schedule.resume.is_empty() || self.has_worked_enough()
     }
 
     /// Whether this turn has no more time for clients with much work.
     #[inline]
     pub(super) fn has_worked_enough(&self) -> bool {
-        self.turn_work > TURN_WORK_MAX || self.has_replied_enough()
+        self.schedule.turn_work > TURN_WORK_MAX || self.has_replied_enough()
     }
 }
 

@@ -18,6 +18,7 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
 use super::peer_connection::PeerConnection;
+use super::table::Table;
 use super::{Local, Worker};
 use crate::cluster::Cluster;
 use crate::cluster::routes::{Destination, Routes};
@@ -88,18 +89,12 @@ impl LocalCluster {
 /// A worker's connections for forwarded commands.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    places: Vec<Place>,
+    links: Table<Box<ForwardLink>>,
     /// Nodes that are being connected, or that could not be connected before this time.
     dialled: Vec<(NodeId, Option<Duration>)>,
     relays: Relays,
     /// There is more work than fits into one turn.
     has_more: bool,
-}
-
-#[derive(Default)]
-struct Place {
-    generation: u32,
-    link: Option<Box<ForwardLink>>,
 }
 
 struct ForwardLink {
@@ -129,9 +124,7 @@ impl ForwardLink {
         let has_enough = self.reader.waiting_bytes() >= FORWARD_INPUT_BYTES_MAX;
         self.is_blocked() || has_enough && self.end == ForwardEnd::Proxy && self.reader.has_frame()
     }
-}
 
-impl ForwardLink {
     /// Appends a command. Returns false if too many wait already.
     fn send(&mut self, sendable: &SendableCommand<'_>, epoch: u64) -> bool {
         if self.output.left() >= FORWARD_OUTPUT_BYTES_MAX {
@@ -158,12 +151,11 @@ impl Forwarding {
     }
 
     fn find(&mut self, connection_id: ConnectionId) -> Option<&mut ForwardLink> {
-        let place = self.places.get_mut(connection_id.forward_place()? as usize)?;
-        if place.generation == connection_id.generation { place.link.as_deref_mut() } else { None }
+        self.links.find(connection_id.forward_place()?, connection_id.generation).map(Box::as_mut)
     }
 
     fn links(&mut self) -> impl Iterator<Item = &mut ForwardLink> {
-        self.places.iter_mut().filter_map(|place| place.link.as_deref_mut())
+        self.links.values_mut().map(Box::as_mut)
     }
 
     /// The open connection to a node that serves slots.
@@ -207,25 +199,19 @@ impl Worker {
     pub(super) fn open_forward_link(&mut self, new: NewForwardLink) {
         let NewForwardLink { socket, channel, early, end } = new;
         // A node that stops still forwards the last commands of its clients.
-        let is_refused = self.stopping && end == ForwardEnd::Proxy;
+        let is_refused = self.shutdown.is_some() && end == ForwardEnd::Proxy;
         let (Some(forwarding), false) = (&mut self.forwarding, is_refused) else {
             return self.driver.close(socket);
         };
         if let Some(node) = end.owner() {
             forwarding.note_dialled(node, Duration::ZERO);
         }
-        let free = forwarding.places.iter().position(|place| place.link.is_none());
-        let number = free.unwrap_or_else(|| {
-            forwarding.places.push(Place::default());
-            forwarding.places.len() - 1
-        });
-        let place = &mut forwarding.places[number];
-        place.generation = place.generation.wrapping_add(1);
-        let connection_id = ConnectionId::of_forward(number as u32, place.generation);
+        let (number, generation) = forwarding.links.reserve();
+        let connection_id = ConnectionId::of_forward(number, generation);
         let mut reader = ForwardReader::default();
         reader.push(&early);
         let line = PeerConnection::open(socket, channel, connection_id, &mut self.driver);
-        place.link = Some(Box::new(ForwardLink {
+        *forwarding.links.value(number) = Some(Box::new(ForwardLink {
             line,
             end,
             reader,
@@ -281,7 +267,7 @@ impl Worker {
     pub(super) fn serve_forwarded(&mut self) {
         let Some(forwarding) = &mut self.forwarding else { return };
         forwarding.has_more = false;
-        for number in 0..forwarding.places.len() {
+        for number in forwarding.links.indexes() {
             self.take_frames(number);
         }
         self.resume_relays();
@@ -300,16 +286,15 @@ impl Worker {
             self.drop_late_replies();
         }
         let Self { forwarding: Some(forwarding), local, driver, .. } = self else { return };
-        (0..forwarding.places.len()).for_each(|number| forwarding.carry(number, local, driver));
+        forwarding.links.indexes().for_each(|number| forwarding.poll_link(number, local, driver));
     }
 
     /// Handles the frames that a connection has received.
-    fn take_frames(&mut self, number: usize) {
+    fn take_frames(&mut self, number: u32) {
         let Some(forwarding) = &mut self.forwarding else { return };
-        let place = &mut forwarding.places[number];
-        let connection_id = ConnectionId::of_forward(number as u32, place.generation);
+        let connection_id = ConnectionId::of_forward(number, forwarding.links.generation(number));
         // Taken out of the table, so that the frames can be borrowed while sessions handle them.
-        let Some(mut link) = place.link.take() else { return };
+        let Some(mut link) = forwarding.links.value(number).take() else { return };
         // At least one, because the node's own clients alone could use up the output of every turn.
         let mut taken = 0;
         while !link.line.is_ending() && (taken == 0 || !self.has_replied_enough()) {
@@ -326,7 +311,7 @@ impl Worker {
         let has_more = !link.line.is_ending() && !link.is_blocked() && link.reader.has_frame();
         let Some(forwarding) = &mut self.forwarding else { return };
         forwarding.has_more |= has_more;
-        forwarding.places[number].link = Some(link);
+        *forwarding.links.value(number) = Some(link);
     }
 
     /// Passes a reply to the session that waits for it.
@@ -405,7 +390,8 @@ impl Worker {
     /// the lease of this node has expired. Replies can also wait for a write of the same client.
     pub(super) fn drop_late_replies(&mut self) {
         let waiting = self.connections.connection_ids(|one| one.session.writes_waiting() > 0);
-        for connection_id in self.unsent.iter().copied().chain(waiting).collect::<Vec<_>>() {
+        for connection_id in self.schedule.unsent.iter().copied().chain(waiting).collect::<Vec<_>>()
+        {
             self.close(connection_id, Reason::Error);
         }
         let links = self.forwarding.iter_mut().flat_map(|forwarding| forwarding.links());
@@ -421,11 +407,10 @@ impl Worker {
 
 impl Forwarding {
     /// Sends the output of one connection, and closes it if it has failed or is no longer needed.
-    fn carry(&mut self, number: usize, local: &mut Local, driver: &mut Driver) {
+    fn poll_link(&mut self, number: u32, local: &mut Local, driver: &mut Driver) {
         let Some(cluster) = &mut local.cluster else { return };
-        let place = &mut self.places[number];
-        let connection_id = ConnectionId::of_forward(number as u32, place.generation);
-        let Some(link) = &mut place.link else { return };
+        let connection_id = ConnectionId::of_forward(number, self.links.generation(number));
+        let Some(link) = self.links.value(number) else { return };
         if let Some(node) = link.end.owner()
             && !cluster.routes.owners.iter().any(|owner| owner.node == node)
             // Until then, a node that has handed its slots over returns what it has not executed.
@@ -444,7 +429,7 @@ impl Forwarding {
             self.has_more = true;
         }
         if link.line.is_quiet(connection_id, driver) {
-            let link = place.link.take().expect("checked above");
+            let link = self.links.release(number).expect("checked above");
             let end = link.end;
             if end.owner().is_some() {
                 // Clients were told that these commands have failed.

@@ -103,7 +103,7 @@ impl Connection {
 
 impl Worker {
     /// Checks which memory limits the node exceeds, and acts on it. Called once per turn.
-    pub(super) fn judge(&mut self) {
+    pub(super) fn check_memory(&mut self) {
         let holdings = &mut self.holdings;
         holdings.replied_bytes = 0;
         let clock = self.local.now.unix_millis >> 8;

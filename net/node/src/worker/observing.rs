@@ -23,14 +23,14 @@ impl Worker {
             }
             observers.flush(self.local.number, self.local.now);
         }
-        if !self.watching.is_empty() {
-            let mut watching = std::mem::take(&mut self.watching);
+        if !self.schedule.watching.is_empty() {
+            let mut watching = std::mem::take(&mut self.schedule.watching);
             watching.retain(|connection_id| self.connections.find(*connection_id).is_some());
             watching
                 .iter()
                 .for_each(|connection_id| self.resume(*connection_id, Session::handle_resume));
-            watching.append(&mut self.watching);
-            self.watching = watching;
+            watching.append(&mut self.schedule.watching);
+            self.schedule.watching = watching;
         }
     }
 

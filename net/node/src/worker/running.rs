@@ -4,15 +4,33 @@
 use std::sync::mpsc::Sender;
 
 use super::Worker;
+use super::handshakes::AcceptedQueue;
 use super::message::{WorkerMessage, WorkerRequest};
 use crate::limits::TASKS_PER_TURN;
-use crate::tasks::ShardContext;
+use crate::tasks::{ShardContext, Task, WorkerQueue};
+
+/// The queues to one worker from threads that are not workers.
+pub struct ThreadQueues {
+    /// Steps that need the shard.
+    pub tasks: WorkerQueue<Task>,
+    /// New links and other requests.
+    pub requests: WorkerQueue<WorkerRequest>,
+    /// With `-Z`: connections whose handshakes are complete.
+    pub tls_connections: Option<AcceptedQueue>,
+}
+
+impl ThreadQueues {
+    /// Whether tasks or requests are left for the next turn.
+    pub(super) fn has_work(&self) -> bool {
+        !self.tasks.is_empty() || !self.requests.is_empty()
+    }
+}
 
 impl Worker {
     /// Handles up to `TASKS_PER_TURN` waiting requests and as many tasks.
     pub(super) fn run_tasks(&mut self) {
         for _ in 0..TASKS_PER_TURN {
-            let Some(request) = self.requests.take() else { break };
+            let Some(request) = self.queues.requests.take() else { break };
             match request {
                 WorkerRequest::OpenLink(link) => self.open_link(*link),
                 WorkerRequest::CloseLinks { to_replicas, to_sources } => {
@@ -36,7 +54,7 @@ impl Worker {
             }
         }
         for _ in 0..TASKS_PER_TURN {
-            let Some(task) = self.tasks.take() else { return };
+            let Some(task) = self.queues.tasks.take() else { return };
             let has_installs = self.links.as_ref().is_some_and(|links| links.has_jobs());
             task(&mut self.local.shard_context(has_installs));
         }

@@ -15,7 +15,7 @@ impl Worker {
     /// Starts a send for every connection that has replies and no send in flight. Called once per
     /// turn.
     pub(super) fn start_sends(&mut self) {
-        let mut unsent = std::mem::take(&mut self.unsent);
+        let mut unsent = std::mem::take(&mut self.schedule.unsent);
         for connection_id in unsent.drain(..) {
             let Some(connection) = self.connections.find(connection_id) else { continue };
             connection.listed_unsent = false;
@@ -40,7 +40,7 @@ impl Worker {
                 self.note_sending(connection_id, sending);
             }
         }
-        self.unsent = unsent;
+        self.schedule.unsent = unsent;
         if let Some(datagrams) = &mut self.datagrams {
             datagrams.start_sends(&mut self.driver);
         }
@@ -99,7 +99,7 @@ impl Worker {
         let Some(connection) = self.connections.find(connection_id) else { return };
         if connection.has_unsent() && !connection.listed_unsent {
             connection.listed_unsent = true;
-            self.unsent.push(connection_id);
+            self.schedule.unsent.push(connection_id);
         }
     }
 
@@ -115,9 +115,9 @@ impl Worker {
         {
             connection.listed_resume = true;
             let list = if connection.session.is_watching() {
-                &mut self.watching
+                &mut self.schedule.watching
             } else {
-                &mut self.resume
+                &mut self.schedule.resume
             };
             list.push(connection_id);
         }
@@ -128,7 +128,7 @@ impl Worker {
     pub(super) fn drop_blocked_resumes(&mut self) {
         let lacks_buffers = self.lacks_buffers();
         let connections = &mut self.connections;
-        self.resume.retain(|connection_id| {
+        self.schedule.resume.retain(|connection_id| {
             let Some(connection) = connections.find(*connection_id) else { return false };
             let waiting = connection.output.as_ref().map_or(0, |outgoing| outgoing.left());
             connection.listed_resume =

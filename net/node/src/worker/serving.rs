@@ -28,7 +28,7 @@ impl Worker {
 
     /// Registers a new connection. Returns `None` and closes it if the node is shutting down.
     pub(super) fn enter(&mut self, socket: OwnedFd, terms: Terms) -> Option<ConnectionId> {
-        if self.stopping {
+        if self.shutdown.is_some() {
             self.local.node.clients.unassign(self.local.number);
             self.driver.close(socket);
             return None;
@@ -118,7 +118,7 @@ impl Worker {
             let mut context = self.local.context(connection_id);
             let progress =
                 connection.session.handle_bytes(bytes, &mut context, &mut outgoing.output);
-            self.turn_work += count_work(connection, &outgoing, &before);
+            self.schedule.turn_work += count_work(connection, &outgoing, &before);
             progress
         };
         connection.output = Some(outgoing);
@@ -157,7 +157,7 @@ impl Worker {
 
     /// Resumes sessions that waited for space in their output.
     pub(super) fn resume_sessions(&mut self) {
-        let mut resume = std::mem::take(&mut self.resume);
+        let mut resume = std::mem::take(&mut self.schedule.resume);
         let mut at = 0;
         // Resume at least one, because new requests alone could use up the output of every turn.
         while at < resume.len() && (at == 0 || !self.has_worked_enough()) {
@@ -166,18 +166,18 @@ impl Worker {
             if let Some(connection) = self.connections.find(connection_id) {
                 connection.listed_resume = false;
             }
-            let work = self.turn_work;
+            let work = self.schedule.turn_work;
             self.resume(connection_id, |session, context, output| {
                 session.handle_resume(context, output)
             });
-            self.turn_work = self.turn_work.max(work + RESUME_WORK_MIN);
+            self.schedule.turn_work = self.schedule.turn_work.max(work + RESUME_WORK_MIN);
             // It has waited for its turn.
             self.restart_patience(connection_id);
         }
         // Sessions that were listed in the meantime are resumed in the next turn.
         resume.drain(..at);
-        resume.append(&mut self.resume);
-        self.resume = resume;
+        resume.append(&mut self.schedule.resume);
+        self.schedule.resume = resume;
     }
 
     /// Calls `call` with the session of a connection, unless it is closing, and with an output to
@@ -201,7 +201,7 @@ impl Worker {
             &mut self.local.context(connection_id),
             &mut outgoing.output,
         );
-        self.turn_work += count_work(connection, &outgoing, &before);
+        self.schedule.turn_work += count_work(connection, &outgoing, &before);
         connection.output = Some(outgoing);
         self.update_connection(connection_id, progress);
         self.adjust_receiving(connection_id);
@@ -289,7 +289,7 @@ impl Worker {
 
     /// Closes a connection that has ended and has sent all its replies.
     pub(super) fn close_if_done(&mut self, connection_id: ConnectionId) {
-        let end = if self.stopping { Reason::Shutdown } else { Reason::Normal };
+        let end = if self.shutdown.is_some() { Reason::Shutdown } else { Reason::Normal };
         let Some(connection) = self.connections.find(connection_id) else { return };
         match connection.phase {
             Phase::Draining if connection.is_drained() => self.close(connection_id, end),

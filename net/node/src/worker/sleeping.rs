@@ -11,8 +11,8 @@ use crate::limits::WATCH_PAUSE_MILLIS;
 impl Worker {
     /// Ends the turn with its system call. The worker counts as asleep for other workers and for
     /// memory reclamation only during this call.
-    pub(super) fn submit(&mut self) {
-        let wait = self.wait();
+    pub(super) fn submit(&mut self, shard_has_work: bool) {
+        let wait = self.wait(shard_has_work);
         if wait == Wait::No {
             self.driver.submit(wait);
             return self.links.iter_mut().for_each(|links| links.share_core());
@@ -47,8 +47,8 @@ impl Worker {
 
     /// How long the worker may sleep. Without work it sleeps until the next second begins, when the
     /// coarse clock advances and `run_periodic` is due.
-    fn wait(&self) -> Wait {
-        if !self.completions.is_empty() || !self.resume.is_empty() || !self.unsent.is_empty() {
+    fn wait(&self, shard_has_work: bool) -> Wait {
+        if !self.completions.is_empty() || self.schedule.has_work() {
             return Wait::No;
         }
         let has_unsent = self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_unsent());
@@ -57,19 +57,19 @@ impl Worker {
             has_more || self.upstream.as_ref().is_some_and(|upstream| upstream.has_more());
         let has_more =
             has_more || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_more());
-        if has_unsent || has_more || !self.tasks.is_empty() || !self.requests.is_empty() {
+        if has_unsent || has_more || self.queues.has_work() {
             return Wait::No;
         }
         if self.local.outbox.is_blocked() {
             return Wait::UpTo(Duration::from_micros(100));
         }
-        if self.maintains {
+        if shard_has_work {
             return Wait::UpTo(Duration::from_millis(1));
         }
         if let Some(pause) = self.holders_pause() {
             return Wait::UpTo(pause);
         }
-        if self.stopping || self.acceptor.as_ref().is_some_and(Acceptor::is_pausing) {
+        if self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_pausing) {
             return Wait::UpTo(Duration::from_millis(10));
         }
         let at = self.local.at;
@@ -81,7 +81,7 @@ impl Worker {
         if let Some(timeout) = timeouts.into_iter().flatten().min() {
             return Wait::UpTo(timeout.max(Duration::from_millis(1)));
         }
-        if !self.watching.is_empty() {
+        if !self.schedule.watching.is_empty() {
             return Wait::UpTo(Duration::from_millis(WATCH_PAUSE_MILLIS));
         }
         Wait::Alarm

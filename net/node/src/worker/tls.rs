@@ -61,7 +61,9 @@ impl Sealed {
 impl Worker {
     /// Opens the connections whose handshakes are complete.
     pub(super) fn accept_tls_connections(&mut self) {
-        while let Some(connection) = self.exit.as_ref().and_then(|exit| exit.try_recv().ok()) {
+        while let Some(connection) =
+            self.queues.tls_connections.as_ref().and_then(|queue| queue.try_recv().ok())
+        {
             self.open_sealed(connection);
         }
     }
@@ -124,7 +126,7 @@ impl Worker {
         let has_ended = channel.has_ended();
         backlog.add_received(bytes);
         if !must_wait {
-            self.turn_work += count_work(connection, &outgoing, &backlog);
+            self.schedule.turn_work += count_work(connection, &outgoing, &backlog);
         }
         connection.output = Some(outgoing);
         connection.held_bytes += bytes;

@@ -9,6 +9,7 @@ use crate::forwarding::frame::{ForwardHeader, ForwardKind};
 use crate::limits::FORWARD_SPARE_RELAYS_MAX;
 use crate::worker::Worker;
 use crate::worker::connections::Phase;
+use crate::worker::table::Table;
 
 /// Where a command comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,34 +25,11 @@ pub(super) struct Origin {
 /// The commands that wait for an outcome or for memory.
 #[derive(Default)]
 pub(super) struct Relays {
-    places: Vec<Place>,
-    free: Vec<u32>,
+    commands: Table<(Box<RelayedCommand>, Origin)>,
     /// Commands that wait for memory.
     later: Vec<u32>,
     #[expect(clippy::vec_box, reason = "the boxes themselves are reused")]
     spare: Vec<Box<RelayedCommand>>,
-}
-
-#[derive(Default)]
-struct Place {
-    generation: u32,
-    command: Option<(Box<RelayedCommand>, Origin)>,
-}
-
-impl Relays {
-    fn reserve(&mut self) -> (u32, ConnectionId) {
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
-            (self.places.len() - 1) as u32
-        });
-        (place, ConnectionId::of_relay(place, self.places[place as usize].generation))
-    }
-
-    fn release(&mut self, place: u32) {
-        let free = &mut self.places[place as usize];
-        free.generation = free.generation.wrapping_add(1);
-        self.free.push(place);
-    }
 }
 
 /// Appends a reply with its header. Large values are not copied.
@@ -88,19 +66,20 @@ impl Worker {
     /// Whether a pending reply to a client or to another node needs a record in these slots. Cost:
     /// a pass over all connections.
     pub(in crate::worker) fn will_read(&self, slots: SlotSpan) -> bool {
-        let places = self.forwarding.iter().flat_map(|forwarding| &forwarding.relays.places);
-        let mut relayed = places.filter_map(|place| place.command.as_ref());
+        let mut relayed =
+            self.forwarding.iter().flat_map(|forwarding| forwarding.relays.commands.iter_from(0));
         let clients = self.connections.connection_ids(|client| {
             client.phase < Phase::Closing && client.session.will_read(slots)
         });
-        !clients.is_empty() || relayed.any(|(command, _)| command.will_read(slots))
+        !clients.is_empty() || relayed.any(|(.., (command, _))| command.will_read(slots))
     }
 
     /// Executes a command of another node. Returns `None` if the reply follows later.
     pub(super) fn relay(&mut self, origin: Origin, command: &[u8]) -> Option<Box<RelayedCommand>> {
         let relays = &mut self.forwarding.as_mut()?.relays;
         self.local.counters().relayed.add(u64::from(origin.connection_id.is_some()));
-        let (place, connection_id) = relays.reserve();
+        let (place, generation) = relays.commands.reserve();
+        let connection_id = ConnectionId::of_relay(place, generation);
         let mut relayed = relays.spare.pop().unwrap_or_default();
         let stage = relayed.begin(command, &mut self.local.context_of_relay(connection_id));
         self.store_or_release(place, relayed, origin, stage)
@@ -116,10 +95,10 @@ impl Worker {
     ) -> Option<Box<RelayedCommand>> {
         let relays = &mut self.forwarding.as_mut()?.relays;
         if stage == RelayStage::Done {
-            relays.release(place);
+            relays.commands.release(place);
             return Some(relayed);
         }
-        relays.places[place as usize].command = Some((relayed, origin));
+        *relays.commands.value(place) = Some((relayed, origin));
         if stage == RelayStage::LaterTurn {
             relays.later.push(place);
         }
@@ -151,7 +130,7 @@ impl Worker {
                 continue;
             }
             let generation =
-                self.forwarding.as_ref().map_or(0, |f| f.relays.places[place as usize].generation);
+                self.forwarding.as_ref().map_or(0, |f| f.relays.commands.generation(place));
             let connection_id = ConnectionId::of_relay(place, generation);
             self.continue_relay(place, connection_id, |relayed, worker| {
                 relayed.resume(&mut worker.local.context_of_relay(connection_id))
@@ -170,11 +149,11 @@ impl Worker {
         };
         let relays = &mut forwarding.relays;
         let served = cluster.lend().served;
-        let command = &mut relays.places[place as usize].command;
+        let command = relays.commands.value(place);
         let Some((_, origin)) = command.take_if(|(_, origin)| !served.has(origin.slot)) else {
             return false;
         };
-        relays.release(place);
+        relays.commands.release(place);
         match origin.connection_id.map(|connection_id| forwarding.find(connection_id)) {
             None => cluster.proxy.retry(origin.number, Version::ZERO),
             Some(link) => {
@@ -195,12 +174,9 @@ impl Worker {
         step: impl FnOnce(&mut RelayedCommand, &mut Self) -> RelayStage,
     ) {
         let forwarding = self.forwarding.as_mut().expect("only a cluster relays commands");
-        let kept = &mut forwarding.relays.places[place as usize];
-        assert_eq!(
-            kept.generation, connection_id.generation,
-            "a place is kept until all outcomes have arrived"
-        );
-        let (mut relayed, origin) = kept.command.take().expect("the command waits");
+        let command = forwarding.relays.commands.take(place, connection_id.generation);
+        let (mut relayed, origin) =
+            command.expect("a command is kept until all outcomes have arrived");
         let stage = step(&mut relayed, self);
         if let Some(relayed) = self.store_or_release(place, relayed, origin, stage) {
             self.finish_relay(origin, relayed);
