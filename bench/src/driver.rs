@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ringcache_uring::client_ring::{Peer, Ring, Wait};
 use rustls::ClientConfig;
 
 use crate::encoder::Encoder;
@@ -11,7 +12,6 @@ use crate::error::BenchError;
 use crate::figures::Figures;
 use crate::progress::Progress;
 use crate::reply::Syntax;
-use crate::ring::{Peer, Ring, Wait};
 use crate::schedule::Schedule;
 use crate::tally::{Connection, Pending, Tally};
 use crate::target::Target;

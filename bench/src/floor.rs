@@ -8,10 +8,10 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use clap::Args;
+use ringcache_uring::client_ring::{Peer, Ring, Wait};
 
 use crate::error::BenchError;
 use crate::report;
-use crate::ring::{Peer, Ring, Wait};
 
 /// Options of `ringbench floor`.
 #[derive(Args, Debug)]

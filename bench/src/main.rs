@@ -39,7 +39,6 @@ mod remote;
 mod replicate;
 mod reply;
 mod report;
-mod ring;
 mod schedule;
 mod servers;
 mod sizes;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use ringcache_engine::{KeyHash, ShardId};
+use ringcache_uring::client_ring::{Peer, Ring, Wait};
 use serde_json::json;
 
 use crate::client::{Client, append_set, not_a_reply};
@@ -20,7 +21,6 @@ use crate::keys::Random;
 use crate::process::{CpuShare, CpuTime};
 use crate::reply::Piece;
 use crate::report;
-use crate::ring::{Peer, Ring, Wait};
 use crate::target::Target;
 
 /// Options of `ringbench remote`.

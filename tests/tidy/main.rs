@@ -23,7 +23,7 @@ const UNSAFE_FILES: [&str; 12] = [
     "net/uring/src/sys.rs",
     "net/uring/src/sys/process.rs",
     "net/uring/src/queue.rs",
-    "bench/src/ring.rs",
+    "net/uring/src/client_ring.rs",
     "engine/tests/turn_model.rs",
 ];
 

@@ -5,6 +5,7 @@
 //! `driver` turns requests and completions into Rust values. `wakers` and `sleep_flag` let a worker
 //! sleep in its ring without missing a message.
 
+pub mod client_ring;
 pub mod connection;
 pub mod driver;
 pub mod limits;
