@@ -4,6 +4,8 @@
 //! Both are the real ones; only the ring and the other workers are missing. Every sequence of keys
 //! is fixed, so two runs execute the same instructions.
 
+#![forbid(unsafe_code)]
+
 mod engine;
 pub mod protocol;
 mod session;

@@ -9,6 +9,8 @@
 //! Only instructions inside [`measured`] are counted (`--toggle-collect`). The preparation is not
 //! counted, but must be deterministic.
 
+#![forbid(unsafe_code)]
+
 use std::hint::black_box;
 use std::process::ExitCode;
 

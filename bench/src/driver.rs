@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringcache_uring::client_ring::{Peer, Ring, Wait};
+use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 use rustls::ClientConfig;
 
 use crate::encoder::Encoder;
@@ -68,7 +68,7 @@ pub struct Driver {
     pub idle: Idle,
     /// The progress line, updated a few times per second.
     pub progress: Progress,
-    ring: Ring,
+    ring: ClientRing,
     load: Load,
 }
 
@@ -114,7 +114,7 @@ impl Driver {
         tls: Option<&Arc<ClientConfig>>,
     ) -> Result<Driver, BenchError> {
         let mut ring =
-            Ring::new(connections).map_err(BenchError::machine("cannot set up io_uring"))?;
+            ClientRing::new(connections).map_err(BenchError::machine("cannot set up io_uring"))?;
         let mut tls_sessions = Vec::new();
         for _ in 0..connections {
             let mut socket = target.connect()?;
@@ -170,7 +170,7 @@ impl Driver {
             if self.load.left == 0 && self.load.open == 0 {
                 return Ok(self.finish(&pace, &seen));
             }
-            let mut wait = Wait::AtMost(
+            let mut wait = TurnWait::AtMost(
                 LOOK_INTERVAL.min(limit.saturating_sub(elapsed)).max(LOOK_INTERVAL_MIN),
             );
             if let Pace::Open(schedule) = &mut pace {
@@ -178,7 +178,7 @@ impl Driver {
                 wait = self.wait_for(schedule);
             }
             if self.idle == Idle::Polls {
-                wait = Wait::Poll;
+                wait = TurnWait::Poll;
             }
             self.ring.turn(wait, &mut self.load).map_err(BenchError::machine("the ring failed"))?;
             if let Some(failure) = self.load.failure.take() {
@@ -232,17 +232,17 @@ impl Driver {
     }
 
     /// Polls during short pauses, because a sleep would end after the next request is due.
-    fn wait_for(&self, schedule: &Schedule) -> Wait {
+    fn wait_for(&self, schedule: &Schedule) -> TurnWait {
         let now_ns = self.load.now_ns();
         let pause = schedule.pause(now_ns);
         if self.load.left == 0 || self.is_full() {
-            Wait::AtMost(LOOK_INTERVAL)
+            TurnWait::AtMost(LOOK_INTERVAL)
         } else if self.idle == Idle::Sleeps && !pause.is_zero() {
-            Wait::AtMost(pause.min(LOOK_INTERVAL))
+            TurnWait::AtMost(pause.min(LOOK_INTERVAL))
         } else if pause < SLEEP_MIN {
-            Wait::Poll
+            TurnWait::Poll
         } else {
-            Wait::AtMost((pause - SLEEP_MIN / 2).min(LOOK_INTERVAL))
+            TurnWait::AtMost((pause - SLEEP_MIN / 2).min(LOOK_INTERVAL))
         }
     }
 
@@ -357,7 +357,7 @@ impl Load {
     }
 }
 
-impl Peer for Load {
+impl StreamHandler for Load {
     fn handle_bytes(&mut self, number: usize, bytes: &[u8], output: &mut Vec<u8>) {
         if self.tls_sessions.is_empty() {
             return self.take_replies(number, bytes, output);

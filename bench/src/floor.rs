@@ -8,7 +8,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use clap::Args;
-use ringcache_uring::client_ring::{Peer, Ring, Wait};
+use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 
 use crate::error::BenchError;
 use crate::report;
@@ -35,11 +35,11 @@ pub fn run(args: &FloorArgs) -> Result<(), BenchError> {
 
 /// Serves all connections of `listener`. Returns only if the ring fails.
 pub fn serve(listener: TcpListener, value_bytes: usize) -> Result<(), BenchError> {
-    let mut ring = Ring::new(64).map_err(BenchError::machine("cannot set up io_uring"))?;
+    let mut ring = ClientRing::new(64).map_err(BenchError::machine("cannot set up io_uring"))?;
     ring.listen(listener.into()).map_err(BenchError::machine("cannot accept"))?;
     let mut floor = Floor::new(value_bytes);
     loop {
-        ring.turn(Wait::AtMost(Duration::from_secs(3600)), &mut floor)
+        ring.turn(TurnWait::AtMost(Duration::from_secs(3600)), &mut floor)
             .map_err(BenchError::machine("the ring failed"))?;
     }
 }
@@ -90,7 +90,7 @@ impl Floor {
     }
 }
 
-impl Peer for Floor {
+impl StreamHandler for Floor {
     fn handle_bytes(&mut self, connection: usize, bytes: &[u8], output: &mut Vec<u8>) {
         let kept = self.rests.remove(&connection);
         let Some(mut rest) = kept else {

@@ -2,10 +2,12 @@
 //! the figures.
 //!
 //! ```text
-//! load, compare -> driver (one per thread) -> ring (the sockets)
+//! load, compare -> driver (one per thread) -> ClientRing (the sockets)
 //!                    |-> encoder, mix, keys, values, schedule   the requests and their times
 //!                    '-> tally, reply                            the replies
 //! ```
+
+#![forbid(unsafe_code)]
 
 mod admin;
 mod attacks;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use ringcache_engine::{KeyHash, ShardId};
-use ringcache_uring::client_ring::{Peer, Ring, Wait};
+use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 use serde_json::json;
 
 use crate::client::{Client, append_set, not_a_reply};
@@ -138,7 +138,7 @@ pub fn measure_gets(
     plan: RemotePlan,
     choose: impl FnOnce(&[SocketAddr]) -> Result<Vec<Rc<[String]>>, BenchError>,
 ) -> Result<RemoteRun, BenchError> {
-    let mut ring = Ring::new(plan.connections as usize)
+    let mut ring = ClientRing::new(plan.connections as usize)
         .map_err(BenchError::machine("cannot set up io_uring"))?;
     let mut addresses = Vec::new();
     for _ in 0..plan.connections {
@@ -214,10 +214,10 @@ impl GetLoad {
         output.extend_from_slice(gets[chosen as usize].as_bytes());
     }
 
-    fn turn_until(&mut self, ring: &mut Ring, end: Instant) -> Result<(), BenchError> {
+    fn turn_until(&mut self, ring: &mut ClientRing, end: Instant) -> Result<(), BenchError> {
         let mut last = (self.answered, Instant::now());
         while Instant::now() < end {
-            ring.turn(Wait::AtMost(LOOK_INTERVAL), self)
+            ring.turn(TurnWait::AtMost(LOOK_INTERVAL), self)
                 .map_err(BenchError::machine("the ring failed"))?;
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
@@ -237,7 +237,7 @@ impl GetLoad {
     }
 }
 
-impl Peer for GetLoad {
+impl StreamHandler for GetLoad {
     /// Every reply has the same length, because every key exists.
     fn handle_bytes(&mut self, number: usize, bytes: &[u8], output: &mut Vec<u8>) {
         self.connections[number].received += bytes.len();

@@ -1,12 +1,13 @@
-//! One io_uring ring with all sockets of a thread: multishot receives into provided buffers, at
-//! most one send in flight per connection, one system call per turn. It transports bytes; a
-//! [`Peer`] encodes and decodes them.
+//! The ring of a load generator's thread: multishot receives into provided buffers, at most one
+//! send in flight per connection, one system call per turn. It transports bytes; a
+//! [`StreamHandler`] encodes and decodes them.
 //!
-//! It does not use the driver of `ringcache-uring`: a change of the server's ring must not change
-//! the client that measures it, or a comparison of two versions would measure both. This is the
-//! only part of the load generator that shares memory with the kernel. The kernel reads
-//! `Connection::in_flight` while a send is in flight and writes to `BufferPool::memory` while a
-//! receive is armed. Both are freed only after the ring has been cancelled and closed (`Drop`).
+//! It shares no code with [`driver`](crate::driver): a change of the server's ring must not change
+//! the client that measures it, or a comparison of two versions would measure both.
+//!
+//! The kernel reads `Connection::in_flight` while a send is in flight and writes to
+//! `BufferPool::memory` while a receive is armed. Both are freed only after the ring has been
+//! cancelled and closed (`Drop`).
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -20,7 +21,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue};
 use memmap2::MmapMut;
 
 /// Handles the data of connections: receives bytes and appends the bytes to send.
-pub trait Peer {
+pub trait StreamHandler {
     /// `bytes` arrived on `connection`. What is appended to `output` is sent at the end of the
     /// turn.
     fn handle_bytes(&mut self, connection: usize, bytes: &[u8], output: &mut Vec<u8>);
@@ -32,7 +33,7 @@ pub trait Peer {
 
 /// How long a turn may sleep when nothing has happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub enum TurnWait {
     /// Not at all.
     Poll,
     /// At most this long.
@@ -40,7 +41,7 @@ pub enum Wait {
 }
 
 /// A ring and its sockets. It must stay on the thread that created it.
-pub struct Ring {
+pub struct ClientRing {
     uring: IoUring,
     buffers: BufferPool,
     connections: Vec<Connection>,
@@ -65,10 +66,10 @@ struct Connection {
     closed: bool,
 }
 
-impl Ring {
+impl ClientRing {
     /// A ring for about `connections` sockets. Fails if io_uring is forbidden, or older than Linux
     /// 6.1.
-    pub fn new(connections: usize) -> io::Result<Ring> {
+    pub fn new(connections: usize) -> io::Result<ClientRing> {
         let uring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -79,7 +80,7 @@ impl Ring {
             .build(SUBMISSIONS)?;
         let buffers =
             BufferPool::register(&uring, connections.next_power_of_two().clamp(64, 1024))?;
-        Ok(Ring {
+        Ok(ClientRing {
             uring,
             buffers,
             connections: Vec::with_capacity(connections),
@@ -122,7 +123,7 @@ impl Ring {
 
     /// Sends pending output, sleeps as `wait` allows, and passes all received data to `peer`. Needs
     /// one system call.
-    pub fn turn(&mut self, wait: Wait, peer: &mut impl Peer) -> io::Result<()> {
+    pub fn turn(&mut self, wait: TurnWait, peer: &mut impl StreamHandler) -> io::Result<()> {
         self.send_output()?;
         self.enter(wait)?;
         let mut completions = std::mem::take(&mut self.completions);
@@ -136,9 +137,9 @@ impl Ring {
         Ok(())
     }
 
-    fn enter(&mut self, wait: Wait) -> io::Result<()> {
+    fn enter(&mut self, wait: TurnWait) -> io::Result<()> {
         let entered = match wait {
-            Wait::Poll => {
+            TurnWait::Poll => {
                 const GETEVENTS: u32 = 1;
                 let ready = self.uring.submission().len();
                 let ready = u32::try_from(ready)
@@ -147,7 +148,7 @@ impl Ring {
                 // that outlives them.
                 unsafe { self.uring.submitter().enter::<()>(ready, 0, GETEVENTS, None) }
             }
-            Wait::AtMost(limit) => {
+            TurnWait::AtMost(limit) => {
                 let limit = Timespec::from(limit);
                 self.uring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&limit))
             }
@@ -162,7 +163,7 @@ impl Ring {
     fn handle_completion(
         &mut self,
         completion: &cqueue::Entry,
-        peer: &mut impl Peer,
+        peer: &mut impl StreamHandler,
     ) -> io::Result<()> {
         let number = (completion.user_data() & u64::from(u32::MAX)) as usize;
         match completion.user_data() >> 32 {
@@ -177,7 +178,7 @@ impl Ring {
         &mut self,
         number: usize,
         completion: &cqueue::Entry,
-        peer: &mut impl Peer,
+        peer: &mut impl StreamHandler,
     ) -> io::Result<()> {
         let more = cqueue::more(completion.flags());
         self.connections[number].receiving = more;
@@ -209,7 +210,12 @@ impl Ring {
         if more { Ok(()) } else { self.receive(number) }
     }
 
-    fn handle_sent(&mut self, number: usize, result: i32, peer: &mut impl Peer) -> io::Result<()> {
+    fn handle_sent(
+        &mut self,
+        number: usize,
+        result: i32,
+        peer: &mut impl StreamHandler,
+    ) -> io::Result<()> {
         let connection = &mut self.connections[number];
         connection.sending = false;
         match outcome(result) {
@@ -241,7 +247,7 @@ impl Ring {
         if more { Ok(()) } else { self.accept() }
     }
 
-    fn close(&mut self, number: usize, error: Option<io::Error>, peer: &mut impl Peer) {
+    fn close(&mut self, number: usize, error: Option<io::Error>, peer: &mut impl StreamHandler) {
         if !self.connections[number].closed {
             self.connections[number].closed = true;
             peer.handle_close(number, error);
@@ -315,7 +321,7 @@ impl Ring {
     }
 }
 
-impl Drop for Ring {
+impl Drop for ClientRing {
     fn drop(&mut self) {
         // The kernel may still write to the pool or read an output. It must stop before they are
         // freed.

@@ -3,7 +3,7 @@
 //!
 //! All unsafe code of a node is here or in the engine. Nothing here decides what a node does.
 //! `driver` turns requests and completions into Rust values. `wakers` and `sleep_flag` let a worker
-//! sleep in its ring without missing a message.
+//! sleep in its ring without missing a message. `client_ring` is for the load generator.
 
 pub mod client_ring;
 pub mod connection;

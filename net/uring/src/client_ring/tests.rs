@@ -10,7 +10,7 @@ struct Mirror {
     closed: bool,
 }
 
-impl Peer for Mirror {
+impl StreamHandler for Mirror {
     fn handle_bytes(&mut self, _connection: usize, bytes: &[u8], output: &mut Vec<u8>) {
         output.extend_from_slice(bytes);
     }
@@ -35,11 +35,11 @@ fn mirrors_more_bytes_than_all_buffers_hold() {
         writing.join().unwrap();
         assert!(sent == back, "the bytes came back changed");
     });
-    let mut ring = Ring::new(1).unwrap();
+    let mut ring = ClientRing::new(1).unwrap();
     ring.add(near.into()).unwrap();
     let mut mirror = Mirror { closed: false };
     while !mirror.closed {
-        ring.turn(Wait::AtMost(Duration::from_secs(5)), &mut mirror).unwrap();
+        ring.turn(TurnWait::AtMost(Duration::from_secs(5)), &mut mirror).unwrap();
     }
     client.join().unwrap();
 }
@@ -47,8 +47,8 @@ fn mirrors_more_bytes_than_all_buffers_hold() {
 #[test]
 fn drops_with_operations_in_flight() {
     let (near, _far) = UnixStream::pair().unwrap();
-    let mut ring = Ring::new(1).unwrap();
+    let mut ring = ClientRing::new(1).unwrap();
     let number = ring.add(near.into()).unwrap();
     ring.output(number, |output| output.resize(8 << 20, b'x'));
-    ring.turn(Wait::Poll, &mut Mirror { closed: false }).unwrap();
+    ring.turn(TurnWait::Poll, &mut Mirror { closed: false }).unwrap();
 }
