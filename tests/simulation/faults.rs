@@ -191,7 +191,7 @@ impl World {
         self.network.part([place, self.primary], self.at + PATIENCE);
         self.network.cut_all(place);
         (0..3).for_each(|_| self.step(QUIET_STEP));
-        let state = self.nodes[place].state(self.at);
+        let state = self.nodes[place].state();
         if state.offsets.iter().any(|offset| offset.position == Version::ZERO) {
             self.report.tally.see(Seen::TooEarly);
             assert!(!self.promote(place, false), "a replica with an incomplete copy was promoted");

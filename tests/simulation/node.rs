@@ -17,6 +17,7 @@ use ringcache_replication::guarantee::AckMode;
 use ringcache_replication::history::{OnNewHistory, ReplicationState};
 use ringcache_replication::links::GreetedLink;
 use ringcache_replication::role::{Role, SourceId};
+use ringcache_replication::roles::requests::{PendingCommands, RoleRequest};
 use ringcache_replication::roles::{RoleAction, RoleCommand, RoleEvent, Roles};
 use ringcache_replication::state::{LinkEnd, Replication, ReplicationOptions};
 use ringcache_replication::wire::greeting::{Greeting, Hello, Purpose};
@@ -89,7 +90,8 @@ pub struct Node {
     reader: Reader,
     pub workers: Vec<Worker>,
     roles: Roles,
-    events: mpsc::Receiver<RoleEvent>,
+    events: mpsc::Receiver<RoleRequest>,
+    commands: PendingCommands,
     meetings: Vec<PendingHandshake>,
     /// Dialled links whose handshake is complete, until it is decided whether they are opened.
     dialled: Vec<(PendingHandshake, Hello)>,
@@ -151,6 +153,7 @@ impl Node {
             replication,
             roles,
             events,
+            commands: PendingCommands::default(),
             meetings: Vec::new(),
             dialled: Vec::new(),
             nonces: Random(random.next()),
@@ -166,12 +169,10 @@ impl Node {
         self.workers.iter_mut().for_each(|worker| worker.close_links(false, true));
         self.turn(moment, network, &mut Vec::new());
         while let Ok(event) = self.events.try_recv() {
-            self.roles.handle(event, moment.at);
+            self.commands.deliver(event, &mut self.roles, moment.at);
         }
         let state = if self.role() == Role::Replica {
-            let (reply, answer) = mpsc::channel();
-            self.roles.handle(RoleEvent::QueryFinalState(reply), moment.at);
-            answer.try_recv().expect("the reply arrives immediately")
+            self.roles.final_state()
         } else {
             ReplicationState::of_own(self.replication.histories().current, self.written())
         };
@@ -201,15 +202,13 @@ impl Node {
         at: Duration,
     ) -> mpsc::Receiver<Result<String, String>> {
         let (reply, answer) = mpsc::channel();
-        self.roles.handle(RoleEvent::Command(command, reply), at);
+        self.commands.deliver(RoleRequest::Command(command, reply), &mut self.roles, at);
         answer
     }
 
     /// The state of its replication, as reported by closed links.
-    pub fn state(&mut self, at: Duration) -> ReplicationState {
-        let (reply, answer) = mpsc::channel();
-        self.roles.handle(RoleEvent::QueryState(reply), at);
-        answer.try_recv().expect("the reply arrives immediately")
+    pub fn state(&self) -> ReplicationState {
+        self.roles.state()
     }
 
     pub fn written(&self) -> Vec<Version> {
@@ -225,7 +224,7 @@ impl Node {
     ) {
         self.turns += 1;
         while let Ok(event) = self.events.try_recv() {
-            self.roles.handle(event, moment.at);
+            self.commands.deliver(event, &mut self.roles, moment.at);
         }
         self.replication.update_exchanged(moment.at);
         while let Some(action) = self.roles.poll(moment.at) {
@@ -274,7 +273,7 @@ impl Node {
             }
             RoleAction::SetRefusesEmpty(refuses) => self.replication.set_refuses_empty(refuses),
             // The simulated operator reads the replies from its channel.
-            RoleAction::Answer(reply, text) => drop(reply.send(Ok(text))),
+            RoleAction::Answer(result) => self.commands.answer(result),
             RoleAction::Dial { source, address, shard } => {
                 let to: usize = address.parse().expect("addresses are places");
                 if network.is_apart([self.plan.place, to], moment.at) {

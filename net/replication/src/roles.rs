@@ -15,10 +15,10 @@
 //! changes after all these links are closed, because only then it is certain which writes this node
 //! has.
 
+pub mod requests;
 mod source;
 
 use std::collections::VecDeque;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use ringcache_engine::{HashSeed, Version};
@@ -84,13 +84,6 @@ pub enum RoleEvent {
         /// The reason.
         reason: String,
     },
-    /// A command of an operator. The result is sent to the channel.
-    Command(RoleCommand, mpsc::Sender<Result<String, String>>),
-    /// Requests the replication state, as known from links that have ended.
-    QueryState(mpsc::Sender<ReplicationState>),
-    /// Requests the replication state for the next start, after all links were closed. If a link is
-    /// still open, the reply is the default state, because the exact one is unknown.
-    QueryFinalState(mpsc::Sender<ReplicationState>),
 }
 
 /// A command of an operator.
@@ -109,6 +102,9 @@ pub enum RoleCommand {
         written: Vec<Version>,
     },
 }
+
+/// The new role, or the reason why it was refused. Both are texts for the operator.
+pub type CommandResult = Result<String, String>;
 
 /// An action for the thread that runs [`Roles`].
 #[derive(Clone, Debug)]
@@ -154,14 +150,13 @@ pub enum RoleAction {
     SetHistories(Histories),
     /// Set whether this replica keeps its records because its primary restarted empty.
     SetRefusesEmpty(bool),
-    /// Send the result of a command to the operator.
-    Answer(mpsc::Sender<Result<String, String>>, String),
+    /// Report the result of the oldest command that [`Roles::command`] has accepted.
+    Answer(CommandResult),
 }
 
 /// A change of role that waits until all links to sources are closed.
 struct Change {
     command: RoleCommand,
-    reply: mpsc::Sender<Result<String, String>>,
     deadline: Duration,
 }
 
@@ -243,14 +238,6 @@ impl Roles {
                 }
                 self.change_if_closed(at);
             }
-            RoleEvent::Command(command, reply) => self.begin_change(command, reply, at),
-            // The receiver may have gone away.
-            RoleEvent::QueryState(reply) => drop(reply.send(self.state())),
-            RoleEvent::QueryFinalState(reply) => {
-                let has_told = !self.sources.iter().any(Source::has_links);
-                let _ =
-                    reply.send(if has_told { self.state() } else { ReplicationState::default() });
-            }
         }
     }
 
@@ -259,7 +246,18 @@ impl Roles {
         self.sources.iter().map(Source::state).collect()
     }
 
-    fn state(&self) -> ReplicationState {
+    /// The replication state for the next start, after all links were closed. If a link is still
+    /// open, this is the default state, because the exact one is unknown.
+    pub fn final_state(&self) -> ReplicationState {
+        if self.sources.iter().any(Source::has_links) {
+            ReplicationState::default()
+        } else {
+            self.state()
+        }
+    }
+
+    /// The replication state, as known from links that have ended.
+    pub fn state(&self) -> ReplicationState {
         self.sources.first().map(|source| source.state.clone()).unwrap_or_default()
     }
 
@@ -339,12 +337,10 @@ impl Roles {
             .min()
     }
 
-    fn begin_change(
-        &mut self,
-        command: RoleCommand,
-        reply: mpsc::Sender<Result<String, String>>,
-        at: Duration,
-    ) {
+    /// Begins to execute a command. One [`RoleAction::Answer`] follows.
+    ///
+    /// Errors: another command is in progress, or the current role does not allow this one.
+    pub fn command(&mut self, command: RoleCommand, at: Duration) -> Result<(), String> {
         let refusal = match (&command, self.role) {
             _ if self.change.is_some() => {
                 Some("another change of the role is in progress".to_owned())
@@ -358,11 +354,12 @@ impl Roles {
             _ => None,
         };
         if let Some(why) = refusal {
-            return answer(&reply, Err(why));
+            return Err(why);
         }
-        self.change = Some(Change { command, reply, deadline: at + LINK_PROMOTE_TIMEOUT });
+        self.change = Some(Change { command, deadline: at + LINK_PROMOTE_TIMEOUT });
         self.actions.push_back(RoleAction::CloseLinksToSources);
         self.change_if_closed(at);
+        Ok(())
     }
 
     /// Executes the pending command when all links to sources are closed or the deadline has
@@ -376,7 +373,7 @@ impl Roles {
         let source = self.sources.first().filter(|_| is_closed);
         let followed = source.map(|source| source.state.clone()).unwrap_or_default();
         match change.command {
-            RoleCommand::Promote { force } => self.promote(followed, force, change.reply, at),
+            RoleCommand::Promote { force } => self.promote(followed, force, at),
             RoleCommand::Replicate { address, written } => {
                 let state = match self.role {
                     Role::Replica => followed,
@@ -386,31 +383,25 @@ impl Roles {
                 };
                 let text = format!("replica of {address}");
                 self.change_role(Role::Replica, vec![Source::new(address, state, at)]);
-                self.actions.push_back(RoleAction::Answer(change.reply, text));
+                self.actions.push_back(RoleAction::Answer(Ok(text)));
             }
         }
     }
 
-    fn promote(
-        &mut self,
-        followed: ReplicationState,
-        force: bool,
-        reply: mpsc::Sender<Result<String, String>>,
-        at: Duration,
-    ) {
+    fn promote(&mut self, followed: ReplicationState, force: bool, at: Duration) {
         let is_complete = followed.is_complete();
         if !is_complete && !force {
             let why =
                 "the full copy is incomplete: promote another replica, or use --force".to_owned();
             self.sources.iter_mut().for_each(|source| source.retry_now(at));
-            return answer(&reply, Err(why));
+            return self.actions.push_back(RoleAction::Answer(Err(why)));
         }
         let former = is_complete.then_some(followed);
         self.histories =
             Histories { current: HistoryId((self.names)() | 1), former, began_empty: !is_complete };
         self.change_role(Role::Primary, Vec::new());
         let text = format!("primary of history {}", self.histories.current);
-        self.actions.push_back(RoleAction::Answer(reply, text));
+        self.actions.push_back(RoleAction::Answer(Ok(text)));
     }
 
     fn change_role(&mut self, role: Role, sources: Vec<Source>) {
@@ -425,9 +416,4 @@ impl Roles {
         self.actions.push_back(RoleAction::SetHistories(self.histories.clone()));
         self.actions.push_back(RoleAction::SetRole(role));
     }
-}
-
-fn answer(reply: &mpsc::Sender<Result<String, String>>, text: Result<String, String>) {
-    // The operator may have disconnected.
-    let _ = reply.send(text);
 }

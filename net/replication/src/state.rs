@@ -17,10 +17,11 @@ use crate::counters::{ReceiverCounters, SenderCounters, Totals};
 use crate::guarantee::{AckMode, Guarantee};
 use crate::history::Progress;
 use crate::history::{Histories, HistoryId, OnNewHistory, ReplicationState};
-use crate::limits::REPLICAS_MAX;
+use crate::limits::{LINK_PROMOTE_TIMEOUT, REPLICAS_MAX};
 use crate::log_sender::SenderOptions;
 use crate::role::{Role, SourceId};
-use crate::roles::RoleEvent;
+use crate::roles::requests::RoleRequest;
+use crate::roles::{CommandResult, RoleCommand, RoleEvent, Roles};
 use crate::state::absent_peers::{AbsentPeers, exchanged_with};
 use crate::state::import::Import;
 use crate::state::in_sync::InSyncReplicas;
@@ -196,7 +197,7 @@ pub struct Replication {
     /// Totals of the links that are closed.
     closed: Mutex<Totals>,
     last_entry: AtomicU64,
-    events: Mutex<Option<mpsc::Sender<RoleEvent>>>,
+    role_requests: Mutex<Option<mpsc::Sender<RoleRequest>>>,
 }
 
 impl Replication {
@@ -242,7 +243,7 @@ impl Replication {
             entries: Mutex::default(),
             closed: Mutex::default(),
             last_entry: AtomicU64::new(0),
-            events: Mutex::default(),
+            role_requests: Mutex::default(),
         }
     }
 
@@ -446,15 +447,38 @@ impl Replication {
         entries.iter().map(|(_, entry)| entry.clone()).collect()
     }
 
-    /// Sets the channel to the thread that runs [`Roles`](crate::roles::Roles).
-    pub fn listen(&self, events: mpsc::Sender<RoleEvent>) {
-        *lock(&self.events) = Some(events);
+    /// Sets the channel to the thread that runs [`Roles`].
+    pub fn listen(&self, requests: mpsc::Sender<RoleRequest>) {
+        *lock(&self.role_requests) = Some(requests);
     }
 
-    /// Sends an event to [`Roles`](crate::roles::Roles). Returns false if nothing runs it, as on a
-    /// node without replication.
-    pub fn tell(&self, event: RoleEvent) -> bool {
-        lock(&self.events).as_ref().is_some_and(|events| events.send(event).is_ok())
+    /// Sends an event to [`Roles`], if a thread runs it.
+    pub fn tell(&self, event: RoleEvent) {
+        self.request(RoleRequest::Event(event));
+    }
+
+    /// Changes the role and waits for the result. Returns `None` if the node is stopping.
+    pub fn command(&self, command: RoleCommand) -> Option<CommandResult> {
+        let (reply, result) = mpsc::channel();
+        self.request(RoleRequest::Command(command, reply));
+        result.recv_timeout(2 * LINK_PROMOTE_TIMEOUT).ok()
+    }
+
+    /// Runs `query` on the thread of [`Roles`]. Returns the default state after the timeout.
+    pub fn query(
+        &self,
+        query: fn(&Roles) -> ReplicationState,
+        timeout: Duration,
+    ) -> ReplicationState {
+        let (reply, state) = mpsc::channel();
+        self.request(RoleRequest::Query(query, reply));
+        state.recv_timeout(timeout).unwrap_or_default()
+    }
+
+    fn request(&self, request: RoleRequest) {
+        if let Some(requests) = &*lock(&self.role_requests) {
+            let _ = requests.send(request);
+        }
     }
 }
 

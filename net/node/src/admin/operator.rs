@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
@@ -13,7 +12,7 @@ use ringcache_replication::guarantee::{AckMode, Guarantee};
 use ringcache_replication::history::{Cause, HistoryId, ReplicationState};
 use ringcache_replication::limits::LINK_PROMOTE_TIMEOUT;
 use ringcache_replication::role::Role;
-use ringcache_replication::roles::{RoleCommand, RoleEvent};
+use ringcache_replication::roles::{RoleCommand, Roles};
 use ringcache_replication::state::sources::{Source, SourceConnection};
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::verify::judge::Difference;
@@ -26,6 +25,7 @@ use super::messages::ProgressLine;
 use super::{Failure, ProgressSink};
 use crate::config::replication::is_address;
 use crate::peer::PeerStream;
+use crate::tasks::Stopped;
 
 /// Connects to the replication port of another node, to compare it with this one.
 pub type DialForVerify = Box<dyn Fn(&str) -> io::Result<RemoteNode<PeerStream>> + Send + Sync>;
@@ -44,13 +44,7 @@ impl Operator {
     }
 
     fn command(&self, command: RoleCommand) -> Result<Value, Failure> {
-        let (reply, answer) = mpsc::channel();
-        let stopping = || Failure("the node is stopping".to_owned());
-        if !self.here.replication.tell(RoleEvent::Command(command, reply)) {
-            return Err(stopping());
-        }
-        let answer = answer.recv_timeout(2 * LINK_PROMOTE_TIMEOUT).map_err(|_| stopping())?;
-        let done = answer.map_err(Failure)?;
+        let done = self.here.replication.command(command).ok_or(Stopped)?.map_err(Failure)?;
         self.await_workers()?;
         Ok(json!({ "done": done }))
     }
@@ -60,14 +54,13 @@ impl Operator {
     /// node follows none.
     fn state(&self) -> ReplicationState {
         let replication = &self.here.replication;
-        // Read before [`Roles`](super::roles::Roles) is asked: if a link ends in between, the
+        // Read before `Roles` is asked: if a link ends in between, the
         // answer includes its last state.
         let entries = replication.entries();
-        let (reply, answer) = mpsc::channel();
-        if replication.role() != Role::Replica || !replication.tell(RoleEvent::QueryState(reply)) {
+        if replication.role() != Role::Replica {
             return ReplicationState::default();
         }
-        let mut state = answer.recv_timeout(LINK_PROMOTE_TIMEOUT).unwrap_or_default();
+        let mut state = replication.query(Roles::state, LINK_PROMOTE_TIMEOUT);
         for entry in &entries {
             let LinkInfo::Receiver { shard, counters, .. } = entry else { continue };
             let position = Version(counters.position.load(Ordering::Relaxed));

@@ -3,13 +3,12 @@
 //! This has a separate thread, because a change of the role waits until links are closed and until
 //! every worker has seen it.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_cluster::{Address, NodeId, Topology};
-use ringcache_replication::limits::LINK_PROMOTE_TIMEOUT;
 use ringcache_replication::role::Role;
-use ringcache_replication::roles::{RoleCommand, RoleEvent};
+use ringcache_replication::roles::RoleCommand;
 use ringcache_replication::state::Replication;
 
 use super::latest::Latest;
@@ -99,13 +98,8 @@ impl RoleKeeper {
     }
 
     fn execute(&self, command: RoleCommand) -> Result<(), String> {
-        let (reply, answer) = mpsc::channel();
-        if !self.replication.tell(RoleEvent::Command(command, reply)) {
-            return Err(Stopped.to_string());
-        }
-        let answer =
-            answer.recv_timeout(2 * LINK_PROMOTE_TIMEOUT).map_err(|error| error.to_string())?;
-        tracing::info!("this node is now {}", answer?);
+        let role = self.replication.command(command).ok_or_else(|| Stopped.to_string())??;
+        tracing::info!("this node is now {role}");
         Ok(())
     }
 

@@ -23,6 +23,7 @@ use ringcache_cluster::NodeId;
 use ringcache_engine::ShardId;
 use ringcache_replication::links::GreetedLink;
 use ringcache_replication::role::{Role, SourceId};
+use ringcache_replication::roles::requests::{PendingCommands, RoleRequest};
 use ringcache_replication::roles::{RoleAction, RoleEvent, Roles};
 use ringcache_replication::state::{LinkEnd, LinkInfo, Replication};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
@@ -246,7 +247,7 @@ impl OpenedReplication {
             node.reload.register(move || certificates.reload());
         }
         let (events, received) = mpsc::channel();
-        context.replication.listen(events.clone());
+        context.replication.listen(events);
         for listener in listeners {
             let context = context.clone();
             start_thread("replicas", move || context.accept(&listener))?;
@@ -262,7 +263,7 @@ impl OpenedReplication {
         }
         start_thread("replication", move || {
             sys::yield_processor(NICE);
-            context.coordinate(&received, &events);
+            context.coordinate(&received);
         })
     }
 }
@@ -274,30 +275,30 @@ fn start_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), S
 
 impl ThreadContext {
     /// Carries out the actions that [`Roles`] decides on and reports their results to it.
-    fn coordinate(&self, received: &mpsc::Receiver<RoleEvent>, events: &mpsc::Sender<RoleEvent>) {
+    fn coordinate(&self, received: &mpsc::Receiver<RoleRequest>) {
         let sources = self.replication.options.sources();
         let histories = self.replication.histories().clone();
-        let mut coordinator = Roles::new(
+        let mut roles = Roles::new(
             self.replication.role(),
             histories,
             sources,
             self.replication.options.on_new_history,
             random_u128,
         );
-        let began = Instant::now();
+        let (began, mut commands) = (Instant::now(), PendingCommands::default());
         let (mut evictions, mut stranger) = (None, None);
         loop {
             self.watch_memory(&mut evictions);
             self.replication.update_exchanged(began.elapsed());
-            self.show_sources(&coordinator);
+            self.show_sources(&roles);
             self.watch_peers(&mut stranger);
             self.stop_if_failed();
-            while let Some(action) = coordinator.poll(began.elapsed()) {
-                self.act(action, events);
+            while let Some(action) = roles.poll(began.elapsed()) {
+                self.act(action, &mut commands);
             }
-            let due = coordinator.next_timeout().map(|due| due.saturating_sub(began.elapsed()));
+            let due = roles.next_timeout().map(|due| due.saturating_sub(began.elapsed()));
             match received.recv_timeout(due.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)) {
-                Ok(event) => coordinator.handle(event, began.elapsed()),
+                Ok(request) => commands.deliver(request, &mut roles, began.elapsed()),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -314,9 +315,9 @@ impl ThreadContext {
     }
 
     /// Publishes for operators which nodes this one follows, and the state of each link.
-    fn show_sources(&self, coordinator: &Roles) {
+    fn show_sources(&self, roles: &Roles) {
         let entries = self.replication.entries();
-        self.replication.sources.update(coordinator.sources(), |source| {
+        self.replication.sources.update(roles.sources(), |source| {
             let is_copying = |entry: &LinkInfo| {
                 matches!(entry, LinkInfo::Receiver { address, counters, .. }
                 if address == source && counters.copying.load(Ordering::Relaxed) != 0)
@@ -359,7 +360,7 @@ impl ThreadContext {
         }
     }
 
-    fn act(&self, action: RoleAction, events: &mpsc::Sender<RoleEvent>) {
+    fn act(&self, action: RoleAction, commands: &mut PendingCommands) {
         match action {
             RoleAction::SetRole(role) => {
                 let mode = self.replication.guarantee().ack_mode.to_string();
@@ -370,12 +371,11 @@ impl ThreadContext {
             }
             RoleAction::SetHistories(histories) => self.replication.set_histories(histories),
             RoleAction::SetRefusesEmpty(refuses) => self.replication.set_refuses_empty(refuses),
-            // The operator may have disconnected.
-            RoleAction::Answer(reply, text) => drop(reply.send(Ok(text))),
+            RoleAction::Answer(result) => commands.answer(result),
             RoleAction::CloseLinksToSources => self.close_links(false, true),
             RoleAction::CloseLinksToReplicas => self.close_links(true, false),
             RoleAction::Dial { source, address, shard } => {
-                self.start_dialling(source, address, shard, events)
+                self.start_dialling(source, address, shard)
             }
             RoleAction::Open { source, shard, state, progress, is_peer, refuse_empty } => {
                 let Some(NewConnection { stream, peer, address }) =
@@ -395,18 +395,12 @@ impl ThreadContext {
         self.dialled.lock().unwrap_or_else(PoisonError::into_inner).remove(&(source, shard))
     }
 
-    fn start_dialling(
-        &self,
-        source: SourceId,
-        address: String,
-        shard: u16,
-        events: &mpsc::Sender<RoleEvent>,
-    ) {
+    fn start_dialling(&self, source: SourceId, address: String, shard: u16) {
         if self.node.stopping.load(Ordering::Relaxed) {
             let result = Err("the node stops".to_owned());
-            return drop(events.send(RoleEvent::Dialled { source, shard, result }));
+            return self.replication.tell(RoleEvent::Dialled { source, shard, result });
         }
-        let (context, results) = (self.clone(), events.clone());
+        let context = self.clone();
         let run = move || {
             let result =
                 context.dialler.dial(&address, shard, Purpose::Link).and_then(|(stream, peer)| {
@@ -419,11 +413,11 @@ impl ThreadContext {
                     Ok(shards)
                 });
             let result = result.map_err(|error| error.to_string());
-            let _ = results.send(RoleEvent::Dialled { source, shard, result });
+            context.replication.tell(RoleEvent::Dialled { source, shard, result });
         };
         if let Err(error) = start_thread("greeting", run) {
             let result = Err(format!("cannot start a thread for the handshake: {error}"));
-            let _ = events.send(RoleEvent::Dialled { source, shard, result });
+            self.replication.tell(RoleEvent::Dialled { source, shard, result });
         }
     }
 

@@ -11,13 +11,12 @@
 //! The replication state is encoded as the [`FollowRequest`] message that a replica sends to its
 //! primary.
 
-use std::sync::mpsc;
 use std::time::Duration;
 
 use ringcache_engine::Shard;
 use ringcache_replication::history::ReplicationState;
 use ringcache_replication::role::Role;
-use ringcache_replication::roles::RoleEvent;
+use ringcache_replication::roles::Roles;
 use ringcache_replication::wire::message::FollowRequest;
 
 use crate::node::Node;
@@ -34,11 +33,7 @@ pub(super) fn of(node: &Node, shards: &[Shard]) -> ReplicationState {
             let history = replication.histories().current;
             ReplicationState::of_own(history, shards.iter().map(Shard::latest))
         }
-        Role::Replica => {
-            let (reply, answer) = mpsc::channel();
-            replication.tell(RoleEvent::QueryFinalState(reply));
-            answer.recv_timeout(ANSWER_TIME_MAX).unwrap_or_default()
-        }
+        Role::Replica => replication.query(Roles::final_state, ANSWER_TIME_MAX),
         // Each of its peers has its own history.
         Role::Peer => ReplicationState::default(),
     }
