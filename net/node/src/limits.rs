@@ -8,7 +8,6 @@ pub use ringcache_engine::limits::{OUTPUT_BYTES_HIGH, TURN_BUDGET_LOW};
 use ringcache_protocol::limits::UDP_DATAGRAM_BYTES_MAX;
 pub use ringcache_protocol::limits::{
     ITEM_CAS_BYTES, LINE_BYTES_MAX, LOOKUP_DISTANCE, UDP_ANSWER_BYTES_MAX, UDP_WIRE_BYTES,
-    WATCHER_LOG_BYTES, WORKER_LOG_BYTES,
 };
 pub use ringcache_replication::limits::{NODE_NUMBER_MAX, REPLICAS_MAX};
 pub use ringcache_uring::limits::{OUTPUT_BYTES_KEPT, RECEIVE_BUFFER_BYTES};

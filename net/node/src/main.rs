@@ -21,7 +21,7 @@ fn main() {
             process::exit(error.exit_code);
         }
     };
-    log::start(config.verbosity);
+    log::start(config.process.verbosity);
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if !config.ignored_options.is_empty() {
         tracing::info!("accepted without effect: {}", config.ignored_options.join(" "));

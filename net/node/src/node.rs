@@ -67,7 +67,7 @@ pub struct Node {
     /// Byte allowances of the sources of datagrams, against amplification.
     pub allowances: Allowances,
     /// Running backups.
-    pub backups: Backups,
+    pub backups: Arc<Backups>,
     /// Replication state, if the node replicates.
     pub replication: Option<Arc<Replication>>,
     /// The cluster of this node, with `--cluster`.
@@ -87,7 +87,7 @@ impl Node {
     pub fn new(config: Config, engine: Engine, started: Seconds) -> Self {
         Self {
             workers: (0..config.workers).map(|_| WorkerStats::default()).collect(),
-            verbosity: AtomicU8::new(config.verbosity),
+            verbosity: AtomicU8::new(config.process.verbosity),
             stopping: AtomicBool::new(false),
             keeping: AtomicBool::new(false),
             has_blocked_worker: AtomicBool::new(false),
@@ -101,16 +101,16 @@ impl Node {
                 config.workers,
                 config.tuning.clone(),
             ),
-            traffic: Traffic::new(config.workers, config.prefix_delimiter),
+            traffic: Traffic::new(config.workers, config.sessions.prefix_delimiter),
             clock: Clock::new(config.debug_clock),
-            allowances: Allowances::new(config.udp_bytes_per_second),
-            backups: Backups::new(config.workers),
+            allowances: Allowances::new(config.sockets.udp_bytes_per_second),
+            backups: Arc::new(Backups::new(config.workers)),
             replication: None,
             cluster: None,
             upstream: None,
             reload: Reload::default(),
             baseline: Mutex::default(),
-            memory_bytes_max: machine::memory_bytes().max(config.memory_bytes),
+            memory_bytes_max: machine::memory_bytes().max(config.memory.bytes),
             config,
             engine,
             started,

@@ -151,7 +151,8 @@ impl Worker {
         let number = init.shard.id().0;
         let Prepared { driver, datagrams } = prepared;
         init.wakers.open(number, driver.ring());
-        let spin = Spin::new(Duration::from_micros(u64::from(init.node.config.spin_us)));
+        let options = init.node.config.clients;
+        let spin = Spin::new(Duration::from_micros(u64::from(options.spin_us)));
         let upstream = WorkerUpstream::of(&init.node);
         let links =
             init.node.replication.clone().map(|replication| Box::new(Links::new(replication)));
@@ -159,7 +160,7 @@ impl Worker {
         let now = local.now;
         Self {
             acceptor: (!init.listeners.is_empty())
-                .then(|| Acceptor::new(init.listeners, init.handshake_queue)),
+                .then(|| Acceptor::new(init.listeners, options, init.handshake_queue)),
             queues: init.queues,
             forwarding: local.cluster.as_ref().map(|_| Box::default()),
             local,
@@ -343,7 +344,7 @@ impl Worker {
         self.local.traffic.publish(&self.local.node.traffic, self.local.number);
         self.poll_datagrams();
         self.latency.adapt();
-        let limit = self.local.node.config.idle_timeout_seconds;
+        let limit = self.local.node.config.clients.idle_timeout_seconds;
         if limit == 0 {
             return;
         }

@@ -17,11 +17,12 @@ fuzz_target!(|data: &[u8]| {
     let Some((&choice, data)) = data.split_first() else { return };
     read_users(data);
     let is_binary = choice & 1 != 0;
-    let config = if is_binary {
-        Config { binding: Binding::Binary, sasl_file: Some("users".into()), ..Config::default() }
+    let mut config = Config::default();
+    if is_binary {
+        (config.sessions.binding, config.sasl_file) = (Binding::Binary, Some("users".into()));
     } else {
-        Config { binding: Binding::Ascii, auth_file: Some("users".into()), ..Config::default() }
-    };
+        (config.sessions.binding, config.auth_file) = (Binding::Ascii, Some("users".into()));
+    }
     // The password depends on all of the input, so that the input can't contain it.
     let password = format!("{:016x}", KeyHash::of(data).0);
     let layout = if is_binary { UserFileFormat::Fields } else { UserFileFormat::Pairs };

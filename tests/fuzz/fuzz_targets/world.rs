@@ -87,9 +87,9 @@ impl World {
     pub fn new(shards: u16, config: Config) -> World {
         let config = Config { workers: shards, ..config };
         let options = EngineOptions {
-            memory_bytes: config.memory_bytes,
+            memory_bytes: config.memory.bytes,
             shards,
-            item_bytes_max: config.item_bytes_max,
+            item_bytes_max: config.sessions.item_bytes_max,
             evictions: true,
             huge_pages: false,
             slab_bytes: None,

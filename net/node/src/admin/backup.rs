@@ -11,7 +11,7 @@ use super::messages::ProgressLine;
 use super::{AdminContext, Failure, ProgressSink};
 use crate::backup::file::Mode;
 use crate::backup::restore::{Durations, check_all, into_node, report};
-use crate::backup::take::{BackupKind, BackupRequest};
+use crate::backup::take::{BackupKind, BackupRequest, BackupSource};
 use crate::backup::{BackupError, BackupProgress, take};
 use crate::limits::RESTORE_FILES_MAX;
 
@@ -52,7 +52,16 @@ pub(super) fn take(
     };
     let request = BackupRequest { path, extent, compresses };
     let mut tell = reporting("backup", sink);
-    Ok(take::take(&request, &context.node, &context.tasks, &mut tell)?)
+    let node = &context.node;
+    let source = BackupSource {
+        engine: &node.engine,
+        tasks: &context.tasks,
+        backups: &node.backups,
+        clock: &node.clock,
+        logs_changes: node.config.logs_changes(),
+        replicates: node.replication.is_some(),
+    };
+    Ok(take::take(&request, &source, &mut tell)?)
 }
 
 pub(super) fn restore(

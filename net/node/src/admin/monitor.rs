@@ -74,7 +74,7 @@ impl MonitorState {
 impl Monitor {
     /// Creates an empty history. [`start`] fills it.
     pub fn new(node: &Node) -> Self {
-        let name = match (&node.cluster, node.config.port) {
+        let name = match (&node.cluster, node.config.sockets.port) {
             (Some(cluster), _) => cluster.address.to_string(),
             (None, Some(port @ 1..)) => format!("{}:{port}", machine::host_name()),
             (None, _) => machine::host_name(),
@@ -218,7 +218,7 @@ fn hot_spots(AdminContext { node, monitor, .. }: &AdminContext) -> HotSpots {
             let entries = ranking.by_requests.into_iter();
             entries.map(|entry| (entry.name, entry.requests_per_second.ceil() as u64)).collect()
         };
-        let shows_keys = node.config.dump_enabled && node.config.watch_enabled;
+        let shows_keys = node.config.sessions.dump_enabled && node.config.sessions.watch_enabled;
         *spots =
             HotSpots { keys: shows_keys.then(|| rates(hottest.keys)), slots: rates(hottest.slots) };
     }

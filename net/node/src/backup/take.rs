@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{
-    LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, date_head, date_records,
+    Engine, LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, date_head,
+    date_records,
 };
 use serde_json::{Value, json};
 
@@ -22,10 +23,27 @@ use super::file::{Backup, Mode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
 use super::writer::Writer;
 use super::{BackupError, BackupProgress, FileFault};
+use crate::clock::Clock;
 use crate::identity;
 use crate::limits::BACKUP_STEP_BYTES;
-use crate::node::Node;
+use crate::node::backups::Backups;
 use crate::tasks::{Pending, ShardContext, TaskSender};
+
+/// The parts of a node that a backup needs.
+pub struct BackupSource<'a> {
+    /// Tells the size of the records.
+    pub engine: &'a Engine,
+    /// Copies the records on the workers.
+    pub tasks: &'a TaskSender,
+    /// The state of earlier backups.
+    pub backups: &'a Arc<Backups>,
+    /// Dates the file.
+    pub clock: &'a Clock,
+    /// Whether the log has everything that an incremental backup needs.
+    pub logs_changes: bool,
+    /// Whether replicas read the log too.
+    pub replicates: bool,
+}
 
 /// The request for a backup.
 #[derive(Clone, Debug)]
@@ -56,35 +74,35 @@ pub enum BackupKind {
 /// changes since the earlier backup; the node is stopping; `tell` has returned false. After an
 /// error, no file is left.
 pub fn take(
-    order: &BackupRequest,
-    node: &Arc<Node>,
-    tasks: &TaskSender,
+    request: &BackupRequest,
+    source: &BackupSource<'_>,
     tell: &mut dyn FnMut(BackupProgress) -> bool,
 ) -> Result<Value, BackupError> {
-    let begun = Instant::now();
-    let permit = node.backups.begin().ok_or(BackupError::Busy)?;
-    let plan = Plan::make(order, node, tasks)?;
-    let at = BackupError::at(&order.path);
-    let writer = Writer::create(&order.path, plan.header.clone(), order.compresses).map_err(&at)?;
+    let (begun, tasks) = (Instant::now(), source.tasks);
+    let permit = source.backups.begin().ok_or(BackupError::Busy)?;
+    let plan = Plan::make(request, source)?;
+    let at = BackupError::at(&request.path);
+    let writer =
+        Writer::create(&request.path, plan.header.clone(), request.compresses).map_err(&at)?;
     let mut taking =
-        Taking { tasks, tell, writer, path: &order.path, total_bytes: plan.expected_bytes };
+        Taking { tasks, tell, writer, path: &request.path, total_bytes: plan.expected_bytes };
     let mut positions = Vec::new();
     for shard in 0..tasks.workers() {
         positions.push(taking.walk(shard, plan.walk_of(shard))?);
     }
-    let now = node.clock.now().unix_millis;
+    let now = source.clock.now().unix_millis;
     let written = taking.writer.close(positions.clone(), now).map_err(&at)?;
     if plan.header.kind != BackupFileKind::Slots {
-        keep_log_since(node, tasks, &positions)?;
+        keep_log_since(source, &positions)?;
     }
-    let result = report(order, &plan.header, written, begun.elapsed());
+    let result = report(request, &plan.header, written, begun.elapsed());
     permit.note(&result);
     tracing::info!(%result, "backup taken");
     Ok(result)
 }
 
 fn report(
-    order: &BackupRequest,
+    request: &BackupRequest,
     header: &BackupHeader,
     written: super::writer::BackupSummary,
     took: Duration,
@@ -96,7 +114,7 @@ fn report(
     };
     let seconds = took.as_secs_f64();
     json!({
-        "path": order.path,
+        "path": request.path,
         "kind": kind,
         "identity": format!("{:016x}", header.identity),
         "records": written.tally.records,
@@ -109,22 +127,18 @@ fn report(
 }
 
 /// Makes the log keep what the next incremental backup needs, within its size limits.
-fn keep_log_since(
-    node: &Arc<Node>,
-    tasks: &TaskSender,
-    positions: &[Version],
-) -> Result<(), BackupError> {
-    (0..).zip(positions).for_each(|(shard, position)| node.backups.follow(shard, *position));
-    let node = Arc::clone(node);
-    tasks.run_on_all(move |context| follow(&node, context))?;
+fn keep_log_since(source: &BackupSource<'_>, positions: &[Version]) -> Result<(), BackupError> {
+    (0..).zip(positions).for_each(|(shard, position)| source.backups.follow(shard, *position));
+    let (backups, replicates) = (Arc::clone(source.backups), source.replicates);
+    source.tasks.run_on_all(move |context| follow(&backups, replicates, context))?;
     Ok(())
 }
 
 /// Makes a shard keep the log for the next incremental backup. Replicating nodes do this elsewhere,
 /// because their replicas may need more of the log.
-fn follow(node: &Node, context: &mut ShardContext<'_>) {
-    if node.replication.is_none() {
-        context.shard.set_followed(node.backups.followed(context.number));
+fn follow(backups: &Backups, replicates: bool, context: &mut ShardContext<'_>) {
+    if !replicates {
+        context.shard.set_followed(backups.followed(context.number));
     }
 }
 
@@ -138,32 +152,28 @@ struct Plan {
 }
 
 impl Plan {
-    fn make(
-        order: &BackupRequest,
-        node: &Arc<Node>,
-        tasks: &TaskSender,
-    ) -> Result<Self, BackupError> {
-        let earlier = match &order.extent {
-            BackupKind::Since(path) => Some(earlier(path, node)?),
+    fn make(request: &BackupRequest, source: &BackupSource<'_>) -> Result<Self, BackupError> {
+        let earlier = match &request.extent {
+            BackupKind::Since(path) => Some(earlier(path, source)?),
             _ => None,
         };
-        let shared = Arc::clone(node);
-        let begun = tasks.run_on_all(move |context| {
+        let (backups, replicates) = (Arc::clone(source.backups), source.replicates);
+        let begun = source.tasks.run_on_all(move |context| {
             let position = context.shard.position();
-            if shared.backups.followed(context.number).is_none() {
-                shared.backups.follow(context.number, position);
+            if backups.followed(context.number).is_none() {
+                backups.follow(context.number, position);
             }
-            follow(&shared, context);
+            follow(&backups, replicates, context);
             position
         })?;
         let last = Slot(SLOTS as u16 - 1);
-        let (kind, first, last) = match order.extent {
+        let (kind, first, last) = match request.extent {
             BackupKind::Whole => (BackupFileKind::Whole, Slot(0), last),
             BackupKind::Slots(first, last) => (BackupFileKind::Slots, first, last),
             BackupKind::Since(_) => (BackupFileKind::Changes, Slot(0), last),
         };
         let live_bytes: u64 =
-            (0..node.config.workers).map(|id| node.engine.stats(ShardId(id)).bytes).sum();
+            (0..source.tasks.workers()).map(|id| source.engine.stats(ShardId(id)).bytes).sum();
         let expected_bytes = match kind {
             BackupFileKind::Whole => live_bytes,
             BackupFileKind::Slots => {
@@ -176,8 +186,8 @@ impl Plan {
             kind,
             identity: identity::random_word(),
             base,
-            history: node.backups.history(),
-            unix_millis: node.clock.now().unix_millis,
+            history: source.backups.history(),
+            unix_millis: source.clock.now().unix_millis,
             first,
             last,
             since,
@@ -196,8 +206,8 @@ impl Plan {
 }
 
 /// Returns the identity and the positions of the backup that is to be continued.
-fn earlier(path: &Path, node: &Node) -> Result<(u64, Vec<Version>), BackupError> {
-    if !node.config.logs_changes() {
+fn earlier(path: &Path, source: &BackupSource<'_>) -> Result<(u64, Vec<Version>), BackupError> {
+    if !source.logs_changes {
         return Err(BackupError::NotInLog("this node does not log changes (--log-changes)"));
     }
     let file = Backup::open(path, Mode::Strict)?;
@@ -205,8 +215,8 @@ fn earlier(path: &Path, node: &Node) -> Result<(u64, Vec<Version>), BackupError>
     let header = file.header().expect("only salvage opens files without one");
     let fault = if header.kind == BackupFileKind::Slots {
         FileFault::Slots
-    } else if header.history != node.backups.history()
-        || positions.len() != usize::from(node.config.workers)
+    } else if header.history != source.backups.history()
+        || positions.len() != usize::from(source.tasks.workers())
     {
         FileFault::History
     } else {

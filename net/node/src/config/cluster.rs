@@ -75,7 +75,7 @@ impl Config {
             ));
         }
         let number_of_directory =
-            self.port.or(self.replication.port).unwrap_or_default().to_string();
+            self.sockets.port.or(self.replication.port).unwrap_or_default().to_string();
         let directory = flags.text("cluster-dir").map(PathBuf::from);
         self.cluster = Some(ClusterOptions {
             listed: if etcd.is_some() { vec![] } else { read_list(text)? },
@@ -94,8 +94,11 @@ impl Config {
     }
 
     fn default_replication_port(&self) -> Result<u16, ConfigError> {
-        let port =
-            self.port.filter(|port| *port > 0).and_then(|port| port.checked_add(PORT_DISTANCE));
+        let port = self
+            .sockets
+            .port
+            .filter(|port| *port > 0)
+            .and_then(|port| port.checked_add(PORT_DISTANCE));
         port.ok_or_else(|| {
             usage("--cluster needs --replication-port, because -p has no fixed port below 64536")
         })
@@ -106,22 +109,22 @@ impl Config {
     /// Errors: a combination that a cluster does not support, with what to do about it.
     pub(super) fn check_cluster(&mut self) -> Result<(), ConfigError> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
-        cluster.bound = own_address(&self.listen, self.replication.port);
+        cluster.bound = own_address(&self.sockets.listen, self.replication.port);
         if cluster.etcd.is_some() && cluster.advertise.is_none() {
             cluster.advertise = cluster.bound.clone();
         }
         let listens_locally = |listen: &Listen| listen.host.as_deref().is_some_and(is_local);
-        let is_reachable = (self.port.is_some() || cluster.etcd.is_some())
-            && (self.listen.is_empty() || !self.listen.iter().all(listens_locally));
+        let is_reachable = (self.sockets.port.is_some() || cluster.etcd.is_some())
+            && (self.sockets.listen.is_empty() || !self.sockets.listen.iter().all(listens_locally));
         if self.replication.port == Some(0) {
             Err(usage(
                 "--cluster needs a fixed --replication-port, because other nodes must find it",
             ))
-        } else if self.udp_port.is_some() {
+        } else if self.sockets.udp_port.is_some() {
             Err(usage(
                 "-U cannot be combined with --cluster: a request may have to travel to another node",
             ))
-        } else if !self.restore.is_empty() {
+        } else if !self.restore.paths.is_empty() {
             Err(usage(
                 "--restore cannot be combined with --cluster: no node has all records of the cluster",
             ))

@@ -37,41 +37,42 @@ pub struct Terms {
 impl Config {
     pub(super) fn read_addresses(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("port") {
-            self.port = port("-p", text)?;
+            self.sockets.port = port("-p", text)?;
         }
         if let Some(text) = flags.text("udp-port") {
-            self.udp_port = port("-U", text)?;
-            if self.udp_port.is_some() && flags.text("port").is_none() {
-                self.port = self.udp_port;
+            self.sockets.udp_port = port("-U", text)?;
+            if self.sockets.udp_port.is_some() && flags.text("port").is_none() {
+                self.sockets.port = self.sockets.udp_port;
             }
         }
         if let Some(text) = flags.text("udp-limit") {
             let wrong = format!(
                 "The limit of replies over UDP takes 0 to {UDP_LIMIT_KIB_MAX} KiB per second"
             );
-            self.udp_bytes_per_second =
+            self.sockets.udp_bytes_per_second =
                 1024 * number("--udp-limit", text, 0, UDP_LIMIT_KIB_MAX, &wrong)?;
         }
         for list in flags.texts("listen") {
             // As in memcached, repeating an address has no effect.
             for address in Listen::parse_list(list)? {
-                if !self.listen.contains(&address) {
-                    self.listen.push(address);
+                if !self.sockets.listen.contains(&address) {
+                    self.sockets.listen.push(address);
                 }
             }
-            let before = self.listen_text.take().map_or(String::new(), |before| before + ",");
-            self.listen_text = Some(before + list);
+            let before =
+                self.sockets.listen_text.take().map_or(String::new(), |before| before + ",");
+            self.sockets.listen_text = Some(before + list);
         }
         if let Some(text) = flags.text("unix-mask") {
             let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-            self.socket_mode = mode.ok_or_else(|| {
+            self.sockets.socket_mode = mode.ok_or_else(|| {
                 usage(format!("Invalid access mask {text}: octal, up to 777 (-a)"))
             })?;
         }
-        self.socket_path = flags.path("unix-socket");
-        if self.socket_path.is_some() {
-            (self.port, self.udp_port) = (None, None);
-        } else if self.port.is_none() && self.udp_port.is_none() {
+        self.sockets.socket_path = flags.path("unix-socket");
+        if self.sockets.socket_path.is_some() {
+            (self.sockets.port, self.sockets.udp_port) = (None, None);
+        } else if self.sockets.port.is_none() && self.sockets.udp_port.is_none() {
             self.warnings.push(
                 "TCP is off (-p 0) and there is no Unix socket (-s): clients cannot connect".into(),
             );
@@ -82,15 +83,15 @@ impl Config {
     /// Ensures that no socket bypasses authentication. Call this after the flags for protocols and
     /// authentication have been read.
     pub(super) fn check_addresses(&mut self) -> Result<(), ConfigError> {
-        if self.udp_port.is_some() && self.sasl_file.is_some() {
+        if self.sockets.udp_port.is_some() && self.sasl_file.is_some() {
             return Err(usage("ERROR: Cannot enable UDP while using binary SASL authentication."));
         }
-        if self.udp_port.is_some() && self.auth_file.is_some() {
+        if self.sockets.udp_port.is_some() && self.auth_file.is_some() {
             return Err(usage(
                 "Cannot use UDP with ascii authentication enabled (-U 0 to disable)",
             ));
         }
-        for terms in self.listen.iter_mut().map(|one| &mut one.terms) {
+        for terms in self.sockets.listen.iter_mut().map(|one| &mut one.terms) {
             match terms.binding {
                 Some(Binding::Binary) if self.auth_file.is_some() => {
                     return Err(usage(

@@ -33,7 +33,7 @@ pub struct ServiceManager {
 impl Config {
     /// Whether the log keeps deletes, touches and flushes, for incremental backups or replication.
     pub fn logs_changes(&self) -> bool {
-        self.log_changes || self.replication.is_wanted()
+        self.memory.log_changes || self.replication.is_wanted()
     }
 
     pub(super) fn read_operator(
@@ -48,15 +48,16 @@ impl Config {
         };
         // systemd may pass several paths, separated by colons.
         let service = env("RUNTIME_DIRECTORY").filter(|paths| !paths.is_empty());
-        self.service.directory =
+        self.process.service.directory =
             service.and_then(|paths| paths.split(':').next().map(PathBuf::from));
-        self.service.notify_socket = env("NOTIFY_SOCKET");
-        self.log_changes = flags.given("log-changes");
-        self.restore = flags.paths("restore");
-        self.salvage = flags.given("salvage");
+        self.process.service.notify_socket = env("NOTIFY_SOCKET");
+        self.memory.log_changes = flags.given("log-changes");
+        self.restore.paths = flags.paths("restore");
+        self.restore.salvage = flags.given("salvage");
         if let Some(text) = flags.text("scrub-seconds") {
             let wrong = format!("--scrub-seconds takes 0 to {SCRUB_SECONDS_MAX}");
-            self.scrub_seconds = number("--scrub-seconds", text, 0, SCRUB_SECONDS_MAX, &wrong)?;
+            self.memory.scrub_seconds =
+                number("--scrub-seconds", text, 0, SCRUB_SECONDS_MAX, &wrong)?;
         }
         if let Some(text) = flags.text("hash-seed") {
             let seed = u128::from_str_radix(text, 16);

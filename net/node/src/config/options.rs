@@ -35,15 +35,15 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
             check_sizes(value.unwrap_or_default(), config)?;
             config.ignored_options.push(format!("-o {part}"));
         }
-        "maxconns_fast" => config.maxconns_fast = true,
-        "no_maxconns_fast" => config.maxconns_fast = false,
+        "maxconns_fast" => config.clients.maxconns_fast = true,
+        "no_maxconns_fast" => config.clients.maxconns_fast = false,
         "idle_timeout" => {
-            config.idle_timeout_seconds =
+            config.clients.idle_timeout_seconds =
                 value.and_then(|text| text.parse().ok()).expect("checked as a u32");
         }
-        "track_sizes" => config.track_sizes = true,
-        "watcher_logbuf_size" => config.watcher_log_bytes = kibibytes(value),
-        "worker_logbuf_size" => config.worker_log_bytes = kibibytes(value),
+        "track_sizes" => config.sessions.track_sizes = true,
+        "watcher_logbuf_size" => config.sessions.watcher_log_bytes = kibibytes(value),
+        "worker_logbuf_size" => config.sessions.worker_log_bytes = kibibytes(value),
         "lru_crawler" | "no_lru_crawler" => {}
         "relaxed_privileges" => config.debug_clock = Some(0),
         "read_buf_mem_limit" => {
@@ -53,7 +53,7 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
         }
         _ if config.tls.take_option(name, value) => {}
         _ => {
-            config.maxconns_fast &= name != "no_modern";
+            config.clients.maxconns_fast &= name != "no_modern";
             config.ignored_options.push(format!("-o {part}"));
         }
     }
@@ -85,7 +85,7 @@ fn check_sizes(list: &str, config: &Config) -> Result<(), ConfigError> {
     let mut before = 0;
     for (number, text) in list.split('-').filter(|text| !text.is_empty()).enumerate() {
         let Some(size) =
-            text.parse().ok().filter(|size| (config.chunk_bytes..=most).contains(size))
+            text.parse().ok().filter(|size| (config.reported.chunk_bytes..=most).contains(size))
         else {
             return wrong(&format!("slab size {text} is out of valid range"));
         };

@@ -128,7 +128,7 @@ impl Config {
             ("-Y", self.auth_file.is_some()),
             ("-S", self.sasl_file.is_some()),
             ("-Z", self.tls.enabled),
-            ("-s", self.socket_path.is_some() && self.socket_mode & 0o007 == 0),
+            ("-s", self.sockets.socket_path.is_some() && self.sockets.socket_mode & 0o007 == 0),
         ];
         match protections.iter().find(|(_, is_given)| *is_given && is_open) {
             Some((flag, _)) => Err(usage(format!(

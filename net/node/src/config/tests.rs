@@ -36,87 +36,99 @@ fn changed(line: &str, change: fn(&mut Config)) {
 fn no_flag_gives_the_defaults() {
     assert_eq!(config(""), Config::default());
     let config = Config::default();
-    assert_eq!((config.port, config.memory_bytes), (Some(11211), 67_108_864));
+    assert_eq!((config.sockets.port, config.memory.bytes), (Some(11211), 67_108_864));
     assert_eq!(usize::from(config.workers), machine::cores().min(4));
     assert_eq!(
-        (config.connections_max, config.requests_per_turn, config.backlog),
+        (config.clients.connections_max, config.reported.requests_per_turn, config.sockets.backlog),
         (1024, 20, 1024)
     );
-    assert_eq!((config.item_bytes_max, config.socket_mode), (1_048_576, 0o700));
+    assert_eq!((config.sessions.item_bytes_max, config.sockets.socket_mode), (1_048_576, 0o700));
 }
 
 #[test]
 fn every_accepted_flag_changes_its_field() {
-    changed("-p 1", |c| c.port = Some(1));
-    changed("-p -1", |c| c.port = Some(0));
-    changed("-p1 -p2", |c| c.port = Some(2));
-    changed("--port=65535", |c| c.port = Some(65535));
-    changed("--port 7", |c| c.port = Some(7));
-    changed("-a 0777", |c| c.socket_mode = 0o777);
+    changed("-p 1", |c| c.sockets.port = Some(1));
+    changed("-p -1", |c| c.sockets.port = Some(0));
+    changed("-p1 -p2", |c| c.sockets.port = Some(2));
+    changed("--port=65535", |c| c.sockets.port = Some(65535));
+    changed("--port 7", |c| c.sockets.port = Some(7));
+    changed("-a 0777", |c| c.sockets.socket_mode = 0o777);
     changed("-l ::1 --listen=a:1,b", |c| {
         let one =
             |host: &str, port| Listen { host: Some(host.into()), port, terms: Terms::default() };
-        c.listen = vec![one("::1", None), one("a", Some(1)), one("b", None)];
-        c.listen_text = Some("::1,a:1,b".into());
+        c.sockets.listen = vec![one("::1", None), one("a", Some(1)), one("b", None)];
+        c.sockets.listen_text = Some("::1,a:1,b".into());
     });
-    changed("-s /tmp/x", |c| (c.socket_path, c.port) = (Some("/tmp/x".into()), None));
+    changed("-s /tmp/x", |c| {
+        (c.sockets.socket_path, c.sockets.port) = (Some("/tmp/x".into()), None)
+    });
     changed("-m64", |_| ());
-    changed("-m 1024", |c| c.memory_bytes = 1 << 30);
-    changed("-M", |c| c.evictions = false);
-    changed("-c 1", |c| c.connections_max = 1);
+    changed("-m 1024", |c| c.memory.bytes = 1 << 30);
+    changed("-M", |c| c.memory.evictions = false);
+    changed("-c 1", |c| c.clients.connections_max = 1);
     changed("-t 1", |c| c.workers = 1);
-    changed("--pin-workers", |c| c.pins_workers = true);
+    changed("--pin-workers", |c| c.process.pins_workers = true);
     changed("--disable-admin", |c| {
-        (c.admin_enabled, c.flush_enabled, c.dump_enabled, c.watch_enabled) =
-            (false, false, false, false);
+        (
+            c.sessions.admin_enabled,
+            c.sessions.flush_enabled,
+            c.sessions.dump_enabled,
+            c.sessions.watch_enabled,
+        ) = (false, false, false, false);
     });
-    changed("-I 1k", |c| c.item_bytes_max = 1024);
-    changed("-I 1500", |c| c.item_bytes_max = 1500);
-    changed("-m 2048 -I 1024M", |c| (c.memory_bytes, c.item_bytes_max) = (2 << 30, 1 << 30));
-    changed("-R 7", |c| (c.requests_per_turn, c.requests_limit) = (7, 7));
+    changed("-I 1k", |c| c.sessions.item_bytes_max = 1024);
+    changed("-I 1500", |c| c.sessions.item_bytes_max = 1500);
+    changed("-m 2048 -I 1024M", |c| {
+        (c.memory.bytes, c.sessions.item_bytes_max) = (2 << 30, 1 << 30)
+    });
+    changed("-R 7", |c| (c.reported.requests_per_turn, c.sessions.requests_limit) = (7, 7));
     changed("-o relaxed_privileges", |c| c.debug_clock = Some(0));
-    changed("-b 0", |c| c.backlog = 0);
-    changed("--spin-us 0", |c| c.spin_us = 0);
-    changed("--spin-us=10000", |c| c.spin_us = 10_000);
-    changed("-C", |c| c.cas = false);
-    changed("-F", |c| c.flush_enabled = false);
-    changed("-X", |c| c.dump_enabled = false);
-    changed("-W", |c| c.watch_enabled = false);
-    changed("-A", |c| c.shutdown_enabled = true);
-    changed("-d", |c| c.daemonize = true);
-    changed("-P /tmp/pid", |c| c.pid_file = Some("/tmp/pid".into()));
-    changed("-u root", |c| c.user = Some("root".into()));
-    changed("-u -v", |c| c.user = Some("-v".into()));
-    changed("-e /dev/shm/x", |c| c.memory_file = Some("/dev/shm/x".into()));
-    changed("--memory-file=x", |c| c.memory_file = Some("x".into()));
-    changed("-L", |c| c.huge_pages = true);
-    changed("-k", |c| c.lock_memory = true);
-    changed("-r", |c| c.core_dumps = true);
-    changed("-v", |c| c.verbosity = 1);
-    changed("-vv -v", |c| c.verbosity = 3);
-    changed("-vvvvv", |c| c.verbosity = 3);
-    changed("-vdp11", |c| (c.verbosity, c.daemonize, c.port) = (1, true, Some(11)));
-    changed("-D /x", |c| (c.prefix_delimiter, c.detail_enabled) = (b'/', true));
+    changed("-b 0", |c| c.sockets.backlog = 0);
+    changed("--spin-us 0", |c| c.clients.spin_us = 0);
+    changed("--spin-us=10000", |c| c.clients.spin_us = 10_000);
+    changed("-C", |c| c.sessions.cas = false);
+    changed("-F", |c| c.sessions.flush_enabled = false);
+    changed("-X", |c| c.sessions.dump_enabled = false);
+    changed("-W", |c| c.sessions.watch_enabled = false);
+    changed("-A", |c| c.sessions.shutdown_enabled = true);
+    changed("-d", |c| c.process.daemonize = true);
+    changed("-P /tmp/pid", |c| c.process.pid_file = Some("/tmp/pid".into()));
+    changed("-u root", |c| c.process.user = Some("root".into()));
+    changed("-u -v", |c| c.process.user = Some("-v".into()));
+    changed("-e /dev/shm/x", |c| c.memory.file = Some("/dev/shm/x".into()));
+    changed("--memory-file=x", |c| c.memory.file = Some("x".into()));
+    changed("-L", |c| c.memory.huge_pages = true);
+    changed("-k", |c| c.memory.is_locked = true);
+    changed("-r", |c| c.process.core_dumps = true);
+    changed("-v", |c| c.process.verbosity = 1);
+    changed("-vv -v", |c| c.process.verbosity = 3);
+    changed("-vvvvv", |c| c.process.verbosity = 3);
+    changed("-vdp11", |c| {
+        (c.process.verbosity, c.process.daemonize, c.sockets.port) = (1, true, Some(11))
+    });
+    changed("-D /x", |c| (c.sessions.prefix_delimiter, c.sessions.detail_enabled) = (b'/', true));
     changed("-o watcher_logbuf_size=1,worker_logbuf_size=2", |c| {
-        (c.watcher_log_bytes, c.worker_log_bytes) = (1024, 2048);
+        (c.sessions.watcher_log_bytes, c.sessions.worker_log_bytes) = (1024, 2048);
     });
     changed("-B auto", |_| ());
-    changed("-B ascii", |c| c.binding = Binding::Ascii);
-    changed("-B binary", |c| c.binding = Binding::Binary);
+    changed("-B ascii", |c| c.sessions.binding = Binding::Ascii);
+    changed("-B binary", |c| c.sessions.binding = Binding::Binary);
     changed("-Y /tmp/users", |c| {
-        (c.auth_file, c.binding) = (Some("/tmp/users".into()), Binding::Ascii)
+        (c.auth_file, c.sessions.binding) = (Some("/tmp/users".into()), Binding::Ascii)
     });
     changed("-U 0", |_| ());
-    changed("-U 7", |c| (c.udp_port, c.port) = (Some(7), Some(7)));
-    changed("-U 7 -p 8", |c| (c.udp_port, c.port) = (Some(7), Some(8)));
-    changed("-p 0 -U 7", |c| (c.udp_port, c.port) = (Some(7), None));
-    changed("-U -1", |c| (c.udp_port, c.port) = (Some(0), Some(0)));
-    changed("-U 7 -s /tmp/x", |c| (c.socket_path, c.port) = (Some("/tmp/x".into()), None));
-    changed("--udp-limit 0", |c| c.udp_bytes_per_second = 0);
-    changed("--udp-limit=64", |c| c.udp_bytes_per_second = 65_536);
-    changed("--disable-ev", |c| c.evictions = false);
-    changed("-o idle_timeout=5,maxconns_fast", |c| c.idle_timeout_seconds = 5);
-    changed("-o no_maxconns_fast -o idle_timeout=0", |c| c.maxconns_fast = false);
+    changed("-U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(7)));
+    changed("-U 7 -p 8", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(8)));
+    changed("-p 0 -U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), None));
+    changed("-U -1", |c| (c.sockets.udp_port, c.sockets.port) = (Some(0), Some(0)));
+    changed("-U 7 -s /tmp/x", |c| {
+        (c.sockets.socket_path, c.sockets.port) = (Some("/tmp/x".into()), None)
+    });
+    changed("--udp-limit 0", |c| c.sockets.udp_bytes_per_second = 0);
+    changed("--udp-limit=64", |c| c.sockets.udp_bytes_per_second = 65_536);
+    changed("--disable-ev", |c| c.memory.evictions = false);
+    changed("-o idle_timeout=5,maxconns_fast", |c| c.clients.idle_timeout_seconds = 5);
+    changed("-o no_maxconns_fast -o idle_timeout=0", |c| c.clients.maxconns_fast = false);
     changed("-o ''", |_| ());
 }
 
@@ -124,9 +136,11 @@ fn every_accepted_flag_changes_its_field() {
 fn every_flag_for_operators_changes_its_field() {
     changed("--admin-socket off", |c| c.admin_socket = AdminSocket::Off);
     changed("--admin-socket=/tmp/x", |c| c.admin_socket = AdminSocket::At("/tmp/x".into()));
-    changed("--restore a --restore=b", |c| c.restore = vec!["a".into(), "b".into()]);
-    changed("--restore a --salvage", |c| (c.restore, c.salvage) = (vec!["a".into()], true));
-    changed("--log-changes", |c| c.log_changes = true);
+    changed("--restore a --restore=b", |c| c.restore.paths = vec!["a".into(), "b".into()]);
+    changed("--restore a --salvage", |c| {
+        (c.restore.paths, c.restore.salvage) = (vec!["a".into()], true)
+    });
+    changed("--log-changes", |c| c.memory.log_changes = true);
 }
 
 #[test]
@@ -170,7 +184,7 @@ fn unsupported_tls_options_warn() {
 #[test]
 fn flags_without_effect_are_reported() {
     let config = config("-f 1.5 -n 100 -N 2 -o modern,hashpower=16 word");
-    assert_eq!((config.growth_factor, config.chunk_bytes), (1.5, 100));
+    assert_eq!((config.reported.growth_factor, config.reported.chunk_bytes), (1.5, 100));
     let expected = ["-f 1.5", "-n 100", "-N 2", "word", "-o modern", "-o hashpower=16"];
     assert_eq!(config.ignored_options, expected);
 }
@@ -318,12 +332,16 @@ fn command_lines_that_memcached_accepts_are_accepted() {
     ] {
         config(line);
     }
-    assert_eq!(config("-l a -l a,b:1,a,b:2").listen.len(), 3, "repeated addresses are ignored");
+    assert_eq!(
+        config("-l a -l a,b:1,a,b:2").sockets.listen.len(),
+        3,
+        "repeated addresses are ignored"
+    );
     let spaced = ["ringcached", "-m", " 128", "-o", " idle_timeout=7"].into_iter().map(Into::into);
     let Ok(StartMode::Serve(config)) = Config::from_args(spaced, &|_| None) else {
         panic!("white space before a value is skipped");
     };
-    assert_eq!((config.memory_bytes, config.idle_timeout_seconds), (128 << 20, 7));
+    assert_eq!((config.memory.bytes, config.clients.idle_timeout_seconds), (128 << 20, 7));
 }
 
 #[test]
@@ -374,7 +392,7 @@ fn sasl_needs_the_binary_protocol_and_a_file() {
             panic!("{line}")
         };
         assert_eq!(
-            (config.sasl_file, config.binding),
+            (config.sasl_file, config.sessions.binding),
             (Some("/tmp/users".into()), Binding::Binary)
         );
     }
@@ -397,7 +415,7 @@ fn sasl_needs_the_binary_protocol_and_a_file() {
         panic!("memcached only warns");
     };
     assert_eq!(
-        config.listen[0].terms.binding,
+        config.sockets.listen[0].terms.binding,
         Some(Binding::Ascii),
         "the binary protocol is refused"
     );
@@ -433,7 +451,7 @@ fn the_environment_names_the_port_file() {
     else {
         panic!("no flag at all is a valid command line");
     };
-    assert_eq!(config.port_file, Some(PathBuf::from("/tmp/ports")));
+    assert_eq!(config.process.port_file, Some(PathBuf::from("/tmp/ports")));
 }
 
 #[test]

@@ -12,7 +12,8 @@ impl Config {
     pub(super) fn read_encryption(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         self.tls.enabled = flags.given("enable-ssl");
         if !self.tls.enabled {
-            let prefix = self.listen.iter().find_map(|listen| listen.terms.encryption.prefix());
+            let prefix =
+                self.sockets.listen.iter().find_map(|listen| listen.terms.encryption.prefix());
             return match prefix {
                 None => Ok(()),
                 Some(name) => Err(ConfigError::new(
@@ -21,22 +22,22 @@ impl Config {
                 )),
             };
         }
-        if self.socket_path.is_none() && self.port.is_none() {
+        if self.sockets.socket_path.is_none() && self.sockets.port.is_none() {
             return Err(usage("ERROR: You cannot enable SSL without a TCP port. (-Z)"));
         }
         let needs_certificates =
             matches!(self.tls.verify, Verify::Require | Verify::Once) || self.has_mutual_listener();
-        if self.udp_port.is_some() && needs_certificates {
+        if self.sockets.udp_port.is_some() && needs_certificates {
             return Err(usage("Cannot use UDP where clients need certificates (-U 0 to disable)"));
         }
-        if self.udp_port.is_some()
-            && !self.listen.iter().any(|one| one.terms.encryption == Encryption::Off)
+        if self.sockets.udp_port.is_some()
+            && !self.sockets.listen.iter().any(|one| one.terms.encryption == Encryption::Off)
         {
             return Err(usage(
                 "-U: with -Z only notls: addresses accept UDP, because it is never encrypted",
             ));
         }
-        if self.socket_path.is_some() {
+        if self.sockets.socket_path.is_some() {
             self.warnings.push("-Z does not encrypt the Unix socket".into());
         }
         if self.tls.least_version < 2 {
@@ -51,7 +52,7 @@ impl Config {
 
     /// Whether a listener requires client certificates regardless of `ssl_verify_mode`.
     pub fn has_mutual_listener(&self) -> bool {
-        self.listen.iter().any(|listen| listen.terms.encryption == Encryption::Mutual)
+        self.sockets.listen.iter().any(|listen| listen.terms.encryption == Encryption::Mutual)
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use super::ServeError;
-use crate::config::{Config, Terms};
+use crate::config::{Listen, Terms};
 use crate::retry;
 
 /// The socket addresses of one `-l` address, or of the default when `-l` is not given.
@@ -19,11 +19,11 @@ impl Group {
     /// Resolves the addresses of the command line. `port` is used for those that have no port.
     ///
     /// Errors: a name cannot be resolved.
-    pub(super) fn all(config: &Config, port: u16) -> Result<Vec<Self>, ServeError> {
-        if config.listen.is_empty() {
+    pub(super) fn all(addresses: &[Listen], port: u16) -> Result<Vec<Self>, ServeError> {
+        if addresses.is_empty() {
             return Ok(vec![Self { addresses: every(port), terms: Terms::default() }]);
         }
-        let groups = config.listen.iter().map(|listen| {
+        let groups = addresses.iter().map(|listen| {
             let port = listen.port.unwrap_or(port);
             let addresses =
                 listen.host.as_ref().map_or_else(|| Ok(every(port)), |host| resolve(host, port))?;

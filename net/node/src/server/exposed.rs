@@ -26,7 +26,7 @@ pub(super) fn warn(config: &Config) {
         ("--http-password", config.http.as_ref().and_then(|http| http.password_file.as_deref())),
         ("ETCDCTL_KEY", etcd_certificate.map(|(_, key)| key.as_path())),
     ];
-    let node_user = config.user.as_deref().and_then(sys::find_user);
+    let node_user = config.process.user.as_deref().and_then(sys::find_user);
     let trusted = [0, sys::user_id(), node_user.map_or(0, |user| user.id)];
     for (option, path) in files.into_iter().filter_map(|(option, path)| Some((option, path?))) {
         // The code that reads the file reports if it is missing.

@@ -13,7 +13,7 @@ use ringcache_uring::sys::{self, Daemon, SocketEnd};
 
 use super::ServeError;
 use super::sockets::Sockets;
-use crate::config::Config;
+use crate::config::ProcessOptions;
 use crate::files;
 
 /// The file of `-P`. A daemon removes it when it ends.
@@ -21,13 +21,13 @@ pub(super) struct PidFile(Option<PathBuf>);
 
 impl PidFile {
     /// Writes the file if `-P` is given. As in memcached, a failure is only a warning.
-    fn write(config: &Config) -> Self {
-        let Some(path) = &config.pid_file else { return Self(None) };
+    fn write(options: &ProcessOptions) -> Self {
+        let Some(path) = &options.pid_file else { return Self(None) };
         if let Err(error) = files::replace(path, &pid_line()) {
             tracing::warn!(path = %path.display(), %error, "cannot write the pid file");
             return Self(None);
         }
-        Self(config.daemonize.then(|| path.clone()))
+        Self(options.daemonize.then(|| path.clone()))
     }
 }
 
@@ -74,14 +74,14 @@ impl StartReport {
     }
 
     /// Writes the requested files and detaches a daemon.
-    pub(super) fn make(self, config: &Config) -> Result<PidFile, ServeError> {
-        let pid_file = PidFile::write(config);
-        if let Some(path) = &config.port_file
+    pub(super) fn make(self, options: &ProcessOptions) -> Result<PidFile, ServeError> {
+        let pid_file = PidFile::write(options);
+        if let Some(path) = &options.port_file
             && let Err(error) = files::replace(path, &self.ports)
         {
             tracing::warn!(path = %path.display(), %error, "cannot write the port file");
         }
-        if let Some(socket) = &config.service.notify_socket
+        if let Some(socket) = &options.service.notify_socket
             && let Err(error) = notify(socket)
         {
             tracing::warn!(socket, %error, "cannot notify the service manager");

@@ -23,7 +23,7 @@ pub(super) fn listen(config: &Config) -> Result<Vec<OwnedFd>, ServeError> {
         Some(host) => Group::of_host(host, options.port)?,
         None => Group::loopback(options.port),
     };
-    group.open("HTTP", |address| sys::listen_tcp(address, config.backlog))
+    group.open("HTTP", |address| sys::listen_tcp(address, config.sockets.backlog))
 }
 
 /// The bound port before it accepts connections.

@@ -100,14 +100,14 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     auth.load()?;
     exposed::warn(&config);
     let clock = Clock::new(config.debug_clock);
-    let backups = Backups::check(&config)?;
+    let backups = Backups::check(&config.restore)?;
     let records = Records::claim(&config, &backups, &clock)?;
     // A core dump is written to the current directory, so a daemon with core dumps keeps it.
-    let daemonize = || sys::daemonize(config.core_dumps, config.verbosity > 0);
-    let daemon = config.daemonize.then(daemonize).transpose();
+    let daemonize = || sys::daemonize(config.process.core_dumps, config.process.verbosity > 0);
+    let daemon = config.process.daemonize.then(daemonize).transpose();
     let daemon =
         daemon.map_err(|source| ServeError::System { what: "cannot daemonize", source })?;
-    if config.lock_memory
+    if config.memory.is_locked
         && let Err(error) = sys::lock_all_memory()
     {
         tracing::warn!(%error, "-k: cannot lock memory");
@@ -161,7 +161,7 @@ impl Records {
     /// Checks everything that can fail while the process is still in the foreground.
     fn claim(config: &Config, backups: &Backups, clock: &Clock) -> Result<Self, ServeError> {
         let options = engine_options(config);
-        let Some(path) = &config.memory_file else {
+        let Some(path) = &config.memory.file else {
             hash_seed::set(config, None);
             let (engine, mut shards) = Engine::open(&options, config.workers)?;
             backups.install(&engine, &mut shards, clock)?;
@@ -241,7 +241,7 @@ fn run(
         .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
     http.map(|port| port.start(admin.clone())).transpose()?;
     let place = entry.map(|entry| entry.open(admin)).transpose()?;
-    let pid_file = announcement.make(config)?;
+    let pid_file = announcement.make(&config.process)?;
     tracing::info!(workers = config.workers, "serving");
     let mut shards = Vec::new();
     for worker in workers {
@@ -287,7 +287,7 @@ impl WorkerParts {
         let names = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let datagram_sockets = sockets.datagrams.iter().map(names).collect();
         let worker_threads =
-            WorkerThread::make_all(sockets.datagrams, &wakers, config.pins_workers)?;
+            WorkerThread::make_all(sockets.datagrams, &wakers, config.process.pins_workers)?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
         Ok(Self {
             worker_threads,
@@ -356,7 +356,7 @@ fn start_handshakes(
 }
 
 fn allow_core_dumps(config: &Config) -> Result<(), ServeError> {
-    if config.core_dumps {
+    if config.process.core_dumps {
         let most = sys::limit(Resource::CoreDump).map_or(0, |limit| limit.most);
         sys::raise_limit(Resource::CoreDump, u64::MAX)
             .or_else(|_| sys::raise_limit(Resource::CoreDump, most))
@@ -367,13 +367,14 @@ fn allow_core_dumps(config: &Config) -> Result<(), ServeError> {
 
 fn engine_options(config: &Config) -> EngineOptions {
     EngineOptions {
-        memory_bytes: config.memory_bytes,
+        memory_bytes: config.memory.bytes,
         shards: config.workers,
         // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine always
         // counts it.
-        item_bytes_max: config.item_bytes_max + if config.cas { 0 } else { ITEM_CAS_BYTES as u32 },
-        evictions: config.evictions,
-        huge_pages: config.huge_pages,
+        item_bytes_max: config.sessions.item_bytes_max
+            + if config.sessions.cas { 0 } else { ITEM_CAS_BYTES as u32 },
+        evictions: config.memory.evictions,
+        huge_pages: config.memory.huge_pages,
         slab_bytes: None,
         node: config.replication.links.node_number,
         log_changes: config.logs_changes(),

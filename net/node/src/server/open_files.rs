@@ -45,11 +45,14 @@ pub(super) fn raise_limit(config: &Config) -> Result<usize, ServeError> {
 
 fn without_links(config: &Config) -> u64 {
     let workers = u64::from(config.workers);
-    let datagram_sockets =
-        if config.udp_port.is_some() { 2 * config.listen.len().max(1) as u64 } else { 0 };
+    let datagram_sockets = if config.sockets.udp_port.is_some() {
+        2 * config.sockets.listen.len().max(1) as u64
+    } else {
+        0
+    };
     // Assumes that a primary has as many shards as this node, which is usually true.
     let per_worker =
         DESCRIPTORS_PER_WORKER + datagram_sockets + config.replication.links.sources().len() as u64;
     let http = if config.http.is_some() { HTTP_DESCRIPTORS } else { 0 };
-    u64::from(config.connections_max) + DESCRIPTORS_RESERVED + http + workers * per_worker
+    u64::from(config.clients.connections_max) + DESCRIPTORS_RESERVED + http + workers * per_worker
 }

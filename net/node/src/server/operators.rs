@@ -54,12 +54,12 @@ pub(super) fn listen(config: &Config, sockets: &Sockets) -> Result<Option<Entry>
 
 /// Derives the path from the socket of `-s` or from the first port.
 fn default_path(config: &Config, sockets: &Sockets) -> Option<io::Result<PathBuf>> {
-    if let Some(path) = &config.socket_path {
+    if let Some(path) = &config.sockets.socket_path {
         return Some(Ok(socket_path::default_for_socket(path)));
     }
     let listener = sockets.listeners.first()?;
     let address = sys::socket_address(listener.socket.as_raw_fd(), SocketEnd::Local)?;
-    Some(socket_path::default_for_port(address.port(), config.service.directory.as_deref()))
+    Some(socket_path::default_for_port(address.port(), config.process.service.directory.as_deref()))
 }
 
 impl Entry {

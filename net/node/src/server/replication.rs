@@ -34,7 +34,7 @@ use super::addresses::Group;
 use crate::admin::AdminContext;
 use crate::cluster::routes::Owner;
 use crate::cluster::{self, Cluster};
-use crate::config::Config;
+use crate::config::{Config, Listen};
 use crate::files;
 use crate::node::Node;
 use crate::peer::PeerStream;
@@ -112,9 +112,9 @@ pub(super) fn open(
     }
     let mut listeners = Vec::new();
     if let Some(port) = options.port {
-        for group in groups(config, port, credentials.requires_authentication())? {
-            let sockets =
-                group.open("replication", |address| sys::listen_tcp(address, config.backlog))?;
+        for group in groups(&config.sockets.listen, port, credentials.requires_authentication())? {
+            let sockets = group
+                .open("replication", |address| sys::listen_tcp(address, config.sockets.backlog))?;
             listeners.extend(sockets.into_iter().map(TcpListener::from));
         }
     }
@@ -153,26 +153,21 @@ pub(super) fn open(
 ///
 /// Errors: a name cannot be resolved; other machines could reach an address without a secret or
 /// certificate.
-fn groups(config: &Config, port: u16, asks_for_proof: bool) -> Result<Vec<Group>, ServeError> {
-    if config.listen.is_empty() && !asks_for_proof {
+fn groups(listen: &[Listen], port: u16, asks_for_proof: bool) -> Result<Vec<Group>, ServeError> {
+    if listen.is_empty() && !asks_for_proof {
         tracing::warn!(
             "--replication-port listens on this machine only: to be reached from others, it needs --replication-secret or \
              --replication-tls-cert"
         );
         return Ok(vec![Group::loopback(port)]);
     }
-    let groups = Group::all(&Config { listen: listen_hosts(config), ..config.clone() }, port)?;
+    // The ports of `-l` are for clients.
+    let hosts: Vec<_> = listen.iter().map(|one| Listen { port: None, ..one.clone() }).collect();
+    let groups = Group::all(&hosts, port)?;
     match groups.iter().find_map(Group::reachable_address).filter(|_| !asks_for_proof) {
         Some(address) => Err(ServeError::Unprotected { address }),
         None => Ok(groups),
     }
-}
-
-/// Returns the addresses of `-l` without their ports, which are for clients.
-fn listen_hosts(config: &Config) -> Vec<crate::config::Listen> {
-    let without_port =
-        |listen: &crate::config::Listen| crate::config::Listen { port: None, ..listen.clone() };
-    config.listen.iter().map(without_port).collect()
 }
 
 /// Reads the node's ID and the number of its starts from the node file, and replaces the file

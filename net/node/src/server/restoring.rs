@@ -9,7 +9,7 @@ use crate::backup::BackupError;
 use crate::backup::file::{Checked, Mode};
 use crate::backup::restore::{Durations, check_all, into_shards, report};
 use crate::clock::Clock;
-use crate::config::Config;
+use crate::config::RestoreOptions;
 
 /// The backups of `--restore`, read completely and verified.
 pub(super) struct Backups {
@@ -22,10 +22,10 @@ impl Backups {
     /// records, so they would be lost if a damaged backup then prevented the start.
     ///
     /// Errors: a backup is damaged or cannot be read.
-    pub fn check(config: &Config) -> Result<Self, BackupError> {
+    pub fn check(options: &RestoreOptions) -> Result<Self, BackupError> {
         let begun = Instant::now();
-        let mode = if config.salvage { Mode::Salvage } else { Mode::Strict };
-        let files = check_all(&config.restore, mode, |_, _| true)?;
+        let mode = if options.salvage { Mode::Salvage } else { Mode::Strict };
+        let files = check_all(&options.paths, mode, |_, _| true)?;
         for lost in files.iter().flat_map(|file| &file.losses.shown) {
             tracing::warn!("--salvage: {lost}");
         }

@@ -43,7 +43,7 @@ pub(super) fn start(
 ) -> Result<(), ServeError> {
     let workers = tasks.workers();
     let scrubber = Scrubber {
-        pass: Duration::from_secs(u64::from(node.config.scrub_seconds)),
+        pass: Duration::from_secs(u64::from(node.config.memory.scrub_seconds)),
         node: Arc::clone(node),
         tasks,
         dial,

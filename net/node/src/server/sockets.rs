@@ -9,7 +9,7 @@ use ringcache_uring::sys::{self, SocketEnd};
 
 use super::ServeError;
 use super::addresses::Group;
-use crate::config::{Config, Terms};
+use crate::config::{Config, ProcessOptions, SocketOptions, Terms};
 use crate::socket_file::{self, SocketFile};
 use crate::tls::options::Encryption;
 use crate::worker::Listener;
@@ -34,19 +34,19 @@ impl Sockets {
     /// created; there is no such user.
     pub(super) fn open_as_user(config: &Config) -> Result<Self, ServeError> {
         let http = super::http::listen(config)?;
-        let Some(path) = &config.socket_path else {
+        let Some(path) = &config.sockets.socket_path else {
             let sockets = Self {
-                listeners: listen_tcp(config)?,
+                listeners: listen_tcp(&config.sockets)?,
                 datagrams: bind_udp(config)?,
                 file: None,
                 http,
             };
-            drop_privileges(config)?;
+            drop_privileges(&config.process)?;
             return Ok(sockets);
         };
-        drop_privileges(config)?;
+        drop_privileges(&config.process)?;
         let terms = Terms { encryption: Encryption::Off, ..Terms::default() };
-        let (socket, file) = listen_unix(path, config)?;
+        let (socket, file) = listen_unix(path, &config.sockets)?;
         let listeners = vec![Listener { socket, terms }];
         Ok(Self { listeners, datagrams: bind_udp(config)?, file: Some(file), http })
     }
@@ -61,11 +61,11 @@ impl Sockets {
 
 /// Opens the listening TCP sockets. On a machine without IPv6, the default and host names use IPv4
 /// only.
-fn listen_tcp(config: &Config) -> Result<Vec<Listener>, ServeError> {
-    let Some(port) = config.port else { return Ok(Vec::new()) };
+fn listen_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
+    let Some(port) = options.port else { return Ok(Vec::new()) };
     let mut listeners = Vec::new();
-    for group in Group::all(config, port)? {
-        let sockets = group.open("TCP", |address| sys::listen_tcp(address, config.backlog))?;
+    for group in Group::all(&options.listen, port)? {
+        let sockets = group.open("TCP", |address| sys::listen_tcp(address, options.backlog))?;
         listeners.extend(sockets.into_iter().map(|socket| Listener { socket, terms: group.terms }));
     }
     Ok(listeners)
@@ -75,10 +75,10 @@ fn listen_tcp(config: &Config) -> Result<Vec<Listener>, ServeError> {
 /// workers do not compete for datagrams. As with TCP, an address of `-l` can have its own port.
 fn bind_udp(config: &Config) -> Result<Vec<Vec<OwnedFd>>, ServeError> {
     let mut workers: Vec<Vec<OwnedFd>> = (0..config.workers).map(|_| Vec::new()).collect();
-    let Some(port) = config.udp_port else { return Ok(workers) };
+    let Some(port) = config.sockets.udp_port else { return Ok(workers) };
     // UDP is never encrypted, so with -Z it is only available on addresses without encryption.
     let takes = |group: &Group| !config.tls.enabled || group.terms.encryption == Encryption::Off;
-    for group in Group::all(config, port)?.into_iter().filter(takes) {
+    for group in Group::all(&config.sockets.listen, port)?.into_iter().filter(takes) {
         for sockets in group.open("UDP", |address| bind_for_each(config.workers, address))? {
             workers.iter_mut().zip(sockets).for_each(|(worker, socket)| worker.push(socket));
         }
@@ -98,11 +98,11 @@ fn bind_for_each(workers: u16, address: &SocketAddr) -> io::Result<Vec<OwnedFd>>
 }
 
 /// Opens the Unix socket with the access mode of `-a`.
-fn listen_unix(path: &Path, config: &Config) -> Result<(OwnedFd, SocketFile), ServeError> {
+fn listen_unix(path: &Path, options: &SocketOptions) -> Result<(OwnedFd, SocketFile), ServeError> {
     let listening = || -> io::Result<_> {
-        let (listener, file) = socket_file::listen(path, config.socket_mode)?;
+        let (listener, file) = socket_file::listen(path, options.socket_mode)?;
         let socket = OwnedFd::from(listener);
-        sys::listen(&socket, config.backlog)?;
+        sys::listen(&socket, options.backlog)?;
         Ok((socket, file))
     };
     listening().map_err(|source| {
@@ -111,8 +111,8 @@ fn listen_unix(path: &Path, config: &Config) -> Result<(OwnedFd, SocketFile), Se
     })
 }
 
-fn drop_privileges(config: &Config) -> Result<(), ServeError> {
-    let Some(name) = &config.user else {
+fn drop_privileges(options: &ProcessOptions) -> Result<(), ServeError> {
+    let Some(name) = &options.user else {
         if sys::is_root() {
             tracing::warn!("running as root: set a user with -u");
         }

@@ -31,10 +31,10 @@ fn write_process(now: &Snapshot, lines: &mut Lines) {
 }
 
 fn write_connections(now: &Snapshot, lines: &mut Lines) {
-    lines.line("max_connections", now.config.connections_max);
+    lines.line("max_connections", now.config.clients.connections_max);
     lines.line("curr_connections", now.counters.curr_connections);
     lines.line("total_connections", now.counters.total_connections);
-    if now.config.maxconns_fast {
+    if now.config.clients.maxconns_fast {
         lines.line("rejected_connections", now.counters.rejected_connections);
     }
     lines.line("connection_structures", now.counters.curr_connections);
@@ -78,7 +78,7 @@ fn write_commands(now: &Snapshot, lines: &mut Lines) {
 
 fn write_listening(now: &Snapshot, lines: &mut Lines) {
     let counters = &now.counters;
-    if now.config.idle_timeout_seconds > 0 {
+    if now.config.clients.idle_timeout_seconds > 0 {
         lines.line("idle_kicks", counters.idle_kicks);
     }
     lines.line("bytes_read", counters.bytes_read);

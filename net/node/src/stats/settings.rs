@@ -18,8 +18,8 @@ pub(super) fn write(now: &Snapshot, lines: &mut Lines) {
     write_encryption(now, lines);
     lines.line("proxy_enabled", "no");
     lines.line("proxy_uring_enabled", "no");
-    lines.line("num_napi_ids", now.config.napi_ids);
-    match &now.config.memory_file {
+    lines.line("num_napi_ids", now.config.reported.napi_ids);
+    match &now.config.memory.file {
         Some(path) => lines.line("memory_file", path.display()),
         None => lines.line("memory_file", "(null)"),
     }
@@ -29,33 +29,33 @@ pub(super) fn write(now: &Snapshot, lines: &mut Lines) {
 fn write_addresses(now: &Snapshot, lines: &mut Lines) {
     let config = now.config;
     lines.line("maxbytes", now.memory_limit);
-    lines.line("maxconns", config.connections_max);
-    lines.line("tcpport", config.port.unwrap_or(0));
-    lines.line("udpport", config.udp_port.unwrap_or(0));
-    lines.line("inter", config.listen_text.as_deref().unwrap_or("NULL"));
+    lines.line("maxconns", config.clients.connections_max);
+    lines.line("tcpport", config.sockets.port.unwrap_or(0));
+    lines.line("udpport", config.sockets.udp_port.unwrap_or(0));
+    lines.line("inter", config.sockets.listen_text.as_deref().unwrap_or("NULL"));
     lines.line("verbosity", now.verbosity);
     lines.line("oldest", 0);
-    lines.line("evictions", if config.evictions { "on" } else { "off" });
-    match &config.socket_path {
+    lines.line("evictions", if config.memory.evictions { "on" } else { "off" });
+    match &config.sockets.socket_path {
         Some(path) => lines.line("domain_socket", path.display()),
         None => lines.line("domain_socket", "NULL"),
     }
-    lines.line("umask", format_args!("{:o}", config.socket_mode));
-    lines.line("shutdown_command", yes_no(config.shutdown_enabled));
+    lines.line("umask", format_args!("{:o}", config.sockets.socket_mode));
+    lines.line("shutdown_command", yes_no(config.sessions.shutdown_enabled));
 }
 
 fn write_limits(now: &Snapshot, lines: &mut Lines) {
     let config = now.config;
-    lines.line("growth_factor", format_args!("{:.2}", config.growth_factor));
-    lines.line("chunk_size", config.chunk_bytes);
+    lines.line("growth_factor", format_args!("{:.2}", config.reported.growth_factor));
+    lines.line("chunk_size", config.reported.chunk_bytes);
     lines.line("num_threads", config.workers);
     lines.line("num_threads_per_udp", config.workers);
-    lines.line("stat_key_prefix", char::from(config.prefix_delimiter));
+    lines.line("stat_key_prefix", char::from(config.sessions.prefix_delimiter));
     lines.line("detail_enabled", yes_no(now.counts_prefixes));
-    lines.line("reqs_per_event", config.requests_per_turn);
-    lines.line("cas_enabled", yes_no(config.cas));
-    lines.line("tcp_backlog", config.backlog);
-    let binding = match config.binding {
+    lines.line("reqs_per_event", config.reported.requests_per_turn);
+    lines.line("cas_enabled", yes_no(config.sessions.cas));
+    lines.line("tcp_backlog", config.sockets.backlog);
+    let binding = match config.sessions.binding {
         Binding::Auto => "auto-negotiate",
         Binding::Ascii => "ascii",
         Binding::Binary => "binary",
@@ -66,8 +66,8 @@ fn write_limits(now: &Snapshot, lines: &mut Lines) {
         Some(path) => lines.line("auth_enabled_ascii", path.display()),
         None => lines.line("auth_enabled_ascii", "no"),
     }
-    lines.line("item_size_max", config.item_bytes_max);
-    lines.line("maxconns_fast", yes_no(config.maxconns_fast));
+    lines.line("item_size_max", config.sessions.item_bytes_max);
+    lines.line("maxconns_fast", yes_no(config.clients.maxconns_fast));
 }
 
 fn write_queues(now: &Snapshot, lines: &mut Lines) {
@@ -87,8 +87,8 @@ fn write_queues(now: &Snapshot, lines: &mut Lines) {
     ] {
         tuned(name, lines);
     }
-    lines.line("flush_enabled", yes_no(config.flush_enabled));
-    lines.line("dump_enabled", yes_no(config.dump_enabled));
+    lines.line("flush_enabled", yes_no(config.sessions.flush_enabled));
+    lines.line("dump_enabled", yes_no(config.sessions.dump_enabled));
     lines.line("hash_algorithm", "xxh3");
     for name in [
         "lru_maintainer_thread",
@@ -102,12 +102,12 @@ fn write_queues(now: &Snapshot, lines: &mut Lines) {
     ] {
         tuned(name, lines);
     }
-    lines.line("idle_timeout", config.idle_timeout_seconds);
-    lines.line("watcher_logbuf_size", config.watcher_log_bytes);
-    lines.line("worker_logbuf_size", config.worker_log_bytes);
+    lines.line("idle_timeout", config.clients.idle_timeout_seconds);
+    lines.line("watcher_logbuf_size", config.sessions.watcher_log_bytes);
+    lines.line("worker_logbuf_size", config.sessions.worker_log_bytes);
     // The option has no effect, whatever its value.
     lines.line("read_buf_mem_limit", 0);
-    lines.line("track_sizes", yes_no(config.track_sizes));
+    lines.line("track_sizes", yes_no(config.sessions.track_sizes));
     lines.line("inline_ascii_response", "no");
     tuned("drop_privileges", lines);
 }

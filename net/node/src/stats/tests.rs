@@ -53,7 +53,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         config,
         counters: CounterSums::default(),
         records: ShardStats::default(),
-        memory_limit: config.memory_bytes,
+        memory_limit: config.memory.bytes,
         verbosity: 0,
         tuning: config.tuning.clone(),
         crawl_running: false,
@@ -101,7 +101,9 @@ fn general_names_are_complete_and_in_order() {
 
 #[test]
 fn conditional_names_follow_the_flags() {
-    let config = Config { idle_timeout_seconds: 5, maxconns_fast: false, ..Config::default() };
+    let mut config = Config::default();
+    config.clients.idle_timeout_seconds = 5;
+    config.clients.maxconns_fast = false;
     let got = names(general::write, &snapshot(&config));
     let kicks = got.iter().position(|name| name == "idle_kicks").unwrap();
     assert_eq!((got[kicks - 1].as_str(), got[kicks + 1].as_str()), ("auth_errors", "bytes_read"));
@@ -118,14 +120,12 @@ fn settings_names_are_complete_and_in_order() {
 
 #[test]
 fn settings_show_the_command_line() {
-    let config = Config {
-        port: None,
-        socket_path: Some("/tmp/x".into()),
-        socket_mode: 0o640,
-        evictions: false,
-        listen_text: Some("proto[ascii]:[::1]:7,a".into()),
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.sockets.port = None;
+    config.sockets.socket_path = Some("/tmp/x".into());
+    config.sockets.socket_mode = 0o640;
+    config.memory.evictions = false;
+    config.sockets.listen_text = Some("proto[ascii]:[::1]:7,a".into());
     let now = snapshot(&config);
     for (name, expected) in [
         ("maxbytes", "67108864"),

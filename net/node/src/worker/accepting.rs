@@ -11,10 +11,10 @@ use ringcache_uring::sys;
 use super::Worker;
 use super::handshakes::HandshakeQueue;
 use super::message::WorkerMessage;
-use crate::config::Terms;
+use crate::config::{ClientOptions, Terms};
 use crate::counters::Counters;
 use crate::limits::ACCEPTS_PER_TURN;
-use crate::node::Node;
+use crate::node::clients::Clients;
 use crate::tls::options::Encryption;
 
 /// The reply to a client over the connection limit.
@@ -34,6 +34,7 @@ pub struct Listener {
 /// worker.
 pub struct Acceptor {
     listeners: Vec<Armed>,
+    options: ClientOptions,
     /// With `-Z`.
     handshake_queue: Option<HandshakeQueue>,
     /// Without `maxconns_fast`: connections accepted over the limit, which wait until others close.
@@ -63,13 +64,18 @@ pub struct AdmittedClient {
 
 impl Acceptor {
     /// Creates an acceptor for `listeners`. Accepting starts at the first [`Acceptor::poll`].
-    pub fn new(listeners: Vec<Listener>, handshake_queue: Option<HandshakeQueue>) -> Self {
+    pub fn new(
+        listeners: Vec<Listener>,
+        options: ClientOptions,
+        handshake_queue: Option<HandshakeQueue>,
+    ) -> Self {
         let listeners = listeners
             .into_iter()
             .map(|listener| Armed { listener, active: 0, wanted: 0 })
             .collect();
         Self {
             listeners,
+            options,
             handshake_queue,
             held: VecDeque::new(),
             holds_since: None,
@@ -83,7 +89,7 @@ impl Acceptor {
         &mut self,
         listener: u32,
         accepted: io::Result<OwnedFd>,
-        node: &Node,
+        clients: &Clients,
         counters: &Counters,
     ) -> Option<AdmittedClient> {
         // Completions can arrive after the listeners were closed.
@@ -91,7 +97,7 @@ impl Acceptor {
         listener.active -= 1;
         let terms = listener.listener.terms;
         match accepted {
-            Ok(socket) => self.admit(socket, terms, node, counters),
+            Ok(socket) => self.admit(socket, terms, clients, counters),
             Err(error) => {
                 self.handle_error(&error, counters);
                 None
@@ -103,13 +109,13 @@ impl Acceptor {
         &mut self,
         socket: OwnedFd,
         terms: Terms,
-        node: &Node,
+        clients: &Clients,
         counters: &Counters,
     ) -> Option<AdmittedClient> {
-        if node.clients.count() < node.config.connections_max {
-            return Some(AdmittedClient { socket, terms, worker: node.clients.assign() });
+        if clients.count() < self.options.connections_max {
+            return Some(AdmittedClient { socket, terms, worker: clients.assign() });
         }
-        if node.config.maxconns_fast {
+        if self.options.maxconns_fast {
             // The message is best effort; closing the connection is sufficient.
             let _ = sys::send_now(socket.as_fd(), TOO_MANY);
             counters.rejected_connections.add(1);
@@ -144,14 +150,14 @@ impl Acceptor {
     pub fn poll(
         &mut self,
         driver: &mut Driver,
-        node: &Node,
+        clients: &Clients,
         counters: &Counters,
     ) -> Vec<AdmittedClient> {
         let mut admitted = Vec::new();
-        while node.clients.count() < node.config.connections_max
+        while clients.count() < self.options.connections_max
             && let Some((socket, terms)) = self.held.pop_front()
         {
-            admitted.push(AdmittedClient { socket, terms, worker: node.clients.assign() });
+            admitted.push(AdmittedClient { socket, terms, worker: clients.assign() });
         }
         if self.held.is_empty()
             && let Some(since) = self.holds_since.take()
@@ -187,8 +193,8 @@ impl Acceptor {
     }
 
     /// Closes the listeners and all waiting connections.
-    pub fn close(&mut self, driver: &mut Driver, node: &Node) {
-        node.clients.listen_no_more();
+    pub fn close(&mut self, driver: &mut Driver, clients: &Clients) {
+        clients.listen_no_more();
         self.held.clear();
         for (number, Armed { listener, active, .. }) in (0..).zip(self.listeners.drain(..)) {
             tracing::debug!(socket = listener.socket.as_raw_fd(), "listener closed");
@@ -203,8 +209,8 @@ impl Acceptor {
 impl Worker {
     pub(super) fn handle_accepted(&mut self, listener: u32, socket: io::Result<OwnedFd>) {
         let acceptor = self.acceptor.as_mut().expect("only a worker with listeners accepts");
-        let (node, counters) = (&self.local.node, self.local.counters());
-        let admitted = acceptor.handle_accepted(listener, socket, node, counters);
+        let (clients, counters) = (&self.local.node.clients, self.local.counters());
+        let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
         admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
     }
 
@@ -227,7 +233,8 @@ impl Worker {
             return;
         }
         let Some(acceptor) = &mut self.acceptor else { return };
-        let admitted = acceptor.poll(&mut self.driver, &self.local.node, self.local.counters());
+        let admitted =
+            acceptor.poll(&mut self.driver, &self.local.node.clients, self.local.counters());
         admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
     }
 }

@@ -20,7 +20,7 @@ use ringcache_uring::driver::{Chunk, Driver, OutgoingDatagram, Received, Unsuppo
 
 use super::Worker;
 use super::table::Table;
-use crate::allowance::free_bytes;
+use crate::allowance::{Allowances, free_bytes};
 use crate::counters::Counters;
 use crate::limits::{
     UDP_REQUESTS_MAX, UDP_SENDS_MAX, UDP_SOURCE_PORT_MIN, UDP_SPARE_BUFFERS_MAX,
@@ -150,7 +150,7 @@ impl SendQueue {
         // errors endlessly.
         let free = if is_error(answer) { 0 } else { cost.min(origin.free_bytes) };
         let source = origin.source.ip();
-        if cost > free && !bounds.node.allowances.take(source, cost - free, bounds.now_millis) {
+        if cost > free && !bounds.allowances.take(source, cost - free, bounds.now_millis) {
             return bounds.counters.udp_limited.add(1);
         }
         origin.free_bytes -= free;
@@ -177,7 +177,7 @@ impl SendQueue {
 /// What is needed to check a reply against the limits.
 #[derive(Clone, Copy)]
 struct Bounds<'r> {
-    node: &'r Node,
+    allowances: &'r Allowances,
     counters: &'r Counters,
     now_millis: u64,
 }
@@ -220,7 +220,7 @@ impl Worker {
         };
         // A system service, or another node, would treat the reply as a request.
         let port = source.port();
-        if port < UDP_SOURCE_PORT_MIN || local.node.config.udp_port == Some(port) {
+        if port < UDP_SOURCE_PORT_MIN || local.node.config.sockets.udp_port == Some(port) {
             return local.counters().udp_dropped.add(1);
         }
         local.counters().bytes_read.add(bytes.len() as u64);
@@ -309,7 +309,8 @@ impl PendingRequest {
         ) -> DatagramStage,
     ) -> DatagramStage {
         let Self { datagram, origin } = self;
-        let bounds = Bounds { node, counters, now_millis: context.now.unix_millis };
+        let bounds =
+            Bounds { allowances: &node.allowances, counters, now_millis: context.now.unix_millis };
         let stage = call(datagram, &mut context, &mut |answer| match answer {
             DatagramReply::Whole(output) => replies.push(origin, output, bounds),
             DatagramReply::TooLarge => bounds.counters.udp_limited.add(1),

@@ -54,7 +54,7 @@ impl Local {
         outbox: WorkerOutbox,
     ) -> Self {
         let now = node.clock.now();
-        let memory_bytes = node.config.memory_bytes / u64::from(node.config.workers);
+        let memory_bytes = node.config.memory.bytes / u64::from(node.config.workers);
         let fetch_context = node
             .upstream
             .as_ref()

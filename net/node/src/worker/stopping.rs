@@ -26,7 +26,7 @@ impl Worker {
         // The flag can be set without waking the workers.
         self.wakers.wake_all();
         if let Some(acceptor) = &mut self.acceptor {
-            acceptor.close(&mut self.driver, &self.local.node);
+            acceptor.close(&mut self.driver, &self.local.node.clients);
         }
         if let Some(datagrams) = &self.datagrams {
             datagrams.stop(&mut self.driver);

@@ -39,7 +39,8 @@ impl WorkerUpstream {
     /// Creates the state, or returns `None` if the node has no upstream.
     pub fn of(node: &Node) -> Option<Box<Self>> {
         let upstream_state = Arc::clone(node.upstream.as_ref()?);
-        let client = UpstreamClient::new(node.config.upstream.timeout, node.config.item_bytes_max);
+        let client =
+            UpstreamClient::new(node.config.upstream.timeout, node.config.sessions.item_bytes_max);
         Some(Box::new(Self {
             client,
             upstream_state,

@@ -62,5 +62,5 @@ fn arguments_must_be_utf8_except_for_paths() {
     let Ok(StartMode::Serve(config)) = Config::from_args(args, &|_| None) else {
         panic!("a file name may have any bytes");
     };
-    assert_eq!(config.socket_path, Some(PathBuf::from(path)));
+    assert_eq!(config.sockets.socket_path, Some(PathBuf::from(path)));
 }
