@@ -1,6 +1,7 @@
 //! When the system clock is wrong or jumps, times to live, locks and idle connections keep their
 //! durations, and other nodes accept the records.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::Command;
 
@@ -68,12 +69,25 @@ fn store(server: &Server, name: &str) {
     }
 }
 
-fn check(server: &Server, case: &str) {
+fn check(server: &Server, case: &str, expected: RangeInclusive<i64>) {
     await_that(case, || server.stat_number("curr_items") == 20);
     for key in ["before0", "after9"] {
         let left = left(server, key);
-        assert!((500..=600).contains(&left), "{case}: {key} has {left} seconds left");
+        assert!(expected.contains(&left), "{case}: {key} has {left} seconds left");
     }
+}
+
+fn ringctl(socket: &str, command: [&str; 2]) {
+    let done = Command::new(ringctl_path()).args(["--socket", socket]).args(command).output();
+    assert!(done.as_ref().is_ok_and(|done| done.status.success()), "{done:?}");
+}
+
+/// A node that can replicate, with stopped clocks. Between running clocks, the time that a ping
+/// takes would count as a part of their difference.
+fn start_stopped(ahead: i64, port: u16, socket: &str) -> Server {
+    let server = start(ahead, &["--replication-port", &port.to_string(), "--admin-socket", socket]);
+    debug(&mut server.connect(), "p");
+    server
 }
 
 #[test]
@@ -83,24 +97,25 @@ fn replicas_and_backups_accept_the_records_of_a_wrong_clock() {
             let case =
                 format!("the primary is {ahead} seconds ahead, and the replica {replica_ahead}");
             let (port, directory) = (free_port(), Directory::create());
-            let (port, of) = (port.to_string(), format!("127.0.0.1:{port}"));
             let file = |name| directory.path().join(name).to_str().expect("UTF-8").to_owned();
             let (socket, backup) = (file("socket"), file("backup"));
-            let primary = start(ahead, &["--replication-port", &port, "--admin-socket", &socket]);
-            let early = start(replica_ahead, &["--replica-of", &of]);
+            let primary = start_stopped(ahead, port, &socket);
+            let start_replica = |name| {
+                let replica = start_stopped(replica_ahead, free_port(), &file(name));
+                ringctl(&file(name), ["replicate", &format!("127.0.0.1:{port}")]);
+                replica
+            };
+            let early = start_replica("early");
             store(&primary, "before");
             debug(&mut primary.connect(), &format!("w{}", -ahead));
             store(&primary, "after");
-            check(&early, &case);
-            check(&start(replica_ahead, &["--replica-of", &of]), &case);
-            let taken = Command::new(ringctl_path())
-                .args(["--socket", &socket, "backup", &backup])
-                .status();
-            assert!(taken.expect("ringctl was built").success());
+            check(&early, &case, 600..=600);
+            check(&start_replica("late"), &case, 600..=600);
+            ringctl(&socket, ["backup", &backup]);
             // Otherwise, the backup would seem to be older by the difference of the clocks, and its
             // records would have expired.
             if ahead > replica_ahead {
-                check(&start(replica_ahead, &["--restore", &backup]), &case);
+                check(&start(replica_ahead, &["--restore", &backup]), &case, 500..=600);
             }
         }
     }
