@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! limits retry identity machine log     limits, and modules that use no others
+//! channel                               messages between threads
 //! files socket_file                     files that other processes may use too
 //! clock allowance counters mesh tasks   what workers share with each other and with other threads
 //! key_text traffic                      sampled requests: the load of slots, and hot keys
@@ -29,6 +30,7 @@ pub mod admin;
 pub mod allowance;
 pub mod auth;
 pub mod backup;
+pub mod channel;
 pub mod clock;
 pub mod cluster;
 pub mod config;

@@ -14,13 +14,15 @@
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, Thread};
 
 use crossbeam_utils::CachePadded;
 use ringcache_engine::{Now, Reader, Shard};
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
+
+use crate::channel;
 
 /// What a task can access while it runs on a worker.
 pub struct ShardContext<'a> {
@@ -54,7 +56,7 @@ pub struct WorkerSender<T> {
 pub type TaskSender = WorkerSender<Task>;
 
 struct QueueEnd<T> {
-    sender: mpsc::Sender<T>,
+    sender: channel::Sender<T>,
     waiting: Arc<Waiting>,
 }
 
@@ -64,7 +66,7 @@ type Waiting = CachePadded<AtomicUsize>;
 
 /// The values that other threads have sent to one worker, in order.
 pub struct WorkerQueue<T> {
-    receiver: mpsc::Receiver<T>,
+    receiver: channel::Receiver<T>,
     waiting: Arc<Waiting>,
 }
 
@@ -72,7 +74,7 @@ pub struct WorkerQueue<T> {
 pub fn queues<T>(workers: u16, wakers: Arc<Wakers>) -> (WorkerSender<T>, Vec<WorkerQueue<T>>) {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..workers)
         .map(|_| {
-            let (sender, receiver) = mpsc::channel();
+            let (sender, receiver) = channel::unbounded();
             let waiting = Arc::new(Waiting::default());
             (QueueEnd { sender, waiting: Arc::clone(&waiting) }, WorkerQueue { receiver, waiting })
         })
@@ -80,7 +82,7 @@ pub fn queues<T>(workers: u16, wakers: Arc<Wakers>) -> (WorkerSender<T>, Vec<Wor
     (WorkerSender { queues: senders.into(), wakers }, receivers)
 }
 
-impl<T> WorkerQueue<T> {
+impl<T: 'static> WorkerQueue<T> {
     /// Removes the oldest value. Costs one atomic load when the queue is empty.
     #[inline]
     pub fn take(&self) -> Option<T> {
@@ -105,7 +107,7 @@ impl<T> Clone for WorkerSender<T> {
     }
 }
 
-impl<T> WorkerSender<T> {
+impl<T: Send + 'static> WorkerSender<T> {
     /// Number of workers.
     pub fn workers(&self) -> u16 {
         self.queues.len() as u16

@@ -16,12 +16,13 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ringcache_engine::{KeyHash, Op};
 use ringcache_protocol::fetch::{FetchRequest, Upstream};
 
+use crate::channel;
 use crate::limits::WARM_TIMEOUT_DEFAULT;
 
 pub mod client;
@@ -69,12 +70,12 @@ pub struct UpstreamState {
     /// Whether reading from the upstream has ended, because every key counts as written.
     over: Arc<AtomicBool>,
     /// Reports lost connections to the thread that connects.
-    lost: OnceLock<mpsc::Sender<LostConnection>>,
+    lost: OnceLock<channel::Sender<LostConnection>>,
 }
 
 impl UpstreamState {
     /// Sets the receiver of lost connections.
-    pub fn listen(&self, lost: mpsc::Sender<LostConnection>) {
+    pub fn listen(&self, lost: channel::Sender<LostConnection>) {
         self.lost.set(lost).expect("a node is started once");
     }
 

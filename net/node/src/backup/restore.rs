@@ -6,7 +6,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::thread;
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use serde_json::{Value, json};
 use super::file::{Backup, Block, Checked, Mode};
 use super::format::{BackupFileKind, Codec};
 use super::{BackupError, BackupProgress, FileFault};
+use crate::channel::{self, Receiver, RecvTimeoutError, SyncSender};
 use crate::clock::Clock;
 use crate::limits::{RESTORE_BATCHES_AHEAD, RESTORE_PAUSE, RESTORE_STEP_BYTES, TURN_BUDGET_LOW};
 use crate::tasks::{Pending, Stopped, TaskSender};
@@ -149,7 +149,7 @@ pub fn into_shards(
         let (senders, owners): (Vec<_>, Vec<_>) = shards
             .iter_mut()
             .map(|shard| {
-                let (sender, batches) = mpsc::sync_channel::<Batch>(RESTORE_BATCHES_AHEAD);
+                let (sender, batches) = channel::bounded::<Batch>(RESTORE_BATCHES_AHEAD);
                 let thread = thread::Builder::new().name(format!("restore-{}", shard.id().0));
                 let own = move || {
                     let mut counts = Counts::default();

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::{ClusterId, ClusterNode, Effect, StoreRequest, Time, Topology, VoterWrite};
@@ -14,6 +13,7 @@ use super::peers::Peers;
 use super::roles::{Assignment, NumberedAssignment};
 use super::routes::Routes;
 use super::{Cluster, ClusterError, Event};
+use crate::channel::{Receiver, RecvTimeoutError};
 use crate::tasks::TaskSender;
 use ringcache_replication::guarantee::{AckMode, Guarantee};
 use ringcache_replication::state::Replication;

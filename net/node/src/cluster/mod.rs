@@ -41,7 +41,6 @@ mod voter_disk;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -52,6 +51,7 @@ use ringcache_cluster::{
 };
 use ringcache_uring::sys;
 
+use crate::channel::{self, SyncSender, TrySendError};
 use crate::identity::random_word;
 use crate::peer::PeerStream;
 use crate::tasks;
@@ -254,7 +254,7 @@ impl Cluster {
         &self,
         run: impl FnOnce(&mut ClusterNode, Time) -> R + Send + 'static,
     ) -> Result<R, ClusterStopped> {
-        let (reply, answer) = mpsc::sync_channel(1);
+        let (reply, answer) = channel::bounded(1);
         // Fails only if the caller has ended.
         let call = move |node: &mut ClusterNode, now| drop(reply.send(run(node, now)));
         self.events.send(Event::Call(Box::new(call))).map_err(|_| ClusterStopped)?;
@@ -274,7 +274,7 @@ impl Cluster {
     /// Returns when the workers can see the effects of earlier calls. They do so in their next
     /// turn.
     fn publish(&self) -> Result<(), ClusterStopped> {
-        let (done, published) = mpsc::sync_channel(1);
+        let (done, published) = channel::bounded(1);
         self.events.send(Event::Publish(done)).map_err(|_| ClusterStopped)?;
         published.recv().map_err(|_| ClusterStopped)
     }
@@ -340,7 +340,7 @@ pub struct OpenedCluster {
     options: NodeOptions,
     saved: Option<VoterState>,
     storage: Storage,
-    heard: mpsc::Receiver<Event>,
+    heard: channel::Receiver<Event>,
 }
 
 /// What keeps the topology while this node is not running.
@@ -385,7 +385,7 @@ impl OpenedCluster {
             settings: cluster.settings.clone(),
             seed: random_word(),
         };
-        let (events, heard) = mpsc::sync_channel(EVENTS_MAX);
+        let (events, heard) = channel::bounded(EVENTS_MAX);
         let cluster = Arc::new(Cluster::new(options.address.clone(), events));
         Ok(Self { cluster, options, saved, storage, heard })
     }

@@ -12,8 +12,8 @@ use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::linux::net::TcpStreamExt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ use ringcache_uring::sys::{self, Poller, SocketEnd};
 use ringcache_uring::wakers::Wakers;
 
 use super::ServeError;
+use crate::channel;
 use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX, RECEIVE_BUFFER_BYTES};
 use crate::node::Node;
 use crate::tls::handshake::{Handshake, HandshakeError};
@@ -39,10 +40,10 @@ const NICE: i32 = 10;
 /// The state of the handshake thread. Create it with [`Handshakes::new`], then call
 /// [`Handshakes::start`].
 pub struct Handshakes {
-    arrivals: mpsc::Receiver<AdmittedClient>,
+    arrivals: channel::Receiver<AdmittedClient>,
     event: Arc<OwnedFd>,
     poller: Poller,
-    accepted_queues: Vec<mpsc::Sender<TlsConnection>>,
+    accepted_queues: Vec<channel::Sender<TlsConnection>>,
     /// Ordered by start, and therefore by deadline.
     handshakes: BTreeMap<u64, PendingHandshake>,
     last_name: u64,
@@ -75,9 +76,9 @@ impl Handshakes {
         let event = Arc::new(sys::event()?);
         let poller = Poller::new()?;
         poller.watch_event(event.as_fd(), ARRIVALS)?;
-        let (sender, arrivals) = mpsc::channel();
+        let (sender, arrivals) = channel::unbounded();
         let (accepted_queues, ends): (Vec<_>, Vec<_>) =
-            (0..workers).map(|_| mpsc::channel()).unzip();
+            (0..workers).map(|_| channel::unbounded()).unzip();
         let handshake_queue = HandshakeQueue::new(sender, Arc::clone(&event));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES];
         let handshakes = Self {

@@ -12,7 +12,7 @@ use crate::worker::message::{RequestSender, WorkerRequest};
 pub(super) fn start(node: &Arc<Node>, workers: RequestSender) -> Result<(), ServeError> {
     let (node, requests) = (Arc::clone(node), node.reload.take_requests());
     let run = move || {
-        for request in requests {
+        for request in requests.iter() {
             match request {
                 ReloadRequest::All => node.reload.run(),
                 ReloadRequest::Certificates { reply, worker, connection_id } => {

@@ -3,13 +3,13 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_uring::sys;
 
 use super::ServeError;
+use crate::channel::{self, Receiver, RecvTimeoutError};
 use crate::limits::{WARM_DIAL_TIME, WARM_LINE_BYTES_MAX};
 use crate::upstream::replies::{Dialect, ReplyReader};
 use crate::upstream::worker_connections::Redials;
@@ -27,7 +27,7 @@ pub(super) fn start(
     upstream_state: &UpstreamState,
     requests: RequestSender,
 ) -> Result<(), ServeError> {
-    let (sender, lost) = mpsc::channel();
+    let (sender, lost) = channel::unbounded();
     upstream_state.listen(sender);
     let run = move || {
         sys::yield_processor(NICE);

@@ -5,7 +5,7 @@
 //! next one.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, RwLock, mpsc};
+use std::sync::{Arc, RwLock};
 use std::thread;
 
 use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
@@ -15,6 +15,7 @@ use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 
 use super::ServeError;
+use crate::channel;
 use crate::limits::{EXECUTOR_BYTES, EXECUTOR_RING_DEPTH, OTHER_THREADS_MAX};
 use crate::worker::{Worker, WorkerInit};
 
@@ -22,7 +23,7 @@ use crate::worker::{Worker, WorkerInit};
 /// instead, the thread ends.
 pub(super) struct WorkerThread {
     thread: ExecutorJoinHandle<Option<Shard>>,
-    seeds: mpsc::Sender<WorkerInit>,
+    seeds: channel::Sender<WorkerInit>,
 }
 
 /// The thread of a running worker. It returns its shard after the node has stopped.
@@ -62,7 +63,7 @@ impl WorkerThread {
             return Err(ServeError::TooFewCores { cores: cores.len(), workers });
         }
         check_threads(workers)?;
-        let (ready, all_ready) = mpsc::channel();
+        let (ready, all_ready) = channel::unbounded();
         let mut worker_threads = Vec::with_capacity(datagram_sockets.len());
         for (number, sockets) in datagram_sockets.into_iter().enumerate() {
             let placement =
@@ -85,9 +86,9 @@ impl WorkerThread {
         placement: Placement,
         sockets: Vec<OwnedFd>,
         wakers: Arc<Wakers>,
-        ready: mpsc::Sender<Result<(), UnsupportedMachine>>,
+        ready: channel::Sender<Result<(), UnsupportedMachine>>,
     ) -> Result<WorkerThread, ServeError> {
-        let (seeds, seed) = mpsc::channel();
+        let (seeds, seed) = channel::unbounded();
         let thread = LocalExecutorBuilder::new(placement)
             .name(&format!("worker-{number}"))
             .io_memory(EXECUTOR_BYTES)

@@ -4,11 +4,12 @@
 //! that the connection is assigned to receives it.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use ringcache_uring::sys;
 
 use super::AdmittedClient;
+use crate::channel;
 use crate::config::Terms;
 use crate::tls::Channel;
 
@@ -26,13 +27,13 @@ pub struct TlsConnection {
 
 /// Submits accepted connections to the handshake thread.
 pub struct HandshakeQueue {
-    arrivals: mpsc::Sender<AdmittedClient>,
+    arrivals: channel::Sender<AdmittedClient>,
     event: Arc<OwnedFd>,
 }
 
 impl HandshakeQueue {
     /// Creates a queue into `arrivals`. `event` wakes the thread that receives from it.
-    pub fn new(arrivals: mpsc::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
+    pub fn new(arrivals: channel::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
         Self { arrivals, event }
     }
 
@@ -46,4 +47,4 @@ impl HandshakeQueue {
 }
 
 /// The queue from which one worker receives its new TLS connections.
-pub type AcceptedQueue = mpsc::Receiver<TlsConnection>;
+pub type AcceptedQueue = channel::Receiver<TlsConnection>;

@@ -2,7 +2,6 @@
 //! other threads to a worker.
 
 use std::os::fd::OwnedFd;
-use std::sync::mpsc::Sender;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::{ShardId, SlotSpan, Write};
@@ -14,6 +13,7 @@ use ringcache_replication::links::{GreetedLink, LinkMessage};
 use ringcache_uring::connection::ConnectionId;
 
 use super::Worker;
+use crate::channel::Sender;
 use crate::config::Terms;
 use crate::mesh;
 use crate::peer::admission::AdmittedNode;

@@ -1,11 +1,10 @@
 //! Runs the tasks and requests that other threads send to a worker. A task gets only the shard and
 //! the reader; a request may also open or close connections.
 
-use std::sync::mpsc::Sender;
-
 use super::Worker;
 use super::handshakes::AcceptedQueue;
 use super::message::{WorkerMessage, WorkerRequest};
+use crate::channel::Sender;
 use crate::limits::TASKS_PER_TURN;
 use crate::tasks::{ShardContext, Task, WorkerQueue};
 

@@ -3,7 +3,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
@@ -14,6 +13,7 @@ use ringcache_replication::state::import::Import;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
 use super::ThreadContext;
+use crate::channel::{self, RecvTimeoutError};
 use crate::cluster::moves::{MoveContext, MoveHost, export};
 use crate::limits::{MOVE_REPLY_TIME_MAX, MOVE_SILENCE_MAX};
 use crate::peer::PeerStream;
@@ -39,7 +39,7 @@ impl MoveHost for ThreadContext {
     }
 
     fn finish_writes(&self, most: Duration) -> bool {
-        let (done, finished) = mpsc::channel();
+        let (done, finished) = channel::unbounded();
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::FinishWrites(done.clone()));
         }
@@ -48,7 +48,7 @@ impl MoveHost for ThreadContext {
     }
 
     fn will_read(&self, slots: SlotSpan) -> bool {
-        let (found, any) = mpsc::channel();
+        let (found, any) = channel::unbounded();
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::FindReads(slots, found.clone()));
         }
