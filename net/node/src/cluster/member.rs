@@ -12,7 +12,7 @@ use super::node_list::{self, IpAddresses};
 use super::peers::Peers;
 use super::roles::{Assignment, NumberedAssignment};
 use super::routes::Routes;
-use super::{Cluster, ClusterError, Event};
+use super::{Cluster, ClusterError, Event, status};
 use crate::channel::{Receiver, RecvTimeoutError};
 use crate::tasks::TaskSender;
 use ringcache_replication::guarantee::{AckMode, Guarantee};
@@ -92,18 +92,27 @@ impl Member {
             if now >= self.next_tick {
                 self.next_tick = now + TICK;
                 self.node.tick(now);
-                if let Some(reason) = self.node.wait_reason(now)
-                    && self.may_report(now)
-                {
-                    tracing::warn!("the cluster is not formed yet: {reason}");
-                }
-                if self.node.has_lost_topology() && self.may_report(now) {
-                    tracing::error!(
-                        "etcd no longer has the newest record of this cluster, so nothing can change: run \
-                         `ringctl cluster recover` on one node"
-                    );
-                }
+                self.report_problems(now);
             }
+        }
+    }
+
+    fn report_problems(&mut self, now: Time) {
+        if let Some(reason) = self.node.wait_reason(now)
+            && self.may_report(now)
+        {
+            tracing::warn!("the cluster is not formed yet: {reason}");
+        }
+        if self.node.has_lost_topology() && self.may_report(now) {
+            tracing::error!(
+                "etcd no longer has the newest record of this cluster, so nothing can change: run \
+                 `ringctl cluster recover` on one node"
+            );
+        }
+        if let Some(reason) = status::rejection(&self.node)
+            && self.may_report(now)
+        {
+            tracing::warn!("{reason}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ringcache_cluster::limits::NODES_MAX;
 use ringcache_cluster::{
     ClusterNode, ControlPlane, Group, Handover, Member, MoveReason, NodeId, NodeLoad, SlotRange,
     Time, Topology, Transfer,
@@ -28,6 +29,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
             ControlPlane::Store if node.lacks_store(now) => Some("does not answer"),
             ControlPlane::Store => Some("answers"),
         },
+        "rejected": rejection(node),
         "this_node": address(topology, node.id()),
         "settings": settings::describe(&topology.settings),
         "nodes": topology.nodes.iter().map(|member| {
@@ -45,6 +47,17 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         "handovers": topology.handovers.iter().map(|handover| {
             describe_handover(node, topology, handover, now)
         }).collect::<Vec<_>>(),
+    })
+}
+
+/// Why the cluster does not accept this node as a member, and what to do about it.
+pub(super) fn rejection(node: &ClusterNode) -> Option<String> {
+    let topology = node.topology()?;
+    (topology.nodes.len() >= NODES_MAX && topology.node(node.id()).is_none()).then(|| {
+        format!(
+            "the cluster has the maximum of {NODES_MAX} nodes, so this node only forwards requests: \
+             drain and stop another node to let it join"
+        )
     })
 }
 

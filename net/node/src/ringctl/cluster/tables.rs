@@ -187,6 +187,8 @@ fn warnings(status: &Value) -> Vec<String> {
         warnings.push(
             "etcd does not answer this node, so nothing can change. The log of the node has the reason.".to_owned(),
         );
+    } else if let Some(reason) = status["rejected"].as_str() {
+        warnings.push(format!("Not a member: {reason}."));
     } else if status["has_majority"] == false {
         warnings.push(
             "Most voters do not answer this node, so nothing can change. Start them again, or, if they are lost for \
