@@ -39,12 +39,13 @@ fn modules_use_only_the_layers_before_them() {
     report(offenders);
 }
 
-/// Goal: each crate of `net/` except the node can be built, tested and replaced without the others.
+/// Goal: each crate of `net/` except the two programs can be built, tested and replaced without
+/// the others.
 #[test]
 fn crates_below_the_node_know_only_the_engine() {
     let crates = fs::read_dir(root().join("net")).expect("a folder of the repository");
     let crates = crates.map(|entry| entry.expect("the entry can be read").path());
-    report(crates.filter(|path| !path.ends_with("node")).flat_map(|path| {
+    report(crates.filter(|path| !path.ends_with("node") && !path.ends_with("bridge")).flat_map(|path| {
         let manifest = fs::read_to_string(path.join("Cargo.toml")).expect("a crate has a manifest");
         let siblings = manifest.lines().filter(|line| line.starts_with("ringcache-"));
         let siblings = siblings.filter(|line| !line.starts_with("ringcache-engine "));

@@ -1,0 +1,61 @@
+//! A cache as its clients see it: a node, a cluster, or a memcached.
+//!
+//! - `connection`: pipelined meta commands.
+//! - `conditional`: applies changes only if their conditions hold.
+//! - `markers`: remembers the versions of deleted keys.
+//! - `target`: puts these together.
+
+mod conditional;
+mod connection;
+mod markers;
+mod target;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde::Deserialize;
+
+pub(crate) use self::connection::{CacheConnection, dumped_key};
+pub(crate) use self::markers::MARKER_PREFIX;
+use crate::error::{Error, Result};
+use crate::pipeline::{PipelineContext, Target};
+use crate::tls::TlsConfig;
+
+/// How to reach a cache.
+#[derive(Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CacheConfig {
+    /// Nodes of one cache. One of them is used at a time.
+    pub(crate) servers: Vec<String>,
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<String>,
+    pub(crate) tls: Option<TlsConfig>,
+    /// For how many seconds a delete prevents older versions from restoring the key.
+    pub(crate) remember_deletes: Option<u32>,
+    /// Counts attempts, so that a server that hangs or refuses writes is not chosen again.
+    #[serde(skip)]
+    pub(crate) attempts: Arc<AtomicUsize>,
+}
+
+impl CacheConfig {
+    pub(crate) fn new(servers: Vec<String>) -> Self {
+        Self { servers, ..Self::default() }
+    }
+
+    /// Connects to the next server that can be reached, and logs in.
+    pub(crate) async fn connect(&self) -> Result<CacheConnection> {
+        let mut failure = Error::fatal("`servers` is empty: add \"HOST:PORT\" of a node");
+        for _ in &self.servers {
+            let next = self.attempts.fetch_add(1, Ordering::Relaxed) % self.servers.len();
+            match CacheConnection::open(self, &self.servers[next]).await {
+                Err(error) if error.is_transient() => failure = error,
+                result => return result,
+            }
+        }
+        Err(failure)
+    }
+
+    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
+        Ok(Box::new(target::CacheTarget::open(self, cx).await?))
+    }
+}

@@ -1,0 +1,185 @@
+//! Applies changes under their conditions, with compare-and-swap.
+//!
+//! The version of a change becomes the CAS unique of its record. Each round sends one command for
+//! every unfinished change. A versioned value needs one round if its key is absent, and otherwise
+//! three: add, look up, swap.
+
+use super::connection::{
+    CacheConnection, VALUE_BYTES_MAX, flag, is_valid_key, push_command, push_number,
+};
+use crate::change::{Action, Change, Condition, Rejected};
+use crate::error::{Error, Result};
+use crate::pipeline::Outcome;
+
+const ROUNDS_MAX: usize = 64;
+/// The protocol reads expiry times up to this one as relative.
+const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
+const TOO_LARGE: &str = "the value is too large for the cache: raise its -I";
+const INVALID_KEY: &str = "a key has 1 to 250 bytes, or up to 186 with spaces or line ends";
+
+/// The next command for a change.
+#[derive(Clone, Copy)]
+enum Step {
+    Write,
+    Add,
+    LookUp,
+    Swap(u64),
+}
+
+enum Reply {
+    Done,
+    Found(u64),
+    Missing,
+    /// The key exists although it should not, or has changed.
+    Refused,
+    TooLarge,
+    Other(Vec<u8>),
+}
+
+struct PendingChange<'a> {
+    change: &'a Change,
+    step: Step,
+    /// Also set if the value cannot be stored, because the older one must not stay.
+    deletes: bool,
+}
+
+/// Applies changes of different keys, in any order, and adds the exceptions to `outcome`.
+pub(super) async fn apply<'a>(
+    connection: &mut CacheConnection,
+    changes: impl IntoIterator<Item = &'a Change>,
+    outcome: &mut Outcome,
+) -> Result<()> {
+    let mut pending: Vec<_> =
+        changes.into_iter().filter_map(|change| PendingChange::new(change, outcome)).collect();
+    let mut requests = Vec::new();
+    for _ in 0..ROUNDS_MAX {
+        if pending.is_empty() {
+            return Ok(());
+        }
+        requests.clear();
+        pending.iter().for_each(|change| change.encode(&mut requests));
+        connection.send(&requests).await?;
+        let mut failure = None;
+        for change in std::mem::take(&mut pending) {
+            match connection.parse_line(Reply::parse).await? {
+                // The other replies are awaited, so that no command is in flight during a retry.
+                Reply::Other(line) => failure = failure.or(Some(line)),
+                reply => pending.extend(change.advance(&reply, outcome)),
+            }
+        }
+        if let Some(line) = failure {
+            return Err(connection.unexpected(&line));
+        }
+    }
+    Err(Error::transient("compare-and-swap keeps failing: is the cache running with -C?"))
+}
+
+impl Reply {
+    fn parse(line: &[u8]) -> Self {
+        match line {
+            b"HD" => Self::Done,
+            b"EN" | b"NF" => Self::Missing,
+            b"NS" | b"EX" => Self::Refused,
+            b"SERVER_ERROR object too large for cache" => Self::TooLarge,
+            _ => flag(line, b'c').map_or_else(|| Self::Other(line.to_vec()), Self::Found),
+        }
+    }
+}
+
+impl<'a> PendingChange<'a> {
+    fn new(change: &'a Change, outcome: &mut Outcome) -> Option<Self> {
+        let Action::Set { value, .. } = &change.action else {
+            return Self::delete(change).filter(|_| is_valid_key(&change.key));
+        };
+        if !is_valid_key(&change.key) {
+            outcome.rejected.push(Rejected::key(&change.key, INVALID_KEY));
+            return None;
+        }
+        let step = match change.condition {
+            Condition::Always | Condition::Newest => Step::Write,
+            Condition::IfAbsent | Condition::Version(_) | Condition::Unchanged(None) => Step::Add,
+            Condition::Unchanged(Some(unique)) => Step::Swap(unique),
+        };
+        let pending = Self { change, step, deletes: false };
+        match value.len() {
+            0..=VALUE_BYTES_MAX => Some(pending),
+            _ => pending.advance(&Reply::TooLarge, outcome),
+        }
+    }
+
+    fn delete(change: &'a Change) -> Option<Self> {
+        let step = match change.condition {
+            Condition::IfAbsent => return None,
+            Condition::Version(_) => Step::LookUp,
+            Condition::Always | Condition::Newest | Condition::Unchanged(_) => Step::Write,
+        };
+        Some(Self { change, step, deletes: true })
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let key = &self.change.key;
+        match (&self.change.action, self.step) {
+            (_, Step::LookUp) => {
+                push_command(out, b"mg ", key, None);
+                out.extend_from_slice(b" c u");
+            }
+            (Action::Set { value, flags, expires }, _) if !self.deletes => {
+                push_command(out, b"ms ", key, Some(value.len()));
+                if *flags != 0 {
+                    push_number(out, b" F", u64::from(*flags));
+                }
+                if *expires != 0 {
+                    push_number(out, b" T", u64::from(*expires.max(&(RELATIVE_SECONDS_MAX + 1))));
+                }
+                if let Some(version) = self.change.version() {
+                    push_number(out, b" E", version);
+                }
+                self.encode_condition(out);
+                out.extend_from_slice(b"\r\n");
+                out.extend_from_slice(value);
+            }
+            _ => {
+                push_command(out, b"md ", key, None);
+                self.encode_condition(out);
+            }
+        }
+        out.extend_from_slice(b"\r\n");
+    }
+
+    fn encode_condition(&self, out: &mut Vec<u8>) {
+        match self.step {
+            Step::Add => out.extend_from_slice(b" ME"),
+            Step::Swap(unique) => push_number(out, b" C", unique),
+            Step::Write | Step::LookUp => {}
+        }
+    }
+
+    /// Returns the change with its next step, unless it is finished.
+    fn advance(self, reply: &Reply, outcome: &mut Outcome) -> Option<Self> {
+        let step = match (reply, self.change.condition) {
+            (Reply::Done, _) => return None,
+            (Reply::Missing, _) if self.deletes => return None,
+            (Reply::TooLarge, _) => {
+                outcome.rejected.push(Rejected::key(&self.change.key, TOO_LARGE));
+                return Self::delete(self.change);
+            }
+            (_, Condition::Unchanged(_)) => {
+                outcome.conflicts.push(self.change.key.clone());
+                return Self::delete(self.change);
+            }
+            (Reply::Missing, Condition::Version(_)) => Step::Add,
+            (Reply::Refused, Condition::Version(_)) => Step::LookUp,
+            // A delete wins against a value of the same version.
+            (&Reply::Found(unique), Condition::Version(version))
+                if unique < version || unique == version && self.deletes =>
+            {
+                Step::Swap(unique)
+            }
+            _ => {
+                outcome.superseded += 1;
+                return None;
+            }
+        };
+        Some(Self { step, ..self })
+    }
+}

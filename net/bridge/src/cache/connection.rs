@@ -1,0 +1,265 @@
+//! One connection to a cache, with pipelined meta commands.
+
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Buf, Bytes, BytesMut};
+use ringcache_engine::limits::KEY_BYTES_MAX;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+
+use super::CacheConfig;
+use crate::change::{Action, Change, Condition, expires_after};
+use crate::error::{Error, ErrorContext, Result};
+use crate::tls::{Stream, connect_tcp};
+
+/// The largest value that any cache can be configured for.
+pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
+const LINE_BYTES_MAX: usize = 1 << 20;
+const READ_BYTES: usize = 64 << 10;
+
+/// A connection that is logged in. It has no timeouts, and must be dropped after an error or a
+/// cancelled call.
+pub(crate) struct CacheConnection {
+    address: String,
+    reader: ReadHalf<Box<dyn Stream>>,
+    writer: WriteHalf<Box<dyn Stream>>,
+    input: BytesMut,
+}
+
+impl CacheConnection {
+    pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
+        let tcp = connect_tcp(address).await?;
+        let (reader, writer) = tokio::io::split(match &config.tls {
+            Some(tls) => tls.secure(address, tcp).await?,
+            None => Box::new(tcp),
+        });
+        let mut connection =
+            Self { address: address.to_owned(), reader, writer, input: BytesMut::new() };
+        connection.log_in(config).await?;
+        Ok(connection)
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    async fn log_in(&mut self, config: &CacheConfig) -> Result<()> {
+        // A cache that needs no login would store the password as a value, so ask first.
+        let greeting = self.ask(b"version\r\n").await;
+        let greeting = greeting.map_err(|error| error.about("no greeting (is `tls` right?)"))?;
+        if greeting.starts_with(b"CLIENT_ERROR unauthenticated") {
+            let refused = Error::fatal("login refused: check `user` and `password`");
+            let (Some(user), Some(password)) = (&config.user, &config.password) else {
+                return Err(refused.about(&self.address));
+            };
+            let login = format!("{user} {password}");
+            let request = format!("set login 0 0 {}\r\n{login}\r\n", login.len());
+            if self.ask(request.as_bytes()).await? != "STORED" {
+                return Err(refused.about(&self.address));
+            }
+        } else if !greeting.starts_with(b"VERSION") {
+            return Err(self.unexpected(&greeting));
+        }
+        // A server without meta commands would execute values as commands.
+        if self.ask(b"mn\r\n").await? != "MN" {
+            return Err(Error::fatal("needs Ringcache or memcached 1.6").about(&self.address));
+        }
+        Ok(())
+    }
+
+    /// Sends a request and returns the first line of the reply.
+    pub(crate) async fn ask(&mut self, request: &[u8]) -> Result<Bytes> {
+        self.send(request).await?;
+        self.line().await
+    }
+
+    /// Sends requests. Replies are buffered meanwhile, because a server stops reading while its
+    /// replies are not read.
+    pub(crate) async fn send(&mut self, requests: &[u8]) -> Result<()> {
+        let Self { address, reader, writer, input } = self;
+        let mut sending = std::pin::pin!(async {
+            writer.write_all(requests).await?;
+            writer.flush().await
+        });
+        loop {
+            tokio::select! {
+                biased;
+                sent = &mut sending => return sent.or_retry(address),
+                received = receive(reader, input, address) => received?,
+            }
+        }
+    }
+
+    /// Returns the next line without its line end.
+    pub(crate) async fn line(&mut self) -> Result<Bytes> {
+        self.parse_line(Bytes::copy_from_slice).await
+    }
+
+    /// Like [`Self::line`], without a copy.
+    pub(super) async fn parse_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> T) -> Result<T> {
+        loop {
+            if let Some(end) = memchr::memchr(b'\n', &self.input) {
+                let line = &self.input[..end];
+                let parsed = parse(line.strip_suffix(b"\r").unwrap_or(line));
+                self.input.advance(end + 1);
+                return Ok(parsed);
+            }
+            if self.input.len() > LINE_BYTES_MAX {
+                return Err(self.unexpected(&self.input));
+            }
+            receive(&mut self.reader, &mut self.input, &self.address).await?;
+        }
+    }
+
+    /// Returns the CAS unique of each key that exists.
+    pub(crate) async fn cas_uniques(&mut self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
+        self.send(&gets(keys, b" c u\r\n")).await?;
+        let mut uniques = Vec::with_capacity(keys.len());
+        for _ in keys {
+            uniques.push(match &self.line().await?[..] {
+                b"EN" | b"MN" => None,
+                line => Some(flag(line, b'c').ok_or_else(|| self.unexpected(line))?),
+            });
+        }
+        Ok(uniques)
+    }
+
+    /// Returns the record of each key that exists, with [`Condition::Always`].
+    pub(crate) async fn fetch(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Change>>> {
+        self.send(&gets(keys, b" v f t u\r\n")).await?;
+        let mut records = Vec::with_capacity(keys.len());
+        for key in keys {
+            let action = self.record().await?;
+            records.push(action.map(|set| Change::new(key.clone(), set, Condition::Always)));
+        }
+        Ok(records)
+    }
+
+    async fn record(&mut self) -> Result<Option<Action>> {
+        let line = self.line().await?;
+        if line == "EN" || line == "MN" {
+            return Ok(None);
+        }
+        let bytes = line.strip_prefix(b"VA ").and_then(|rest| number(words(rest).next()?));
+        let (Some(bytes @ 0..=VALUE_BYTES_MAX), Some(flags), Some(ttl)) =
+            (bytes, flag(&line, b'f'), flag::<i64>(&line, b't'))
+        else {
+            return Err(self.unexpected(&line));
+        };
+        while self.input.len() < bytes + 2 {
+            receive(&mut self.reader, &mut self.input, &self.address).await?;
+        }
+        let value = self.input.split_to(bytes + 2).freeze().slice(..bytes);
+        let expires = u32::try_from(ttl).map_or(0, |ttl| expires_after(ttl.max(1)));
+        // A copy of a stale value, or of the placeholder of a lease, would look valid.
+        let is_invalid = words(&line).any(|word| word == b"X" || word == b"Z" && bytes == 0);
+        Ok((!is_invalid).then_some(Action::Set { value, flags, expires }))
+    }
+
+    /// Returns the addresses of a cluster's primaries, or that of this server if it is alone.
+    pub(crate) async fn primaries(&mut self) -> Result<Vec<String>> {
+        match &self.ask(b"config get cluster\r\n").await?[..] {
+            b"ERROR" => return Ok(vec![self.address.clone()]),
+            line if line.starts_with(b"CONFIG") => {}
+            line => return Err(self.unexpected(line)),
+        }
+        let (_version, nodes) = (self.line().await?, self.line().await?);
+        while self.line().await? != "END" {}
+        let address = |node: &[u8]| {
+            let (host, rest) = str::from_utf8(node).ok()?.split_once('|')?;
+            Some(format!("{host}:{}", rest.split_once('|')?.1))
+        };
+        let addresses: Option<_> = words(&nodes).map(address).collect();
+        addresses.ok_or_else(|| Error::transient("the cluster has no primary"))
+    }
+
+    /// The error for a reply that the caller cannot use.
+    pub(crate) fn unexpected(&self, line: &[u8]) -> Error {
+        let message =
+            format!("{} replied `{:.200}`", self.address, line.escape_ascii().to_string());
+        let passing = [&b"SERVER_ERROR"[..], b"BUSY", b"ERROR Too many"];
+        match passing.iter().any(|start| line.starts_with(start)) {
+            true => Error::transient(message),
+            false => Error::fatal(message),
+        }
+    }
+}
+
+async fn receive(
+    reader: &mut ReadHalf<Box<dyn Stream>>,
+    input: &mut BytesMut,
+    address: &str,
+) -> Result<()> {
+    input.reserve(READ_BYTES);
+    match reader.read_buf(input).await.or_retry(address)? {
+        0 => Err(Error::transient(format!("{address} closed the connection"))),
+        _ => Ok(()),
+    }
+}
+
+/// One `mg` per key. An invalid key becomes `mn`, so that every key has a reply.
+fn gets(keys: &[Bytes], flags: &[u8]) -> Vec<u8> {
+    let mut requests = Vec::new();
+    for key in keys {
+        if is_valid_key(key) {
+            push_command(&mut requests, b"mg ", key, None);
+            requests.extend_from_slice(flags);
+        } else {
+            requests.extend_from_slice(b"mn\r\n");
+        }
+    }
+    requests
+}
+
+fn needs_base64(key: &[u8]) -> bool {
+    key.iter().any(|byte| matches!(byte, b' ' | b'\r' | b'\n' | 0))
+}
+
+/// Whether a meta command can name `key`. The limit applies to the encoded key.
+pub(super) fn is_valid_key(key: &[u8]) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len())
+        && (key.len() <= KEY_BYTES_MAX / 4 * 3 || !needs_base64(key))
+}
+
+/// Appends a meta command up to its flags. The key must be valid.
+pub(super) fn push_command(out: &mut Vec<u8>, name: &[u8], key: &[u8], bytes: Option<usize>) {
+    let encoded = needs_base64(key).then(|| STANDARD.encode(key));
+    out.extend_from_slice(name);
+    out.extend_from_slice(encoded.as_ref().map_or(key, String::as_bytes));
+    if let Some(bytes) = bytes {
+        push_number(out, b" ", bytes as u64);
+    }
+    if encoded.is_some() {
+        out.extend_from_slice(b" b");
+    }
+}
+
+pub(super) fn push_number(out: &mut Vec<u8>, before: &[u8], number: u64) {
+    out.extend_from_slice(before);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+}
+
+/// The number in the flag `name` of a successful reply.
+pub(super) fn flag<T: FromStr>(line: &[u8], name: u8) -> Option<T> {
+    let flags = line.strip_prefix(b"HD ").or_else(|| line.strip_prefix(b"VA "))?;
+    number(words(flags).find_map(|word| word.strip_prefix(&[name]))?)
+}
+
+/// The key in a line of `lru_crawler mgdump`.
+pub(crate) fn dumped_key(line: &[u8]) -> Option<Bytes> {
+    let mut words = words(line.strip_prefix(b"mg ")?);
+    match (words.next()?, words.next()) {
+        (key, None) => Some(Bytes::copy_from_slice(key)),
+        (key, Some(b"b")) => STANDARD.decode(key).ok().map(Bytes::from),
+        _ => None,
+    }
+}
+
+fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split(|byte| *byte == b' ')
+}
+
+fn number<T: FromStr>(word: &[u8]) -> Option<T> {
+    str::from_utf8(word).ok()?.parse().ok()
+}

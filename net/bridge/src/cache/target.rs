@@ -1,0 +1,130 @@
+//! A cache as the target of a pipeline.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
+use async_trait::async_trait;
+
+use super::{CacheConfig, CacheConnection, MARKER_PREFIX, conditional, dumped_key, markers};
+use crate::change::{Action, BATCH_CHANGES_MAX, Change, Condition};
+use crate::error::{Error, Result};
+use crate::pipeline::{Outcome, PipelineContext, Target};
+
+const REMEMBER_DELETES_SECONDS: u32 = 600;
+
+pub(super) struct CacheTarget {
+    pipeline: String,
+    config: CacheConfig,
+    connection: CacheConnection,
+}
+
+#[async_trait(?Send)]
+impl Target for CacheTarget {
+    async fn write(&mut self, mut changes: &[Change]) -> Result<Outcome> {
+        let mut outcome = Outcome::default();
+        while let Some(first) = changes.first() {
+            if first.action == Action::Clear {
+                self.clear(first).await?;
+                changes = &changes[1..];
+                continue;
+            }
+            let (distinct, used) = coalesce(changes);
+            outcome.superseded += (used - distinct.len()) as u64;
+            self.apply(distinct, &mut outcome).await?;
+            changes = &changes[used..];
+        }
+        Ok(outcome)
+    }
+}
+
+impl CacheTarget {
+    pub(super) async fn open(config: &CacheConfig, cx: &PipelineContext) -> Result<Self> {
+        let connection = config.connect().await?;
+        Ok(Self { pipeline: cx.name.clone(), config: config.clone(), connection })
+    }
+
+    async fn apply(&mut self, mut changes: Vec<&Change>, outcome: &mut Outcome) -> Result<()> {
+        let connection = &mut self.connection;
+        let seconds = self.config.remember_deletes.unwrap_or(REMEMBER_DELETES_SECONDS);
+        if seconds > 0 {
+            markers::write(connection, &changes, seconds).await?;
+        }
+        let mut deleted = Vec::new();
+        for at in markers::find_deleted(connection, &changes).await?.into_iter().rev() {
+            deleted.push(changes.swap_remove(at));
+        }
+        outcome.superseded += deleted.len() as u64;
+        conditional::apply(connection, changes.iter().copied(), outcome).await?;
+        let overtaken = markers::find_deleted(connection, &changes).await?;
+        deleted.extend(overtaken.into_iter().map(|at| changes[at]));
+        // This includes the values that were withheld: an interrupted attempt may have stored them.
+        let undo = |change: &Change| Change { action: Action::Delete, ..change.clone() };
+        let deletes: Vec<_> = deleted.into_iter().map(undo).collect();
+        conditional::apply(connection, &deletes, &mut Outcome::default()).await
+    }
+
+    /// Cost: lists all keys of the cache.
+    async fn clear(&mut self, clear: &Change) -> Result<()> {
+        tracing::info!("{}: deleting the keys `{}*`", self.pipeline, clear.key.escape_ascii());
+        let primaries = self.connection.primaries().await?;
+        for address in &primaries {
+            self.clear_node(address, clear).await?;
+        }
+        if self.connection.primaries().await? != primaries {
+            return Err(Error::transient("the cluster changed while its keys were listed"));
+        }
+        Ok(())
+    }
+
+    async fn clear_node(&mut self, address: &str, clear: &Change) -> Result<()> {
+        let mut dump = CacheConnection::open(&self.config, address).await?;
+        let mut line = dump.ask(b"lru_crawler mgdump hash\r\n").await?;
+        if line == "OK" {
+            line = dump.line().await?;
+        }
+        let mut deletes = Vec::new();
+        while line != "EN" {
+            let key = dumped_key(&line);
+            let key = key.ok_or_else(|| dump.unexpected(&line).about("cannot list the keys"))?;
+            if key.starts_with(&clear.key) && !key.starts_with(MARKER_PREFIX) {
+                deletes.push(Change::new(key, Action::Delete, clear.condition));
+            }
+            line = dump.line().await?;
+            if deletes.len() == BATCH_CHANGES_MAX || line == "EN" {
+                conditional::apply(&mut self.connection, &deletes, &mut Outcome::default()).await?;
+                deletes.clear();
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reduces the start of `changes` to one change per key, and returns how many that covers. Ends
+/// at a clear, and where only the cache can decide between two changes of a key.
+fn coalesce(changes: &[Change]) -> (Vec<&Change>, usize) {
+    let mut distinct: Vec<&Change> = Vec::with_capacity(changes.len());
+    let mut places = HashMap::with_capacity(changes.len());
+    for (used, change) in changes.iter().enumerate() {
+        if change.action == Action::Clear {
+            return (distinct, used);
+        }
+        let earlier = match places.entry(&change.key[..]) {
+            Entry::Occupied(place) => &mut distinct[*place.get()],
+            Entry::Vacant(place) => {
+                place.insert(distinct.len());
+                distinct.push(change);
+                continue;
+            }
+        };
+        match (earlier.condition, change.condition) {
+            (Condition::Version(old), Condition::Version(new)) => {
+                if new > old || new == old && change.action == Action::Delete {
+                    *earlier = change;
+                }
+            }
+            (_, Condition::Always | Condition::Newest) => *earlier = change,
+            _ => return (distinct, used),
+        }
+    }
+    (distinct, changes.len())
+}

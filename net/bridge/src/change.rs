@@ -1,0 +1,138 @@
+//! Changes of keys: what every source produces and every target accepts.
+
+use std::fmt::Display;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use ringcache_engine::Version;
+use serde_json::Value;
+
+/// A batch is full with this number of changes and rejections.
+pub(crate) const BATCH_CHANGES_MAX: usize = 4096;
+/// A batch is full with this size of keys and values. Its last change may exceed it.
+pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Longer keys are truncated in messages.
+const KEY_BYTES_SHOWN_MAX: usize = 80;
+
+/// A change of one key, or of all keys with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) key: Bytes,
+    pub(crate) action: Action,
+    pub(crate) condition: Condition,
+    /// Why a cache made this change, such as `expired` or `evicted`.
+    pub(crate) cause: Option<&'static str>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Stores a value. `expires` is a Unix time in seconds, or 0 for never.
+    Set {
+        value: Bytes,
+        flags: u32,
+        expires: u32,
+    },
+    Delete,
+    /// Deletes all keys that begin with the change's key.
+    Clear,
+}
+
+/// When a target applies a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    Always,
+    /// Always. In addition, a delete counts as a change with [`version_now`], so that no older
+    /// version restores the key.
+    Newest,
+    IfAbsent,
+    /// If the target has no change of the key with this version or a higher one.
+    Version(u64),
+    /// If the key still has this CAS unique, or is still absent. Otherwise the key is deleted and
+    /// reported as a conflict.
+    Unchanged(Option<u64>),
+}
+
+impl Change {
+    pub(crate) fn new(key: impl Into<Bytes>, action: Action, condition: Condition) -> Self {
+        Self { key: key.into(), action, condition, cause: None }
+    }
+
+    pub(crate) fn version(&self) -> Option<u64> {
+        match self.condition {
+            Condition::Version(version) => Some(version),
+            _ => None,
+        }
+    }
+
+    /// The size of key and value.
+    pub(crate) fn bytes(&self) -> usize {
+        match &self.action {
+            Action::Set { value, .. } => self.key.len() + value.len(),
+            Action::Delete | Action::Clear => self.key.len(),
+        }
+    }
+}
+
+/// A row, line, message or change that cannot be used. `on_error` decides what happens next.
+#[derive(Debug)]
+pub(crate) struct Rejected {
+    /// How the user finds the input: a key, a line number, an offset.
+    pub(crate) what: String,
+    pub(crate) reason: String,
+}
+
+impl Rejected {
+    pub(crate) fn key(key: &[u8], reason: impl Display) -> Self {
+        let shown = key[..key.len().min(KEY_BYTES_SHOWN_MAX)].escape_ascii();
+        Self { what: format!("key {shown}"), reason: reason.to_string() }
+    }
+}
+
+/// Changes that are written and committed together, in the order of their source.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub(crate) changes: Vec<Change>,
+    pub(crate) rejected: Vec<Rejected>,
+    /// Where the source resumes once the target has this batch. `None` keeps the last position.
+    pub(crate) position: Option<Value>,
+    /// The size of the changes that were added with [`Batch::push`].
+    pub(crate) bytes: usize,
+}
+
+impl Batch {
+    pub(crate) fn push(&mut self, change: Change) {
+        self.bytes += change.bytes();
+        self.changes.push(change);
+    }
+
+    /// Adds a change, or the reason why there is none. `what` names the input.
+    pub(crate) fn add(&mut self, change: Result<Change, String>, what: impl FnOnce() -> String) {
+        match change {
+            Ok(change) => self.push(change),
+            Err(reason) => self.rejected.push(Rejected { what: what(), reason }),
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.changes.len() + self.rejected.len() >= BATCH_CHANGES_MAX
+            || self.bytes >= BATCH_BYTES_MAX
+    }
+}
+
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// The Unix time `ttl` seconds from now. Both are 0 for a record that never expires.
+pub(crate) fn expires_after(ttl: u32) -> u32 {
+    match ttl {
+        0 => 0,
+        _ => u32::try_from(unix_time().as_secs() + u64::from(ttl)).unwrap_or(u32::MAX),
+    }
+}
+
+/// A version above those that nodes issued before this millisecond, and below all later ones, if
+/// their clocks agree with that of this machine.
+pub(crate) fn version_now() -> u64 {
+    Version::last_of((unix_time().as_millis() as u64).saturating_sub(1)).0
+}

@@ -1,0 +1,65 @@
+//! The file in which a pipeline saves where it resumes.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::error::{ErrorContext, Result};
+
+/// The positions of both ends after the same batch.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    /// The fingerprint of the configuration that the positions belong to.
+    pub(crate) fingerprint: u64,
+    pub(crate) source: Option<Value>,
+    pub(crate) target: Option<Value>,
+}
+
+/// A pipeline's checkpoint file, locked against other processes.
+pub(crate) struct CheckpointFile {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl CheckpointFile {
+    /// Errors: `folder` is not writable, or another process runs the pipeline.
+    pub(crate) fn lock(folder: &Path, pipeline: &str) -> Result<Self> {
+        let path = folder.join(format!("{pipeline}.json"));
+        let lock = fs::create_dir_all(folder)
+            .and_then(|()| File::create(path.with_extension("lock")))
+            .or_stop(format!("cannot write to {} (set another `state`)", folder.display()))?;
+        lock.try_lock().or_stop("another bridge runs this pipeline")?;
+        Ok(Self { path, _lock: lock })
+    }
+
+    pub(crate) fn load(&self) -> Result<Option<Checkpoint>> {
+        let context = format!("cannot read {} (--restart discards it)", self.path.display());
+        match fs::read(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            bytes => serde_json::from_slice(&bytes.or_stop(&context)?).or_stop(&context),
+        }
+    }
+
+    /// Replaces the file atomically. Cost: one `fdatasync`. A power failure may bring back an
+    /// earlier checkpoint, which only repeats changes.
+    pub(crate) fn save(&self, checkpoint: &Checkpoint) -> Result<()> {
+        let temporary = self.path.with_extension("new");
+        let replace = || -> io::Result<()> {
+            let mut file = File::create(&temporary)?;
+            file.write_all(&serde_json::to_vec(checkpoint)?)?;
+            file.sync_data()?;
+            fs::rename(&temporary, &self.path)
+        };
+        replace().or_stop(format_args!("cannot write {}", self.path.display()))
+    }
+
+    pub(crate) fn remove(&self) -> Result<()> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result.or_stop(format_args!("cannot remove {}", self.path.display())),
+        }
+    }
+}

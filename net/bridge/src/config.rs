@@ -1,0 +1,161 @@
+//! The configuration file.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Deserialize;
+use toml::Value;
+
+use crate::endpoints::{SourceConfig, TargetConfig};
+use crate::error::{ErrorContext, Result};
+use crate::pipeline::PipelineContext;
+
+const TIMEOUT_SECONDS: u32 = 30;
+const RETRY_SECONDS: u32 = 3600;
+/// Settings of a source or target that may change without affecting a checkpoint.
+const NOT_IN_FINGERPRINT: [&str; 4] = ["user", "password", "tls", "parallel"];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Config {
+    /// The folder of the checkpoints.
+    #[serde(default)]
+    pub(crate) state: PathBuf,
+    /// The address of the metrics.
+    pub(crate) http: Option<String>,
+    #[serde(default, rename = "pipeline")]
+    pub(crate) pipelines: BTreeMap<String, PipelineConfig>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PipelineConfig {
+    pub(crate) from: SourceConfig,
+    pub(crate) to: TargetConfig,
+    #[serde(default)]
+    pub(crate) on_error: ErrorPolicy,
+    timeout: Option<NonZeroU32>,
+    retry_for: Option<u32>,
+    /// A hash of `from` and `to` as they are written in the file.
+    #[serde(skip)]
+    pub(crate) fingerprint: u64,
+}
+
+/// What the bridge does about bad input, and about a pipeline that cannot continue.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ErrorPolicy {
+    /// Exits without committing the input.
+    #[default]
+    Stop,
+    /// Logs it, and continues with the other inputs or pipelines.
+    Skip,
+}
+
+impl Config {
+    pub(crate) fn read(path: &Path) -> Result<Self> {
+        let text = std::fs::read_to_string(path).or_stop(path.display())?;
+        let mut config = Self::parse(&text).or_stop(path.display())?;
+        if config.state.as_os_str().is_empty() {
+            config.state = path.with_extension("state");
+        }
+        Ok(config)
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let written: Value = toml::from_str(text).map_err(|error| error.to_string())?;
+        let mut expanded = written.clone();
+        expand_strings(&mut expanded)?;
+        let mut config: Self =
+            expanded.try_into().map_err(|error| error.to_string().trim().replace('\n', " "))?;
+        if config.pipelines.is_empty() {
+            return Err("no pipeline: add [pipeline.NAME.from] and [pipeline.NAME.to]".into());
+        }
+        for (name, pipeline) in &mut config.pipelines {
+            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+            if name.is_empty() || !name.bytes().all(is_plain) {
+                return Err(format!("pipeline {name:?}: use only letters, digits, _ and -"));
+            }
+            pipeline.fingerprint =
+                fingerprint(written.get("pipeline").and_then(|all| all.get(name)));
+        }
+        Ok(config)
+    }
+}
+
+impl PipelineConfig {
+    pub(crate) fn context(&self, name: &str, dry_run: bool) -> PipelineContext {
+        let seconds = self.timeout.map_or(TIMEOUT_SECONDS, NonZeroU32::get);
+        let timeout = Duration::from_secs(seconds.into());
+        PipelineContext { name: name.to_owned(), dry_run, timeout, progress: Default::default() }
+    }
+
+    /// How long failures may last before the pipeline stops.
+    pub(crate) fn retry_for(&self) -> Duration {
+        Duration::from_secs(self.retry_for.unwrap_or(RETRY_SECONDS).into())
+    }
+}
+
+fn fingerprint(pipeline: Option<&Value>) -> u64 {
+    let ends = ["from", "to"].into_iter().filter_map(|end| pipeline?.get(end)?.as_table());
+    let settings: Vec<_> =
+        ends.flatten().filter(|(name, _)| !NOT_IN_FINGERPRINT.contains(&name.as_str())).collect();
+    xxhash_rust::xxh3::xxh3_64(&serde_json::to_vec(&settings).unwrap_or_default())
+}
+
+fn expand_strings(value: &mut Value) -> Result<(), String> {
+    match value {
+        Value::String(text) => expand(text).map(|expanded| *text = expanded),
+        Value::Array(values) => values.iter_mut().try_for_each(expand_strings),
+        Value::Table(table) => table.iter_mut().try_for_each(|(_, value)| expand_strings(value)),
+        _ => Ok(()),
+    }
+}
+
+/// Replaces `${NAME}` with an environment variable, and `$${` with `${`.
+fn expand(mut text: &str) -> Result<String, String> {
+    let mut expanded = String::new();
+    while let Some((before, after)) = text.split_once("${") {
+        expanded += before;
+        if before.ends_with('$') {
+            expanded.push('{');
+            text = after;
+            continue;
+        }
+        let (name, rest) = after.split_once('}').ok_or("`${` without `}`")?;
+        expanded += &std::env::var(name).map_err(|_| format!("set the variable {name}"))?;
+        text = rest;
+    }
+    Ok(expanded + text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "[pipeline.p]\nfrom = { type = 'file', path = 'a.jsonl' }\n\
+        to = { type = 'cache', servers = ['a:1'], user = 'u', password = 'secret' }";
+
+    #[test]
+    fn variables_are_expanded() {
+        assert_eq!(expand("$1 ${CARGO_PKG_NAME} $${a}").unwrap(), "$1 ringcache-bridge ${a}");
+        assert_eq!(expand("${NOT_SET}").unwrap_err(), "set the variable NOT_SET");
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (right, wrong) in [("servers", "sever"), ("cache", "cash"), ("p]", "\"../p\"]")] {
+            let error = Config::parse(&FILE.replace(right, wrong)).err().unwrap();
+            assert!(error.contains(wrong.trim_end_matches(']')), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_new_password_keeps_the_checkpoint_valid() {
+        let of = |text: &str| Config::parse(text).unwrap().pipelines["p"].fingerprint;
+        assert_eq!(of(FILE), of(&FILE.replace("secret", "other")));
+        assert_ne!(of(FILE), of(&FILE.replace("a.jsonl", "b.jsonl")));
+    }
+}

@@ -1,0 +1,51 @@
+//! All types of sources and targets.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cache::CacheConfig;
+use crate::error::Result;
+use crate::files::{ExportConfig, ImportConfig};
+use crate::pipeline::{PipelineContext, Source, Target};
+
+/// The `from` table of a pipeline.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub(crate) enum SourceConfig {
+    File(ImportConfig),
+}
+
+/// The `to` table of a pipeline.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub(crate) enum TargetConfig {
+    Cache(CacheConfig),
+    File(ExportConfig),
+}
+
+impl SourceConfig {
+    /// Connects and checks the source. `position` is that of the last batch that was written.
+    pub(crate) async fn open(
+        &self,
+        cx: &PipelineContext,
+        position: Option<&Value>,
+    ) -> Result<Box<dyn Source>> {
+        match self {
+            Self::File(config) => config.open(cx, position),
+        }
+    }
+}
+
+impl TargetConfig {
+    /// Connects and checks the target. `position` is the last saved [`Target::position`].
+    pub(crate) async fn open(
+        &self,
+        cx: &PipelineContext,
+        position: Option<&Value>,
+    ) -> Result<Box<dyn Target>> {
+        match self {
+            Self::Cache(config) => config.open(cx).await,
+            Self::File(config) => config.open(position),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Errors, divided by whether another attempt can succeed.
+
+use std::fmt::{self, Display};
+use std::time::Duration;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// A failure of a source or target. Bad input in a single row or message is not an error, but
+/// [`Rejected`](crate::change::Rejected).
+#[derive(Debug)]
+pub(crate) struct Error {
+    message: String,
+    is_transient: bool,
+}
+
+impl Error {
+    /// An error after which the pipeline reconnects and tries again.
+    pub(crate) fn transient(message: impl Display) -> Self {
+        Self { message: message.to_string(), is_transient: true }
+    }
+
+    /// An error that stops the pipeline. The message should say what to do.
+    pub(crate) fn fatal(message: impl Display) -> Self {
+        Self { message: message.to_string(), is_transient: false }
+    }
+
+    pub(crate) fn is_transient(&self) -> bool {
+        self.is_transient
+    }
+
+    /// Puts `subject` before the message.
+    pub(crate) fn about(self, subject: impl Display) -> Self {
+        Self { message: format!("{subject}: {}", self.message), ..self }
+    }
+}
+
+impl Display for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)
+    }
+}
+
+/// Converts the errors of libraries. `context` says what failed.
+pub(crate) trait ErrorContext<T> {
+    /// Converts to a transient error.
+    fn or_retry(self, context: impl Display) -> Result<T>;
+    /// Converts to a fatal error.
+    fn or_stop(self, context: impl Display) -> Result<T>;
+}
+
+impl<T, E: Display> ErrorContext<T> for Result<T, E> {
+    fn or_retry(self, context: impl Display) -> Result<T> {
+        self.map_err(|error| Error::transient(error).about(context))
+    }
+
+    fn or_stop(self, context: impl Display) -> Result<T> {
+        self.map_err(|error| Error::fatal(error).about(context))
+    }
+}
+
+/// Cancels `work` with a transient error if `peer` does not complete it within `timeout`.
+pub(crate) async fn within<T>(
+    timeout: Duration,
+    peer: &str,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
+        let advice = "check its load and the network, or raise `timeout`";
+        Err(Error::transient(format!("{peer} did not answer within {timeout:?}: {advice}")))
+    })
+}

@@ -1,0 +1,173 @@
+//! Writes changes to a file as JSON lines or CSV.
+//!
+//! Several threads encode the pieces of a batch, and compress each to a gzip member of its own.
+//! So the file is valid after every batch, and a resumed export truncates it to the saved length.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::num::NonZeroU8;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::FileFormat;
+use crate::change::Change;
+use crate::error::{Error, ErrorContext, Result};
+use crate::json::{self, ChangeFields};
+use crate::pipeline::{Outcome, Target};
+use crate::prefetch;
+
+const CSV_HEADER: &[u8] = b"event,key,key_base64,value,value_base64,flags,expires,version,cause\n";
+/// Smaller pieces are not worth a thread, and compress badly.
+const PIECE_BYTES_MIN: usize = 64 << 10;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExportConfig {
+    path: PathBuf,
+    format: Option<FileFormat>,
+    /// Adds to the file, instead of replacing it at the end.
+    #[serde(default)]
+    append: bool,
+    parallel: Option<NonZeroU8>,
+}
+
+impl ExportConfig {
+    pub(crate) fn open(&self, position: Option<&Value>) -> Result<Box<dyn Target>> {
+        let format = FileFormat::of(&self.path, self.format)?;
+        if !matches!(format, FileFormat::Jsonl | FileFormat::Csv) {
+            return Err(Error::fatal("the `format` of an export is jsonl or csv"));
+        }
+        fs::read_dir(folder_of(&self.path)).or_stop(folder_of(&self.path).display())?;
+        if fs::metadata(&self.path).is_ok_and(|file| !file.is_file()) {
+            return Err(Error::fatal("not a regular file").about(self.path.display()));
+        }
+        let mut path = self.path.clone();
+        if !self.append {
+            path.as_mut_os_string().push(".partial");
+        }
+        let present = fs::metadata(&path).map_or(0, |file| file.len());
+        let bytes =
+            position.and_then(Value::as_u64).unwrap_or(if self.append { present } else { 0 });
+        if present < bytes {
+            return Err(
+                Error::fatal("shorter than at the checkpoint: add --restart").about(path.display())
+            );
+        }
+        let (final_path, threads) = (self.path.clone(), prefetch::threads(self.parallel));
+        Ok(Box::new(Export { path, final_path, format, threads, bytes, file: None }))
+    }
+}
+
+/// All errors are fatal, because a reopened file would lack the batches after the checkpoint.
+struct Export {
+    path: PathBuf,
+    final_path: PathBuf,
+    format: FileFormat,
+    threads: usize,
+    /// The length of the file after the last batch.
+    bytes: u64,
+    /// Opened by the first write, so that a check changes nothing.
+    file: Option<File>,
+}
+
+#[async_trait(?Send)]
+impl Target for Export {
+    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+        self.append(changes).or_stop(format_args!("cannot write {}", self.path.display()))?;
+        Ok(Outcome::default())
+    }
+
+    fn position(&self) -> Option<Value> {
+        Some(self.bytes.into())
+    }
+
+    async fn finish(&mut self) -> Result<()> {
+        self.write(&[]).await?;
+        fs::rename(&self.path, &self.final_path)
+            .and_then(|()| sync_name(&self.final_path))
+            .or_stop(format_args!("cannot create {}", self.final_path.display()))
+    }
+}
+
+impl Export {
+    fn append(&mut self, changes: &[Change]) -> io::Result<()> {
+        let file = self.file.take().map_or_else(|| self.open_file(), Ok)?;
+        let mut pieces = self.encode_in_parallel(changes)?;
+        if self.bytes == 0 {
+            let header = if self.format == FileFormat::Csv { CSV_HEADER } else { b"" };
+            pieces.insert(0, self.compress(header.to_vec())?);
+        }
+        for piece in pieces {
+            file.write_all_at(&piece, self.bytes)?;
+            self.bytes += piece.len() as u64;
+        }
+        self.file.insert(file).sync_data()
+    }
+
+    fn open_file(&self) -> io::Result<File> {
+        // Like a backup, an export may contain secrets.
+        let file = File::options()
+            .create(true)
+            .write(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&self.path)?;
+        file.set_len(self.bytes)?;
+        sync_name(&self.path)?;
+        Ok(file)
+    }
+
+    fn encode_in_parallel(&self, changes: &[Change]) -> io::Result<Vec<Vec<u8>>> {
+        let bytes: usize = changes.iter().map(Change::bytes).sum();
+        let threads = (bytes / PIECE_BYTES_MIN).clamp(1, self.threads);
+        let mut pieces = changes.chunks(changes.len().div_ceil(threads).max(1));
+        let first = pieces.next();
+        std::thread::scope(|scope| {
+            let others: Vec<_> = pieces.map(|piece| scope.spawn(|| self.encode(piece))).collect();
+            let others =
+                others.into_iter().map(|other| other.join().expect("encoding never panics"));
+            first.map(|piece| self.encode(piece)).into_iter().chain(others).collect()
+        })
+    }
+
+    fn encode(&self, changes: &[Change]) -> io::Result<Vec<u8>> {
+        self.compress(match self.format {
+            FileFormat::Csv => csv_lines(changes)?,
+            _ => json::lines(changes),
+        })
+    }
+
+    fn compress(&self, text: Vec<u8>) -> io::Result<Vec<u8>> {
+        if self.final_path.extension().is_none_or(|extension| extension != "gz") {
+            return Ok(text);
+        }
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&text)?;
+        encoder.finish()
+    }
+}
+
+fn csv_lines(changes: &[Change]) -> io::Result<Vec<u8>> {
+    let mut writer = csv::WriterBuilder::new().has_headers(false).from_writer(Vec::new());
+    for change in changes {
+        let fields = ChangeFields::of(change, true);
+        let (key, value) = ((fields.key, fields.key_base64), (fields.value, fields.value_base64));
+        let metadata = (fields.flags, fields.expires, fields.version, fields.cause);
+        writer.serialize((fields.event, key, value, metadata))?;
+    }
+    writer.into_inner().map_err(csv::IntoInnerError::into_error)
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn sync_name(path: &Path) -> io::Result<()> {
+    File::open(folder_of(path))?.sync_all()
+}

@@ -1,0 +1,151 @@
+//! The form of a change in files and messages.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::change::{Action, Change, Condition};
+
+/// The causes that say nothing about the data: the cache only dropped its copy.
+pub(crate) const CAUSES_OF_DROPS: [&str; 2] = ["expired", "evicted"];
+
+type Text<'a> = Option<Cow<'a, str>>;
+
+/// The members of a JSON object, or the columns of a CSV file. Bytes that are not UTF-8 are in
+/// base64. The version is a string, because many JSON parsers round numbers to 53 bits.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ChangeFields<'a> {
+    pub(crate) event: Text<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Text<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key_base64: Text<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) value: Text<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) value_base64: Text<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) flags: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) version: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cause: Text<'a>,
+}
+
+impl<'a> ChangeFields<'a> {
+    pub(crate) fn of(change: &'a Change, with_value: bool) -> Self {
+        let (key, key_base64) = to_text(&change.key);
+        let version = change.version().map(|version| version.to_string());
+        let cause = change.cause.map(Cow::from);
+        let mut fields = Self { key, key_base64, version, cause, ..Self::default() };
+        let event = match &change.action {
+            Action::Set { value, flags, expires } => {
+                (fields.flags, fields.expires) = (Some(*flags), Some(*expires));
+                if with_value {
+                    (fields.value, fields.value_base64) = to_text(value);
+                }
+                "set"
+            }
+            Action::Delete => "delete",
+            Action::Clear => "clear",
+        };
+        Self { event: Some(event.into()), ..fields }
+    }
+
+    /// Errors: a field is missing or invalid.
+    pub(crate) fn into_change(self) -> Result<Change, String> {
+        let key = to_bytes("key", self.key, self.key_base64)?;
+        let action = match self.event.as_deref() {
+            None | Some("set") => Action::Set {
+                value: to_bytes("value", self.value, self.value_base64)?,
+                flags: self.flags.unwrap_or(0),
+                expires: self.expires.unwrap_or(0),
+            },
+            Some("delete") => Action::Delete,
+            Some("clear") => Action::Clear,
+            Some(_) => return Err("`event` must be set, delete or clear".into()),
+        };
+        let condition = match self.version {
+            Some(text) => Condition::Version(parse_version(&text)?),
+            None => Condition::Always,
+        };
+        let cause = CAUSES_OF_DROPS.into_iter().find(|cause| self.cause.as_deref() == Some(cause));
+        Ok(Change { key, action, condition, cause })
+    }
+}
+
+/// Appends `change` as one JSON object.
+pub(crate) fn encode(change: &Change, with_value: bool, out: &mut Vec<u8>) {
+    let fields = ChangeFields::of(change, with_value);
+    serde_json::to_writer(out, &fields).expect("strings and numbers can be written to memory");
+}
+
+/// Returns one JSON object per line.
+pub(crate) fn lines(changes: &[Change]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for change in changes {
+        encode(change, true, &mut out);
+        out.push(b'\n');
+    }
+    out
+}
+
+/// Errors: why `text` is not a change.
+pub(crate) fn decode(text: &[u8]) -> Result<Change, String> {
+    parse::<ChangeFields>(text)?.into_change()
+}
+
+/// Errors: `text` is not UTF-8, or not JSON of this type.
+pub(crate) fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
+    let text = str::from_utf8(text).map_err(|_| "not UTF-8")?;
+    serde_json::from_str(text).map_err(|error| format!("invalid JSON: {:.200}", error.to_string()))
+}
+
+fn parse_version(text: &str) -> Result<u64, &'static str> {
+    let version = text.parse().ok();
+    version.filter(|version| *version > 0).ok_or("`version` must be a positive 64-bit integer")
+}
+
+fn to_text(bytes: &[u8]) -> (Text<'_>, Text<'_>) {
+    match str::from_utf8(bytes) {
+        Ok(text) => (Some(text.into()), None),
+        Err(_) => (None, Some(STANDARD.encode(bytes).into())),
+    }
+}
+
+fn to_bytes(name: &str, text: Text<'_>, base64: Text<'_>) -> Result<Bytes, String> {
+    match (text, base64) {
+        (_, Some(base64)) => STANDARD
+            .decode(base64.as_bytes())
+            .map(Bytes::from)
+            .map_err(|error| format!("`{name}_base64`: {error}")),
+        (Some(text), None) => Ok(text.into_owned().into()),
+        (None, None) => Err(format!("`{name}` is missing")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_survive_a_round_trip() {
+        for bytes in [&b"a\"\n"[..], b"\xff\0", b""] {
+            let set = Action::Set { value: bytes.into(), flags: 7, expires: u32::MAX };
+            for action in [set, Action::Delete, Action::Clear] {
+                let changes = [Change::new(bytes, action, Condition::Version(u64::MAX))];
+                assert_eq!(decode(&lines(&changes)).unwrap(), changes[0]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_clear_needs_its_prefix() {
+        assert_eq!(decode(br#"{"event":"clear"}"#).unwrap_err(), "`key` is missing");
+    }
+}

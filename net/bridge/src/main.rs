@@ -1,0 +1,73 @@
+//! `ringcache-bridge` keeps a cache in step with databases, queues and files (docs/bridge.md).
+//!
+//! A configuration names pipelines. Each one moves batches of changes from a source to a target,
+//! on a thread of its own. Start reading at `change`, then `pipeline` and `runner`. `endpoints`
+//! lists all sources and targets.
+
+#![forbid(unsafe_code)]
+#![allow(dead_code, reason = "not all sources and targets exist yet")]
+
+mod backoff;
+mod cache;
+mod change;
+mod checkpoint;
+mod config;
+mod endpoints;
+mod error;
+mod files;
+mod json;
+mod metrics;
+mod pipeline;
+mod prefetch;
+mod progress;
+mod rows;
+mod runner;
+mod supervisor;
+mod template;
+mod tls;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use crate::config::Config;
+use crate::error::Result;
+use crate::supervisor::RunOptions;
+
+/// Keeps a Ringcache in step with databases, queues and files.
+#[derive(Parser)]
+#[command(name = "ringcache-bridge", version)]
+enum Command {
+    /// Run the pipelines of a configuration, or resume them
+    Run {
+        /// The configuration (TOML)
+        file: PathBuf,
+        #[command(flatten)]
+        options: RunOptions,
+    },
+    /// Check a configuration and connect to its sources and targets, without changing anything
+    Check {
+        /// The configuration (TOML)
+        file: PathBuf,
+    },
+}
+
+fn main() -> ExitCode {
+    let command = Command::parse();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
+    match pipeline::block_on(execute(command)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn execute(command: Command) -> Result<()> {
+    match command {
+        Command::Run { file, options } => supervisor::run(Config::read(&file)?, options).await,
+        Command::Check { file } => supervisor::check(&Config::read(&file)?).await,
+    }
+}

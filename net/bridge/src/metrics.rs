@@ -1,0 +1,76 @@
+//! `/metrics` for Prometheus, and `/health`.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use ringcache_http::{HttpRequest, HttpResponse, HttpServer, Site, StatusCode};
+
+use crate::error::{ErrorContext, Result};
+use crate::pipeline::{PipelineContext, spawn_thread};
+use crate::progress::Counts;
+
+type Reading = fn(&Counts) -> Option<f64>;
+
+/// Name, help text and value. Names that end with `_total` are counters, the others gauges.
+const METRICS: [(&str, &str, Reading); 7] = [
+    ("up", "0 while the pipeline retries, or has failed.", |counts| Some(counts.is_up.into())),
+    ("changes_total", "Changes sent to the target.", |counts| Some(counts.changes as f64)),
+    ("bytes_total", "Size of their keys and values.", |counts| Some(counts.bytes as f64)),
+    ("superseded_total", "Changes that were not newer.", |counts| Some(counts.superseded as f64)),
+    ("skipped_total", "Bad inputs that were skipped.", |counts| Some(counts.skipped as f64)),
+    ("retries_total", "Failed attempts.", |counts| Some(counts.retries as f64)),
+    ("lag_seconds", "Age of the last written batch.", |counts| Some(counts.lag?.as_secs_f64())),
+];
+
+/// Serves the metrics of `pipelines` on a new thread until the process ends.
+pub(crate) fn serve(address: &str, pipelines: Vec<PipelineContext>) -> Result<()> {
+    let listener = TcpListener::bind(address).or_stop(format!("cannot listen on {address}"))?;
+    spawn_thread("http", move || match HttpServer::new(vec![listener.into()]) {
+        Ok(server) => server.run(Box::new(MetricsSite(pipelines))),
+        Err(error) => tracing::error!("cannot serve metrics: {error}"),
+    })
+}
+
+struct MetricsSite(Vec<PipelineContext>);
+
+impl MetricsSite {
+    fn metrics(&self) -> HttpResponse {
+        let mut text = String::new();
+        for (name, help, reading) in METRICS {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let name = format!("ringcache_bridge_{name}");
+            text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+            for pipeline in &self.0 {
+                if let Some(value) = reading(&pipeline.progress.counts()) {
+                    text += &format!("{name}{{pipeline=\"{}\"}} {value}\n", pipeline.name);
+                }
+            }
+        }
+        HttpResponse::ok("text/plain; version=0.0.4", text)
+    }
+
+    fn health(&self) -> HttpResponse {
+        let Some(down) = self.0.iter().find(|pipeline| !pipeline.progress.counts().is_up) else {
+            return HttpResponse::text(StatusCode::OK, "ok");
+        };
+        HttpResponse::text(StatusCode::SERVICE_UNAVAILABLE, &format!("{} is down", down.name))
+    }
+}
+
+impl Site for MetricsSite {
+    fn respond(&self, request: &HttpRequest) -> HttpResponse {
+        match request.path() {
+            "/metrics" => self.metrics(),
+            "/health" => self.health(),
+            _ => HttpResponse::text(StatusCode::NOT_FOUND, "try /metrics or /health"),
+        }
+    }
+
+    fn is_urgent(&self, path: &str) -> bool {
+        path == "/health"
+    }
+
+    fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        None
+    }
+}

@@ -1,0 +1,172 @@
+//! A source whose parts, such as files or ranges of rows, are read by several threads.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU8;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use crate::change::{Batch, Change};
+use crate::error::{Error, ErrorContext, Result};
+use crate::pipeline::{PipelineContext, Source, block_on, spawn_thread};
+
+/// Batches that wait for the target. Each thread holds one more.
+const QUEUED_BATCHES: usize = 4;
+/// A checkpoint costs a disk flush, so not every batch has one.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Reads the parts of a source. Each call has a thread to itself, and may block.
+#[async_trait(?Send)]
+pub(crate) trait PartReader: Send + Sync {
+    /// Reads part `sink.part`, starting at `sink.offset`.
+    async fn read(&self, sink: &mut PartSink) -> Result<()>;
+}
+
+/// The position of a [`PrefetchedSource`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PartsPosition {
+    /// Says what the parts are, in a form that the source chooses.
+    pub(crate) plan: Value,
+    parts: usize,
+    /// The offset in each part that is not complete.
+    remaining: BTreeMap<usize, u64>,
+}
+
+impl PartsPosition {
+    pub(crate) fn new(plan: Value, parts: usize) -> Self {
+        Self { plan, parts, remaining: (0..parts).map(|part| (part, 0)).collect() }
+    }
+
+    pub(crate) fn parse(saved: Option<&Value>) -> Result<Option<Self>> {
+        saved.map(Self::deserialize).transpose().or_stop("invalid checkpoint (add --restart)")
+    }
+}
+
+struct PartBatch {
+    part: usize,
+    /// `None` at the end of the part.
+    offset: Option<u64>,
+    batch: Batch,
+}
+
+/// Collects the changes of one part.
+pub(crate) struct PartSink {
+    pub(crate) part: usize,
+    /// Where the part resumes after the changes added so far. The reader chooses the unit, or
+    /// leaves it at 0 if it can only start again.
+    pub(crate) offset: u64,
+    batch: Batch,
+    queue: mpsc::Sender<Result<PartBatch>>,
+}
+
+impl PartSink {
+    /// Like [`Batch::add`], and waits while the target is behind.
+    ///
+    /// Errors: the source was dropped.
+    pub(crate) async fn add(
+        &mut self,
+        change: Result<Change, String>,
+        what: impl FnOnce() -> String,
+    ) -> Result<()> {
+        self.batch.add(change, what);
+        if self.batch.is_full() {
+            self.send(Some(self.offset)).await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, offset: Option<u64>) -> Result<()> {
+        let changes = Vec::with_capacity(self.batch.changes.len());
+        let batch = std::mem::replace(&mut self.batch, Batch { changes, ..Batch::default() });
+        self.queue.send(Ok(PartBatch { part: self.part, offset, batch })).await.or_stop("stopped")
+    }
+}
+
+/// The threads start with the first read, and end when the source is dropped.
+pub(crate) struct PrefetchedSource {
+    cx: PipelineContext,
+    reader: Arc<dyn PartReader>,
+    threads: usize,
+    position: PartsPosition,
+    checkpointed: Option<Instant>,
+    queue: Option<mpsc::Receiver<Result<PartBatch>>>,
+}
+
+impl PrefetchedSource {
+    pub(crate) fn open(
+        cx: &PipelineContext,
+        reader: impl PartReader + 'static,
+        threads: usize,
+        position: PartsPosition,
+    ) -> Box<dyn Source> {
+        let (cx, reader) = (cx.clone(), Arc::new(reader));
+        Box::new(Self { cx, reader, threads, position, checkpointed: None, queue: None })
+    }
+
+    fn start(&self) -> Result<mpsc::Receiver<Result<PartBatch>>> {
+        let (queue, receiver) = mpsc::channel(QUEUED_BATCHES);
+        let parts = Arc::new(Mutex::new(self.position.remaining.clone()));
+        for _ in 0..self.threads.min(self.position.remaining.len()) {
+            let (reader, parts, queue) = (self.reader.clone(), parts.clone(), queue.clone());
+            spawn_thread(&self.cx.name, move || {
+                let mut sink = PartSink { part: 0, offset: 0, batch: Batch::default(), queue };
+                let next_part = || parts.lock().ok()?.pop_first();
+                let result = block_on(async {
+                    while let Some(next) = next_part() {
+                        (sink.part, sink.offset) = next;
+                        reader.read(&mut sink).await?;
+                        sink.send(None).await?;
+                    }
+                    Ok(())
+                });
+                if let Err(error) = result {
+                    // If the source was dropped, nobody needs the error.
+                    let _ = sink.queue.blocking_send(Err(error));
+                }
+            })?;
+        }
+        Ok(receiver)
+    }
+}
+
+#[async_trait(?Send)]
+impl Source for PrefetchedSource {
+    async fn read(&mut self) -> Result<Option<Batch>> {
+        if self.position.remaining.is_empty() {
+            return Ok(None);
+        }
+        let queue = match &mut self.queue {
+            Some(queue) => queue,
+            None => self.queue.insert(self.start()?),
+        };
+        let PartBatch { part, offset, mut batch } =
+            queue.recv().await.ok_or_else(|| Error::fatal("a reading thread crashed"))??;
+        let PartsPosition { parts, remaining, .. } = &mut self.position;
+        let before = match offset {
+            Some(offset) => remaining.insert(part, offset),
+            None => remaining.remove(&part),
+        };
+        let done = parts.saturating_sub(remaining.len());
+        self.cx.progress.update(|counts| counts.parts = (done, *parts));
+        let is_due = self.checkpointed.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
+        if before != offset && is_due {
+            batch.position = serde_json::to_value(&self.position).ok();
+            self.checkpointed = Some(Instant::now());
+        }
+        Ok(Some(batch))
+    }
+
+    fn is_finite(&self) -> bool {
+        true
+    }
+}
+
+/// The `parallel` setting: by default the number of cores, but at most four.
+pub(crate) fn threads(parallel: Option<NonZeroU8>) -> usize {
+    let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+    parallel.map_or_else(|| cores().min(4), |parallel| parallel.get().into())
+}

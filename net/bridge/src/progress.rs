@@ -1,0 +1,50 @@
+//! The counters of a pipeline, for the log and the metrics.
+
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// Counters that all threads share. They are updated once per batch.
+#[derive(Default)]
+pub(crate) struct Progress(Mutex<Counts>);
+
+/// What a pipeline has done since the start of the process.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Counts {
+    /// Changes that the target has answered, whether it applied them or not.
+    pub(crate) changes: u64,
+    pub(crate) bytes: u64,
+    pub(crate) superseded: u64,
+    pub(crate) skipped: u64,
+    pub(crate) retries: u64,
+    /// Completed and all parts of a source that reads ranges or files.
+    pub(crate) parts: (usize, usize),
+    /// The age of the last batch when the target confirmed it, if the source knows it.
+    pub(crate) lag: Option<Duration>,
+    pub(crate) is_up: bool,
+    /// The source has an end, which is not reached yet.
+    pub(crate) is_incomplete: bool,
+}
+
+impl Progress {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Counts) -> T) -> T {
+        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn counts(&self) -> Counts {
+        self.update(|counts| *counts)
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { changes, superseded, skipped, parts: (done, parts), .. } = self;
+        let mebibytes = self.bytes as f64 / f64::from(1 << 20);
+        write!(formatter, "{changes} changes ({mebibytes:.1} MiB)")?;
+        write!(formatter, ", {superseded} superseded, {skipped} skipped")?;
+        if *parts > 1 {
+            write!(formatter, ", {done} of {parts} parts")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,187 @@
+//! How the rows of a query or file become keys and values.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Bytes, BytesMut};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::change::{Action, Change, Condition, expires_after};
+use crate::error::{Error, Result};
+use crate::json;
+use crate::template::Template;
+
+/// Keys and values share allocations of this size.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The settings that describe the record of a row.
+#[derive(Clone, Deserialize)]
+pub(crate) struct RowFormat {
+    pub(crate) key: Template,
+    /// Without it, the value is the row as a JSON object.
+    pub(crate) value: Option<Template>,
+    /// Seconds, or 0 for records that never expire.
+    #[serde(default)]
+    pub(crate) ttl: u32,
+    #[serde(default)]
+    pub(crate) flags: u32,
+}
+
+/// How a cell is written in JSON. A template inserts every cell as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CellKind {
+    Text,
+    /// A number, a boolean or a JSON document. Cells such as `NaN` become strings.
+    Json,
+    /// A string in base64.
+    Binary,
+}
+
+/// The cells of one row. The memory is reused for the next row.
+#[derive(Default)]
+pub(crate) struct Row {
+    bytes: Vec<u8>,
+    cells: Vec<Option<(CellKind, std::ops::Range<usize>)>>,
+}
+
+impl Row {
+    pub(crate) fn clear(&mut self) {
+        self.bytes.clear();
+        self.cells.clear();
+    }
+
+    pub(crate) fn push_null(&mut self) {
+        self.cells.push(None);
+    }
+
+    pub(crate) fn push(&mut self, kind: CellKind, cell: &[u8]) {
+        self.cells.push(Some((kind, self.bytes.len()..self.bytes.len() + cell.len())));
+        self.bytes.extend_from_slice(cell);
+    }
+
+    /// `None` if the cell is NULL or missing.
+    pub(crate) fn get(&self, column: usize) -> Option<&[u8]> {
+        self.cell(column).map(|(_, bytes)| bytes)
+    }
+
+    fn cell(&self, column: usize) -> Option<(CellKind, &[u8])> {
+        let (kind, range) = self.cells.get(column)?.clone()?;
+        Some((kind, &self.bytes[range]))
+    }
+}
+
+/// A template whose fields are resolved to the columns of a result.
+struct BoundTemplate {
+    template: Template,
+    columns: Vec<usize>,
+}
+
+impl BoundTemplate {
+    /// Errors: a field is not one of `columns`.
+    fn new(template: &Template, columns: &[String]) -> Result<Self> {
+        let columns = find_columns(template.fields(), columns)?;
+        Ok(Self { template: template.clone(), columns })
+    }
+
+    fn render(&self, row: &Row, out: &mut Vec<u8>) -> Result<(), String> {
+        self.template.render(out, |field, name, out| {
+            let cell = row.get(self.columns[field]).ok_or_else(|| format!("`{name}` is NULL"));
+            cell.map(|cell| out.extend_from_slice(cell))
+        })
+    }
+}
+
+/// Returns the index of each of `names` in `columns`.
+pub(crate) fn find_columns<'a>(
+    names: impl Iterator<Item = &'a str>,
+    columns: &[String],
+) -> Result<Vec<usize>> {
+    let find = |name| {
+        columns.iter().position(|column| column == name).ok_or_else(|| {
+            let known = columns.join(", ");
+            Error::fatal(format!("no column `{name}` among ({known}): adapt the configuration"))
+        })
+    };
+    names.map(find).collect()
+}
+
+/// Converts the rows of one result to changes, without an allocation per row.
+pub(crate) struct RowMapper {
+    key: BoundTemplate,
+    value: Option<BoundTemplate>,
+    /// The JSON text before each column's value.
+    members: Vec<String>,
+    ttl: u32,
+    flags: u32,
+    scratch: Vec<u8>,
+    chunk: BytesMut,
+}
+
+impl RowMapper {
+    /// Errors: a template names a column that the result does not have.
+    pub(crate) fn new(format: &RowFormat, columns: &[String]) -> Result<Self> {
+        let bind = |template| BoundTemplate::new(template, columns);
+        let member = |(at, name): (usize, &String)| {
+            format!("{}{}:", if at == 0 { "" } else { "," }, serde_json::json!(name))
+        };
+        Ok(Self {
+            key: bind(&format.key)?,
+            value: format.value.as_ref().map(bind).transpose()?,
+            members: columns.iter().enumerate().map(member).collect(),
+            ttl: format.ttl,
+            flags: format.flags,
+            scratch: Vec::new(),
+            chunk: BytesMut::new(),
+        })
+    }
+
+    /// Errors: a template needs a cell that is NULL, or text is not UTF-8.
+    pub(crate) fn change(&mut self, row: &Row, condition: Condition) -> Result<Change, String> {
+        self.scratch.clear();
+        self.key.render(row, &mut self.scratch)?;
+        let key = self.take_scratch();
+        let set = self.set(row).map_err(|reason| format!("{reason} (key {})", key.escape_ascii()));
+        Ok(Change::new(key, set?, condition))
+    }
+
+    /// Like [`Self::change`], for the value alone.
+    pub(crate) fn set(&mut self, row: &Row) -> Result<Action, String> {
+        self.scratch.clear();
+        match &self.value {
+            Some(template) => template.render(row, &mut self.scratch)?,
+            None => push_object(&self.members, row, &mut self.scratch)?,
+        }
+        let value = self.take_scratch();
+        Ok(Action::Set { value, flags: self.flags, expires: expires_after(self.ttl) })
+    }
+
+    fn take_scratch(&mut self) -> Bytes {
+        if self.chunk.capacity() < self.scratch.len() {
+            self.chunk = BytesMut::with_capacity(CHUNK_BYTES.max(self.scratch.len()));
+        }
+        self.chunk.extend_from_slice(&self.scratch);
+        self.chunk.split().freeze()
+    }
+}
+
+fn push_object(members: &[String], row: &Row, out: &mut Vec<u8>) -> Result<(), String> {
+    out.push(b'{');
+    for (column, member) in members.iter().enumerate() {
+        out.extend_from_slice(member.as_bytes());
+        match row.cell(column) {
+            None => out.extend_from_slice(b"null"),
+            Some((CellKind::Json, cell)) if json::parse::<IgnoredAny>(cell).is_ok() => {
+                out.extend_from_slice(cell);
+            }
+            Some((CellKind::Binary, cell)) => push_string(STANDARD.encode(cell).as_bytes(), out)?,
+            Some((_, cell)) => push_string(cell, out)?,
+        }
+    }
+    out.push(b'}');
+    Ok(())
+}
+
+fn push_string(text: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
+    let text = str::from_utf8(text).map_err(|_| "text is not UTF-8")?;
+    serde_json::to_writer(out, text).map_err(|error| error.to_string())
+}

@@ -1,0 +1,183 @@
+//! The loop of one pipeline: read, write, save the position, commit.
+//!
+//! A crash between any two steps repeats changes and never loses one, so the bridge needs no
+//! orderly shutdown.
+
+use std::io::Write;
+use std::time::Instant;
+
+use bytes::Bytes;
+use serde_json::Value;
+
+use crate::backoff::Backoff;
+use crate::change::{Batch, Change, Rejected};
+use crate::checkpoint::{Checkpoint, CheckpointFile};
+use crate::config::{ErrorPolicy, PipelineConfig};
+use crate::error::{Error, ErrorContext, Result, within};
+use crate::json;
+use crate::pipeline::{Outcome, PipelineContext, Source, Target};
+
+/// How often keys with conflicts are read again. After that they stay deleted.
+const REREADS_MAX: usize = 3;
+/// Further rejections of a batch are only counted.
+const REJECTIONS_LOGGED_MAX: usize = 10;
+
+pub(crate) struct Runner<'a> {
+    config: &'a PipelineConfig,
+    cx: &'a PipelineContext,
+    /// `None` in a dry run.
+    file: Option<CheckpointFile>,
+    checkpoint: Checkpoint,
+    /// `None` after a failure.
+    target: Option<Box<dyn Target>>,
+}
+
+impl<'a> Runner<'a> {
+    pub(crate) fn new(
+        config: &'a PipelineConfig,
+        cx: &'a PipelineContext,
+        file: Option<CheckpointFile>,
+        checkpoint: Checkpoint,
+    ) -> Self {
+        Self { config, cx, file, checkpoint, target: None }
+    }
+
+    /// Opens both ends once.
+    pub(crate) async fn check(&self) -> Result<()> {
+        self.open_target().await?;
+        self.open_source().await.map(drop)
+    }
+
+    /// Runs until the source ends, and then removes the checkpoint.
+    pub(crate) async fn run(mut self) -> Result<()> {
+        let mut backoff = Backoff::new(self.config.retry_for());
+        while let Err(error) = self.transfer(&mut backoff).await {
+            backoff.wait(error, self.cx).await?;
+        }
+        if let (Some(file), Some(target)) = (&self.file, &mut self.target) {
+            // In this order, because a finished output cannot be resumed.
+            file.remove()?;
+            target.finish().await?;
+        }
+        self.cx.progress.update(|counts| counts.is_incomplete = false);
+        Ok(())
+    }
+
+    async fn open_source(&self) -> Result<Box<dyn Source>> {
+        let opening = self.config.from.open(self.cx, self.checkpoint.source.as_ref());
+        within(self.cx.timeout, "the source", opening).await
+    }
+
+    async fn open_target(&self) -> Result<Box<dyn Target>> {
+        let opening = self.config.to.open(self.cx, self.checkpoint.target.as_ref());
+        within(self.cx.timeout, "the target", opening).await
+    }
+
+    /// Opens the source, and transfers its batches until it ends or fails.
+    async fn transfer(&mut self, backoff: &mut Backoff) -> Result<()> {
+        // A target with a position must return to the checkpoint together with the source.
+        self.target = None;
+        self.target = Some(self.open_target().await?);
+        let mut source = self.open_source().await?;
+        self.save(None)?;
+        tracing::info!("{}: running", self.cx.name);
+        self.cx.progress.update(|counts| {
+            counts.is_up = true;
+            counts.is_incomplete = source.is_finite();
+        });
+        loop {
+            let waiting_since = Instant::now();
+            let batch = source.read().await;
+            // A source that was idle for longer than any timeout has worked in the meantime.
+            if waiting_since.elapsed() > self.cx.timeout * 2 {
+                backoff.reset(self.cx);
+            }
+            let Some(batch) = batch? else { return Ok(()) };
+            self.complete(&batch, source.as_mut()).await?;
+            // A finite source repeats everything after its last position. Others may keep their
+            // position at the peer, so each batch counts.
+            if batch.position.is_some() || !source.is_finite() {
+                self.save(batch.position)?;
+                backoff.reset(self.cx);
+            }
+            if !self.cx.dry_run {
+                within(self.cx.timeout, "the source", source.commit()).await?;
+            }
+        }
+    }
+
+    /// Delivers a batch, and resolves its conflicts.
+    async fn complete(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
+        let mut conflicts = self.deliver(batch).await?;
+        for _ in 0..REREADS_MAX {
+            if !conflicts.is_empty() {
+                let again = within(self.cx.timeout, "the source", source.reread(&conflicts));
+                conflicts = self.deliver(&again.await?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a batch, with retries. Returns the keys with conflicts.
+    async fn deliver(&mut self, batch: &Batch) -> Result<Vec<Bytes>> {
+        self.reject(&batch.rejected)?;
+        if batch.changes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut backoff = Backoff::new(self.config.retry_for());
+        let outcome = loop {
+            match self.write(&batch.changes).await {
+                Ok(outcome) => break outcome,
+                Err(error) => backoff.wait(error, self.cx).await?,
+            }
+        };
+        backoff.reset(self.cx);
+        self.reject(&outcome.rejected)?;
+        let bytes: usize = batch.changes.iter().map(Change::bytes).sum();
+        self.cx.progress.update(|counts| {
+            counts.changes += batch.changes.len() as u64;
+            counts.bytes += bytes as u64;
+            counts.superseded += outcome.superseded;
+        });
+        Ok(outcome.conflicts)
+    }
+
+    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+        if self.cx.dry_run {
+            let printed = std::io::stdout().write_all(&json::lines(changes));
+            return printed.map(|()| Outcome::default()).or_stop("cannot print");
+        }
+        let mut target = match self.target.take() {
+            Some(target) => target,
+            None => self.open_target().await?,
+        };
+        let outcome = within(self.cx.timeout, "the target", target.write(changes)).await?;
+        self.target = Some(target);
+        Ok(outcome)
+    }
+
+    fn reject(&self, rejected: &[Rejected]) -> Result<()> {
+        for Rejected { what, reason } in rejected.iter().take(REJECTIONS_LOGGED_MAX) {
+            if self.config.on_error == ErrorPolicy::Stop {
+                let advice = "Correct this and start again, or set on_error = \"skip\"";
+                return Err(Error::fatal(format!("{what}: {reason}. {advice}")));
+            }
+            tracing::warn!("{}: skipped {what}: {reason}", self.cx.name);
+        }
+        self.cx.progress.update(|counts| counts.skipped += rejected.len() as u64);
+        Ok(())
+    }
+
+    fn save(&mut self, position: Option<Value>) -> Result<()> {
+        let checkpoint = Checkpoint {
+            fingerprint: self.checkpoint.fingerprint,
+            source: position.or_else(|| self.checkpoint.source.clone()),
+            target: self.target.as_ref().and_then(|target| target.position()),
+        };
+        if let Some(file) = self.file.as_ref().filter(|_| checkpoint != self.checkpoint) {
+            file.save(&checkpoint)?;
+        }
+        self.checkpoint = checkpoint;
+        Ok(())
+    }
+}

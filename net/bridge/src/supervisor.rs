@@ -1,0 +1,144 @@
+//! Starts the pipelines of a configuration, logs their progress and waits for their end.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+
+use crate::checkpoint::{Checkpoint, CheckpointFile};
+use crate::config::{Config, ErrorPolicy, PipelineConfig};
+use crate::error::{Error, ErrorContext, Result};
+use crate::metrics;
+use crate::pipeline::{PipelineContext, block_on};
+use crate::runner::Runner;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, clap::Args)]
+#[group(multiple = false)]
+pub(crate) struct RunOptions {
+    /// Print the changes as JSON lines instead of writing them; save and commit nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Discard the checkpoints
+    #[arg(long)]
+    restart: bool,
+    /// Use the checkpoints although `from` or `to` has changed
+    #[arg(long)]
+    resume: bool,
+}
+
+/// Opens both ends of every pipeline as for a dry run, and logs each result.
+pub(crate) async fn check(config: &Config) -> Result<()> {
+    let mut result = Ok(());
+    for (name, pipeline) in &config.pipelines {
+        let cx = pipeline.context(name, true);
+        match Runner::new(pipeline, &cx, None, Checkpoint::default()).check().await {
+            Ok(()) => tracing::info!("{name}: ok"),
+            Err(error) => {
+                tracing::error!("{name}: {error}");
+                result = Err(Error::fatal("the check failed"));
+            }
+        }
+    }
+    result
+}
+
+/// Runs all pipelines until they have ended, one of them stops the bridge, or a signal arrives.
+pub(crate) async fn run(config: Config, options: RunOptions) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate()).or_stop("cannot handle signals")?;
+    let mut interrupt = signal(SignalKind::interrupt()).or_stop("cannot handle signals")?;
+    let pipelines = config.pipelines.iter();
+    let contexts: Vec<_> =
+        pipelines.map(|(name, pipeline)| pipeline.context(name, options.dry_run)).collect();
+    if let Some(address) = config.http.as_ref().filter(|_| !options.dry_run) {
+        metrics::serve(address, contexts.clone())?;
+    }
+    let mut threads = JoinSet::new();
+    for (pipeline, cx) in config.pipelines.into_values().zip(contexts.clone()) {
+        let state = config.state.clone();
+        threads.spawn_blocking(move || {
+            let result = run_pipeline(&pipeline, &cx, &state, options);
+            cx.progress.update(|counts| counts.is_up = result.is_ok());
+            (pipeline.on_error, result.map_err(|error| error.about(&cx.name)))
+        });
+    }
+    tokio::spawn(log_progress(contexts.clone()));
+    tokio::select! {
+        result = join(threads) => result,
+        _ = terminate.recv() => stop(&contexts),
+        _ = interrupt.recv() => stop(&contexts),
+    }
+}
+
+fn run_pipeline(
+    pipeline: &PipelineConfig,
+    cx: &PipelineContext,
+    state: &Path,
+    options: RunOptions,
+) -> Result<()> {
+    let started = Instant::now();
+    let file = (!options.dry_run).then(|| CheckpointFile::lock(state, &cx.name)).transpose()?;
+    let saved = match &file {
+        Some(file) if options.restart => file.remove().map(|()| None)?,
+        Some(file) => file.load()?,
+        None => None,
+    };
+    if let Some(saved) = &saved {
+        if saved.fingerprint != pipeline.fingerprint && !options.resume {
+            return Err(Error::fatal(
+                "`from` or `to` has changed since the checkpoint: add --resume or --restart",
+            ));
+        }
+        tracing::info!("{}: resuming at the checkpoint", cx.name);
+    }
+    let checkpoint = Checkpoint { fingerprint: pipeline.fingerprint, ..saved.unwrap_or_default() };
+    block_on(Runner::new(pipeline, cx, file, checkpoint).run())?;
+    tracing::info!("{}: done in {:.2?}: {}", cx.name, started.elapsed(), cx.progress.counts());
+    Ok(())
+}
+
+async fn join(mut threads: JoinSet<(ErrorPolicy, Result<()>)>) -> Result<()> {
+    let mut result = Ok(());
+    while let Some(ended) = threads.join_next().await {
+        match ended.or_stop("a pipeline crashed")? {
+            (_, Ok(())) => {}
+            (ErrorPolicy::Stop, Err(error)) => return Err(error),
+            (ErrorPolicy::Skip, Err(error)) => {
+                tracing::error!("{error}");
+                result = Err(Error::fatal("not all pipelines have completed"));
+            }
+        }
+    }
+    result
+}
+
+/// A signal is the normal end of a pipeline that follows changes, but a script must not mistake
+/// an interrupted load for a complete one.
+fn stop(contexts: &[PipelineContext]) -> Result<()> {
+    let mut result = Ok(());
+    for cx in contexts {
+        let counts = cx.progress.counts();
+        tracing::info!("{}: stopped after {counts}", cx.name);
+        if counts.is_incomplete || !counts.is_up {
+            result = Err(Error::fatal("interrupted: the same command resumes").about(&cx.name));
+        }
+    }
+    result
+}
+
+async fn log_progress(contexts: Vec<PipelineContext>) {
+    let mut logged = vec![0; contexts.len()];
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        for (cx, logged) in contexts.iter().zip(&mut logged) {
+            let counts = cx.progress.counts();
+            if counts.changes > *logged {
+                let rate = (counts.changes - *logged) / PROGRESS_INTERVAL.as_secs();
+                tracing::info!("{}: {counts}, {rate} changes/s", cx.name);
+                *logged = counts.changes;
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Outgoing connections, with and without TLS.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use crate::error::{Error, ErrorContext, Result};
+
+/// A connection of any kind.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// The `tls` table of a source or target: PEM files. The server's certificate and name are always
+/// verified.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TlsConfig {
+    /// The trusted authorities, instead of those of the system.
+    pub(crate) ca: Option<PathBuf>,
+    pub(crate) cert: Option<PathBuf>,
+    pub(crate) key: Option<PathBuf>,
+}
+
+impl TlsConfig {
+    /// Reads the files, so each new connection uses renewed certificates.
+    pub(crate) fn client(&self) -> Result<ClientConfig> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(self.authorities()?);
+        let builder = ClientConfig::builder().with_root_certificates(roots);
+        match (&self.cert, &self.key) {
+            (None, None) => Ok(builder.with_no_client_auth()),
+            (Some(cert), Some(key)) => {
+                let key = PrivateKeyDer::from_pem_file(key).or_stop(key.display())?;
+                builder.with_client_auth_cert(certificates(cert)?, key).or_stop(cert.display())
+            }
+            _ => Err(Error::fatal("`tls` needs both `cert` and `key`, or neither")),
+        }
+    }
+
+    pub(crate) fn authorities(&self) -> Result<Vec<CertificateDer<'static>>> {
+        match &self.ca {
+            Some(path) => certificates(path),
+            None => Ok(rustls_native_certs::load_native_certs().certs),
+        }
+    }
+
+    /// Does the handshake with the server at `address` (`HOST:PORT`).
+    pub(crate) async fn secure(&self, address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).or_stop(host)?;
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client()?));
+        match connector.connect(name, tcp).await {
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(Error::fatal(format!("TLS with {address}: {error}: check `tls` and the name")))
+            }
+            stream => Ok(Box::new(stream.or_retry(format!("TLS with {address}"))?)),
+        }
+    }
+}
+
+/// Connects to `HOST:PORT`.
+pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream> {
+    let stream = TcpStream::connect(address).await;
+    match stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream)) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            Err(Error::fatal(format!("invalid address {address}: write HOST:PORT")))
+        }
+        stream => stream.or_retry(format!("cannot connect to {address}")),
+    }
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).or_stop(path.display())
+}

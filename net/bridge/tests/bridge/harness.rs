@@ -1,0 +1,59 @@
+//! Processes, clients and fault injection for all tests.
+
+mod bridge;
+mod campaign;
+mod client;
+mod node;
+mod process;
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+pub use bridge::Bridge;
+pub use campaign::{Scenario, campaign};
+pub use client::Client;
+pub use node::Node;
+pub use process::{Folder, Process, free_port};
+
+/// Long enough for a fully loaded machine.
+pub const DEADLINE: Duration = Duration::from_secs(120);
+
+/// Polls `condition` until it holds.
+#[track_caller]
+pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < DEADLINE, "timed out waiting for {what}");
+        std::thread::sleep((started.elapsed() / 4).clamp(millis(2), millis(200)));
+    }
+}
+
+pub const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Finds a program in `PATH` or where Debian puts it. If it is missing, the test should return:
+/// that is reported, and fails with `CI=true`.
+pub fn installed(program: &str) -> Option<PathBuf> {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let folders = versions.map(|version| version.path().join("bin"));
+    let folders = folders.chain(std::env::split_paths(&path)).chain(["/usr/sbin".into()]);
+    let found = folders.map(|folder| folder.join(program)).find(|path| path.is_file());
+    if found.is_none() {
+        assert!(std::env::var("CI").as_deref() != Ok("true"), "{program} is not installed");
+        // Unlike `eprintln!`, this is not captured.
+        let _ = writeln!(std::io::stderr(), "skipped: {program} is not installed");
+    }
+    found
+}
+
+/// The first code block in `language` after a heading of docs/bridge.md.
+pub fn recipe(heading: &str, language: &str) -> String {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/bridge.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (_, section) = page.split_once(&format!("# {heading}\n")).expect("the heading exists");
+    let (_, block) = section.split_once(&format!("```{language}\n")).expect("the block exists");
+    block.split_once("```").unwrap().0.to_owned()
+}

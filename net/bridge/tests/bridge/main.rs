@@ -1,0 +1,10 @@
+//! `ringcache-bridge` between real nodes, databases, brokers and files.
+//!
+//! The tests need `ringcached` and `ringctl` next to the bridge: run `cargo test --workspace`, or
+//! `cargo build` first.
+
+#![allow(dead_code, reason = "not all sources and targets exist yet")]
+
+mod cache_target;
+mod files;
+mod harness;
