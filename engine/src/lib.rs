@@ -67,8 +67,8 @@ pub use reader::{
     Token,
 };
 pub use record::{
-    RecordError, RecordHead, RecordKind, RecordParts, date_head, date_records, record_bytes,
-    tombstone_of,
+    RecordContent, RecordError, RecordHead, RecordKind, RecordParts, date_head, date_records,
+    record_bytes, tombstone_of,
 };
 pub use shard::{
     BackupTimes, ClockGap, Damaged, Evicted, InstallMode, Installed, KeyHistory, LostRecord,

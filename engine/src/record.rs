@@ -18,6 +18,7 @@
 #![allow(unsafe_code)]
 
 mod combine;
+mod content;
 mod dated;
 mod dead;
 mod draft;
@@ -33,8 +34,9 @@ use crate::memory::{Arena, Reservation};
 use crate::time::{Expiry, Seconds};
 use crate::version::Version;
 
+pub use content::RecordContent;
 pub use dated::{date_head, date_records};
-pub(crate) use dead::{MARK_OF_THE_DEAD, TOKEN_EVICTED};
+pub(crate) use dead::{MARK_OF_THE_DEAD, TOKEN_EVICTED, TOKEN_EXPIRED, token_after_expiry};
 pub(crate) use draft::{Draft, ReceivedRun, Shape};
 pub use head::RecordHead;
 pub(crate) use received::{Received, parse, parse_verified};

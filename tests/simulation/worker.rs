@@ -143,6 +143,7 @@ impl Worker {
             LinkInfo::Sender { node, counters, .. } => {
                 self.sent.push(Sent { replica: node, counters, has_begun: false });
             }
+            LinkInfo::Subscriber { .. } => {}
             LinkInfo::Receiver { shard, counters, .. } => {
                 self.received.retain(|(followed, _)| *followed != shard);
                 self.received.push((shard, counters));

@@ -5,7 +5,10 @@ use crate::limits::{SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, TOUCH_ALONE_SECONDS};
 use crate::log::{LargeRecord, LogStep};
 use crate::memory::LINE_BYTES;
 use crate::reader::RecordRef;
-use crate::record::{Draft, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST, Touched};
+use crate::record::{
+    Draft, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_OF_CLIENTS, Touched,
+    token_after_expiry,
+};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::{Slab, SlabId, Slabs};
@@ -161,7 +164,9 @@ impl<'a> Reading<'a> {
     /// record, the touch comes first, so that receivers can forward it with its time.
     fn show(&mut self, view: RecordView<'_>, touch: Option<RecordView<'_>>) -> Option<LogStep> {
         if view.expiry().is_past(self.now) {
-            Draft::tombstone(view.version(), view.key(), self.now).append_to(self.out);
+            let token = token_after_expiry(view.kind(), view.token() & TOKEN_OF_CLIENTS);
+            Draft { token, ..Draft::tombstone(view.version(), view.key(), self.now) }
+                .append_to(self.out);
             return None;
         }
         let large = LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view);

@@ -1,13 +1,20 @@
 //! Marks records that no index bucket refers to any more. Log cursors check every record, and an
 //! index lookup would cost a cache miss each time.
 
-use super::RecordView;
+use super::{RecordKind, RecordView};
 
 /// Mark of a dead record. It replaces the mark of a full copy, which only live records need.
 pub(crate) const MARK_OF_THE_DEAD: u8 = u8::MAX;
 
 /// On a tombstone: the record was evicted, not deleted. On a value, the same bit is the win token.
 pub(crate) const TOKEN_EVICTED: u8 = super::TOKEN_TAKEN;
+/// On a tombstone: the record has expired. On a value, the same bit marks it as stale.
+pub(crate) const TOKEN_EXPIRED: u8 = super::TOKEN_STALE;
+
+/// The token of the tombstone that replaces an expired record. A tombstone keeps its cause.
+pub(crate) fn token_after_expiry(kind: RecordKind, token: u8) -> u8 {
+    if kind == RecordKind::Value { token & !TOKEN_EVICTED | TOKEN_EXPIRED } else { token }
+}
 
 impl RecordView<'_> {
     /// Marks a record that no bucket refers to any more. Must be called only by the owner.

@@ -40,7 +40,7 @@ impl<'a> RecordHead<'a> {
         parse(bytes).map(|received| Self::of(&received, bytes))
     }
 
-    fn of(received: &Received<'a>, bytes: &[u8]) -> Self {
+    pub(super) fn of(received: &Received<'a>, bytes: &[u8]) -> Self {
         let Received { draft: Draft { version, expiry, kind, key, .. }, total } = *received;
         let crc = u32::from_le_bytes(bytes[20..24].try_into().expect("a whole header was read"));
         Self { total, version, expiry, kind, crc, key }

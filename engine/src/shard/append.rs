@@ -10,7 +10,7 @@ use crate::limits::{GROW_HOMES_PER_INSERT, TOMBSTONE_PERCENT};
 use crate::memory::{PAGE_BYTES, Reservation};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
-    TOKEN_LATE, publish, with_credit,
+    TOKEN_EXPIRED, TOKEN_LATE, publish, with_credit,
 };
 use crate::shard::Owner;
 use crate::shard::retired::Retired;
@@ -317,7 +317,7 @@ impl Owner {
             && view.kind() == RecordKind::Value
             && view.version() > self.flushed(shared)
         {
-            let token = if view.expiry().is_past(now) { 0 } else { TOKEN_EVICTED };
+            let token = if view.expiry().is_past(now) { TOKEN_EXPIRED } else { TOKEN_EVICTED };
             let tombstone = Draft { token, ..Draft::tombstone(view.version(), view.key(), now) };
             if self.has_room_for_tombstones(shared, tombstone.shape().total())
                 && let Some(location) =

@@ -13,7 +13,7 @@ use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
     Draft, Received, RecordError, RecordKind, RecordView, TOKEN_EVICTED, TOKEN_LATE,
-    TOKEN_RESTORED, Touched, parse, parse_verified,
+    TOKEN_RESTORED, Touched, parse, parse_verified, token_after_expiry,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::{Shared, Shortage};
@@ -187,7 +187,7 @@ impl Owner {
         let present = self.find(shared, hash, draft.key);
         let is_lately = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
         if shared.options.log_changes && (present.is_some() || is_lately) {
-            let (token, mark) = (draft.token, draft.mark);
+            let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
             let tombstone =
                 Draft { token, mark, ..Draft::tombstone(draft.version, draft.key, now) };
             if self.replace(shared, hash, &tombstone, now) == Installed::TryAgain {

@@ -8,6 +8,7 @@
 //! wire                              handshake, frames, messages, heartbeat
 //! counters                          counters of a link
 //! log_sender log_receiver roles     the two ends of a link; who follows whom
+//! subscriber                        the receiving end in a program that is not a node
 //! state                             what all threads of a node share: role, links, watermarks
 //! links                             all links of a worker, and the replies that wait for replicas
 //! verify                            comparing two nodes
@@ -38,5 +39,6 @@ pub mod log_sender;
 pub mod role;
 pub mod roles;
 pub mod state;
+pub mod subscriber;
 pub mod verify;
 pub mod wire;

@@ -24,6 +24,8 @@ pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
 pub const MOVE_WINDOW_DIVISOR: usize = 8;
 /// Maximum number of replicas of a node.
 pub const REPLICAS_MAX: usize = 64;
+/// Replicas and subscribers together, above which subscribers are refused.
+pub const SUBSCRIBERS_MAX: usize = REPLICAS_MAX / 2;
 /// After this time without a connection to a peer, a node asks the others for that peer's writes.
 pub const LINK_PEER_AWAY_TIME: Duration = Duration::from_secs(10);
 /// Largest `--node-number`: versions have six bits for it.

@@ -16,6 +16,7 @@ mod opening;
 mod owner;
 pub mod pending_acks;
 pub mod replicas;
+mod subscribers;
 mod writes;
 
 use std::collections::VecDeque;
@@ -349,7 +350,12 @@ impl WorkerLinks {
                 // Add 1 because this link is currently not in the table.
                 let count = senders(&self.slots).count() + 1;
                 let Self { replicas, replication, .. } = self;
-                replicas.welcome(sender, &first, peer, count, replication, context.shard, output);
+                let shard = &mut *context.shard;
+                if sender.is_subscriber {
+                    subscribers::welcome(sender, first, count, replication, shard, output);
+                } else {
+                    replicas.welcome(sender, &first, peer, count, replication, shard, output);
+                }
             }
         }
         Ok(())

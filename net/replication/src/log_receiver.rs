@@ -36,6 +36,7 @@ use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
+pub(crate) use batch::unpack;
 
 pub use shards::Shards;
 

@@ -84,6 +84,8 @@ pub struct LogSender {
     is_rewound: bool,
     /// Both ends accept writes, so only the writes of this node are sent.
     is_peer: bool,
+    /// The other end is not a node, and no write waits for it.
+    pub(crate) is_subscriber: bool,
     /// The ID of the copy, if the other end is a primary that is about to own some slots.
     pub(crate) export: Option<u64>,
     pace: Option<Pace>,
@@ -153,6 +155,7 @@ impl LogSender {
             sequence: 0,
             is_rewound: false,
             is_peer: false,
+            is_subscriber: false,
             export: None,
             pace: None,
             nacks: 0,
@@ -450,13 +453,21 @@ impl LogSender {
         self.phase == Phase::Following
     }
 
+    /// Whether the other end has a full copy, and counts for the acknowledgement of writes.
+    pub fn confirms_writes(&self) -> bool {
+        self.is_following() && !self.is_subscriber
+    }
+
     /// The log must keep all changes after this version. `None` if nothing is being sent.
     pub fn needs_after(&self) -> Option<Version> {
         match self.phase {
             Phase::Greeted | Phase::Refused => None,
             Phase::Copying { .. } | Phase::Following => {
                 let relay = self.relay.as_ref().map(Relay::needs_after);
-                relay.into_iter().chain([self.acked.followed()]).min()
+                // A subscriber acknowledges frames before it has delivered their records.
+                let delivered =
+                    (self.is_subscriber && self.position != Version::ZERO).then_some(self.position);
+                relay.into_iter().chain(delivered).chain([self.acked.followed()]).min()
             }
         }
     }

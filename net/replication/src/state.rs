@@ -135,6 +135,15 @@ pub enum LinkInfo {
         /// The counters of the link.
         counters: Arc<SenderCounters>,
     },
+    /// This node sends to a program that is not a replica.
+    Subscriber {
+        /// Its address.
+        address: String,
+        /// The shard of this node.
+        shard: u16,
+        /// The counters of the link.
+        counters: Arc<SenderCounters>,
+    },
     /// This node receives from a primary or peer.
     Receiver {
         /// ID of the other node.
@@ -157,6 +166,7 @@ impl LinkInfo {
         match self {
             LinkInfo::Sender { counters, .. } => totals.add_sender(counters),
             LinkInfo::Receiver { counters, .. } => totals.add_receiver(counters),
+            LinkInfo::Subscriber { .. } => {}
         }
     }
 }

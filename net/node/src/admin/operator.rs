@@ -294,7 +294,7 @@ fn held(here: &LocalNode) -> (u64, u64) {
 fn source(replication: &Replication) -> Option<String> {
     replication.entries().into_iter().find_map(|entry| match entry {
         LinkInfo::Receiver { address, .. } => Some(address),
-        LinkInfo::Sender { .. } => None,
+        LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
     })
 }
 
@@ -345,6 +345,16 @@ fn describe(entry: &LinkInfo, at: Duration) -> Value {
             "resumes": counters.resumes.value(),
             "full_copies": copies(counters),
             "lag_percentiles_ms": percentiles(counters),
+        }),
+        LinkInfo::Subscriber { address, shard, counters } => json!({
+            "link": "subscriber",
+            "address": address,
+            "shard": shard,
+            "position": counters.position.load(Ordering::Relaxed).to_string(),
+            "following": counters.following.load(Ordering::Relaxed) != 0,
+            "lag_ms": counters.lag_millis(at),
+            "lag_records": counters.lag_records(),
+            "sent_bytes": counters.sent_bytes.value(),
         }),
         LinkInfo::Receiver { node, address, shard, counters, .. } => {
             json!({

@@ -110,7 +110,7 @@ impl GroupKeeper {
             LinkInfo::Receiver { shards, counters, .. } => {
                 Some((*shards, counters.position.load(Ordering::Relaxed)))
             }
-            LinkInfo::Sender { .. } => None,
+            LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
         });
         let (shards, position) = positions.clone().min_by_key(|(_, position)| *position)?;
         (positions.count() == usize::from(shards)).then_some(position)

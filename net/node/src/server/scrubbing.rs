@@ -180,7 +180,7 @@ impl Scrubber {
         let sources: BTreeMap<u128, String> = entries
             .filter_map(|entry| match entry {
                 LinkInfo::Receiver { node, address, .. } => Some((node, address)),
-                LinkInfo::Sender { .. } => None,
+                LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
             })
             .collect();
         let (Some(dial), false) = (&self.dial, sources.is_empty()) else {

@@ -31,7 +31,7 @@ pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
 pub fn lag_millis(replication: &Replication, at: Duration) -> u64 {
     let of_replicas = replication.entries().into_iter().filter_map(|entry| match entry {
         LinkInfo::Sender { counters, .. } => counters.lag_millis(at),
-        LinkInfo::Receiver { .. } => None,
+        LinkInfo::Receiver { .. } | LinkInfo::Subscriber { .. } => None,
     });
     of_replicas.fold(replication.sources.lag().as_millis() as u64, u64::max)
 }
@@ -49,6 +49,7 @@ fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
                 lag_bytes = lag_bytes.max(counters.unacknowledged_bytes.load(Ordering::Relaxed));
             }
             LinkInfo::Receiver { node, .. } => drop(sources.insert(node)),
+            LinkInfo::Subscriber { .. } => {}
         }
     }
     lines.line("replicas", replicas.len());

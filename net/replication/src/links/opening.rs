@@ -14,7 +14,7 @@ use crate::log_receiver::shard_job::LinkId;
 use crate::log_sender::LogSender;
 use crate::state::{LinkEnd, LinkInfo};
 use crate::wire::frame::FrameReader;
-use crate::wire::greeting::Hello;
+use crate::wire::greeting::{Hello, Purpose};
 use crate::wire::liveness::Moment;
 use crate::wire::message::FollowRequest;
 
@@ -114,15 +114,16 @@ impl WorkerLinks {
         moment: Moment,
     ) -> (End, LinkInfo) {
         let counters = Arc::new(SenderCounters::default());
-        let info = LinkInfo::Sender {
-            node: peer.node,
-            address: address.to_owned(),
-            shard: shard.0,
-            counters: Arc::clone(&counters),
-        };
         let (options, timeout) =
             (self.replication.sender_options(), self.replication.options.timeout);
-        let sender = Box::new(LogSender::new(options, timeout, moment, counters));
+        let mut sender = Box::new(LogSender::new(options, timeout, moment, Arc::clone(&counters)));
+        sender.is_subscriber = peer.purpose == Purpose::Subscription;
+        let (address, shard) = (address.to_owned(), shard.0);
+        let info = if sender.is_subscriber {
+            LinkInfo::Subscriber { address, shard, counters }
+        } else {
+            LinkInfo::Sender { node: peer.node, address, shard, counters }
+        };
         (End::Sender { sender, reader: FrameReader::default() }, info)
     }
 

@@ -40,7 +40,7 @@ struct DisconnectedReplica {
     position: Version,
     /// The log is kept for the replica until this time.
     until: Duration,
-    /// The replica was shut down, so writes do not wait for it.
+    /// The replica was shut down or is a subscriber, so writes do not wait for it.
     has_left: bool,
 }
 
@@ -153,10 +153,13 @@ impl Replicas {
         }
         let until = moment.at + replication.options.timeout.max(LINK_RETENTION_TIME);
         if sender.is_following() && sender.export.is_none() {
-            let (position, has_left) = (sender.position(), sender.is_leaving);
+            let (position, has_left) =
+                (sender.position(), sender.is_leaving || sender.is_subscriber);
             self.add_disconnected(DisconnectedReplica { node: peer, position, until, has_left });
         }
-        if let Some(suspended) = sender.suspend() {
+        if !sender.is_subscriber
+            && let Some(suspended) = sender.suspend()
+        {
             if self.suspended.len() >= SUSPENDED_COPIES_MAX {
                 // Most copies of slots are complete when their link ends.
                 let export = self.suspended.iter().position(|(copy, _)| copy.is_export);
@@ -275,7 +278,7 @@ impl Replicas {
         });
         self.positions.clear();
         self.positions
-            .extend(senders.filter(|sender| sender.is_following()).map(LogSender::position));
+            .extend(senders.filter(|sender| sender.confirms_writes()).map(LogSender::position));
         if ack_mode == AckMode::All {
             // A lost replica counts until it has been disconnected for too long.
             let disconnected =
@@ -314,7 +317,7 @@ pub fn refusal<'f>(
     {
         return Some(WriteRefusal::TooFewReplicas);
     }
-    let following = senders.filter(|sender| sender.is_following());
+    let following = senders.filter(|sender| sender.confirms_writes());
     if following.clone().filter(is_near).count() >= least {
         None
     } else if following.count() < least {

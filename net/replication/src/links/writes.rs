@@ -164,7 +164,7 @@ impl WorkerLinks {
             let links = slots.iter().filter_map(|slot| slot.link.as_deref());
             let senders =
                 links.filter(|link| link.peer == *replica).filter_map(|link| link.end.sender());
-            senders.filter(|sender| sender.is_following()).map(LogSender::position).max()
+            senders.filter(|sender| sender.confirms_writes()).map(LogSender::position).max()
         };
         let positions = replicas.iter().map(|replica| position(replica).unwrap_or(Version::ZERO));
         positions.min().unwrap_or(Version(u64::MAX))

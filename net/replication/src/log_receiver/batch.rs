@@ -149,7 +149,7 @@ fn prefetch_next(records: &[u8], at: &mut usize, reached: &mut Version, shards: 
 
 /// Returns the number at the start of the payload, the offset of the records, and the decompressed
 /// records if they were compressed.
-fn unpack(frame: &Frame<'_>) -> Result<(Version, usize, Option<Vec<u8>>), FrameError> {
+pub(crate) fn unpack(frame: &Frame<'_>) -> Result<(Version, usize, Option<Vec<u8>>), FrameError> {
     let mut fields = Fields(frame.payload);
     let position = fields.version()?;
     if frame.header.flags & FLAG_LZ4 == 0 {

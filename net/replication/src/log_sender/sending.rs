@@ -107,7 +107,7 @@ impl LogSender {
     /// leave as one batch, as in Nagle's algorithm (RFC 896). The acknowledgement triggers the next
     /// call.
     pub(super) fn is_gathering(&self) -> bool {
-        self.options.guarantee.ack_mode == AckMode::Async
+        (self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber)
             && self.is_caught_up
             && self.is_following()
             && !self.in_flight.is_empty()

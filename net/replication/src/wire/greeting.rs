@@ -46,6 +46,8 @@ pub enum Purpose {
     Moving = 5,
     /// Read-only requests of another node of the cluster, in the protocol of operators.
     Monitoring = 6,
+    /// Reading the log of the acceptor without being its replica. The dialer is not a node.
+    Subscription = 7,
 }
 
 impl Purpose {
@@ -58,6 +60,7 @@ impl Purpose {
             Purpose::Forwarding,
             Purpose::Moving,
             Purpose::Monitoring,
+            Purpose::Subscription,
         ];
         known.into_iter().find(|known| *known as u8 == byte).ok_or(GreetingError::Purpose(byte))
     }

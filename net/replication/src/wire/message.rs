@@ -70,6 +70,8 @@ pub struct FollowRequest {
     pub is_peer: bool,
     /// The replica keeps its records if the primary restarted empty.
     pub refuse_empty: bool,
+    /// For a subscriber: it wants only future changes.
+    pub skips_copy: bool,
     /// The sender is another primary, which is about to own these slots. `None`: a replica or peer,
     /// which follows all of them.
     pub slots: Option<SlotSpan>,
@@ -88,8 +90,8 @@ impl FollowRequest {
         bytes.extend_from_slice(&self.state.history.0.to_le_bytes());
         bytes.extend_from_slice(&self.state.seed.0.to_le_bytes());
         bytes.extend_from_slice(&self.copy.to_le_bytes());
-        let has_slots = u8::from(self.slots.is_some());
-        bytes.push(u8::from(self.is_peer) | u8::from(self.refuse_empty) << 1 | has_slots << 2);
+        let flags = [self.is_peer, self.refuse_empty, self.slots.is_some(), self.skips_copy];
+        bytes.push((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
         bytes.extend_from_slice(&(self.state.offsets.len() as u16).to_le_bytes());
         for offset in &self.state.offsets {
             bytes.extend_from_slice(&offset.position.0.to_le_bytes());
@@ -120,8 +122,8 @@ impl FollowRequest {
         let bytes_per_second = if has_slots { fields.u64()? } else { 0 };
         fields.end()?;
         let state = ReplicationState { history, offsets, seed };
-        let (is_peer, refuse_empty) = (flags & 1 != 0, flags & 2 != 0);
-        Ok(Self { state, copy, is_peer, refuse_empty, slots, bytes_per_second })
+        let (is_peer, refuse_empty, skips_copy) = (flags & 1 != 0, flags & 2 != 0, flags & 8 != 0);
+        Ok(Self { state, copy, is_peer, refuse_empty, skips_copy, slots, bytes_per_second })
     }
 }
 
@@ -339,6 +341,7 @@ mod tests {
             state,
             copy: 3,
             is_peer: false,
+            skips_copy: true,
             refuse_empty: true,
             slots: Some(slots),
             bytes_per_second: 1 << 40,

@@ -82,7 +82,7 @@ impl ThreadContext {
             Ok(greeted) => greeted,
             Err(error) => return self.log_refusal(&address, &error),
         };
-        if peer.purpose == Purpose::Link
+        if matches!(peer.purpose, Purpose::Link | Purpose::Subscription)
             && let Err(error) = stream.await_frame(FrameKind::Follow)
         {
             // A replica whose role changes closes a link that it has just opened.
@@ -96,7 +96,7 @@ impl ThreadContext {
             Purpose::Cluster => self.hear_member(stream, &address),
             Purpose::Forwarding => self.accept_forwarding(stream),
             Purpose::Moving => self.export_slots(stream, &peer, &address),
-            Purpose::Link => {
+            Purpose::Link | Purpose::Subscription => {
                 self.hand_over(peer.shard, stream, peer, address, LinkEnd::Sender, Some(admitted));
             }
         }

@@ -1,0 +1,54 @@
+//! The content of a serialized record, for programs that read records without installing them.
+
+use crate::record::received::{RecordError, parse};
+use crate::record::{
+    RecordHead, RecordKind, TOKEN_EVICTED, TOKEN_EXPIRED, TOKEN_STALE, TOKEN_TAKEN,
+};
+use crate::version::Version;
+
+/// What a record means for its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordContent<'a> {
+    /// The key has a value.
+    Value {
+        /// The client flags.
+        flags: u32,
+        /// The value.
+        value: &'a [u8],
+    },
+    /// A client has deleted the key.
+    Deleted,
+    /// The value has expired, is marked as stale, or is the empty placeholder of `mg N`.
+    Expired,
+    /// The value was evicted. Only nodes with peers log this.
+    Evicted,
+    /// The expiry has changed.
+    Touched,
+    /// All keys up to this version were flushed. Zero announces a delayed flush.
+    Flushed(Version),
+}
+
+impl<'a> RecordContent<'a> {
+    /// Reads the record at the start of `bytes`. Cost: one pass over it, for the checksum.
+    ///
+    /// Errors: those of [`RecordHead::verify`], and a flush without a version.
+    pub fn read(bytes: &'a [u8]) -> Result<(RecordHead<'a>, Self), RecordError> {
+        let received = parse(bytes)?;
+        let (draft, value) = (&received.draft, received.draft.value[0]);
+        let has = |token| draft.token & token != 0;
+        let content = match draft.kind {
+            RecordKind::Value if has(TOKEN_STALE) => Self::Expired,
+            RecordKind::Value if has(TOKEN_TAKEN) && value.is_empty() => Self::Expired,
+            RecordKind::Value => Self::Value { flags: draft.flags, value },
+            RecordKind::Tombstone if has(TOKEN_EVICTED) => Self::Evicted,
+            RecordKind::Tombstone if has(TOKEN_EXPIRED) => Self::Expired,
+            RecordKind::Tombstone => Self::Deleted,
+            RecordKind::Touch => Self::Touched,
+            RecordKind::Flush => {
+                let version = value.try_into().map_err(|_| RecordError::Kind(draft.kind as u8))?;
+                Self::Flushed(Version(u64::from_le_bytes(version)))
+            }
+        };
+        Ok((RecordHead::of(&received, bytes), content))
+    }
+}
