@@ -54,9 +54,19 @@ impl PeerStream {
         hello: Hello,
         credentials: &Credentials,
     ) -> io::Result<(Self, Hello)> {
+        Self::dial_via(address, address, hello, credentials)
+    }
+
+    /// Like [`PeerStream::dial`], but connects to `tunnel`, which leads to `address`.
+    pub fn dial_via(
+        tunnel: &str,
+        address: &str,
+        hello: Hello,
+        credentials: &Credentials,
+    ) -> io::Result<(Self, Hello)> {
         let time = if is_urgent(hello.purpose) { CLUSTER_DIAL_TIME } else { LINK_DIAL_TIME };
         let mut last = io::Error::new(ErrorKind::NotFound, "the host name has no address");
-        for resolved in address.to_socket_addrs()? {
+        for resolved in tunnel.to_socket_addrs()? {
             match TcpStream::connect_timeout(&resolved, time) {
                 Ok(socket) => {
                     let mut stream = Self::begin(socket)?;

@@ -307,7 +307,7 @@ fn http_flags() -> [Arg; 3] {
     ]
 }
 
-fn replication_flags() -> [Arg; 17] {
+fn replication_flags() -> [Arg; 18] {
     let file = |name, help| long_only(name, "file", help).value_parser(value_parser!(PathBuf));
     [
         long_only(
@@ -332,6 +332,8 @@ fn replication_flags() -> [Arg; 17] {
         long_only("max-lag-ms", "num", "replicas with a larger lag do not count (default: any)"),
         long_only("replication-timeout-ms", "num", "close a silent link after this time (default: 5000)"),
         long_only("replication-window", "MiB", "unacknowledged data on a link (default: 4)"),
+        long_only("link-via", "route", "NODE=TUNNEL: receive the records of a node through a tunnel; can be repeated")
+            .action(ArgAction::Append),
         Arg::new("replication-compress")
             .long("replication-compress")
             .help("compress the data on links if that makes it smaller")

@@ -1,5 +1,6 @@
 //! Flags for replication: roles, acknowledgement modes and links.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -87,6 +88,7 @@ impl Config {
                 number("--replication-window", text, 1, LINK_WINDOW_MIB_MAX, &wrong)? << 20;
         }
         options.compress = flags.given("replication-compress");
+        options.tunnels = tunnels(flags)?;
         config.secret_file = flags.path("replication-secret");
         config.tls = tls_files(flags)?;
         config.node_file = flags.path("node-file");
@@ -190,6 +192,17 @@ fn tls_files(flags: &Flags) -> Result<Option<TlsFiles>, ConfigError> {
             Err(usage(format!("TLS between nodes needs {} too", missing.join(" and "))))
         }
     }
+}
+
+/// Reads all `--link-via` flags.
+fn tunnels(flags: &Flags) -> Result<BTreeMap<String, String>, ConfigError> {
+    let read = |text: &str| match text.split_once('=') {
+        Some((node, tunnel)) if is_address(node) && is_address(tunnel) => {
+            Ok((node.to_owned(), tunnel.to_owned()))
+        }
+        _ => Err(failure("--link-via takes NODE=TUNNEL, each of them as HOST:PORT")),
+    };
+    flags.texts("link-via").map(read).collect()
 }
 
 /// Whether the text has the form `HOST:PORT`. The host is not resolved.

@@ -45,7 +45,13 @@ impl Dialler {
         shard: u16,
         purpose: Purpose,
     ) -> io::Result<(PeerStream, Hello)> {
-        PeerStream::dial(address, self.hello(shard, purpose), &self.credentials)
+        let hello = self.hello(shard, purpose);
+        // Heartbeats and forwarded commands must not depend on another process.
+        match self.replication.options.tunnels.get(address).filter(|_| purpose == Purpose::Link) {
+            Some(tunnel) => PeerStream::dial_via(tunnel, address, hello, &self.credentials)
+                .map_err(|error| io::Error::new(error.kind(), format!("via {tunnel}: {error}"))),
+            None => PeerStream::dial(address, hello, &self.credentials),
+        }
     }
 
     /// Returns the function that connects to other nodes for read-only requests.
