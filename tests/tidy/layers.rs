@@ -45,12 +45,15 @@ fn modules_use_only_the_layers_before_them() {
 fn crates_below_the_node_know_only_the_engine() {
     let crates = fs::read_dir(root().join("net")).expect("a folder of the repository");
     let crates = crates.map(|entry| entry.expect("the entry can be read").path());
-    report(crates.filter(|path| !path.ends_with("node") && !path.ends_with("bridge")).flat_map(|path| {
-        let manifest = fs::read_to_string(path.join("Cargo.toml")).expect("a crate has a manifest");
-        let siblings = manifest.lines().filter(|line| line.starts_with("ringcache-"));
-        let siblings = siblings.filter(|line| !line.starts_with("ringcache-engine "));
-        siblings.map(|line| format!("{}: {line}", path.display())).collect::<Vec<_>>()
-    }));
+    report(crates.filter(|path| !path.ends_with("node") && !path.ends_with("bridge")).flat_map(
+        |path| {
+            let manifest =
+                fs::read_to_string(path.join("Cargo.toml")).expect("a crate has a manifest");
+            let siblings = manifest.lines().filter(|line| line.starts_with("ringcache-"));
+            let siblings = siblings.filter(|line| !line.starts_with("ringcache-engine "));
+            siblings.map(|line| format!("{}: {line}", path.display())).collect::<Vec<_>>()
+        },
+    ));
 }
 
 /// The modules of all layers, lowest first.

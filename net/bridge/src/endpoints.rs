@@ -7,11 +7,13 @@ use crate::cache::CacheConfig;
 use crate::error::Result;
 use crate::files::{ExportConfig, ImportConfig};
 use crate::pipeline::{PipelineContext, Source, Target};
+use crate::subscription::CacheSourceConfig;
 
 /// The `from` table of a pipeline.
 #[derive(Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub(crate) enum SourceConfig {
+    Cache(CacheSourceConfig),
     File(ImportConfig),
 }
 
@@ -31,6 +33,7 @@ impl SourceConfig {
         position: Option<&Value>,
     ) -> Result<Box<dyn Source>> {
         match self {
+            Self::Cache(config) => config.open(position).await,
             Self::File(config) => config.open(cx, position),
         }
     }

@@ -22,6 +22,7 @@ mod prefetch;
 mod progress;
 mod rows;
 mod runner;
+mod subscription;
 mod supervisor;
 mod template;
 mod tls;

@@ -66,6 +66,15 @@ impl TlsConfig {
     }
 }
 
+/// Connects to `HOST:PORT`, with TLS if there are settings for it.
+pub(crate) async fn connect(address: &str, tls: Option<&TlsConfig>) -> Result<Box<dyn Stream>> {
+    let tcp = connect_tcp(address).await?;
+    match tls {
+        Some(tls) => tls.secure(address, tcp).await,
+        None => Ok(Box::new(tcp)),
+    }
+}
+
 /// Connects to `HOST:PORT`.
 pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream> {
     let stream = TcpStream::connect(address).await;

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use super::CacheConfig;
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::error::{Error, ErrorContext, Result};
-use crate::tls::{Stream, connect_tcp};
+use crate::tls::{Stream, connect};
 
 /// The largest value that any cache can be configured for.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
@@ -29,11 +29,7 @@ pub(crate) struct CacheConnection {
 
 impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
-        let tcp = connect_tcp(address).await?;
-        let (reader, writer) = tokio::io::split(match &config.tls {
-            Some(tls) => tls.secure(address, tcp).await?,
-            None => Box::new(tcp),
-        });
+        let (reader, writer) = tokio::io::split(connect(address, config.tls.as_ref()).await?);
         let mut connection =
             Self { address: address.to_owned(), reader, writer, input: BytesMut::new() };
         connection.log_in(config).await?;

@@ -5,6 +5,7 @@ mod campaign;
 mod client;
 mod node;
 mod process;
+pub mod rounds;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -5,6 +5,7 @@
 
 #![allow(dead_code, reason = "not all sources and targets exist yet")]
 
+mod cache_source;
 mod cache_target;
 mod files;
 mod harness;

@@ -63,6 +63,15 @@ impl Node {
         format!("127.0.0.1:{}", self.port)
     }
 
+    /// The `from` line of a pipeline that reads this node. `more` are settings after a comma.
+    pub fn as_source(&self, more: &str) -> String {
+        format!("from = {{ type = 'cache', nodes = ['{}']{more} }}", self.link_address())
+    }
+
+    pub fn link_address(&self) -> String {
+        format!("127.0.0.1:{}", self.replication_port)
+    }
+
     /// The `to` line of a pipeline that writes to this node.
     pub fn as_target(&self) -> String {
         format!("to = {{ type = 'cache', servers = ['{}'] }}", self.address())

@@ -1,0 +1,325 @@
+//! The cache as a source: its records, then its changes, read from the replication ports.
+//!
+//! ```text
+//! nodes --- topology ---> watcher ---.
+//! primary of a group == shard 0 ==> link ---> queue ---> CacheSource::read
+//!                    == shard 1 ==> link ---'
+//! ```
+//!
+//! docs/decisions/0055-subscribers.md explains why the changes of a key stay in order.
+
+mod bookmark;
+mod connection;
+mod link;
+mod slots;
+mod topology;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use ringcache_replication::wire::message::Welcome;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use crate::change::{Action, Batch, Change, Condition};
+use crate::error::{Error, ErrorContext, Result};
+use crate::pipeline::Source;
+use crate::tls::TlsConfig;
+use bookmark::Bookmark;
+use connection::NodeDialler;
+use link::{GroupLinks, LinkEvent};
+use slots::Slots;
+use topology::{Layout, Primary};
+
+/// Frames that wait for the pipeline, each with about 128 KiB or one large value.
+const QUEUED_FRAMES_MAX: usize = 32;
+/// Each position costs a write to the disk, so they are reported at most this often.
+const SAVE_EVERY: Duration = Duration::from_millis(200);
+/// Pause before the links of a group are opened again after an error.
+const REDIAL_PAUSE: Duration = Duration::from_millis(250);
+/// Consecutive errors of a group after which the pipeline reports one. A failover takes fewer.
+const REDIALS_MAX: u32 = 12;
+
+/// `type = "cache"` as a source.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CacheSourceConfig {
+    /// Replication ports: some nodes of a cluster, or a primary and its replicas.
+    nodes: Vec<String>,
+    secret_file: Option<PathBuf>,
+    tls: Option<TlsConfig>,
+    #[serde(default)]
+    prefixes: Vec<String>,
+    slots: Option<Slots>,
+    /// Whether the first start delivers the records that exist already.
+    #[serde(default = "yes")]
+    copy: bool,
+    /// Whether the source continues after it has caught up.
+    #[serde(default = "yes")]
+    follow: bool,
+    #[serde(default)]
+    on_gap: OnGap,
+}
+
+fn yes() -> bool {
+    true
+}
+
+/// What happens if a node no longer has all changes after the saved position.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum OnGap {
+    #[default]
+    Copy,
+    Stop,
+}
+
+type Bookmarks = BTreeMap<u64, Bookmark>;
+
+enum Message {
+    Layout(Layout),
+    Link { group: u64, generation: u64, event: LinkEvent },
+}
+
+/// The links to one primary. Dropping this closes them.
+struct Subscription {
+    primary: Primary,
+    /// Distinguishes the messages of these links from those of earlier ones.
+    generation: u64,
+    /// For each shard: whether its link has reached the end of the log once.
+    caught_up: Vec<bool>,
+    errors: u32,
+    _task: JoinSet<()>,
+}
+
+struct CacheSource {
+    config: Arc<CacheSourceConfig>,
+    dialler: Arc<NodeDialler>,
+    layout: Layout,
+    subscriptions: BTreeMap<u64, Subscription>,
+    generations: u64,
+    /// How far each group was read.
+    bookmarks: Bookmarks,
+    /// The last position in a batch, and when the next one is due.
+    reported: Bookmarks,
+    report_at: Instant,
+    /// The last position that the pipeline has saved.
+    committed: watch::Sender<Bookmarks>,
+    sender: mpsc::Sender<Message>,
+    queue: mpsc::Receiver<Message>,
+    _watcher: JoinSet<()>,
+}
+
+impl CacheSourceConfig {
+    /// Finds the primaries, and resumes after `position`.
+    pub(crate) async fn open(&self, position: Option<&Value>) -> Result<Box<dyn Source>> {
+        let dialler = Arc::new(NodeDialler::new(self.secret_file.as_deref(), self.tls.as_ref())?);
+        let layout = topology::discover(&dialler, &self.nodes).await?;
+        let bookmarks = match position {
+            Some(position) => Bookmarks::deserialize(position)
+                .or_stop("the saved position is not one of a cache: remove the state file")?,
+            None => layout.groups.keys().map(|group| (*group, Bookmark::new(self.copy))).collect(),
+        };
+        let (sender, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let mut watcher = JoinSet::new();
+        if layout.is_cluster() {
+            watcher.spawn(topology::watch(Arc::clone(&dialler), layout.clone(), sender.clone()));
+        }
+        let mut source = CacheSource {
+            config: Arc::new(self.clone()),
+            dialler,
+            layout: Layout::default(),
+            subscriptions: BTreeMap::new(),
+            generations: 0,
+            committed: watch::Sender::new(bookmarks.clone()),
+            reported: bookmarks.clone(),
+            report_at: Instant::now(),
+            bookmarks,
+            sender,
+            queue,
+            _watcher: watcher,
+        };
+        source.apply_layout(layout);
+        Ok(Box::new(source))
+    }
+}
+
+#[async_trait(?Send)]
+impl Source for CacheSource {
+    async fn read(&mut self) -> Result<Option<Batch>> {
+        let mut batch = Batch::default();
+        while batch.changes.is_empty() && batch.rejected.is_empty() && batch.position.is_none() {
+            if !self.config.follow && self.is_complete().await? {
+                return Ok(None);
+            }
+            let mut next = if self.bookmarks == self.reported {
+                self.queue.recv().await
+            } else {
+                timeout_at(self.report_at, self.queue.recv()).await.unwrap_or(None)
+            };
+            while let Some(message) = next {
+                self.handle(message, &mut batch)?;
+                next = if batch.is_full() { None } else { self.queue.try_recv().ok() };
+            }
+            batch.position = self.due_position();
+        }
+        Ok(Some(batch))
+    }
+
+    async fn commit(&mut self) -> Result<()> {
+        self.committed.send_replace(self.reported.clone());
+        Ok(())
+    }
+
+    fn is_finite(&self) -> bool {
+        !self.config.follow
+    }
+}
+
+impl CacheSource {
+    fn due_position(&mut self) -> Option<Value> {
+        let now = Instant::now();
+        // Without a saved position, a source that skips the copy would start later after a crash.
+        let is_due = now >= self.report_at || self.reported.values().any(Bookmark::skips_copy);
+        (is_due && self.bookmarks != self.reported).then(|| {
+            (self.reported, self.report_at) = (self.bookmarks.clone(), now + SAVE_EVERY);
+            serde_json::json!(self.reported)
+        })
+    }
+
+    /// Whether all groups have caught up, and none has handed over slots unnoticed.
+    async fn is_complete(&mut self) -> Result<bool> {
+        if self.has_caught_up() && self.layout.is_cluster() {
+            let layout = topology::ask_primaries(&self.dialler, &self.layout).await?;
+            self.apply_layout(layout);
+        }
+        Ok(self.has_caught_up())
+    }
+
+    fn has_caught_up(&self) -> bool {
+        let mut shards = self.subscriptions.values().map(|links| &links.caught_up);
+        shards.all(|shards| !shards.is_empty() && !shards.contains(&false))
+    }
+
+    fn apply_layout(&mut self, layout: Layout) {
+        if layout.cluster == self.layout.cluster && layout.epoch < self.layout.epoch {
+            return;
+        }
+        self.subscriptions.retain(|group, links| layout.groups.get(group) == Some(&links.primary));
+        self.bookmarks.retain(|group, _| layout.groups.contains_key(group));
+        for (group, primary) in &layout.groups {
+            if !self.subscriptions.contains_key(group) {
+                self.subscribe(*group, primary.clone(), 0);
+            }
+        }
+        self.layout = layout;
+    }
+
+    /// Replaces the links of a group. Queued messages of the old ones are ignored.
+    fn subscribe(&mut self, group: u64, primary: Primary, errors: u32) {
+        self.generations += 1;
+        let generation = self.generations;
+        let links = GroupLinks {
+            config: Arc::clone(&self.config),
+            dialler: Arc::clone(&self.dialler),
+            group,
+            generation,
+            primary: primary.clone(),
+            bookmark: self.bookmarks.entry(group).or_default().clone(),
+            committed: self.committed.subscribe(),
+            queue: self.sender.clone(),
+        };
+        let mut task = JoinSet::new();
+        task.spawn(links.run(if errors == 0 { Duration::ZERO } else { REDIAL_PAUSE }));
+        let links =
+            Subscription { primary, generation, caught_up: Vec::new(), errors, _task: task };
+        self.subscriptions.insert(group, links);
+    }
+
+    fn handle(&mut self, message: Message, batch: &mut Batch) -> Result<()> {
+        match message {
+            Message::Layout(layout) => self.apply_layout(layout),
+            Message::Link { group, generation, event } => {
+                let current = self.subscriptions.get(&group).map(|links| links.generation);
+                if current == Some(generation) {
+                    self.handle_link(group, event, batch)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_link(&mut self, group: u64, event: LinkEvent, batch: &mut Batch) -> Result<()> {
+        let links = self.subscriptions.get_mut(&group).expect("the message is of current links");
+        let bookmark = self.bookmarks.entry(group).or_default();
+        match event {
+            LinkEvent::Welcomed { shard, shards, welcome } => {
+                links.caught_up.resize(usize::from(shards), false);
+                self.config.check_gap(bookmark, shard, &welcome, &links.primary)?;
+                bookmark.enter(&welcome, shards);
+            }
+            LinkEvent::Records(frame) => {
+                if bookmark.note_flush(frame.flushed) {
+                    self.config.push_clears(frame.flushed, batch);
+                }
+                // The link of another shard may have delivered a later flush already.
+                let changes = frame.changes.into_iter();
+                let alive = changes.filter(|change| change.version() > bookmark.flushed());
+                alive.for_each(|change| batch.push(change));
+                batch.rejected.extend(frame.rejected);
+                if let Some(position) = frame.position {
+                    bookmark.advance(frame.shard, position);
+                }
+                links.caught_up[usize::from(frame.shard)] |= frame.is_end_of_log;
+                if !links.caught_up.contains(&false) {
+                    links.errors = 0;
+                }
+            }
+            LinkEvent::Failed(error) if links.errors >= REDIALS_MAX => return Err(error),
+            LinkEvent::Failed(error) => {
+                if links.errors == 0 {
+                    tracing::warn!("{error}; reconnecting");
+                }
+                let (primary, errors) = (links.primary.clone(), links.errors + 1);
+                self.subscribe(group, primary, errors);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl CacheSourceConfig {
+    fn check_gap(
+        &self,
+        bookmark: &Bookmark,
+        shard: u16,
+        welcome: &Welcome,
+        primary: &Primary,
+    ) -> Result<()> {
+        if welcome.copy == 0 || !bookmark.has_position(shard) {
+            return Ok(());
+        }
+        let gap = format!(
+            "{} no longer has all changes of shard {shard} after the saved position",
+            primary.addresses.join(" or ")
+        );
+        if self.on_gap == OnGap::Stop {
+            return Err(Error::fatal(format!("{gap}: set on_gap = \"copy\" to copy what it has")));
+        }
+        tracing::warn!("{gap}: copying what it has; deletes and evicted values may be missing");
+        Ok(())
+    }
+
+    fn push_clears(&self, version: u64, batch: &mut Batch) {
+        let all = self.prefixes.is_empty().then(String::new);
+        for prefix in self.prefixes.iter().cloned().chain(all) {
+            batch.push(Change::new(prefix, Action::Clear, Condition::Version(version)));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! How far the log of one group has been read: the part of a checkpoint that belongs to it.
+
+use ringcache_engine::Version;
+use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
+use ringcache_replication::wire::message::{FollowRequest, Welcome};
+use serde::{Deserialize, Serialize};
+
+/// The positions in the log of a group. The default requests a full copy.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+pub(super) struct Bookmark {
+    current: Positions,
+    /// Those of the previous primary, until each shard of the new one has a position.
+    former: Option<Positions>,
+    /// The last flush that was delivered, or that preceded the first link.
+    flushed: Option<u64>,
+    skips_copy: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+struct Positions {
+    /// Hexadecimal, because JSON has no numbers of 128 bits.
+    history: String,
+    /// Zero until the link of the shard has caught up.
+    shards: Vec<u64>,
+}
+
+impl Bookmark {
+    /// The bookmark of a first start, with or without a copy of the existing records.
+    pub fn new(copy: bool) -> Self {
+        Self { skips_copy: !copy, ..Self::default() }
+    }
+
+    /// Whether some shards have no position yet, and start at the end of the log.
+    pub fn skips_copy(&self) -> bool {
+        self.skips_copy
+    }
+
+    /// The position of a shard in a history; zero if there is none.
+    pub fn position(&self, history: HistoryId, shard: u16) -> Version {
+        let is_current = self.current.history() == history;
+        if is_current { Version(self.current.of(shard)) } else { Version::ZERO }
+    }
+
+    /// Whether the link of this shard asks to resume.
+    pub fn has_position(&self, shard: u16) -> bool {
+        self.positions_for(shard).is_some()
+    }
+
+    fn positions_for(&self, shard: u16) -> Option<&Positions> {
+        // A new primary may have more shards.
+        let is_complete = !self.current.shards.is_empty() && !self.current.shards.contains(&0);
+        let has_current = is_complete || self.current.of(shard) != 0;
+        if has_current { Some(&self.current) } else { self.former.as_ref() }
+    }
+
+    /// The first frame of the link to a shard.
+    pub fn request(&self, shard: u16) -> FollowRequest {
+        let Some(positions) = self.positions_for(shard) else {
+            return FollowRequest { skips_copy: self.skips_copy, ..FollowRequest::default() };
+        };
+        let offsets = positions.shards.iter().map(|at| ShardOffset::up_to(Version(*at))).collect();
+        let state =
+            ReplicationState { history: positions.history(), offsets, ..Default::default() };
+        FollowRequest { state, ..FollowRequest::default() }
+    }
+
+    /// Continues in the history of a primary that has accepted a link.
+    pub fn enter(&mut self, welcome: &Welcome, shards: u16) {
+        self.flushed.get_or_insert(welcome.flushed.0);
+        let shards = usize::from(shards);
+        if self.current.history() == welcome.history && self.current.shards.len() == shards {
+            return;
+        }
+        let new = Positions { history: welcome.history.to_string(), shards: vec![0; shards] };
+        let old = std::mem::replace(&mut self.current, new);
+        if old.shards.iter().any(|position| *position != 0) {
+            self.former = Some(old);
+        }
+        // A flush that the new primary has never received must not hide its records.
+        self.flushed = self.flushed.min(Some(welcome.flushed.0));
+    }
+
+    /// Notes that a shard of the current history was read up to `position`.
+    pub fn advance(&mut self, shard: u16, position: Version) {
+        self.current.shards[usize::from(shard)] = position.0;
+        if !self.current.shards.contains(&0) {
+            (self.former, self.skips_copy) = (None, false);
+        }
+    }
+
+    /// All records up to this version are flushed.
+    pub fn flushed(&self) -> Option<u64> {
+        self.flushed
+    }
+
+    /// Returns whether the flush is new: every link reports it, also after it has reconnected.
+    pub fn note_flush(&mut self, version: u64) -> bool {
+        let is_new = Some(version) > self.flushed;
+        self.flushed = self.flushed.max(Some(version));
+        is_new
+    }
+}
+
+impl Positions {
+    fn history(&self) -> HistoryId {
+        HistoryId(u128::from_str_radix(&self.history, 16).unwrap_or(0))
+    }
+
+    fn of(&self, shard: u16) -> u64 {
+        self.shards.get(usize::from(shard)).copied().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shard_resumes_in_the_last_history_in_which_it_caught_up() {
+        let welcome = |history| Welcome { history: HistoryId(history), ..Welcome::default() };
+        let histories = |mark: &Bookmark| [0, 1].map(|shard| mark.request(shard).state.history.0);
+        let mut bookmark = Bookmark::default();
+        bookmark.enter(&welcome(1), 1);
+        assert_eq!(histories(&bookmark), [0, 0]);
+        bookmark.advance(0, Version(5));
+        assert_eq!(histories(&bookmark), [1, 1]);
+        bookmark.enter(&welcome(2), 2);
+        bookmark.advance(1, Version(9));
+        assert_eq!(histories(&bookmark), [1, 2]);
+        bookmark.advance(0, Version(8));
+        assert_eq!((histories(&bookmark), bookmark.former), ([2, 2], None));
+    }
+}

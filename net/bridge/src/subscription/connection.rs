@@ -1,0 +1,94 @@
+//! Authenticated connections to the replication port of a node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use ring::rand::{RandomlyConstructable, SystemRandom};
+use ringcache_replication::wire::greeting::{
+    GREETING_BYTES, Greeting, GreetingError, Hello, Purpose,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
+
+use crate::error::{Error, ErrorContext, Result};
+use crate::tls::{Stream, TlsConfig, connect};
+
+/// Timeout of a handshake, and of sending a few frames.
+const PATIENCE: Duration = Duration::from_secs(5);
+const READ_BYTES: usize = 256 << 10;
+
+/// Connects to nodes with the credentials of one source.
+pub(super) struct NodeDialler {
+    secret: Option<Vec<u8>>,
+    tls: Option<TlsConfig>,
+    /// A node closes the previous link with the same ID.
+    id: u128,
+}
+
+/// A connection whose handshake is complete.
+pub(super) struct NodeConnection {
+    pub stream: BufReader<Box<dyn Stream>>,
+    /// The number of shards of the node, at least 1.
+    pub shards: u16,
+}
+
+impl NodeDialler {
+    /// Errors: the file with the secret cannot be read.
+    pub fn new(secret_file: Option<&Path>, tls: Option<&TlsConfig>) -> Result<Self> {
+        let secret = secret_file.map(|path| std::fs::read(path).or_stop(path.display()));
+        let secret = secret.transpose()?.map(|secret| secret.trim_ascii().to_vec());
+        Ok(Self { secret, tls: tls.cloned(), id: u128::from_le_bytes(random()?) })
+    }
+
+    /// Connects to `address`. `shard` matters only for a subscription.
+    pub async fn dial(
+        &self,
+        address: &str,
+        purpose: Purpose,
+        shard: u16,
+    ) -> Result<NodeConnection> {
+        let (node, nonce) = (self.id, random()?);
+        let hello = Hello { node, incarnation: 0, number: 0, purpose, shards: 1, shard, nonce };
+        let connecting = async {
+            let stream = connect(address, self.tls.as_ref()).await?;
+            self.greet(stream, hello).await.map_err(|error| error.about(address))
+        };
+        let silent =
+            |_| Error::transient(format!("{address} does not answer: is it a replication port?"));
+        timeout(PATIENCE, connecting).await.map_err(silent)?
+    }
+
+    async fn greet(&self, stream: Box<dyn Stream>, hello: Hello) -> Result<NodeConnection> {
+        let stream = BufReader::with_capacity(READ_BYTES, stream);
+        let mut node = NodeConnection { stream, shards: 1 };
+        let mut greeting = Greeting::dial(hello, self.secret.as_deref());
+        node.send(&greeting.take_unsent()).await?;
+        let mut reply = [0; GREETING_BYTES];
+        let received = node.stream.read_exact(&mut reply).await;
+        received.or_retry("no handshake (check `tls`, the port, and the log of the node)")?;
+        match greeting.handle_bytes(&reply) {
+            Ok(other) => node.shards = other.map_or(1, |other| other.shards.max(1)),
+            Err(GreetingError::Secret) => {
+                return Err(Error::fatal("`secret_file` must match its --replication-secret"));
+            }
+            Err(error) => return Err(Error::transient(error)),
+        }
+        node.send(&greeting.take_unsent()).await?;
+        Ok(node)
+    }
+}
+
+impl NodeConnection {
+    /// Sends `bytes` at once.
+    pub async fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        let sending = async {
+            self.stream.write_all(bytes).await?;
+            self.stream.flush().await
+        };
+        timeout(PATIENCE, sending).await.or_retry("cannot send")?.or_retry("cannot send")
+    }
+}
+
+fn random<T: RandomlyConstructable>() -> Result<T> {
+    Ok(ring::rand::generate(&SystemRandom::new()).or_stop("no random numbers")?.expose())
+}

@@ -1,0 +1,275 @@
+//! The links to the shards of one primary: turns their frames into changes.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use ringcache_engine::{KeyHasher, Now, RecordContent, RecordHead, Slot, Version};
+use ringcache_replication::history::HistoryId;
+use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
+use ringcache_replication::wire::frame::FrameReader;
+use ringcache_replication::wire::greeting::Purpose;
+use ringcache_replication::wire::message::Welcome;
+use tokio::io::AsyncBufReadExt;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use super::bookmark::Bookmark;
+use super::connection::{NodeConnection, NodeDialler};
+use super::topology::Primary;
+use super::{Bookmarks, CacheSourceConfig, Message};
+use crate::cache::MARKER_PREFIX;
+use crate::change::{Action, Change, Condition, Rejected};
+use crate::error::{Error, ErrorContext, Result};
+
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(250);
+/// Unanswered heartbeats after which a link is closed.
+const HEARTBEATS_MAX: u32 = 40;
+
+/// What the links of a group report, in the order of each link.
+pub(super) enum LinkEvent {
+    Welcomed {
+        shard: u16,
+        shards: u16,
+        welcome: Welcome,
+    },
+    Records(DecodedFrame),
+    /// All links of the group are closed.
+    Failed(Error),
+}
+
+/// The selected records of a frame.
+#[derive(Default)]
+pub(super) struct DecodedFrame {
+    pub shard: u16,
+    /// The version of a flush that precedes the changes, or zero.
+    pub flushed: u64,
+    pub changes: Vec<Change>,
+    pub rejected: Vec<Rejected>,
+    /// Where a link can resume when the target has these changes.
+    pub position: Option<Version>,
+    pub is_end_of_log: bool,
+}
+
+/// What all links to one primary share.
+pub(super) struct GroupLinks {
+    pub config: Arc<CacheSourceConfig>,
+    pub dialler: Arc<NodeDialler>,
+    pub group: u64,
+    pub generation: u64,
+    pub primary: Primary,
+    /// Where the links start.
+    pub bookmark: Bookmark,
+    pub committed: watch::Receiver<Bookmarks>,
+    pub queue: mpsc::Sender<Message>,
+}
+
+struct Link<'g> {
+    node: NodeConnection,
+    reader: FrameReader,
+    subscriber: LogSubscriber,
+    decoder: Decoder<'g>,
+}
+
+struct Decoder<'g> {
+    group: &'g GroupLinks,
+    shard: u16,
+    history: HistoryId,
+    hasher: KeyHasher,
+    /// Slots of other groups whose records were skipped. They may be moving to this group, so the
+    /// position must stay before them.
+    skipped: BTreeSet<Slot>,
+}
+
+impl GroupLinks {
+    /// Connects after `pause`, and reports until the first error.
+    pub async fn run(self, pause: Duration) {
+        sleep(pause).await;
+        let Err(error) = self.follow().await;
+        // The source stops this task when it is dropped.
+        let _ = self.queue.send(self.message(LinkEvent::Failed(error))).await;
+    }
+
+    async fn follow(&self) -> Result<Infallible> {
+        let mut errors = Vec::new();
+        for address in &self.primary.addresses {
+            match Link::open(self, address, 0).await {
+                Ok(first) => return self.follow_all(first, address).await.or_retry(address),
+                Err(error) => errors.push(format!("{address}: {error}")),
+            }
+        }
+        Err(Error::transient(format!("cannot subscribe to {}", errors.join("; "))))
+    }
+
+    async fn follow_all(&self, first: (Link<'_>, Welcome), address: &str) -> Result<Infallible> {
+        let (first, welcome) = first;
+        let identity = (welcome.history, first.node.shards);
+        let others = (1..first.node.shards).map(async |shard| {
+            let (link, welcome) = Link::open(self, address, shard).await?;
+            if (welcome.history, link.node.shards) != identity {
+                return Err(Error::transient("the node has restarted"));
+            }
+            link.run(welcome).await
+        });
+        tokio::try_join!(first.run(welcome), try_join_all(others)).map(|(never, _)| never)
+    }
+
+    fn message(&self, event: LinkEvent) -> Message {
+        Message::Link { group: self.group, generation: self.generation, event }
+    }
+}
+
+impl<'g> Link<'g> {
+    async fn open(group: &'g GroupLinks, address: &str, shard: u16) -> Result<(Self, Welcome)> {
+        let mut link = Self {
+            node: group.dialler.dial(address, Purpose::Subscription, shard).await?,
+            reader: FrameReader::default(),
+            subscriber: LogSubscriber::new(&group.bookmark.request(shard)),
+            decoder: Decoder::new(group, shard, &Welcome::default()),
+        };
+        match link.next_event().await? {
+            LinkEvent::Welcomed { welcome, .. } => Ok((link, welcome)),
+            _ => Err(Error::transient("the node sends records before it has accepted the link")),
+        }
+    }
+
+    async fn run(mut self, welcome: Welcome) -> Result<Infallible> {
+        let Decoder { group, shard, .. } = self.decoder;
+        let mut event = LinkEvent::Welcomed { shard, shards: self.node.shards, welcome };
+        loop {
+            let mut queued = std::pin::pin!(group.queue.send(group.message(event)));
+            // The node closes a silent link, also if the target is only slow.
+            while timeout(HEARTBEAT_EVERY, &mut queued).await.is_err() {
+                self.acknowledge().await?;
+            }
+            self.acknowledge().await?;
+            event = self.next_event().await?;
+        }
+    }
+
+    async fn next_event(&mut self) -> Result<LinkEvent> {
+        loop {
+            let Some(frame) = self.reader.front(u32::MAX).or_retry("link closed")? else {
+                self.receive().await?;
+                continue;
+            };
+            let event = self.subscriber.handle_frame(&frame).or_retry("link closed")?;
+            let event = self.decoder.handle(event, self.node.shards)?;
+            self.reader.advance(frame.header.frame_bytes());
+            if let Some(event) = event {
+                return Ok(event);
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<()> {
+        self.send().await?;
+        for _ in 0..HEARTBEATS_MAX {
+            let Ok(received) = timeout(HEARTBEAT_EVERY, self.node.stream.fill_buf()).await else {
+                self.subscriber.ping();
+                self.acknowledge().await?;
+                continue;
+            };
+            let bytes = received.or_retry("cannot receive")?;
+            let count = bytes.len();
+            self.reader.push(bytes);
+            self.node.stream.consume(count);
+            return if count > 0 {
+                Ok(())
+            } else {
+                Err(Error::transient("the node closed the link"))
+            };
+        }
+        Err(Error::transient("the node does not answer"))
+    }
+
+    async fn acknowledge(&mut self) -> Result<()> {
+        let Decoder { group, shard, history, .. } = self.decoder;
+        let position = |bookmark: &Bookmark| bookmark.position(history, shard);
+        let durable = group.committed.borrow().get(&group.group).map(position);
+        self.subscriber.acknowledge(durable.unwrap_or_default());
+        self.send().await
+    }
+
+    async fn send(&mut self) -> Result<()> {
+        self.node.send(&self.subscriber.take_unsent()).await
+    }
+}
+
+impl<'g> Decoder<'g> {
+    fn new(group: &'g GroupLinks, shard: u16, welcome: &Welcome) -> Self {
+        let (history, hasher) = (welcome.history, KeyHasher::new(welcome.seed));
+        Self { group, shard, history, hasher, skipped: BTreeSet::new() }
+    }
+
+    fn handle(&mut self, event: SubscriberEvent<'_>, shards: u16) -> Result<Option<LinkEvent>> {
+        match event {
+            SubscriberEvent::Welcomed(welcome) => {
+                *self = Self::new(self.group, self.shard, &welcome);
+                return Ok(Some(LinkEvent::Welcomed { shard: self.shard, shards, welcome }));
+            }
+            SubscriberEvent::Records { records, clocks, position } => {
+                let mut frame = self.decode(&records, clocks)?;
+                frame.is_end_of_log = position.is_some();
+                frame.position = position.filter(|_| self.skipped.is_empty());
+                return Ok(Some(LinkEvent::Records(frame)));
+            }
+            SubscriberEvent::Cleared(slots) => self.skipped.retain(|slot| !slots.has(*slot)),
+            SubscriberEvent::Alive => {}
+        }
+        Ok(None)
+    }
+
+    fn decode(&mut self, mut records: &[u8], clocks: Now) -> Result<DecodedFrame> {
+        let mut frame = DecodedFrame { shard: self.shard, ..DecodedFrame::default() };
+        while !records.is_empty() {
+            let head = RecordHead::read(records).or_retry("invalid record")?;
+            if head.key.is_empty() || self.selects(head.key) {
+                match RecordContent::read(records) {
+                    Ok((_, RecordContent::Flushed(version))) => {
+                        frame.flushed = frame.flushed.max(version.0);
+                    }
+                    Ok((head, content)) => frame.changes.extend(change_of(&head, content, clocks)),
+                    Err(error) => frame.rejected.push(Rejected::key(head.key, error.to_string())),
+                }
+            }
+            records = &records[head.total..];
+        }
+        Ok(frame)
+    }
+
+    fn selects(&mut self, key: &[u8]) -> bool {
+        let CacheSourceConfig { prefixes, slots, .. } = &*self.group.config;
+        let has_prefix = prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()));
+        if !(has_prefix || prefixes.is_empty()) || key.starts_with(MARKER_PREFIX) {
+            return false;
+        }
+        let slot = self.hasher.hash(key).slot();
+        if slots.as_ref().is_some_and(|slots| !slots.contains(slot)) {
+            return false;
+        }
+        let is_owned = self.group.primary.slots.contains(slot);
+        if !is_owned {
+            self.skipped.insert(slot);
+        }
+        is_owned
+    }
+}
+
+fn change_of(head: &RecordHead<'_>, content: RecordContent<'_>, clocks: Now) -> Option<Change> {
+    let (action, cause) = match content {
+        RecordContent::Value { flags, value } => {
+            let expires = head.expiry.unix_seconds(clocks);
+            (Action::Set { value: Bytes::copy_from_slice(value), flags, expires }, None)
+        }
+        RecordContent::Deleted => (Action::Delete, Some("deleted")),
+        RecordContent::Expired => (Action::Delete, Some("expired")),
+        RecordContent::Evicted => (Action::Delete, Some("evicted")),
+        RecordContent::Touched | RecordContent::Flushed(_) => return None,
+    };
+    let (key, condition) = (Bytes::copy_from_slice(head.key), Condition::Version(head.version.0));
+    Some(Change { key, action, condition, cause })
+}

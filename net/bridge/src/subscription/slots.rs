@@ -1,0 +1,41 @@
+//! Sets of slots, as `ringctl` writes them.
+
+use ringcache_engine::Slot;
+use ringcache_engine::limits::SLOTS;
+use serde::Deserialize;
+
+/// Slots and ranges of slots, such as `7,100-199`.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Slots(Vec<bool>);
+
+impl Slots {
+    pub fn all() -> Self {
+        Self(vec![true; SLOTS])
+    }
+
+    /// Errors: which of the `ranges` is invalid.
+    pub fn of<'r>(ranges: impl Iterator<Item = &'r str>) -> Result<Self, String> {
+        let mut slots = vec![false; SLOTS];
+        for text in ranges.map(str::trim) {
+            let (first, last) = text.split_once('-').unwrap_or((text, text));
+            match (first.parse::<usize>(), last.parse()) {
+                (Ok(first), Ok(last @ ..SLOTS)) if first <= last => slots[first..=last].fill(true),
+                _ => return Err(format!("`{text}` is no slot or range within 0-{}", SLOTS - 1)),
+            }
+        }
+        Ok(Self(slots))
+    }
+
+    pub fn contains(&self, slot: Slot) -> bool {
+        self.0[usize::from(slot.0)]
+    }
+}
+
+impl TryFrom<String> for Slots {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        Self::of(text.split(','))
+    }
+}

@@ -1,0 +1,184 @@
+//! The cache as a source: single nodes, replicas and clusters.
+
+use std::collections::BTreeMap;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::harness::rounds::{self, SafeCluster};
+use crate::harness::{Bridge, Folder, Node, wait_for};
+
+const SECRET: &str = ", secret_file = 'secret'";
+
+fn to_file(from: &str) -> String {
+    format!("[pipeline.p]\n{from}\nto = {{ type = 'file', path = 'out.jsonl', append = true }}")
+}
+
+fn events(folder: &Folder) -> Vec<Value> {
+    let text = std::fs::read_to_string(folder.path().join("out.jsonl")).unwrap_or_default();
+    text.lines().map_while(|line| serde_json::from_str(line).ok()).collect()
+}
+
+#[track_caller]
+fn wait_for_event(folder: &Folder, event: &str, key: &str) -> Value {
+    let mut found = None;
+    wait_for(&format!("{event} {key}"), || {
+        found =
+            events(folder).into_iter().find(|line| line["event"] == event && line["key"] == key);
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+fn wait_for_position(folder: &Folder) {
+    wait_for("a position of each shard", || {
+        let saved = std::fs::read(folder.path().join("state/p.json")).unwrap_or_default();
+        let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
+        let shards = saved["source"]["0"]["current"]["shards"].as_array();
+        shards.is_some_and(|shards| shards.len() == 2 && !shards.contains(&0.into()))
+    });
+}
+
+/// The state after all events. Panics if a key goes back to an older version.
+fn replay(folder: &Folder) -> BTreeMap<String, Option<u64>> {
+    let (mut state, mut versions) = (BTreeMap::new(), BTreeMap::new());
+    for event in events(folder).iter().filter(|event| event["key"].as_str().unwrap().contains(':'))
+    {
+        let number = |name: &str| event[name].as_str().map(|text| text.parse::<u64>().unwrap());
+        let key = event["key"].as_str().unwrap().to_owned();
+        let earlier = versions.insert(key.clone(), number("version")).flatten();
+        assert!(earlier <= number("version"), "{event} follows a newer version");
+        state.insert(key, number("value"));
+    }
+    state
+}
+
+#[test]
+fn changes_arrive_with_version_and_cause() {
+    let folder = Folder::new();
+    let node = Node::start(&folder, &["--replication-compress"]);
+    let mut client = node.client();
+    client.set("other", "x");
+    client.set("a:large", "x".repeat(900_000));
+    let unique = client.ask("ms a:1 1 F7 T4000000000 c\r\nx");
+    let _bridge = Bridge::start(&folder, &to_file(&node.as_source(", prefixes = ['a:']")));
+    let set = wait_for_event(&folder, "set", "a:1");
+    assert_eq!(unique.strip_prefix("HD c"), set["version"].as_str());
+    assert!(set["flags"] == 7 && set["expires"] == 4_000_000_000_u32, "{set}");
+    assert!(wait_for_event(&folder, "set", "a:large")["value"] == "x".repeat(900_000));
+    wait_for_position(&folder);
+    client.ask("md a:1");
+    assert_eq!(wait_for_event(&folder, "delete", "a:1")["cause"], "deleted");
+    client.ask("ms a:large 1 T-1\r\nx");
+    assert_eq!(wait_for_event(&folder, "delete", "a:large")["cause"], "expired");
+    client.ask("flush_all");
+    client.set("a:2", "x");
+    wait_for_event(&folder, "set", "a:2");
+    let keys: Vec<_> = events(&folder).iter().skip(2).map(|event| event["key"].clone()).collect();
+    assert_eq!(keys, ["a:1", "a:large", "a:", "a:2"]);
+}
+
+#[test]
+fn a_restart_resumes_and_a_gap_is_reported() {
+    let folder = Folder::new();
+    let mut node = Node::start(&folder, &[]);
+    node.client().set("before:0", "0");
+    let from = node.as_source(", copy = false, on_gap = 'stop'");
+    let mut bridge = Bridge::start(&folder, &to_file(&from));
+    wait_for_position(&folder);
+    bridge.process.kill();
+    rounds::write(node.port, 1, rounds::command).join().unwrap();
+    bridge.process.start();
+    wait_for("only the new changes", || replay(&folder) == rounds::result(1..2));
+    node.restart();
+    bridge.fails_with("no longer has all changes");
+}
+
+#[test]
+fn a_subscriber_is_no_replica() {
+    let folder = Folder::new();
+    let flags = ["--replication-mode", "semi-sync", "--replication-timeout-ms", "600000"];
+    let primary = Node::start(&folder, &flags);
+    let _bridge = Bridge::start(&folder, &to_file(&primary.as_source("")));
+    wait_for_position(&folder);
+    let mut client = primary.client();
+    assert!(client.ask("ms a 1\r\nx").contains("not enough replicas"));
+    let mut replica = Node::start(&folder, &["--replica-of", &primary.link_address()]);
+    wait_for("the replica", || client.ask("ms a 1\r\nx") == "HD");
+    replica.process.kill();
+    assert_ne!(client.ask("ms b 1\r\nx"), "HD");
+}
+
+#[test]
+fn no_write_waits_for_a_subscriber() {
+    let folder = Folder::new();
+    let flags = ["--replication-mode", "all", "--sync-timeout-ms", "20000"];
+    let primary =
+        Node::start(&folder, &[&flags[..], &["--replication-timeout-ms", "600000"]].concat());
+    let _replica = Node::start(&folder, &["--replica-of", &primary.link_address()]);
+    let mut client = primary.client();
+    wait_for("the replica", || (0..20).all(|key| client.ask(&format!("md {key}")) == "NF"));
+    let mut bridge = Bridge::start(&folder, &to_file(&primary.as_source("")));
+    wait_for_position(&folder);
+    bridge.process.signal(Signal::STOP);
+    (0..20).for_each(|key| client.set(&key.to_string(), "suspended"));
+    bridge.process.kill();
+    (0..20).for_each(|key| client.set(&key.to_string(), "killed"));
+}
+
+#[test]
+fn an_export_by_slots_needs_the_secret_and_a_certificate() {
+    let folder = Folder::new();
+    folder.write_certificate();
+    folder.write_secret("secret", "a secret that only these tests use\n");
+    let flags = "--replication-secret secret --replication-tls-cert cert.pem \
+        --replication-tls-key key.pem --replication-tls-ca cert.pem";
+    let node = Node::start(&folder, &flags.split(' ').collect::<Vec<_>>());
+    rounds::write(node.port, 1, rounds::command).join().unwrap();
+    let tls = ", follow = false, tls = { ca = 'cert.pem', cert = 'cert.pem', key = 'key.pem' }";
+    let check = |more| Bridge::start_with(&folder, &to_file(&node.as_source(more)), &["check"]);
+    check(tls).fails_with("`secret_file` must match");
+    check(SECRET).fails_with("check `tls`");
+    for slots in ["0-99,8000-16383", "100-7999"] {
+        let from = node.as_source(&format!("{SECRET}{tls}, slots = '{slots}'"));
+        Bridge::start(&folder, &to_file(&from)).succeeds();
+    }
+    assert_eq!(replay(&folder), rounds::result(1..2));
+    assert_eq!(events(&folder).len(), replay(&folder).len());
+}
+
+#[test]
+fn changes_stay_in_order_while_slots_move() {
+    let folder = Folder::new();
+    let nodes = Node::cluster(&folder, &["--balance", "off"]);
+    let mut bridge = Bridge::start(&folder, &to_file(&nodes[0].as_source(SECRET))).running();
+    for round in 1..=4 {
+        // A bridge that is suspended misses the change of the topology, but not the records.
+        let to = &nodes[round as usize % 3];
+        match round {
+            2 => bridge.process.signal(Signal::STOP),
+            3 => bridge.process.kill(),
+            _ => {}
+        }
+        let writer = rounds::write(nodes[0].port, round, rounds::command);
+        nodes[0].control(&["cluster", "move", "100-16000", &to.link_address()]);
+        writer.join().unwrap();
+        bridge.process.signal(Signal::CONT);
+        bridge.process.wait_until_ready(|_| replay(&folder) == rounds::result(1..=round));
+    }
+}
+
+#[test]
+fn changes_continue_after_a_failover() {
+    let folder = Folder::new();
+    let mut cluster = SafeCluster::start(&folder);
+    let _bridge = Bridge::start(&folder, &to_file(&cluster.as_source())).running();
+    for round in 1..=2 {
+        let primary = cluster.settle();
+        let writer = rounds::write(cluster.0[0].port, round, rounds::command);
+        wait_for_event(&folder, "set", &format!("round:{round}:1"));
+        cluster.0[primary].restart();
+        writer.join().unwrap();
+        wait_for("all changes", || replay(&folder) == rounds::result(1..=round));
+    }
+}

@@ -1,0 +1,108 @@
+//! A workload in rounds whose result shows lost, repeated and reordered changes, and a cluster that
+//! survives the loss of a node.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::thread::JoinHandle;
+
+use serde_json::Value;
+
+use super::{Client, DEADLINE, Folder, Node, millis, wait_for};
+
+const KEYS: u64 = 20;
+const STEPS: u64 = 5;
+
+/// Raises some counters, stores new keys, and deletes half of those of the previous round.
+pub fn changes(round: u64) -> Vec<(String, Option<u64>)> {
+    let change = |at: u64| {
+        let counter = (format!("counter:{}", at % KEYS), Some(round * STEPS + at / KEYS));
+        let delete = at.is_multiple_of(2).then(|| (format!("round:{}:{at}", round - 1), None));
+        [counter, (format!("round:{round}:{at}"), Some(at))].into_iter().chain(delete)
+    };
+    (0..KEYS * STEPS).flat_map(change).collect()
+}
+
+/// The state of all keys that these rounds change.
+pub fn result(rounds: impl Iterator<Item = u64>) -> BTreeMap<String, Option<u64>> {
+    let mut state = BTreeMap::new();
+    state.extend(rounds.flat_map(changes));
+    state
+}
+
+/// The command of memcached for a change.
+pub fn command(key: &str, value: Option<u64>) -> String {
+    value.map_or(format!("md {key}"), |value| format!("ms {key} 8\r\n{value:08}"))
+}
+
+/// Writes a round on a new thread. Repeats each command until the server has confirmed it.
+pub fn write(port: u16, round: u64, command: fn(&str, Option<u64>) -> String) -> JoinHandle<()> {
+    let mut connection = None;
+    let mut ask = move |request: &str| -> io::Result<String> {
+        let stream =
+            connection.take().map_or_else(|| TcpStream::connect(("127.0.0.1", port)), Ok)?;
+        let mut reply = String::new();
+        stream.set_read_timeout(Some(DEADLINE))?;
+        (&stream).write_all(format!("{request}\r\n").as_bytes())?;
+        BufReader::new(&stream).read_line(&mut reply)?;
+        connection = Some(stream);
+        Ok(reply)
+    };
+    let is_confirmed = |reply: String| matches!(reply.trim(), "HD" | "NF" | "+OK" | ":0" | ":1");
+    std::thread::spawn(move || {
+        for (key, value) in changes(round) {
+            wait_for("a write", || ask(&command(&key, value)).is_ok_and(is_confirmed));
+            std::thread::sleep(millis(1) / 4);
+        }
+    })
+}
+
+/// Waits until a cache has the result of the last three rounds. No value may decrease meanwhile.
+#[track_caller]
+pub fn expect(client: &mut Client, round: u64) {
+    let first = round.saturating_sub(2).max(1);
+    let (mut highest, expected) = (result(first..round), result(first..=round));
+    wait_for("all changes of a round", || {
+        let mut is_complete = true;
+        for ((key, wanted), value) in expected.iter().zip(client.get_all(expected.keys().cloned()))
+        {
+            let value = value.map(|value| value.parse().unwrap());
+            let before = value.and_then(|_| highest.insert(key.clone(), value));
+            assert!(before.is_none_or(|old| old.is_some() && old <= value), "{key} went back");
+            is_complete &= value == *wanted;
+        }
+        is_complete
+    });
+}
+
+/// One group of three nodes that loses no acknowledged write.
+pub struct SafeCluster(pub Vec<Node>);
+
+impl SafeCluster {
+    pub fn start(folder: &Folder) -> Self {
+        let flags = "--replicas 2 --min-replicas 1 --replication-mode semi-sync";
+        Self(Node::cluster(folder, &flags.split(' ').collect::<Vec<_>>()))
+    }
+
+    pub fn as_source(&self) -> String {
+        let nodes: Vec<_> = self.0.iter().map(Node::link_address).collect();
+        format!("from = {{ type = 'cache', nodes = {nodes:?}, secret_file = 'secret' }}")
+    }
+
+    /// Waits until all nodes know that both replicas are in sync, and returns the primary's index.
+    pub fn settle(&self) -> usize {
+        let mut primary = None;
+        wait_for("replicas in sync", || {
+            self.0.iter().all(|node| {
+                let status = node.control(&["--json", "cluster", "status"]);
+                let status: Value = serde_json::from_str(&status).unwrap_or_default();
+                let group = &status["groups"][0];
+                primary = self.0.iter().position(|node| group["primary"] == node.link_address());
+                group["in_sync"] == 2
+                    && group["is_served"] == true
+                    && status["this_node"].is_string()
+            })
+        });
+        primary.unwrap()
+    }
+}
