@@ -4,6 +4,7 @@
 pub mod absent_peers;
 pub mod import;
 pub mod in_sync;
+mod link_info;
 pub mod sources;
 pub mod watermarks;
 
@@ -14,7 +15,8 @@ use std::time::Duration;
 
 use ringcache_engine::{CopyMark, Version};
 
-use crate::counters::{ReceiverCounters, SenderCounters, Totals};
+pub use self::link_info::LinkInfo;
+use crate::counters::Totals;
 use crate::guarantee::{AckMode, Guarantee};
 use crate::history::Progress;
 use crate::history::{Histories, HistoryId, OnNewHistory, ReplicationState};
@@ -123,56 +125,6 @@ pub enum LinkEnd {
         /// The shard of the other primary.
         shard: u16,
     },
-}
-
-/// A link in the output of `ringctl status`.
-#[derive(Clone)]
-pub enum LinkInfo {
-    /// This node sends to a replica or peer.
-    Sender {
-        /// ID of the other node.
-        node: u128,
-        /// Its address.
-        address: String,
-        /// The shard of this node.
-        shard: u16,
-        /// The counters of the link.
-        counters: Arc<SenderCounters>,
-    },
-    /// This node sends to a program that is not a replica.
-    Subscriber {
-        /// Its address.
-        address: String,
-        /// The shard of this node.
-        shard: u16,
-        /// The counters of the link.
-        counters: Arc<SenderCounters>,
-    },
-    /// This node receives from a primary or peer.
-    Receiver {
-        /// ID of the other node.
-        node: u128,
-        /// Its address.
-        address: String,
-        /// Its `--node-number`.
-        number: u8,
-        /// The shard of the other node.
-        shard: u16,
-        /// The number of shards of the other node.
-        shards: u16,
-        /// The counters of the link.
-        counters: Arc<ReceiverCounters>,
-    },
-}
-
-impl LinkInfo {
-    fn add_to(&self, totals: &mut Totals) {
-        match self {
-            LinkInfo::Sender { counters, .. } => totals.add_sender(counters),
-            LinkInfo::Receiver { counters, .. } => totals.add_receiver(counters),
-            LinkInfo::Subscriber { .. } => {}
-        }
-    }
 }
 
 /// The replication state of this node.
