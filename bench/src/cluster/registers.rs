@@ -14,6 +14,9 @@
 //!
 //! If no two values contradict each other, no longer cycle of values does.
 
+#[cfg(feature = "porcupine")]
+mod porcupine;
+
 use std::collections::{BTreeMap, HashSet};
 
 /// An operation on a key.
@@ -59,8 +62,24 @@ pub fn find_contradiction(operations: &[RegisterOperation]) -> Option<String> {
         .filter(|operation| operation.action == Action::WriteInDoubt)
         .map(|operation| operation.value)
         .collect();
+    let certain: Vec<_> = operations
+        .iter()
+        .filter(|operation| !in_doubt.contains(&operation.value))
+        .copied()
+        .collect();
+    let contradiction = compare_values(&certain);
+    #[cfg(feature = "porcupine")]
+    assert_eq!(
+        porcupine::is_linearizable(&certain),
+        contradiction.is_none(),
+        "the checkers disagree about {certain:?}"
+    );
+    contradiction
+}
+
+fn compare_values(operations: &[RegisterOperation]) -> Option<String> {
     let mut blocks = BTreeMap::<u64, Block>::new();
-    for operation in operations.iter().filter(|operation| !in_doubt.contains(&operation.value)) {
+    for operation in operations {
         blocks.entry(operation.value).or_insert(Block::EMPTY).add(operation);
     }
     for (value, block) in &blocks {
