@@ -118,6 +118,23 @@ impl SlotCursor {
         });
     }
 
+    /// Adds the bytes of the records in the next 4,096 buckets to `sizes`, which has an entry for
+    /// each of the sorted `slots`. Includes expired records that still take memory. Records of
+    /// other slots are not read.
+    pub fn measure(&mut self, shard: &Shard, slots: &[Slot], sizes: &mut [u64]) {
+        let find = |slot| slots.binary_search(&slot).ok();
+        self.walk_some(
+            shard,
+            |slot| find(slot).is_some(),
+            |view| {
+                if let Some(at) = find(view.hash().slot()) {
+                    sizes[at] += view.total() as u64;
+                }
+                true
+            },
+        );
+    }
+
     /// Visits one home bucket after another until `visit` returns false.
     pub(crate) fn walk(&mut self, shard: &Shard, visit: impl FnMut(RecordView<'_>) -> bool) {
         self.walk_some(shard, |_| true, visit);

@@ -22,6 +22,7 @@
 
 mod backup;
 mod cluster;
+mod hot;
 pub mod keys;
 pub mod local_node;
 pub mod members;
@@ -262,7 +263,9 @@ fn execute(
         }
         AdminRequest::Restore { paths, salvage } => backup::restore(context, sink, &paths, salvage),
         AdminRequest::Watch { millis } => watch(context, sink, millis),
-        AdminRequest::Hot { limit } => Ok(json!(context.node.traffic.hottest(limit))),
+        AdminRequest::Hot { limit } => {
+            Ok(json!(hot::report(&context.node.traffic, &context.tasks, limit)?))
+        }
         AdminRequest::Report { seconds, hot } => {
             Ok(monitor::report(context, seconds, hot).encode().into())
         }

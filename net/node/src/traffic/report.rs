@@ -55,6 +55,8 @@ pub struct HotEntry {
     pub bytes_per_second: f64,
     /// Standard error of the requests, as a fraction of them. 0 if every request was sampled.
     pub relative_error: f64,
+    /// For a slot, if it was measured: the size of its records.
+    pub memory_bytes: Option<u64>,
 }
 
 /// Sums of samples, per second.
@@ -127,6 +129,7 @@ fn rank<K: Ord>(
             writes_per_second: rates.writes,
             bytes_per_second: rates.bytes,
             relative_error: rates.relative_error(),
+            memory_bytes: None,
         }
     };
     let mut top = |measure: fn(&Rates) -> f64| {

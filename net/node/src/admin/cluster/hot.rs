@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{cluster, snapshot};
 use crate::admin::members::MemberConnection;
 use crate::admin::messages::AdminRequest;
-use crate::admin::{AdminContext, Failure};
+use crate::admin::{AdminContext, Failure, hot};
 use crate::cluster::status;
 use crate::traffic::{HotEntry, HotRanking, HotReport};
 
@@ -47,7 +47,7 @@ pub fn hot(context: &AdminContext) -> Result<Value, Failure> {
 
 fn ask(context: &AdminContext, node: &str, own: Option<&str>) -> Result<HotReport, Failure> {
     if Some(node) == own {
-        return Ok(context.node.traffic.hottest(LIMIT));
+        return Ok(hot::report(&context.node.traffic, &context.tasks, LIMIT)?);
     }
     let mut connection = MemberConnection::open(context, node, REPLY_TIME_MAX)?;
     let report = connection.ask(&AdminRequest::Hot { limit: LIMIT })?;
@@ -86,6 +86,7 @@ fn ranking(
             "node": node,
             "requests_per_second": rate.requests,
             "bytes_per_second": rate.bytes,
+            "memory_bytes": entry.memory_bytes,
             "percent": (1000.0 * share).round() / 10.0,
             "is_too_hot": rate.cost() >= RequestRate::BUSY_COST && share * reports.len() as f64 > 1.0,
         })

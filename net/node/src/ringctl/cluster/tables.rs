@@ -127,13 +127,22 @@ fn hot(hot: &Value) -> Vec<String> {
         items(&hot[list]).map(move |item| {
             let [name, node, requests, percent] = [name, "node", "requests_per_second", "percent"]
                 .map(|name: &str| text(&item[name]));
-            [name, node, requests, megabytes(&item["bytes_per_second"]), percent]
+            let memory =
+                item["memory_bytes"].as_u64().map(|bytes| bytes.div_ceil(1000).to_string());
+            [
+                name,
+                node,
+                requests,
+                megabytes(&item["bytes_per_second"]),
+                percent,
+                memory.unwrap_or_default(),
+            ]
         })
     };
-    let titles = |first| [first, "NODE", "REQUESTS/S", "MB/S", "% OF ALL LOAD"];
+    let titles = |first, last| [first, "NODE", "REQUESTS/S", "MB/S", "% OF ALL LOAD", last];
     let mut paragraphs = vec![
-        columns(titles("SLOT"), rows("slots", "slot")),
-        columns(titles("KEY"), rows("keys", "key")),
+        columns(titles("SLOT", "MEMORY KB"), rows("slots", "slot")),
+        columns(titles("KEY", ""), rows("keys", "key")),
     ];
     if paragraphs.iter().all(String::is_empty) {
         paragraphs.push("No key stands out at the moment.".to_owned());
