@@ -1,0 +1,162 @@
+//! Explores every schedule of two small models of docs/cluster.md, and then finds each of the
+//! seeded mistakes. It takes about a minute:
+//!
+//! ```text
+//! cargo run --release --manifest-path tests/model/Cargo.toml
+//! ```
+//!
+//! When a rule changes, add an action, a scenario, and a mistake that breaks the rule.
+
+mod basics;
+mod cluster;
+mod register;
+
+use std::time::Instant;
+
+use stateright::{Checker, HasDiscoveries, Model};
+
+use basics::Mistake::*;
+use cluster::state::Left;
+use cluster::{Cluster, count_stuck};
+use register::Register;
+
+/// Explores until a property fails or all states are visited. Returns whether one failed.
+macro_rules! fails {
+    ($name:expr, $model:expr) => {{
+        let began = Instant::now();
+        let checker = $model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+        println!(
+            "{}: {} states, {:.1} s",
+            $name,
+            checker.unique_state_count(),
+            began.elapsed().as_secs_f32()
+        );
+        let found = checker.discoveries();
+        found.iter().for_each(|(what, path)| {
+            println!("    violated: {what}: {:?}", path.clone().into_actions())
+        });
+        !found.is_empty()
+    }};
+}
+
+fn main() {
+    check_cluster();
+    check_register();
+}
+
+fn scenarios() -> [(&'static str, Cluster); 14] {
+    let world =
+        |[writes, moves, switches, crashes, suspicions, drops]: [u8; 6], absent, faulty| Cluster {
+            left: Left { writes, moves, switches, crashes, suspicions, drops, ..Left::default() },
+            absent,
+            faulty,
+            delete: 2,
+            leases: true,
+            mistake: Nothing,
+        };
+    let mut with_removal = world([1, 0, 0, 1, 0, 1], 0b11100, 0b00001);
+    with_removal.left.removals = 1;
+    let mut with_restart = world([2, 1, 0, 1, 0, 0], 0b00110, 0b01000);
+    with_restart.left.restarts = 1;
+    [
+        ("move, source primary crashes", world([2, 1, 0, 1, 0, 0], 0b00100, 0b00001)),
+        ("move, target primary crashes", world([2, 1, 0, 1, 0, 0], 0b00100, 0b01000)),
+        ("move, both primaries crash", world([2, 1, 0, 2, 0, 0], 0b00100, 0b01001)),
+        ("move, replicas crash or are dropped", world([2, 1, 0, 1, 0, 1], 0b00100, 0b10010)),
+        ("move, source primary is suspected", world([1, 1, 0, 0, 1, 0], 0b10100, 0b00001)),
+        ("move, target primary is suspected", world([1, 1, 0, 0, 1, 0], 0b00110, 0b01000)),
+        (
+            "move there and back, source primary crashes",
+            world([2, 2, 0, 1, 0, 0], 0b10100, 0b00001),
+        ),
+        ("move, the whole source group crashes", world([2, 1, 0, 2, 0, 0], 0b10100, 0b00011)),
+        (
+            "planned changes of the primary, with crashes",
+            world([2, 0, 1, 1, 0, 0], 0b11000, 0b00011),
+        ),
+        (
+            "a suspected primary returns, another crashes",
+            world([2, 0, 0, 1, 1, 0], 0b11100, 0b00011),
+        ),
+        (
+            "an in-sync set changes, then the primary crashes",
+            world([2, 0, 0, 1, 0, 1], 0b11100, 0b00001),
+        ),
+        ("two replicas: suspicion, drop, crash", world([2, 0, 0, 2, 0, 1], 0b11000, 0b00011)),
+        ("a replica leaves its group and returns", with_removal),
+        ("move, the copy begins again", with_restart),
+    ]
+}
+
+fn check_cluster() {
+    let scenarios = scenarios();
+    scenarios
+        .iter()
+        .for_each(|(name, world)| assert!(!fails!(name, *world), "the protocol is unsafe"));
+    for (name, world) in [4, 5, 8, 9].map(|at| scenarios[at]) {
+        let world = Cluster { leases: false, ..world };
+        assert!(!fails!(format!("{name}, without leases"), world), "the protocol is unsafe");
+    }
+    assert!(
+        scenarios[..4].iter().all(|(_, world)| count_stuck(world) == 0),
+        "a hand-over or a failover never ends"
+    );
+    for (mistake, scenario) in [
+        (CommitIgnoresTerms, 3),
+        (CommitIgnoresNumber, 6),
+        (SourceResumesByItself, 0),
+        (PromotesBeforeLeaseEnds, 9),
+        (LeaseIgnoresTerm, 9),
+        (ImportClearsNothing, 6),
+        (ImportClearsPrimaryOnly, 6),
+        (WaitsForRecordedReplicasOnly, 10),
+        (ReportIgnoresTerm, 10),
+        (CopiesIntoInSyncReplica, 11),
+        (AnswersAfterDemotion, 9),
+        (AddsBeforeWaiting, 10),
+        (RemovalKeepsTerm, 12),
+        (RestartsAfterReady, 13),
+        (RestartKeepsRecords, 13),
+    ] {
+        assert!(
+            fails!(
+                format!("seeded mistake {mistake:?}"),
+                Cluster { mistake, ..scenarios[scenario].1 }
+            ),
+            "not found"
+        );
+    }
+    assert!(count_stuck(&Cluster { mistake: NeverCancels, ..scenarios[0].1 }) > 0, "not found");
+}
+
+fn check_register() {
+    let register = |epochs, ballots, voters| Register { epochs, ballots, voters, mistake: Nothing };
+    let registers = [
+        ("register, one voter is replaced", register(2, 3, [0b0111, 0b1011])),
+        ("register, one voter is replaced, three epochs", register(3, 2, [0b0111, 0b1011])),
+        ("register, three voters", register(2, 3, [0b0111, 0b0111])),
+        ("register, one voter becomes three", register(3, 3, [0b0001, 0b0111])),
+        ("register, three voters become one", register(2, 3, [0b0111, 0b0001])),
+        ("register, the only voter is replaced", register(3, 4, [0b0001, 0b0010])),
+    ];
+    registers
+        .iter()
+        .for_each(|(name, register)| assert!(!fails!(name, *register), "the register is unsafe"));
+    for mistake in [
+        VoterForgetsPromise,
+        VoterForgetsRecord,
+        ReusesBallot,
+        IgnoresAcceptedRecord,
+        TrustsAcceptedRecord,
+        NewVotersDecide,
+        KeepsBallotForNewVoters,
+        AnswersFromCommittedRecord,
+        IgnoresVotersTerm,
+        ConfigurationsMixed,
+    ] {
+        assert!(
+            fails!(format!("seeded mistake {mistake:?}"), Register { mistake, ..registers[0].1 }),
+            "not found"
+        );
+    }
+}
