@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Duration;
 
 /// A proxy that forwards connections until the process ends.
 pub struct Proxy {
@@ -19,6 +20,8 @@ struct State {
     streams: Mutex<Vec<TcpStream>>,
     /// A bit is flipped about once in this number of bytes; 0: never.
     damage_every: AtomicU64,
+    /// Of each connection; 0: no limit.
+    bytes_per_second: AtomicU64,
     flips: AtomicU64,
     /// Whether all connections are refused.
     is_apart: AtomicBool,
@@ -74,6 +77,11 @@ impl Proxy {
         self.state.damage_every.store(bytes, Ordering::Relaxed);
     }
 
+    /// Limits the speed of each connection.
+    pub fn limit(&self, bytes_per_second: u64) {
+        self.state.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+    }
+
     /// Number of flipped bits so far.
     pub fn flips(&self) -> u64 {
         self.state.flips.load(Ordering::Relaxed)
@@ -96,6 +104,10 @@ fn forward(from: &TcpStream, to: &TcpStream, state: &Arc<State>) {
                 let bit = (seed >> 20) as usize % (count * 8);
                 buffer[bit / 8] ^= 1 << (bit % 8);
                 state.flips.fetch_add(1, Ordering::Relaxed);
+            }
+            let rate = state.bytes_per_second.load(Ordering::Relaxed);
+            if let Some(micros) = (count as u64 * 1_000_000).checked_div(rate) {
+                thread::sleep(Duration::from_micros(micros));
             }
             if to.write_all(&buffer[..count]).is_err() {
                 break;

@@ -1,11 +1,12 @@
 //! `ringctl cluster move`, `drain`, `cancel` and `hot`, and balancing by load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
 use crate::admin::text;
-use crate::cluster::{Nodes, status};
+use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
 use crate::interference::Proxy;
 use crate::moves::{Client, await_records, fill, is_balanced, read_filled};
 
@@ -44,6 +45,19 @@ impl Nodes {
             status["handovers"][0]["received_bytes"].as_u64() >= Some(bytes)
         });
     }
+}
+
+/// Two nodes. The second one has all slots, and the first one reaches it through the proxy.
+fn source_behind_proxy() -> (Nodes, Proxy) {
+    let mut nodes = Nodes::new(2, &["-t", "2", "-m", "64"]);
+    let way = Proxy::start(nodes.ports[1]);
+    let source = format!("127.0.0.1:{}", way.port());
+    nodes.form_first(1);
+    nodes.flags.extend(["--advertise".to_owned(), source.clone()]);
+    nodes.start_with(1, &nodes.list(1));
+    nodes.await_that("the new node has a group", |status| status["groups"][1].is_object());
+    nodes.json(&format!("move 0-16383 {source}"));
+    (nodes, way)
 }
 
 #[test]
@@ -120,14 +134,7 @@ fn a_small_node_gets_only_what_fits() {
 /// Goal: a copy survives broken connections and a new limit, and misses no change meanwhile.
 #[test]
 fn an_interrupted_move_resumes() {
-    let mut nodes = Nodes::new(2, &["-t", "2", "-m", "64"]);
-    let way = Proxy::start(nodes.ports[1]);
-    let source = format!("127.0.0.1:{}", way.port());
-    nodes.form_first(1);
-    nodes.flags.extend(["--advertise".to_owned(), source.clone()]);
-    nodes.start_with(1, &nodes.list(1));
-    nodes.await_that("the new node has a group", |status| status["groups"][1].is_object());
-    nodes.json(&format!("move 0-16383 {source}"));
+    let (nodes, way) = source_behind_proxy();
     nodes.fill_megabytes(20);
     let client = Client::start(nodes.node(1).server.connect(), 'a');
     std::thread::scope(|scope| {
@@ -148,6 +155,47 @@ fn an_interrupted_move_resumes() {
         2,
         "one per shard"
     );
+}
+
+#[test]
+fn a_move_ends_although_writes_are_faster_than_its_link() {
+    let (nodes, way) = source_behind_proxy();
+    nodes.fill_megabytes(1);
+    way.limit(2_000_000);
+    let (mut connection, value) = (nodes.node(1).server.connect(), "x".repeat(10_000));
+    let (deadline, mut rounds) = (Instant::now() + CHANGE_TIMEOUT, 0);
+    let mut stored = [0; 100];
+    std::thread::scope(|scope| {
+        let moving = scope.spawn(|| nodes.json(&format!("move 0-16383 {}", nodes.address(0))));
+        while !moving.is_finished() {
+            assert!(Instant::now() < deadline, "the move never ends");
+            rounds += 1;
+            for (key, round) in stored.iter_mut().enumerate() {
+                if connection.ask(&format!("ms large{key} 10000 F{rounds}\r\n{value}")) == "HD" {
+                    *round = rounds;
+                }
+            }
+        }
+    });
+    for (key, round) in stored.into_iter().enumerate() {
+        let reply = connection.ask(&format!("mg large{key} f"));
+        let found = reply.strip_prefix("HD f").and_then(|flags| flags.parse().ok());
+        assert!(found >= Some(round), "{key} was stored in round {round}: {reply}");
+    }
+}
+
+/// Goal: a flush also removes the copies on a node that has no slots yet, and so gets no flush.
+#[test]
+fn a_flush_removes_records_that_were_already_copied() {
+    let (nodes, _way) = source_behind_proxy();
+    nodes.fill_megabytes(20);
+    let mut connection = nodes.node(1).server.connect();
+    std::thread::scope(|scope| {
+        scope.spawn(|| nodes.json(&format!("move 0-16383 {} --move-rate 1", nodes.address(0))));
+        nodes.await_received(500_000);
+        assert_eq!(connection.ask("flush_all"), "OK");
+    });
+    (0..2_000).for_each(|key| assert_eq!(connection.ask(&format!("mg large{key}")), "EN"));
 }
 
 /// Goal: of two hot keys on one node, one moves away. Each is still too much for a third of the

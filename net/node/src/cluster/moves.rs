@@ -13,12 +13,13 @@
 //! ```
 //!
 //! - `import`: the target; `copy` is its part until the source is fenced.
-//! - `export`: the source.
+//! - `export`: the source; `backpressure` slows its clients down if the target cannot catch up.
 //! - `protocol`: the messages between the two.
 //!
 //! The topology decides everything: the hand-over can be cancelled at any time before it is
 //! committed, and then the source serves the slots again.
 
+mod backpressure;
 mod copy;
 mod export;
 mod import;

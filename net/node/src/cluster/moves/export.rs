@@ -1,12 +1,12 @@
 //! The source of a hand-over. It sends nothing itself: the target follows its shards over links.
 
 use std::io::{self, Read, Write};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::{ClusterNode, HandoverToken, NodeId, SlotRange, Transfer, timing};
 
 use super::MoveContext;
+use super::backpressure::Backpressure;
 use super::protocol::{MoveReply, MoveRequest};
 use crate::cluster::ClusterStopped;
 
@@ -17,11 +17,6 @@ const LAG_MAX: Duration = Duration::from_millis(2);
 const LAG_SHARE: u32 = 50;
 /// Highest limit: clients wait for about as long.
 const LAG_MOST: Duration = Duration::from_millis(50);
-/// A target that has waited for this time may receive writes faster than it can store them. Then
-/// the source interrupts the slots again and again, until the target is close enough.
-const HOLD_AFTER: Duration = Duration::from_secs(1);
-/// Longest interruption. It grows like the limit above.
-const HOLD_MOST: Duration = Duration::from_millis(100);
 
 /// Answers the requests of the primary `target` until it disconnects.
 pub fn export(
@@ -29,14 +24,15 @@ pub fn export(
     target: NodeId,
     context: &MoveContext,
 ) -> io::Result<()> {
-    let mut waits_since = None;
+    let mut backpressure = None;
     while let Some(request) = MoveRequest::read(stream)? {
         let reply = match request {
             MoveRequest::Begin(token) => context.begin(token),
-            MoveRequest::Fence(token) => {
-                let waited = waits_since.get_or_insert_with(Instant::now).elapsed();
-                context.fence_if_near(token, target, waited)
-            }
+            MoveRequest::Fence(token) => context.fence_if_near(
+                token,
+                target,
+                backpressure.get_or_insert_with(Backpressure::new),
+            ),
         };
         reply.map_err(io::Error::other)?.write(stream)?;
     }
@@ -72,18 +68,14 @@ impl MoveContext {
         &self,
         token: HandoverToken,
         target: NodeId,
-        waited: Duration,
+        backpressure: &mut Backpressure,
     ) -> Result<MoveReply, ClusterStopped> {
         let Some((slots, owned)) = self.cluster.call(move |node, _| outgoing(node, token))? else {
             return Ok(MoveReply::Unknown);
         };
-        let most = LAG_MAX.max(waited / LAG_SHARE).min(LAG_MOST);
+        let most = LAG_MAX.max(backpressure.waited() / LAG_SHARE).min(LAG_MOST);
         if !self.followers().is_near(target, self.tasks.workers(), most) {
-            if waited >= HOLD_AFTER {
-                self.cluster.hold(Some(slots))?;
-                thread::sleep((waited / LAG_SHARE).min(HOLD_MOST));
-                self.cluster.hold(None)?;
-            }
+            backpressure.renew(self, slots);
             return self.serving(slots, owned);
         }
         if !self.cluster.call(move |node, now| node.fence(token, now))? {

@@ -1,0 +1,86 @@
+//! Slows down clients that write to moving slots faster than the target can receive.
+//!
+//! The source pauses the slots again and again, each time for longer, until the target has caught
+//! up. A thread times the pauses, because the target's requests are late on a congested link.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ringcache_cluster::SlotRange;
+
+use super::MoveContext;
+use crate::channel::{self, Receiver, RecvTimeoutError, Sender};
+use crate::cluster::ClusterStopped;
+use crate::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
+
+/// Pauses begin when the target has waited for this time.
+const BEGIN_AFTER: Duration = Duration::from_secs(1);
+/// They end when the target has been silent for this time.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// A pause lasts this share of the time that the target has waited.
+const PAUSE_SHARE: u32 = 25;
+/// A request that waits for two pauses does not fail.
+const PAUSE_MAX: Duration = FORWARD_TIME_MAX.checked_div(3).expect("not zero");
+/// Time between two pauses, in which other nodes repeat their commands.
+const SERVING_TIME: Duration = FORWARD_RETRY_PAUSE.saturating_mul(3);
+
+/// The pauses for one target. Dropping this ends them.
+pub(super) struct Backpressure {
+    waits_since: Instant,
+    /// To the thread, if it was started.
+    renewals: Option<Sender<()>>,
+}
+
+impl Backpressure {
+    /// Call this when the target first asks for a fence.
+    pub fn new() -> Self {
+        Self { waits_since: Instant::now(), renewals: None }
+    }
+
+    /// How long the target has waited for the fence.
+    pub fn waited(&self) -> Duration {
+        self.waits_since.elapsed()
+    }
+
+    /// Begins or continues the pauses, because the target is still too far behind.
+    pub fn renew(&mut self, context: &MoveContext, slots: SlotRange) {
+        let is_running = self.renewals.as_ref().is_some_and(|renewals| renewals.send(()).is_ok());
+        if is_running || self.waited() < BEGIN_AFTER {
+            return;
+        }
+        let (context, since) = (context.clone(), self.waits_since);
+        let (renewals, received) = channel::unbounded();
+        let run = move || {
+            // Fails only if the node stops.
+            let _ = pause_repeatedly(&context, slots, since, &received);
+        };
+        // If no thread can be started, the next request tries again.
+        let started = thread::Builder::new().name("backpressure".to_owned()).spawn(run);
+        self.renewals = started.is_ok().then_some(renewals);
+    }
+}
+
+fn pause_repeatedly(
+    context: &MoveContext,
+    slots: SlotRange,
+    since: Instant,
+    renewals: &Receiver<()>,
+) -> Result<(), ClusterStopped> {
+    let mut renewed = Instant::now();
+    while renewed.elapsed() < SILENCE_MAX {
+        context.cluster.hold(Some(slots))?;
+        let end = Instant::now() + (since.elapsed() / PAUSE_SHARE).min(PAUSE_MAX);
+        while let Some(left) = end.checked_duration_since(Instant::now()) {
+            match renewals.recv_timeout(left) {
+                Ok(()) => renewed = Instant::now(),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return context.cluster.hold(None),
+            }
+        }
+        context.cluster.hold(None)?;
+        // On a busy machine, a worker could otherwise miss the time between two pauses.
+        context.tasks.run_on_all(|_| ())?;
+        thread::sleep(SERVING_TIME);
+    }
+    Ok(())
+}
