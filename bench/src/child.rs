@@ -122,7 +122,7 @@ impl Server {
     }
 
     /// Sends a signal and waits until the process exits, which must be with success.
-    pub fn end_by(mut self, signal: Signal) -> Result<(), BenchError> {
+    pub fn stop_with(mut self, signal: Signal) -> Result<(), BenchError> {
         self.signal(signal)?;
         let status =
             self.child.wait().map_err(BenchError::machine("cannot wait for the server"))?;

@@ -44,7 +44,7 @@ pub struct WarmArgs {
     /// Threads of the server after every second restart; by default, as many as before
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
     other_threads: Option<u16>,
-    /// One of this many records is changed between two restarts
+    /// Change one in this many records between restarts
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     change_one_in: u32,
     /// Report as JSON
@@ -68,7 +68,7 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
     let keys =
         (args.gib * f64::from(1 << 30) / (RECORD_BYTES + f64::from(args.value_bytes))) as u32;
     if keys == 0 {
-        return Err(BenchError::Usage("no record is that large".to_string()));
+        return Err(BenchError::Usage("--gib is too small for a single record".to_string()));
     }
     let file = MemoryFile(args.directory.join(format!("ringbench-warm-{}", std::process::id())));
     let mut model =
@@ -80,7 +80,7 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
     for number in 0..args.cycles {
         model.change(&mut Client::connect(server.target())?, args.change_one_in, &mut random)?;
         let stopping = Instant::now();
-        server.end_by(Signal::USR1)?;
+        server.stop_with(Signal::USR1)?;
         let stop = stopping.elapsed();
         let threads = args.other_threads.filter(|_| number % 2 == 0).unwrap_or(args.threads);
         let (next, start) = start(args, &file, threads)?;
@@ -146,7 +146,7 @@ fn start(
 ) -> Result<(Server, Duration), BenchError> {
     let own = std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
     let path = args.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
-    let megabytes = ((args.gib * ROOM * 1024.0).ceil() as u64).max(64).to_string();
+    let megabytes = ((args.gib * MEMORY_HEADROOM * 1024.0).ceil() as u64).max(64).to_string();
     let (threads, file) = (threads.to_string(), file.0.display().to_string());
     let arguments =
         ["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &megabytes, "-e", &file];
@@ -186,7 +186,7 @@ impl Model {
         keys.chunks(BATCH_KEYS).try_for_each(|keys| self.apply(client, keys, |_| false))
     }
 
-    /// Overwrites, deletes or stores again one key in `one_in`.
+    /// Overwrites, deletes or recreates one key in `one_in`.
     fn change(
         &mut self,
         client: &mut Client,
@@ -199,7 +199,7 @@ impl Model {
             let mut keys: Vec<u32> = (0..BATCH_KEYS).map(|_| random.below(count)).collect();
             keys.sort_unstable();
             keys.dedup();
-            self.apply(client, &keys, |key| key % 4 == random_bit(key, one_in))?;
+            self.apply(client, &keys, |key| key % 4 == deleted_index(key, one_in))?;
         }
         Ok(())
     }
@@ -264,8 +264,8 @@ impl Model {
     }
 }
 
-/// Which of four adjacent keys is deleted. It differs between the groups.
-fn random_bit(key: u32, salt: u32) -> u32 {
+/// Which of four adjacent keys is deleted. The choice rotates with each group of four.
+fn deleted_index(key: u32, salt: u32) -> u32 {
     (key / 4 + salt) % 4
 }
 
@@ -284,6 +284,6 @@ const KEY_BYTES: usize = 20;
 const RECORD_BYTES: f64 = 28.0 + KEY_BYTES as f64;
 /// Ratio of `-m` to the size of the records: room for the index, for dead records, and for open
 /// slabs.
-const ROOM: f64 = 1.5;
+const MEMORY_HEADROOM: f64 = 1.5;
 const BATCH_KEYS: usize = 1000;
 const KEYS_PER_GET: usize = 100;

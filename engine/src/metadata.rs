@@ -70,7 +70,7 @@ impl Loaded {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoadRefusal {
     /// The metadata has an unknown format.
-    #[error("its metadata has no format that ringcached supports")]
+    #[error("its metadata has an unknown format")]
     Foreign,
     /// The metadata has another format version.
     #[error(
@@ -83,7 +83,7 @@ pub enum LoadRefusal {
         record_format: u32,
     },
     /// The metadata is truncated or corrupted.
-    #[error("its metadata is cut short or corrupted")]
+    #[error("its metadata is truncated or corrupted")]
     Torn,
     /// The metadata belongs to another file, or to another state of this one.
     #[error("its metadata belongs to another memory file")]

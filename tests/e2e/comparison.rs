@@ -115,7 +115,7 @@ fn a_node_without_a_primary_needs_an_address_to_compare() {
     failed(
         &stranger,
         &["--with", &format!("127.0.0.1:{}", stranger.port())],
-        "the other node is this one",
+        "this node connected to itself",
     );
     assert_eq!(stranger.ask("set k 0 0 1\r\nx"), "STORED");
 }

@@ -108,7 +108,7 @@ fn nodes_without_a_valid_certificate_are_refused() {
     // A replica with a certificate of another authority is refused.
     let foreign = stranger.peer_flags("--replication-tls", &authority);
     let foreign = Node::replica_of(of, &flags(&foreign, &[]));
-    await_log(&primary, &["a link is refused", "TLS handshake failed: invalid peer certificate"]);
+    await_log(&primary, &["link refused", "TLS handshake failed: invalid peer certificate"]);
     await_log(&foreign, &["cannot connect", "received fatal alert"]);
     serves(foreign);
 
@@ -123,15 +123,15 @@ fn nodes_without_a_valid_certificate_are_refused() {
     // No certificate at all. This needs a special client, because a node always sends one.
     let mut nameless = authority.client().connect(of);
     assert!(nameless.try_ask("RINGLINK").is_err());
-    await_log(&primary, &["a link is refused", "peer sent no certificates"]);
+    await_log(&primary, &["link refused", "peer sent no certificates"]);
 
     let clear = Node::replica_of(of, &[]);
-    await_log(&primary, &["a link is refused", "the received data is not TLS"]);
+    await_log(&primary, &["link refused", "the received data is not TLS"]);
     await_log(&clear, &["cannot connect", "closed the connection"]);
     serves(clear);
     let clear_primary = Node::primary(&[]);
     let encrypted = Node::replica_of(clear_primary.port(), &flags(&tls, &[]));
-    await_log(&clear_primary, &["a link is refused", "speaks TLS", "--replication-tls-cert"]);
+    await_log(&clear_primary, &["link refused", "speaks TLS", "--replication-tls-cert"]);
     await_log(&encrypted, &["cannot connect", "closed the connection"]);
     serves(encrypted);
 
@@ -149,7 +149,7 @@ fn the_secret_is_required_over_tls_too() {
     let primary = Node::primary(&flags(&tls, &["--replication-secret", &right]));
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
     let refused = Node::replica_of(primary.port(), &flags(&tls, &["--replication-secret", &wrong]));
-    await_log(&refused, &["cannot connect", "does not know the secret"]);
+    await_log(&refused, &["cannot connect", "does not have the same secret"]);
     let good = Node::replica_of(primary.port(), &flags(&tls, &["--replication-secret", &right]));
     await_equal(&primary, &good);
 }
@@ -178,7 +178,7 @@ fn nodes_are_compared_over_tls_from_both_sides() {
     let clear = Node::primary(&[]);
     let output = clear.node.ringctl(&["verify", "--with", &with]);
     assert_eq!(output.status.code(), Some(1));
-    await_log(&replica, &["a link is refused", "the received data is not TLS"]);
+    await_log(&replica, &["link refused", "the received data is not TLS"]);
 }
 
 #[test]

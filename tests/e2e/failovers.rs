@@ -32,7 +32,7 @@ fn invalid_role_commands_change_nothing() {
         ("127.0.0.1", "is not the HOST:PORT"),
         ("127.0.0.1:0", "is not the HOST:PORT"),
         ("127.0.0.1:1", "Connection refused"),
-        (&own, "the other node is this one"),
+        (&own, "this node connected to itself"),
         (&client, "--replication-port"),
         (&taken, "it is a replica itself"),
         (&nothing, "it is empty"),

@@ -151,7 +151,7 @@ fn an_interrupted_move_resumes() {
     await_records(&nodes.running().collect::<Vec<_>>(), 2_000 + ledger.live_keys());
     assert!(nodes.node(0).server.stderr().contains("a move resumes"));
     assert_eq!(
-        nodes.node(1).server.stderr().matches("a full copy begins").count(),
+        nodes.node(1).server.stderr().matches("starting a full copy").count(),
         2,
         "one per shard"
     );

@@ -97,7 +97,7 @@ fn remote_operators_need_a_secret_or_certificate() {
     let guarded = Node::primary(&["--replication-secret", &right]);
     let port = guarded.port();
     let (code, error) = fail(port, &["promote", "--secret", &wrong]);
-    assert!(code == Some(1) && error.contains("does not know the secret"), "{error}");
+    assert!(code == Some(1) && error.contains("does not have the same secret"), "{error}");
     let (code, error) = fail(port, &["promote"]);
     assert!(
         code == Some(1)
@@ -114,10 +114,10 @@ fn remote_operators_need_a_secret_or_certificate() {
         );
     }
     await_that("the log has the reason too", || {
-        open.stderr().contains("a link is refused: commands from")
+        open.stderr().contains("link refused: commands from")
     });
     let (code, error) = fail(open.port(), &["status", "--secret", &right]);
-    assert!(code == Some(1) && error.contains("does not know the secret"), "{error}");
+    assert!(code == Some(1) && error.contains("does not have the same secret"), "{error}");
 
     for arguments in [
         &["status", "--tls-cert", "a"][..],
@@ -197,7 +197,7 @@ fn invalid_remote_requests_get_an_error() {
         };
         let (stream, _) =
             PeerStream::dial(&address, hello, &credentials).expect("the secret is right");
-        stream.set_patience(Some(REPLY_TIMEOUT)).expect("a positive time");
+        stream.set_timeout(Some(REPLY_TIMEOUT)).expect("a positive time");
         stream
     };
     let say = |request: &[u8]| {

@@ -427,11 +427,11 @@ fn invalid_replication_clients_are_refused() {
     }
     let refused = Node::replica_of(port, &["--replication-secret", &wrong]);
     await_that("the log has the reason", || {
-        refused.node.server.stderr().contains("does not know the secret")
+        refused.node.server.stderr().contains("does not have the same secret")
     });
     let without = Node::replica_of(port, &[]);
     await_that("the other log has the reason too", || {
-        without.node.server.stderr().contains("does not know the secret")
+        without.node.server.stderr().contains("does not have the same secret")
     });
     let good = Node::replica_of(port, &["--replication-secret", &right]);
     await_equal(&primary, &good);
@@ -477,7 +477,7 @@ fn a_replica_with_less_memory_evicts_and_reports_it() {
     let mut connection = primary.connect();
     connection.send(sets + "mn\r\n");
     assert_eq!(connection.receive_line(), "MN");
-    await_that("the log reports evictions", || replica.stderr().contains("this replica evicts"));
+    await_that("the log reports evictions", || replica.stderr().contains("replica is evicting"));
     assert_eq!(primary.records().len(), 20_000);
     let kept = replica.records().len();
     assert!((1_000..10_000).contains(&kept), "{kept} records in 8 MiB");

@@ -99,7 +99,7 @@ fn unfinished_handshakes_do_not_block_others() {
     let replicas = primary.connect().stat("stats replication", "replicas");
     assert_eq!(replicas.as_deref(), Some("1"), "a silent connection is not a replica");
     drop((strangers, idle, clients));
-    let refusals = primary.stderr().matches("a link is refused").count();
+    let refusals = primary.stderr().matches("link refused").count();
     assert!(refusals < 40, "{refusals} lines");
 }
 
@@ -130,7 +130,7 @@ fn a_hostile_replica_uses_little_memory() {
         for payload_bytes in [0, 8, 16, 1 << 20] {
             let (mut stream, _) = PeerStream::dial(&address, hello(7), &Credentials::default())
                 .expect("the server accepts connections");
-            stream.set_patience(Some(Duration::from_secs(2))).expect("a positive time");
+            stream.set_timeout(Some(Duration::from_secs(2))).expect("a positive time");
             stream.write_all(&follow()).expect("it is listening");
             let mut bytes = Vec::new();
             // The sequence number is one that the primary expects.
@@ -159,7 +159,7 @@ fn a_hostile_primary_uses_little_memory() {
         let (socket, _) = listener.accept().expect("the replica connects again");
         let (mut stream, _) = PeerStream::accept(socket, hello(7), &Credentials::default())
             .expect("the peer is a node");
-        stream.set_patience(Some(Duration::from_secs(2))).expect("a positive time");
+        stream.set_timeout(Some(Duration::from_secs(2))).expect("a positive time");
         let mut bytes = Vec::new();
         frame::push(&mut bytes, FrameKind::Welcome, 0, 0, &welcome.to_bytes());
         stream.write_all(&bytes).expect("it is listening");

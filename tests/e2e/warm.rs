@@ -217,14 +217,14 @@ type Damage = (&'static str, fn(&MemoryDirectory));
 #[test]
 fn truncated_files_or_metadata_are_refused_with_a_reason() {
     let damage: [Damage; 5] = [
-        ("cut short", |place| {
+        ("truncated", |place| {
             let metadata = fs::read(place.metadata()).expect("the file exists");
             fs::write(place.metadata(), &metadata[..metadata.len() / 2]).expect("writable");
         }),
-        ("no format", |place| {
+        ("unknown format", |place| {
             fs::write(place.metadata(), "nonsense and more of it").expect("writable")
         }),
-        ("no format", |place| fs::write(place.metadata(), "").expect("writable")),
+        ("unknown format", |place| fs::write(place.metadata(), "").expect("writable")),
         ("another memory file", |place| fs::write(place.memory(), "").expect("writable")),
         ("cannot read the metadata", |place| {
             fs::remove_file(place.metadata()).expect("the file exists");

@@ -159,7 +159,7 @@ impl Node {
 
     /// Stops the process in order with SIGTERM, and waits for its end.
     pub fn terminate(&mut self) -> Result<(), BenchError> {
-        self.server.take().map_or(Ok(()), |server| server.end_by(Signal::TERM))
+        self.server.take().map_or(Ok(()), |server| server.stop_with(Signal::TERM))
     }
 
     /// Sends a signal, if the process was not killed before.
@@ -227,7 +227,7 @@ impl NodeLog {
     /// Full copies that the node has started to send, by cause.
     pub fn full_copies(&self) -> BTreeMap<String, u64> {
         let mut causes = BTreeMap::new();
-        for line in self.0.lines().filter(|line| line.contains("a full copy begins")) {
+        for line in self.0.lines().filter(|line| line.contains("starting a full copy")) {
             let cause = line.split('"').nth(1).unwrap_or("unknown");
             *causes.entry(cause.to_string()).or_default() += 1;
         }
@@ -236,7 +236,7 @@ impl NodeLog {
 
     /// Links to replicas that were resumed.
     pub fn resumes(&self) -> u64 {
-        self.0.lines().filter(|line| line.contains("a replica continues: After")).count() as u64
+        self.0.lines().filter(|line| line.contains("replica connected: After")).count() as u64
     }
 
     /// The number of nodes that are down in each topology of the cluster that the node has learned,
@@ -304,8 +304,8 @@ mod tests {
     #[test]
     fn events_are_found_in_the_log() {
         let log = NodeLog(
-            "INFO a replica continues: Copy(New) shard=0\nINFO a full copy begins cause=\"new\"\n\
-             INFO a replica continues: After(Version(7)) shard=1\nINFO a full copy begins cause=\"new\"\n"
+            "INFO replica connected: Copy(New) shard=0\nINFO starting a full copy cause=\"new\"\n\
+             INFO replica connected: After(Version(7)) shard=1\nINFO starting a full copy cause=\"new\"\n"
                 .to_string(),
         );
         assert_eq!((log.full_copies()["new"], log.resumes(), log.panic()), (2, 1, None));

@@ -27,7 +27,7 @@ pub enum Unready {
     NotJoined,
     #[error("the node has no role, and its cluster has not recovered yet")]
     NoRole,
-    #[error("the node may not serve, because most voters do not answer it")]
+    #[error("the node cannot serve: it cannot reach a majority of voters")]
     NoLease,
     #[error("the replica is not in sync")]
     NotInSync,

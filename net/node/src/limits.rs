@@ -49,11 +49,11 @@ pub const RESUME_WORK_MIN: usize = 8 * 1024;
 pub const TURN_WORK_MAX: usize = 512 * 1024;
 /// Connections that a worker accepts in one turn on each listener: about 0.2 ms.
 pub const ACCEPTS_PER_TURN: usize = 16;
-/// A client that transfers fewer bytes than this in `PATIENCE` counts as silent.
+/// A client that transfers fewer bytes than this in `SILENT_SECONDS` counts as silent.
 pub const MOVED_BYTES_MIN: usize = 1024;
 /// How long a client may be silent while others need the memory that it uses, in quarters of a
 /// second.
-pub const PATIENCE: u32 = 4;
+pub const SILENT_SECONDS: u32 = 4;
 /// Connections that are checked for silence in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;
 /// Longest pause between two such checks while memory is short.

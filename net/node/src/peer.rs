@@ -30,7 +30,7 @@ pub mod admission;
 pub mod credentials;
 
 /// An authenticated connection to another node. Reads and writes block for the time that
-/// [`PeerStream::set_patience`] sets.
+/// [`PeerStream::set_timeout`] sets.
 ///
 /// Neither end sends a TLS `close_notify`: all data is in frames or lines, which show if they are
 /// truncated.
@@ -163,7 +163,7 @@ impl PeerStream {
                     .rev()
                     .for_each(|byte| self.received.push_front(byte));
                 self.deadline = None;
-                self.set_patience(None)?;
+                self.set_timeout(None)?;
                 return Ok(other);
             }
         }
@@ -183,11 +183,11 @@ impl PeerStream {
             }
         }
         self.deadline = None;
-        self.set_patience(None)
+        self.set_timeout(None)
     }
 
     /// Sets the timeout of reads and writes; `None`: no timeout.
-    pub fn set_patience(&self, timeout: Option<Duration>) -> io::Result<()> {
+    pub fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.socket.set_read_timeout(timeout)?;
         self.socket.set_write_timeout(timeout)
     }

@@ -57,7 +57,7 @@ pub enum ChannelError {
     #[error("{}", explain(.0))]
     Protocol(#[from] rustls::Error),
     /// There are no keys yet, or they have encrypted as many records as is safe.
-    #[error("no keys to encrypt with")]
+    #[error("TLS keys are missing or exhausted")]
     NoKeys,
     /// A handshake message after the handshake has more fragments than is valid.
     #[error("a handshake message is too long")]

@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{KeyHash, Reader, Shard, ShardId};
-use ringcache_protocol::observe::events::Reason;
+use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::wire::peek;
 use ringcache_uring::driver::{Completion, Driver, Received, UnsupportedMachine};
 use ringcache_uring::wakers::Wakers;
@@ -353,7 +353,7 @@ impl Worker {
             .connection_ids(|c| c.client.idle_seconds(seconds) > limit && c.awaits_request())
         {
             self.local.counters().idle_kicks.add(1);
-            self.close(connection_id, Reason::IdleTimeout);
+            self.close(connection_id, CloseReason::IdleTimeout);
         }
     }
 

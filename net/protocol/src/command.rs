@@ -90,7 +90,7 @@ pub fn run_line<'i>(
 }
 
 /// Encodes the reply to a command that had to wait. `command` is its stored text; see [`Verb`].
-pub fn answer_later(
+pub fn encode_deferred_reply(
     due: &ReadyReply,
     command: &[u8],
     read_context: ReadContext<'_>,
@@ -117,15 +117,17 @@ pub fn answer_later(
         Verb::GetAndTouch { cas } => {
             text::get::answer_touched(command, outcome, cas, read_context, output)
         }
-        Verb::MetaGet => meta::get::answer_later(command, outcome, read_context, output),
-        Verb::MetaSet => meta::set::answer_later(command, outcome, read_context, output),
-        Verb::MetaDelete => meta::delete::answer_later(command, outcome, read_context, output),
-        Verb::MetaArithmetic => {
-            meta::arithmetic::answer_later(command, outcome, read_context, output)
+        Verb::MetaGet => meta::get::encode_deferred_reply(command, outcome, read_context, output),
+        Verb::MetaSet => meta::set::encode_deferred_reply(command, outcome, read_context, output),
+        Verb::MetaDelete => {
+            meta::delete::encode_deferred_reply(command, outcome, read_context, output)
         }
-        Verb::Binary => binary::answer_later(command, outcome, read_context, output),
+        Verb::MetaArithmetic => {
+            meta::arithmetic::encode_deferred_reply(command, outcome, read_context, output)
+        }
+        Verb::Binary => binary::encode_deferred_reply(command, outcome, read_context, output),
         Verb::BinaryGetAndTouch => {
-            binary::touch::answer_later(command, outcome, read_context, output)
+            binary::touch::encode_deferred_reply(command, outcome, read_context, output)
         }
         Verb::BinaryGet => binary::get::answer_deferred(command, read_context, output),
         Verb::Forwarded { .. } => output.push(command),

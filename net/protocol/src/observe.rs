@@ -17,7 +17,7 @@ use ringcache_engine::{Now, Op, Outcome, Status};
 
 use crate::limits::PREFIXES_PER_STEP;
 use crate::options::SessionOptions;
-use events::{Events, Got, WatchEvent};
+use events::{Events, FetchResult, WatchEvent};
 use prefixes::{KnownPrefixes, Prefixes};
 pub use prefixes::{PrefixCounts, PrefixDump};
 use watchers::Watchers;
@@ -193,11 +193,11 @@ impl Observers {
 impl Observer {
     /// Records a read of a key. `counts`: it is a get, not a touch.
     #[cold]
-    pub fn fetched(&self, key: &[u8], got: Got, counts: bool) {
+    pub fn fetched(&self, key: &[u8], got: FetchResult, counts: bool) {
         if counts {
             self.count(key, |prefix| {
                 prefix.gets += 1;
-                prefix.hits += u64::from(matches!(got, Got::Found { .. }));
+                prefix.hits += u64::from(matches!(got, FetchResult::Found { .. }));
             });
         }
         self.note(&WatchEvent::Fetch { key, got, socket: self.socket.load(Ordering::Relaxed) });
@@ -220,8 +220,8 @@ impl Observer {
                     self.note(&WatchEvent::Delete { key, outcome });
                 }
             }
-            Op::Touch { fetches, .. } => self.fetched(key, Got::of(outcome), !fetches),
-            Op::Arithmetic(_) => self.fetched(key, Got::of(outcome), false),
+            Op::Touch { fetches, .. } => self.fetched(key, FetchResult::of(outcome), !fetches),
+            Op::Arithmetic(_) => self.fetched(key, FetchResult::of(outcome), false),
             Op::Vivify { .. } | Op::Flush { .. } => {}
         }
     }

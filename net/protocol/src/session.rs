@@ -153,7 +153,12 @@ impl Session {
     fn answer_due(&mut self, context: &SessionContext<'_>, output: &mut SendBuffer) {
         let read_context = context.read_context();
         while let Some(due) = self.pending_replies.next_ready() {
-            command::answer_later(&due, self.pending_replies.text(&due), read_context, output);
+            command::encode_deferred_reply(
+                &due,
+                self.pending_replies.text(&due),
+                read_context,
+                output,
+            );
             self.pending_replies.pop_ready(output);
         }
     }
@@ -190,7 +195,8 @@ impl Session {
 
     /// Whether all input has been executed and answered, so that the next byte starts a command.
     pub fn is_idle(&self) -> bool {
-        let is_receiving = self.keeps_input() || self.is_within_command() || self.discard_left > 0;
+        let is_receiving =
+            self.has_buffered_input() || self.is_within_command() || self.discard_left > 0;
         !is_receiving && !self.is_streaming() && self.writes_waiting() == 0
     }
 
@@ -204,7 +210,7 @@ impl Session {
         self.stream.as_ref().is_some_and(|stream| stream.is_watch())
     }
 
-    fn keeps_input(&self) -> bool {
+    fn has_buffered_input(&self) -> bool {
         !self.input.is_empty()
     }
 

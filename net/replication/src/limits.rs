@@ -19,8 +19,8 @@ pub const LINK_REWIND_PINGS_MAX: u32 = 8;
 /// Received bytes of a link that may wait to be applied. Above this receiving stops, except for the
 /// rest of a large record.
 pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
-/// Links of moving slots have this fraction of the window. Their receiver serves clients, who would
-/// wait while it buffers megabytes, and at the end they wait for everything in flight.
+/// Links of moving slots have this fraction of the window. A larger one would delay the clients of
+/// the target, and the fence would last longer.
 pub const MOVE_WINDOW_DIVISOR: usize = 8;
 /// Maximum number of replicas of a node.
 pub const REPLICAS_MAX: usize = 64;

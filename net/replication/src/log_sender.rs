@@ -298,7 +298,7 @@ impl LogSender {
 
     fn note_copy(&self, cause: Cause) {
         self.counters.note_copy(cause);
-        tracing::info!(cause = cause.name(), "a full copy begins");
+        tracing::info!(cause = cause.name(), "starting a full copy");
         if self.is_peer && cause == Cause::Forgotten {
             tracing::warn!(
                 "a peer was disconnected for too long: this node no longer has all deletes and evictions \

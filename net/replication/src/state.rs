@@ -298,7 +298,7 @@ impl Replication {
     }
 
     /// Whether a peer follows this node, but this node does not follow it and so lacks its writes.
-    pub fn has_stranger(&self) -> bool {
+    pub fn has_unlisted_peer(&self) -> bool {
         let entries = lock(&self.entries);
         let is_followed = |asked: &u128| {
             entries

@@ -37,7 +37,7 @@ use judge::{Difference, KeyStates, NodeFacts, Verdict, judge, lags};
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// The connection has failed.
-    #[error("the connection to the other node: {0}")]
+    #[error("connection to the other node failed: {0}")]
     Io(#[from] std::io::Error),
     /// The other node has sent an invalid frame.
     #[error("the other node: {0}")]
@@ -58,7 +58,7 @@ pub enum VerifyError {
     #[error("more records differ than can be listed")]
     TooMany,
     /// The other node has worked on one answer for too long.
-    #[error("the other node has not answered a question within {VERIFY_ANSWER_TIME_MAX:?}")]
+    #[error("the other node did not reply within {VERIFY_ANSWER_TIME_MAX:?}")]
     Endless,
     /// The other node has reported an error.
     #[error("error on the other node: {0}")]

@@ -24,7 +24,7 @@ pub struct Introduction {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitReason {
     /// No node answers at this address.
-    #[error("no node answers at {0}")]
+    #[error("no response from {0}")]
     Silent(Address),
     /// The node at this address was started with another list.
     #[error("the node at {0} was started with another --cluster: {list}", list = describe_list(.1))]

@@ -17,7 +17,7 @@ pub enum RecoveryError {
     #[error("this node belongs to no cluster")]
     NoCluster,
     /// The cluster can change without a recovery.
-    #[error("most voters of the cluster answer, so there is nothing to recover")]
+    #[error("a majority of voters is reachable, so there is nothing to recover")]
     HasMajority,
 }
 

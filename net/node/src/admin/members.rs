@@ -38,7 +38,7 @@ impl MemberConnection {
         let dial =
             context.dial_member.as_ref().ok_or_else(|| failure("this node knows no others"))?;
         let stream = dial(address).map_err(failure)?;
-        stream.set_patience(Some(timeout)).map_err(failure)?;
+        stream.set_timeout(Some(timeout)).map_err(failure)?;
         Ok(Self(BufReader::new(stream)))
     }
 
@@ -85,7 +85,7 @@ pub fn answer(mut stream: PeerStream, context: &AdminContext, connections: &Atom
         refuse(&mut stream, "too many nodes are connected");
     } else if context.node.cluster.is_none() {
         refuse(&mut stream, "this node belongs to no cluster");
-    } else if stream.set_patience(Some(Duration::from_secs(ADMIN_IDLE_SECONDS))).is_ok() {
+    } else if stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS))).is_ok() {
         // The other node has disconnected, so nobody needs the error.
         let _ = serve(&mut stream, Origin::Member, context);
     }

@@ -260,7 +260,7 @@ impl Operator {
         let mut result = describe_report(&report);
         result["with"] = address.into();
         result["seconds"] = begun.elapsed().as_secs_f64().into();
-        tracing::info!(%result, "compared");
+        tracing::info!(%result, "verification finished");
         Ok(result)
     }
 }

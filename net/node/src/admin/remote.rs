@@ -35,7 +35,7 @@ pub fn admit(
     } else {
         return Ok(());
     };
-    stream.set_patience(Some(LINK_GREETING_TIME))?;
+    stream.set_timeout(Some(LINK_GREETING_TIME))?;
     refuse(stream, &reason);
     stream.hang_up();
     Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
@@ -44,9 +44,9 @@ pub fn admit(
 /// Answers the requests of an admitted operator until it disconnects or has been silent for
 /// [`ADMIN_IDLE_SECONDS`].
 pub fn answer(mut stream: PeerStream, context: &AdminContext, operators: &AtomicUsize) {
-    let patient = stream.set_patience(Some(Duration::from_secs(ADMIN_IDLE_SECONDS)));
+    let has_timeout = stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS)));
     // The operator has disconnected, so nobody needs the error.
-    let _ = patient.and_then(|()| serve(&mut stream, Origin::Elsewhere, context));
+    let _ = has_timeout.and_then(|()| serve(&mut stream, Origin::Elsewhere, context));
     stream.hang_up();
     operators.fetch_sub(1, Ordering::Relaxed);
 }

@@ -326,7 +326,7 @@ impl Batch {
                 }
                 Err(error) => {
                     counts.refused += 1;
-                    tracing::error!(%error, "refused a record of a checked backup");
+                    tracing::error!(%error, "cannot restore a record from a verified backup");
                 }
             }
         }

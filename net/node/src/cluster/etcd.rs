@@ -108,7 +108,7 @@ impl Etcd {
 
     fn note_success(&mut self) {
         if let Some((_, Some(_))) = self.failure.take() {
-            tracing::info!("etcd answers again");
+            tracing::info!("etcd is reachable again");
         }
     }
 

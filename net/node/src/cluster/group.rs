@@ -1,7 +1,7 @@
 //! What a primary does for its group: it decides which replicas are in sync, and hands its role
 //! over. A replica reports how far it has followed.
 //!
-//! This has a separate thread, because it waits for workers. It looks every `LOOK_EVERY`.
+//! This has a separate thread, because it waits for workers. It looks every `POLL_INTERVAL`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -17,9 +17,9 @@ use super::moves::MoveContext;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a fenced primary checks whether its replicas have everything.
-const LOOK_FENCED_EVERY: Duration = Duration::from_millis(1);
+const FENCED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Writes wait for a replica before it is in sync, so it must be no further behind than this.
 const CANDIDATE_LAG_MAX: Duration = Duration::from_millis(100);
 
@@ -80,12 +80,12 @@ impl GroupKeeper {
     /// Runs until the node stops.
     pub fn run(mut self) {
         let mut seen = 0;
-        while self.look().is_ok() {
-            seen = self.context.cluster.await_change(seen, LOOK_EVERY);
+        while self.reconcile().is_ok() {
+            seen = self.context.cluster.await_change(seen, POLL_INTERVAL);
         }
     }
 
-    fn look(&mut self) -> Result<(), ClusterStopped> {
+    fn reconcile(&mut self) -> Result<(), ClusterStopped> {
         let Some((me, topology)) = self.context.topology()? else { return Ok(()) };
         let group = topology.led_by(me);
         if let Some(group) = group.filter(|_| self.context.replication.role() == Role::Primary) {
@@ -204,7 +204,7 @@ impl GroupKeeper {
             if sys::boot_time() >= deadline {
                 return Ok(false);
             }
-            thread::sleep(LOOK_FENCED_EVERY);
+            thread::sleep(FENCED_POLL_INTERVAL);
         }
     }
 }

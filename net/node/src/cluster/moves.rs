@@ -12,7 +12,7 @@
 //!   reports "ready" to the voters
 //! ```
 //!
-//! - `import`: the target; `copy` is its part until the source is fenced.
+//! - `import`: the target; `copy` handles the phase before the source is fenced.
 //! - `export`: the source; `backpressure` slows its clients down if the target cannot catch up.
 //! - `protocol`: the messages between the two.
 //!
@@ -42,16 +42,16 @@ use super::{Cluster, ClusterStopped};
 use crate::peer::PeerStream;
 use crate::tasks::{Stopped, TaskSender};
 pub use export::export;
-use import::{Intake, MoveError};
+use import::{IncomingMove, MoveError};
 
 /// How often the thread checks whether the role of the node has changed.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// First pause before a failed copy begins again; it doubles each time.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Initial backoff before a failed copy is retried; it doubles each time.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Longest such pause.
+/// Maximum backoff.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What the server provides for moving slots: connections to other nodes, and requests to the
+/// Server operations needed to move slots: connections to other nodes, and requests to the
 /// workers.
 pub trait MoveHost: Send + Sync {
     /// Connects to another primary. Also returns the number of its shards.
@@ -60,15 +60,15 @@ pub trait MoveHost: Send + Sync {
     /// Opens the link for one shard of that primary.
     fn open_link(&self, address: &str, shard: u16, import: &Arc<Import>) -> io::Result<()>;
 
-    /// Closes all these links. Does not wait.
+    /// Closes all links opened by `open_link`. Does not wait.
     fn close_links(&self);
 
-    /// Returns when all workers use the newest routes, and no write or record is waiting that one
-    /// of them has sent to another before. Returns false if this takes longer than `most`.
+    /// Waits until all workers use the newest routes and have applied the writes and records
+    /// already in flight between them. Returns false if this takes longer than `most`.
     fn finish_writes(&self, most: Duration) -> bool;
 
     /// Whether a pending reply still needs a record in these slots.
-    fn will_read(&self, slots: SlotSpan) -> bool;
+    fn has_pending_reads(&self, slots: SlotSpan) -> bool;
 
     /// Size of all records of this node.
     fn record_bytes(&self) -> u64;
@@ -79,11 +79,11 @@ pub trait MoveHost: Send + Sync {
     /// The sampled requests of each slot since the node started.
     fn slot_volumes(&self) -> Vec<Volume>;
 
-    /// Records will be removed without a trace in the log.
+    /// Signals that records are about to be removed without log entries.
     fn note_clear(&self);
 }
 
-/// What both ends of a hand-over work with.
+/// The context used by the source and the target of a hand-over.
 #[derive(Clone)]
 pub struct MoveContext {
     /// The handle to the cluster thread.
@@ -94,12 +94,12 @@ pub struct MoveContext {
     pub tasks: TaskSender,
     /// Connections and requests.
     pub host: Arc<dyn MoveHost>,
-    /// When the node has started.
+    /// The node's start time.
     pub began: Instant,
 }
 
 impl MoveContext {
-    /// How far the replicas and the target of a hand-over have followed this node.
+    /// The replication progress of this node's replicas and hand-over target.
     pub(super) fn followers(&self) -> Followers {
         Followers::of(&self.replication.entries(), self.began.elapsed())
     }
@@ -112,9 +112,9 @@ impl MoveContext {
     /// between the steps. Ends early if this node becomes a replica: it then receives the records
     /// of its primary, which must stay.
     fn clear(&self, slots: SlotSpan) -> Result<(), Stopped> {
-        // Such replies wait for replicas or other nodes, with a timeout, and no new ones arise.
-        while self.host.will_read(slots) {
-            std::thread::sleep(import::LOOK_EVERY);
+        // This wait is bounded: pending replies time out, and these slots get no new reads.
+        while self.host.has_pending_reads(slots) {
+            std::thread::sleep(import::POLL_INTERVAL);
         }
         self.host.note_clear();
         let step = |worker, mut cursor: ClearCursor| {
@@ -144,7 +144,7 @@ impl MoveContext {
 /// This has a separate thread, because it waits for other nodes and for workers.
 pub struct SlotMover {
     context: MoveContext,
-    /// Slots of which this node may have records.
+    /// Slots for which this node may have records.
     held: Vec<SlotSpan>,
 }
 
@@ -162,13 +162,13 @@ impl SlotMover {
             let version =
                 self.context.cluster.newer_routes(seen).map_or(seen, |(version, _)| version);
             let role = self.context.replication.role();
-            match self.look() {
+            match self.reconcile() {
                 Ok(()) => {
                     (seen, pause) = (version, RETRY_PAUSE_MIN);
                     while self.context.cluster.newer_routes(seen).is_none()
                         && self.context.replication.role() == role
                     {
-                        self.context.cluster.await_change(seen, LOOK_EVERY);
+                        self.context.cluster.await_change(seen, POLL_INTERVAL);
                     }
                 }
                 Err(MoveError::Stopped) => return,
@@ -181,7 +181,7 @@ impl SlotMover {
         }
     }
 
-    fn look(&mut self) -> Result<(), MoveError> {
+    fn reconcile(&mut self) -> Result<(), MoveError> {
         let Some((me, topology)) = self.context.topology()? else { return Ok(()) };
         let group = topology.group_of(me);
         if self.context.replication.role() != Role::Primary
@@ -192,8 +192,8 @@ impl SlotMover {
             return Ok(());
         }
         let owned = group.map_or_else(Vec::new, |group| owned(&topology, group.id));
-        let intake = group.and_then(|group| Intake::of(&topology, group.id));
-        let intended = intake.as_ref().map(|intake| intake.slots);
+        let incoming = group.and_then(|group| IncomingMove::of(&topology, group.id));
+        let intended = incoming.as_ref().map(|incoming| incoming.slots);
         let is_needed = |slot| owned.iter().chain(&intended).any(|span| span.has(slot));
         let held = self.held.iter().flat_map(|span| (span.first.0..=span.last.0).map(Slot));
         for slots in spans(held.filter(|slot| !is_needed(*slot))) {
@@ -206,7 +206,7 @@ impl SlotMover {
         }
         self.held = owned;
         self.held.extend(intended);
-        intake.map_or(Ok(()), |intake| intake.receive(&self.context))
+        incoming.map_or(Ok(()), |incoming| incoming.receive(&self.context))
     }
 }
 
@@ -216,12 +216,12 @@ fn owned(topology: &Topology, group: GroupId) -> Vec<SlotSpan> {
     ranges.map(|(range, _)| span(range)).collect()
 }
 
-/// The slots of a range, in the type of the engine.
+/// Converts a slot range to the engine's type.
 fn span(range: SlotRange) -> SlotSpan {
     SlotSpan { first: Slot(range.first), last: Slot(range.first + range.count - 1) }
 }
 
-/// Joins slots in ascending order to as few spans as possible.
+/// Merges sorted slots into as few spans as possible.
 fn spans(slots: impl Iterator<Item = Slot>) -> Vec<SlotSpan> {
     let mut spans: Vec<SlotSpan> = Vec::new();
     for slot in slots {

@@ -165,7 +165,7 @@ fn send(
         Some(stream) => stream,
         None => {
             let dialled = dial(address)?;
-            dialled.set_patience(Some(SEND_TIME_MAX))?;
+            dialled.set_timeout(Some(SEND_TIME_MAX))?;
             stream.insert(dialled)
         }
     };
@@ -177,7 +177,7 @@ fn send(
 ///
 /// Errors: the connection breaks or is silent for too long; the bytes are not valid messages.
 pub fn receive(stream: &mut PeerStream, mut take: impl FnMut(Envelope) -> bool) -> io::Result<()> {
-    stream.set_patience(Some(SILENCE_MAX))?;
+    stream.set_timeout(Some(SILENCE_MAX))?;
     let invalid = |error| io::Error::new(ErrorKind::InvalidData, error);
     let mut frame = vec![0; FRAME_HEADER_BYTES];
     loop {

@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, thiserror::Error)]
 pub enum VoterDiskError {
     /// The directory or the file cannot be opened.
-    #[error("{path}: {source}: name another directory with --cluster-dir", path = path.display())]
+    #[error("{path}: {source}: choose another directory with --cluster-dir", path = path.display())]
     File {
         /// The path.
         path: PathBuf,

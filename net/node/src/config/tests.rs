@@ -91,6 +91,10 @@ fn every_accepted_flag_changes_its_field() {
     changed("-X", |c| c.sessions.dump_enabled = false);
     changed("-W", |c| c.sessions.watch_enabled = false);
     changed("-A", |c| c.sessions.shutdown_enabled = true);
+}
+
+#[test]
+fn every_flag_for_the_process_changes_its_field() {
     changed("-d", |c| c.process.daemonize = true);
     changed("-P /tmp/pid", |c| c.process.pid_file = Some("/tmp/pid".into()));
     changed("-u root", |c| c.process.user = Some("root".into()));

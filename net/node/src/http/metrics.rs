@@ -23,7 +23,7 @@ pub(super) struct Exporter {
 }
 
 impl Exporter {
-    /// Reads all metrics. This waits for the cluster thread, but for no worker.
+    /// Reads all metrics. This waits for the cluster thread, but never for a worker.
     pub(super) fn export(&self, node: &Node, format: MetricsFormat) -> String {
         let mut replies = Vec::new();
         for report in ["", "settings", "items", "slabs", "replication"] {
@@ -65,8 +65,8 @@ impl Exporter {
         }
     }
 
-    /// The stores without a comparison. The counters are not read at the same instant, so their
-    /// difference can shrink, which Prometheus would take for a restart.
+    /// Counts stores other than `cas`. The counters are not read at the same instant, so their
+    /// difference can shrink, which Prometheus would interpret as a restart.
     fn sets(&self, stores: f64, compares: f64) -> f64 {
         let (last_stores, last_sets) = self.last_stores.get();
         let was_reset = stores < last_stores;
@@ -82,7 +82,7 @@ fn add_process(sources: &mut MetricSources<'_>) {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
     };
-    // The size of the folder is the number of its entries. Listing them would take long.
+    // The size of this directory is its entry count. Listing the entries would be slow.
     let open_files = fs::metadata("/proc/self/fd").ok().map(|folder| folder.len());
     for (name, value) in [
         ("=resident", bytes("VmRSS:")),
@@ -131,7 +131,7 @@ fn write_labels(role: ShownRole, text: &mut MetricsText) {
             MEMCACHED_VERSION,
         ),
         ("ringcache_version", "The version of Ringcache.", "version", env!("CARGO_PKG_VERSION")),
-        ("ringcache_role", "The present role of the node.", "role", &role.name()),
+        ("ringcache_role", "The current role of the node.", "role", &role.name()),
     ] {
         text.info(name, help, &format!("{label}=\"{value}\""));
     }

@@ -65,7 +65,7 @@ impl Remote {
         let refused =
             |source| RequestError::Refused { host: host.clone(), reason: self.explain(&source) };
         let (stream, _) = PeerStream::dial(host, hello(), &credentials).map_err(refused)?;
-        stream.set_patience(Some(SILENCE_MAX + pause))?;
+        stream.set_timeout(Some(SILENCE_MAX + pause))?;
         Ok(Some(stream))
     }
 

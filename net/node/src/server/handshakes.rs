@@ -188,7 +188,7 @@ impl Handshakes {
         // because TLS 1.3 sends no reply to this message.
         let socket = TcpStream::from(socket);
         if let Err(error) = socket.set_quickack(true) {
-            tracing::debug!(%error, "cannot acknowledge a handshake at once");
+            tracing::debug!(%error, "cannot set TCP_QUICKACK after the handshake");
         }
         let socket = socket.into();
         let (channel, early) = handshake.finish();
@@ -277,7 +277,7 @@ fn tell(node: &Node, arrival: &AdmittedClient, reason: impl Display) {
         let socket = arrival.socket.as_raw_fd();
         node.sessions
             .observers
-            .note(arrival.worker, &WatchEvent::Unencrypted { socket, reason: &reason });
+            .note(arrival.worker, &WatchEvent::TlsError { socket, reason: &reason });
         // The worker may be asleep, so flush the event for it.
         node.sessions.observers.flush(arrival.worker, now);
     }

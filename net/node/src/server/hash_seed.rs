@@ -51,7 +51,7 @@ fn ask(address: &str, config: &Config, credentials: &Credentials) -> Result<Hash
         nonce: random(),
     };
     let (stream, _) = PeerStream::dial(address, hello, credentials)?;
-    stream.set_patience(Some(LINK_GREETING_TIME))?;
+    stream.set_timeout(Some(LINK_GREETING_TIME))?;
     Ok(RemoteNode::new(stream).answered_within(LINK_GREETING_TIME).position()?.seed)
 }
 

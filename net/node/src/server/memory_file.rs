@@ -171,7 +171,7 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
         return Ok(file);
     }
     // A process that has opened the file keeps its access even if the mode changes.
-    tracing::warn!(file = %path.display(), "other users could open the memory file: replacing it by an empty one");
+    tracing::warn!(file = %path.display(), "other users could open the memory file: replacing it with an empty one");
     fs::remove_file(path)?;
     Ok(files::open_private(path)?)
 }

@@ -50,9 +50,9 @@ const NICE: i32 = 5;
 
 /// How often a node checks whether it has enough memory for its primary's records, and how far its
 /// peers have progressed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer may go without being followed by this node before a warning is logged.
-const PEER_PATIENCE: Duration = Duration::from_secs(10);
+const PEER_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// Replication resources that are opened before the process becomes a daemon.
 pub struct OpenedReplication {
@@ -281,18 +281,18 @@ impl ThreadContext {
             random_u128,
         );
         let (began, mut commands) = (Instant::now(), PendingCommands::default());
-        let (mut evictions, mut stranger) = (None, None);
+        let (mut evictions, mut unlisted_since) = (None, None);
         loop {
             self.watch_memory(&mut evictions);
             self.replication.update_exchanged(began.elapsed());
             self.show_sources(&roles);
-            self.watch_peers(&mut stranger);
+            self.watch_peers(&mut unlisted_since);
             self.stop_if_failed();
             while let Some(action) = roles.poll(began.elapsed()) {
                 self.act(action, &mut commands);
             }
             let due = roles.next_timeout().map(|due| due.saturating_sub(began.elapsed()));
-            match received.recv_timeout(due.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)) {
+            match received.recv_timeout(due.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) {
                 Ok(request) => commands.deliver(request, &mut roles, began.elapsed()),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -324,11 +324,11 @@ impl ThreadContext {
     /// Logs a warning once if a peer follows this node but this node does not follow it. That peer
     /// receives writes from here, but its own writes do not arrive.
     fn watch_peers(&self, since: &mut Option<(Instant, bool)>) {
-        if !self.replication.has_stranger() {
+        if !self.replication.has_unlisted_peer() {
             return *since = None;
         }
         let (since, has_warned) = since.get_or_insert((Instant::now(), false));
-        if !*has_warned && since.elapsed() > PEER_PATIENCE {
+        if !*has_warned && since.elapsed() > PEER_WARNING_DELAY {
             tracing::warn!(
                 "a peer follows this node, but this node does not follow it: add it with --peer, or check the network"
             );
@@ -349,7 +349,7 @@ impl ThreadContext {
         if !*has_warned && lost > *before {
             tracing::warn!(
                 lost,
-                "this replica evicts: it has less memory than its primary's records need"
+                "replica is evicting: it has less memory than its primary's records need"
             );
             *has_warned = true;
         }

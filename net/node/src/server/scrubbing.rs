@@ -129,7 +129,7 @@ impl Scrubber {
         }
         if self.lost.len() > SCRUB_LOST_MAX {
             tracing::error!(
-                "too many corrupted records to repair: compare this node with the others by `ringctl verify`"
+                "too many corrupted records to repair: run `ringctl verify` to compare this node with the others"
             );
             self.lost.truncate(SCRUB_LOST_MAX);
         }
@@ -145,12 +145,12 @@ impl Scrubber {
         let traces: Vec<KeyTrace> = self.lost.iter().map(|lost| lost.trace).collect();
         match self.ask_for(&traces) {
             Ok(()) => {
-                tracing::info!(records = traces.len(), "requested corrupted records again");
+                tracing::info!(records = traces.len(), "re-requested corrupted records");
                 self.lost.clear();
             }
             Err(VerifyError::Stopped) => return Err(Stopped),
             Err(error) => {
-                tracing::warn!("cannot request corrupted records again yet: {error}");
+                tracing::warn!("cannot re-request corrupted records yet: {error}");
                 self.timeout = (2 * self.timeout).min(60 * SCRUB_LOOK_EVERY);
             }
         }

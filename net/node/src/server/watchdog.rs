@@ -82,7 +82,7 @@ fn report(worker: u16, pause: Duration, node: &Node, wakers: &Wakers) {
         is_asleep,
         thread,
         connections,
-        "a worker does not finish its turn"
+        "a worker is stalled"
     );
     if is_asleep {
         sys::signal_event(wakers.event(worker));

@@ -13,7 +13,7 @@ use rustls::{CertificateError, Error, InconsistentKeys};
 pub enum Unusable {
     /// The cryptographic library does not support this type of key.
     #[error(
-        "this kind of key is not supported ({0}): create one of RSA with 2048 to 4096 bits, or of ECDSA with \
+        "this kind of key is not supported ({0}): create an RSA key of 2048 to 4096 bits, or an ECDSA key with \
          `openssl ecparam -name prime256v1 -genkey -noout`"
     )]
     Key(Error),

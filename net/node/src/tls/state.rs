@@ -28,7 +28,7 @@ pub enum TlsError {
     #[error("Error TLS not enabled")]
     Disabled,
     /// They were already loaded 8 times in this second.
-    #[error("Error loading the certificates: they were loaded too often in this second")]
+    #[error("Error loading the certificates: too many reloads per second")]
     TooOften,
     /// `ssl_chain_cert` is missing, unreadable or not a certificate.
     #[error("Error loading the certificate chain: {0}")]

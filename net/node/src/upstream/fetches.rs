@@ -127,7 +127,7 @@ mod tests {
     use crate::upstream::FetchRequest;
     use ringcache_protocol::node_control::SessionId;
 
-    const PATIENCE: Duration = Duration::from_millis(100);
+    const TIMEOUT: Duration = Duration::from_millis(100);
 
     fn millis(at: u64) -> Duration {
         Duration::from_millis(at)
@@ -178,11 +178,11 @@ mod tests {
         assert!(matches!(fetches.take(request("a", 1), millis(0)), Taken::Begun));
         assert!(matches!(fetches.take(request("b", 2), millis(50)), Taken::Begun));
         assert!(matches!(fetches.take(request("a", 3), millis(99)), Taken::Joined));
-        assert!(fetches.release_late(millis(99), PATIENCE).is_none());
-        assert_eq!(fetches.next_timeout(millis(99), PATIENCE), Some(millis(1)));
-        let late = fetches.release_late(millis(100), PATIENCE).expect("one fetch is overdue");
+        assert!(fetches.release_late(millis(99), TIMEOUT).is_none());
+        assert_eq!(fetches.next_timeout(millis(99), TIMEOUT), Some(millis(1)));
+        let late = fetches.release_late(millis(100), TIMEOUT).expect("one fetch is overdue");
         assert_eq!(numbers(&late), [1, 3]);
-        assert!(fetches.release_late(millis(100), PATIENCE).is_none(), "the other one is not");
+        assert!(fetches.release_late(millis(100), TIMEOUT).is_none(), "the other one is not");
         assert!(
             matches!(fetches.take(request("a", 4), millis(101)), Taken::Refused(_)),
             "it is already late"
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(fetches.silent_for(millis(120)), Some(millis(120)));
         assert!(fetches.finish().expect("its answer came after all").waiting.is_empty());
         assert_eq!(fetches.silent_for(millis(120)), None);
-        assert_eq!(numbers(&fetches.release_late(millis(150), PATIENCE).expect("the other")), [2]);
+        assert_eq!(numbers(&fetches.release_late(millis(150), TIMEOUT).expect("the other")), [2]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::{SlotSet, Version};
 use ringcache_protocol::forward::{ClusterContext, ForwardError};
-use ringcache_protocol::observe::events::Reason;
+use ringcache_protocol::observe::events::CloseReason;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
@@ -392,7 +392,7 @@ impl Worker {
         let waiting = self.connections.connection_ids(|one| one.session.writes_waiting() > 0);
         for connection_id in self.schedule.unsent.iter().copied().chain(waiting).collect::<Vec<_>>()
         {
-            self.close(connection_id, Reason::Error);
+            self.close(connection_id, CloseReason::Error);
         }
         let links = self.forwarding.iter_mut().flat_map(|forwarding| forwarding.links());
         let has_replies = |link: &&mut ForwardLink| {

@@ -8,15 +8,15 @@
 //!
 //! In each case, silent clients that hold this kind of memory are then closed.
 //!
-//! A client is *silent* if it has sent and received less than `MOVED_BYTES_MIN` within `PATIENCE`
-//! while others needed memory. Clients that hold memory are kept in a queue. Each turn checks at
-//! most `HOLDERS_PER_TURN` of them, which bounds the length of a turn.
+//! A client is *silent* if it has sent and received less than `MOVED_BYTES_MIN` within
+//! `SILENT_SECONDS` while others needed memory. Clients that hold memory are kept in a queue. Each
+//! turn checks at most `HOLDERS_PER_TURN` of them, which bounds the length of a turn.
 
 use std::collections::VecDeque;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use ringcache_protocol::observe::events::Reason;
+use ringcache_protocol::observe::events::CloseReason;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys;
 
@@ -24,8 +24,8 @@ use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use crate::limits::{
     BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, MOVED_BYTES_MIN,
-    OUTPUT_BYTES_HIGH, OUTPUT_BYTES_SHORT, PATIENCE, PINNED_SHARE, PROMPT_SEND_BYTES_MAX,
-    SHORTENED_PER_TURN, STARVING_PAUSE, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
+    OUTPUT_BYTES_HIGH, OUTPUT_BYTES_SHORT, PINNED_SHARE, PROMPT_SEND_BYTES_MAX, SHORTENED_PER_TURN,
+    SILENT_SECONDS, STARVING_PAUSE, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
 };
 
 /// Memory that connections hold, in bytes.
@@ -47,7 +47,7 @@ pub struct MemoryAccount {
     pub(super) starving: VecDeque<ConnectionId>,
     /// Connections that may not receive the rest of a long request yet, with the bytes that each
     /// holds.
-    parked: VecDeque<(ConnectionId, usize)>,
+    suspended: VecDeque<(ConnectionId, usize)>,
     parked_bytes: usize,
     /// Number of quarter-seconds (256 ms) so far.
     tick: u32,
@@ -232,7 +232,7 @@ impl Worker {
 
     /// Restarts the silence timer of a client that no longer waits for memory, so that the wait
     /// does not count as silence.
-    pub(super) fn restart_patience(&mut self, connection_id: ConnectionId) {
+    pub(super) fn reset_silence(&mut self, connection_id: ConnectionId) {
         let tick = self.holdings.tick;
         if let Some(connection) = self.connections.find(connection_id)
             && !connection.waits_for_memory
@@ -253,12 +253,12 @@ impl Worker {
         let is_long = bytes > UNFINISHED_BYTES_SHORT;
         if lacks_buffers && is_new && is_long && !connection.holds && !connection.waits_for_memory {
             connection.waits_for_memory = true;
-            self.holdings.parked.push_back((connection_id, bytes));
+            self.holdings.suspended.push_back((connection_id, bytes));
             self.holdings.parked_bytes += bytes;
         }
     }
 
-    /// Resumes receiving for parked connections while there is memory.
+    /// Resumes receiving for suspended connections while there is memory.
     fn unpark(&mut self) {
         let limit = match self.holdings.lacks_buffers {
             true => self.holdings.buffers_limit / self.local.node.workers.len() / 2,
@@ -268,11 +268,11 @@ impl Worker {
             - self.holdings.parked_bytes.min(self.holdings.held.buffers)
             <= limit
         {
-            let Some((connection_id, bytes)) = self.holdings.parked.pop_front() else { return };
+            let Some((connection_id, bytes)) = self.holdings.suspended.pop_front() else { return };
             self.holdings.parked_bytes -= bytes;
             if let Some(connection) = self.connections.find(connection_id) {
                 connection.waits_for_memory = false;
-                self.restart_patience(connection_id);
+                self.reset_silence(connection_id);
                 self.adjust_receiving(connection_id);
             }
         }
@@ -280,19 +280,19 @@ impl Worker {
 
     /// How soon the worker must check these connections again, if at all.
     pub(super) fn holders_pause(&self) -> Option<Duration> {
-        let MemoryAccount { lacks_buffers, lacks_pins, lacks_uploads, parked, starving, .. } =
+        let MemoryAccount { lacks_buffers, lacks_pins, lacks_uploads, suspended, starving, .. } =
             &self.holdings;
         if !starving.is_empty() {
             return Some(STARVING_PAUSE);
         }
-        let is_short = *lacks_buffers || *lacks_pins || *lacks_uploads || !parked.is_empty();
+        let is_short = *lacks_buffers || *lacks_pins || *lacks_uploads || !suspended.is_empty();
         is_short.then_some(HOLDERS_PAUSE)
     }
 
     /// Checks the next connections in the queue. Removes those that no longer hold memory, and
     /// closes silent ones that hold memory of a kind that is short.
     fn review_holders(&mut self, is_urgent: bool) {
-        let timeout = if is_urgent { 1 } else { PATIENCE };
+        let timeout = if is_urgent { 1 } else { SILENT_SECONDS };
         let lacks =
             self.holdings.lacks_buffers || self.holdings.lacks_pins || self.holdings.lacks_uploads;
         let count = self.holdings.holders.len().min(if lacks { HOLDERS_PER_TURN } else { 2 });
@@ -367,7 +367,7 @@ impl Worker {
                 "closed a silent client to free memory that other clients need"
             );
         }
-        self.close(connection_id, Reason::Silent);
+        self.close(connection_id, CloseReason::Silent);
     }
 }
 

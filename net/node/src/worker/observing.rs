@@ -3,7 +3,7 @@
 use std::os::fd::{AsRawFd, RawFd};
 
 use ringcache_protocol::observe::Streams;
-use ringcache_protocol::observe::events::{Peer, Reason, WatchEvent};
+use ringcache_protocol::observe::events::{CloseReason, Peer, WatchEvent};
 use ringcache_protocol::session::Session;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys::{self, SocketEnd};
@@ -56,7 +56,7 @@ impl Worker {
     }
 
     /// Reports a closed connection.
-    pub(super) fn note_close(&mut self, connection_id: ConnectionId, reason: Reason) {
+    pub(super) fn note_close(&mut self, connection_id: ConnectionId, reason: CloseReason) {
         if !self.local.node.sessions.observers.wants(Streams::CONNEVENTS) {
             return;
         }

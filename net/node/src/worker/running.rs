@@ -10,7 +10,7 @@ use crate::tasks::{ShardContext, Task, WorkerQueue};
 
 /// The queues to one worker from threads that are not workers.
 pub struct ThreadQueues {
-    /// Steps that need the shard.
+    /// Tasks that need access to the shard.
     pub tasks: WorkerQueue<Task>,
     /// New links and other requests.
     pub requests: WorkerQueue<WorkerRequest>,
@@ -40,7 +40,7 @@ impl Worker {
                 WorkerRequest::Undialled(node) => self.handle_undialled(node),
                 WorkerRequest::FinishWrites(done) => self.finish_writes(&done),
                 WorkerRequest::FindReads(slots, found) => {
-                    if self.will_read(slots) {
+                    if self.has_pending_reads(slots) {
                         // Fails if another worker was faster.
                         let _ = found.send(());
                     }
@@ -60,7 +60,7 @@ impl Worker {
     }
 
     /// Switches to the newest routes. Each other worker then gets a clone of `done`, which it drops
-    /// when it has executed all earlier writes of this one.
+    /// when it has executed all writes that this worker sent earlier.
     fn finish_writes(&mut self, done: &Sender<()>) {
         if let Some(cluster) = &mut self.local.cluster {
             cluster.update_routes();

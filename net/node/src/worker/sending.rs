@@ -1,7 +1,7 @@
 //! Sends the output of sessions: one send per connection at a time, with handling of partial sends
 //! and slow readers.
 
-use ringcache_protocol::observe::events::Reason;
+use ringcache_protocol::observe::events::CloseReason;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
@@ -78,7 +78,7 @@ impl Worker {
         let broken = !matches!(result, Ok(_) | Err(libc::EAGAIN | libc::EINTR));
         if broken || connection.phase == Phase::Closing {
             self.spare.put(outgoing);
-            return self.close(connection_id, Reason::Error);
+            return self.close(connection_id, CloseReason::Error);
         }
         connection.reads_slowly = outgoing.left() > 0;
         if outgoing.left() > 0 {

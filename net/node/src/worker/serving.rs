@@ -6,7 +6,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Outcome, ShardId};
 use ringcache_protocol::context::SessionContext;
 use ringcache_protocol::dump::DumpStep;
-use ringcache_protocol::observe::events::Reason;
+use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::session::{Session, SessionProgress};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Received;
@@ -86,7 +86,7 @@ impl Worker {
             Received::Canceled => {}
             Received::Broken(number) => {
                 tracing::debug!(connection = connection_id.connection, number, "connection broke");
-                self.close(connection_id, Reason::Error);
+                self.close(connection_id, CloseReason::Error);
             }
         }
         self.adjust_receiving(connection_id);
@@ -172,7 +172,7 @@ impl Worker {
             });
             self.schedule.turn_work = self.schedule.turn_work.max(work + RESUME_WORK_MIN);
             // It has waited for its turn.
-            self.restart_patience(connection_id);
+            self.reset_silence(connection_id);
         }
         // Sessions that were listed in the meantime are resumed in the next turn.
         resume.drain(..at);
@@ -289,7 +289,7 @@ impl Worker {
 
     /// Closes a connection that has ended and has sent all its replies.
     pub(super) fn close_if_done(&mut self, connection_id: ConnectionId) {
-        let end = if self.shutdown.is_some() { Reason::Shutdown } else { Reason::Normal };
+        let end = if self.shutdown.is_some() { CloseReason::Shutdown } else { CloseReason::Normal };
         let Some(connection) = self.connections.find(connection_id) else { return };
         match connection.phase {
             Phase::Draining if connection.is_drained() => self.close(connection_id, end),
@@ -301,7 +301,7 @@ impl Worker {
 
     /// Closes a connection in any phase. The socket and the table entry stay until the kernel has
     /// completed every request, so that no request can affect a new connection that reuses them.
-    pub(super) fn close(&mut self, connection_id: ConnectionId, reason: Reason) {
+    pub(super) fn close(&mut self, connection_id: ConnectionId, reason: CloseReason) {
         let Some(connection) = self.connections.find(connection_id) else { return };
         if connection.phase != Phase::Closing {
             connection.phase = Phase::Closing;

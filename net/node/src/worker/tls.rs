@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 
 use ringcache_protocol::observe::Streams;
-use ringcache_protocol::observe::events::{Reason, WatchEvent};
+use ringcache_protocol::observe::events::{CloseReason, WatchEvent};
 use ringcache_protocol::session::SessionProgress;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Chunk, Outgoing};
@@ -160,9 +160,7 @@ impl Worker {
         let tls = &node.tls;
         if node.sessions.observers.wants(Streams::CONNEVENTS) {
             let socket = node.clients.socket(*number, connection_id);
-            node.sessions
-                .observers
-                .note(*number, &WatchEvent::Unencrypted { socket, reason: broken });
+            node.sessions.observers.note(*number, &WatchEvent::TlsError { socket, reason: broken });
         }
         tls.proto_errors.fetch_add(1, Ordering::Relaxed);
         if let Some(unlogged) = tls.broken.admit(self.local.now.seconds) {
@@ -197,7 +195,7 @@ impl Worker {
                 }
                 Err(broken) => {
                     self.log_error(connection_id, &broken);
-                    return self.close(connection_id, Reason::Error);
+                    return self.close(connection_id, CloseReason::Error);
                 }
             }
             if plain.left() > 0 {

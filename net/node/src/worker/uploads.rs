@@ -3,7 +3,7 @@
 use std::mem;
 use std::os::fd::AsFd;
 
-use ringcache_protocol::observe::events::Reason;
+use ringcache_protocol::observe::events::CloseReason;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::ReceivedValue;
 use ringcache_uring::limits::UPLOAD_HEAD_BYTES;
@@ -66,7 +66,7 @@ impl Worker {
             Ok(_) | Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {}
             Err(number) => {
                 tracing::debug!(connection = connection_id.connection, number, "connection broke");
-                self.close(connection_id, Reason::Error);
+                self.close(connection_id, CloseReason::Error);
             }
         }
         let next = &next[..bytes - value_bytes];
@@ -91,7 +91,7 @@ impl Worker {
             self.resume(connection_id, |session, context, output| {
                 session.handle_resume(context, output)
             });
-            self.restart_patience(connection_id);
+            self.reset_silence(connection_id);
         }
         self.local.counters().starving.set(self.holdings.starving.len() as u64);
     }

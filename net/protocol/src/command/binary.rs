@@ -171,7 +171,7 @@ fn run_request<'i>(
 
 /// Encodes the reply to a write that another worker has executed. `kept` is the stored text of the
 /// request.
-pub fn answer_later(
+pub fn encode_deferred_reply(
     kept: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,

@@ -135,7 +135,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     /// command.
     #[inline]
     pub fn prefetch_writes(&mut self, rest: &[u8]) {
-        self.write_prefetch.look(rest, self.input_at, self.session.reader);
+        self.write_prefetch.advance(rest, self.input_at, self.session.reader);
     }
 
     /// Executes the reads of the batch. Returns false if one of them has to wait; the current

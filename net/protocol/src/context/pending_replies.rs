@@ -200,7 +200,7 @@ impl PendingReplies {
     }
 
     /// Whether a pending reply will read a record of this node in these slots.
-    pub fn will_read(&self, slots: SlotSpan) -> bool {
+    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
         let mut answers = self.waiting.iter().flat_map(|waiting| &waiting.queue);
         answers.any(|answer| {
             answer.form.verb.reads() && answer.slot.is_some_and(|slot| slots.has(slot))

@@ -33,7 +33,7 @@ struct UpcomingWrite {
 pub struct WritePrefetch {
     ahead: [Option<UpcomingWrite>; AHEAD],
     /// Offset of the first command that has not been parsed yet.
-    seen_until: usize,
+    parsed_until: usize,
 }
 
 impl WritePrefetch {
@@ -41,10 +41,10 @@ impl WritePrefetch {
     /// `at` bytes into the input. Cost: partial parsing of one command line, and of one more at the
     /// first write of each input.
     #[inline]
-    pub fn look(&mut self, rest: &[u8], at: usize, reader: &Reader) {
-        if self.seen_until <= at {
+    pub fn advance(&mut self, rest: &[u8], at: usize, reader: &Reader) {
+        if self.parsed_until <= at {
             self.ahead = [None; AHEAD];
-            self.seen_until = at + peek::write(rest).map_or(0, |peeked| peeked.bytes);
+            self.parsed_until = at + peek::write(rest).map_or(0, |peeked| peeked.bytes);
         }
         while let Some(upcoming) = self.ahead[0]
             && upcoming.at <= at
@@ -57,7 +57,7 @@ impl WritePrefetch {
         }
         for place in 0..AHEAD {
             if self.ahead[place].is_none() {
-                self.ahead[place] = self.see(rest, at);
+                self.ahead[place] = self.parse_next(rest, at);
                 let Some(upcoming) = self.ahead[place] else { break };
                 reader.prefetch_bucket(upcoming.hash);
             }
@@ -66,10 +66,10 @@ impl WritePrefetch {
 
     /// Parses the next write.
     #[inline]
-    fn see(&mut self, rest: &[u8], at: usize) -> Option<UpcomingWrite> {
-        let begins = self.seen_until;
+    fn parse_next(&mut self, rest: &[u8], at: usize) -> Option<UpcomingWrite> {
+        let begins = self.parsed_until;
         let peeked = peek::write(rest.get(begins - at..)?)?;
-        self.seen_until = begins + peeked.bytes;
+        self.parsed_until = begins + peeked.bytes;
         Some(UpcomingWrite { at: begins, hash: KeyHash::of(peeked.key) })
     }
 }
@@ -98,7 +98,7 @@ mod tests {
         let mut write_prefetch = WritePrefetch::default();
         let mut seen = |command: &[u8]| {
             let at = place_of(command);
-            write_prefetch.look(&INPUT[at..], at, &reader);
+            write_prefetch.advance(&INPUT[at..], at, &reader);
             write_prefetch
                 .ahead
                 .map(|upcoming| upcoming.map(|upcoming| (upcoming.at, upcoming.hash)))
@@ -116,9 +116,9 @@ mod tests {
         let (engine, _shards) = Engine::open(&options, 1).expect("memory");
         let reader = engine.reader();
         let mut write_prefetch = WritePrefetch::default();
-        write_prefetch.look(INPUT, 0, &reader);
+        write_prefetch.advance(INPUT, 0, &reader);
         let at = place_of(b"set c");
-        write_prefetch.look(&INPUT[at..], at, &reader);
+        write_prefetch.advance(&INPUT[at..], at, &reader);
         assert!(write_prefetch.ahead.iter().all(Option::is_none), "a get follows");
     }
 }

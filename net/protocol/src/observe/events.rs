@@ -16,7 +16,7 @@ pub enum WatchEvent<'e> {
         /// The key.
         key: &'e [u8],
         /// The result of the read.
-        got: Got,
+        got: FetchResult,
         /// File descriptor of the connection.
         socket: i32,
     },
@@ -47,9 +47,9 @@ pub enum WatchEvent<'e> {
     /// A connection was opened.
     Open(Peer),
     /// A connection was closed.
-    Close(Peer, Reason),
+    Close(Peer, CloseReason),
     /// A TLS handshake failed, or received data could not be decrypted.
-    Unencrypted {
+    TlsError {
         /// File descriptor of the connection.
         socket: i32,
         /// The error.
@@ -59,7 +59,7 @@ pub enum WatchEvent<'e> {
 
 /// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Got {
+pub enum FetchResult {
     /// A value was found.
     Found {
         /// Length of the value in bytes.
@@ -79,33 +79,33 @@ pub struct Peer {
 
 /// The reason why a connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum CloseReason {
     /// The connection failed.
     Error,
     /// The client closed it.
     Normal,
     /// It was idle for longer than `-o idle_timeout`.
     IdleTimeout,
-    /// It held memory that others needed, while it neither sent nor received.
+    /// It stalled while holding memory that other connections needed.
     Silent,
-    /// The node stops.
+    /// The node is shutting down.
     Shutdown,
 }
 
-impl Got {
+impl FetchResult {
     /// Converts the result of a lookup.
     pub fn found(found: &Lookup<'_>) -> Self {
         match found {
-            Lookup::Hit(record) => Got::Found { value_bytes: record.value().len() },
-            Lookup::Miss(miss) => Got::Nothing(*miss),
+            Lookup::Hit(record) => FetchResult::Found { value_bytes: record.value().len() },
+            Lookup::Miss(miss) => FetchResult::Nothing(*miss),
         }
     }
 
     /// Converts the outcome of a write that also reads, such as a touch.
     pub(super) fn of(outcome: &Outcome) -> Self {
         match outcome.status {
-            Status::NotFound => Got::Nothing(Miss::Absent),
-            _ => Got::Found { value_bytes: outcome.value_bytes as usize },
+            Status::NotFound => FetchResult::Nothing(Miss::Absent),
+            _ => FetchResult::Found { value_bytes: outcome.value_bytes as usize },
         }
     }
 }
@@ -117,13 +117,13 @@ impl WatchEvent<'_> {
             WatchEvent::Store { .. } => Streams::MUTATIONS,
             WatchEvent::Delete { .. } => Streams::DELETIONS,
             WatchEvent::Evict(..) => Streams::EVICTIONS,
-            WatchEvent::Open(_) | WatchEvent::Close(..) | WatchEvent::Unencrypted { .. } => {
+            WatchEvent::Open(_) | WatchEvent::Close(..) | WatchEvent::TlsError { .. } => {
                 Streams::CONNEVENTS
             }
         }
     }
 
-    /// Appends the part of the line after the time and the number.
+    /// Appends the part of the line after the timestamp and the sequence number.
     fn push(&self, out: &mut Vec<u8>) {
         match self {
             WatchEvent::Fetch { key, got, socket } => push_fetch(key, *got, *socket, out),
@@ -153,7 +153,7 @@ impl WatchEvent<'_> {
             WatchEvent::Close(peer, reason) => {
                 push_connection("conn_close", peer, Some(*reason), out)
             }
-            WatchEvent::Unencrypted { socket, reason } => {
+            WatchEvent::TlsError { socket, reason } => {
                 end(out, format_args!("type=conntlserr fd={socket} msg={reason}"));
             }
         }
@@ -172,29 +172,29 @@ fn end(out: &mut Vec<u8>, rest: impl Display) {
     writeln!(out, "{rest}").expect("writing to a Vec cannot fail");
 }
 
-fn push_fetch(key: &[u8], got: Got, socket: i32, out: &mut Vec<u8>) {
+fn push_fetch(key: &[u8], got: FetchResult, socket: i32, out: &mut Vec<u8>) {
     let (status, class, size) = match got {
-        Got::Found { value_bytes } => ("found", 1, value_bytes),
-        Got::Nothing(Miss::Absent) => ("not_found", 0, 0),
-        Got::Nothing(Miss::Expired) => ("expired", 1, 0),
-        Got::Nothing(Miss::Flushed) => ("flushed", 1, 0),
+        FetchResult::Found { value_bytes } => ("found", 1, value_bytes),
+        FetchResult::Nothing(Miss::Absent) => ("not_found", 0, 0),
+        FetchResult::Nothing(Miss::Expired) => ("expired", 1, 0),
+        FetchResult::Nothing(Miss::Flushed) => ("flushed", 1, 0),
     };
     begin("item_get", key, out);
     end(out, format_args!("status={status} clsid={class} cfd={socket} size={size}"));
 }
 
-fn push_connection(kind: &str, peer: &Peer, reason: Option<Reason>, out: &mut Vec<u8>) {
+fn push_connection(kind: &str, peer: &Peer, reason: Option<CloseReason>, out: &mut Vec<u8>) {
     let (host, port, transport) = match peer.address {
         Some(address) => (address.ip().to_string(), address.port(), "tcp"),
         None => ("unix".to_owned(), 0, "local"),
     };
     let reason = match reason {
         None => "",
-        Some(Reason::Error) => " reason=error",
-        Some(Reason::Normal) => " reason=normal",
-        Some(Reason::IdleTimeout) => " reason=idle_timeout",
-        Some(Reason::Silent) => " reason=silent",
-        Some(Reason::Shutdown) => " reason=shutdown",
+        Some(CloseReason::Error) => " reason=error",
+        Some(CloseReason::Normal) => " reason=normal",
+        Some(CloseReason::IdleTimeout) => " reason=idle_timeout",
+        Some(CloseReason::Silent) => " reason=silent",
+        Some(CloseReason::Shutdown) => " reason=shutdown",
     };
     let socket = peer.socket;
     end(
@@ -227,7 +227,7 @@ fn store_command(store: &Store<'_>) -> &'static str {
     }
 }
 
-/// Events of one worker that have not been passed to the watchers, at most those of one turn.
+/// One worker's events from the current turn, not yet sent to the watchers.
 pub(super) struct Events {
     text: Vec<u8>,
     /// The end of each event in `text`, and its stream.
@@ -263,7 +263,7 @@ impl Events {
         starts.zip(&self.ends).map(|(start, (end, stream))| (&self.text[start..*end], *stream))
     }
 
-    /// Removes all events and frees the memory of a burst.
+    /// Removes all events and shrinks the list of offsets after a burst.
     pub(super) fn clear(&mut self) {
         self.text.clear();
         self.ends.clear();

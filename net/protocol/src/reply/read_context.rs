@@ -5,7 +5,7 @@ use ringcache_engine::{KeyHash, Lookup, Now, Reader};
 use crate::counters::CommandCounters;
 use crate::fetch::{FetchableShards, is_fetchable_key};
 use crate::observe::Observer;
-use crate::observe::events::Got;
+use crate::observe::events::FetchResult;
 use crate::sampler::RequestSampler;
 
 /// A CAS unique that no record has: versions never reach this value, and with `-C` clients cannot
@@ -39,7 +39,7 @@ impl ReadContext<'_> {
     pub fn note_fetch(&self, key: &[u8], found: &Lookup<'_>) {
         self.sample(key, found);
         if let Some(observer) = self.observer {
-            observer.fetched(key, Got::found(found), true);
+            observer.fetched(key, FetchResult::found(found), true);
         }
     }
 

@@ -19,7 +19,7 @@ use crate::limits::UDP_ANSWER_BYTES_MAX;
 pub struct Datagram {
     session: Session,
     output: SendBuffer,
-    /// The reply to the current command, as far as the session has produced it.
+    /// The reply to the current command so far.
     answer: SendBuffer,
 }
 
@@ -90,7 +90,7 @@ impl Datagram {
                 SessionProgress::Hold | SessionProgress::WaitForMemory => {
                     progress = self.session.handle_resume(context, &mut self.output)
                 }
-                SessionProgress::Receive if self.session.keeps_input() => {
+                SessionProgress::Receive if self.session.has_buffered_input() => {
                     return DatagramStage::Cut;
                 }
                 SessionProgress::Receive | SessionProgress::Close => return DatagramStage::Over,

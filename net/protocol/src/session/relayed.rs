@@ -61,9 +61,9 @@ impl RelayedCommand {
         self.stage(progress)
     }
 
-    /// See [`Session::will_read`].
-    pub fn will_read(&self, slots: SlotSpan) -> bool {
-        self.session.will_read(slots)
+    /// See [`Session::has_pending_reads`].
+    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
+        self.session.has_pending_reads(slots)
     }
 
     fn stage(&self, progress: SessionProgress) -> RelayStage {
@@ -99,8 +99,8 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
 impl Session {
     /// Whether a pending reply still needs a record in these slots. Such a reply reads its record
     /// when all earlier ones are complete, so the record must stay even if its slot has moved.
-    pub fn will_read(&self, slots: SlotSpan) -> bool {
-        self.pending_replies.will_read(slots)
+    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
+        self.pending_replies.has_pending_reads(slots)
     }
 
     /// Accepts the reply to a command that another node has executed, then resumes processing

@@ -1,4 +1,4 @@
-//! Who is told about a link that receives: the node's roles, or the copy of some slots.
+//! Routes the events of a receiving link to its owner: the role state machine or a slot import.
 
 use std::sync::Arc;
 
@@ -9,16 +9,16 @@ use crate::state::Replication;
 use crate::state::import::Import;
 use crate::wire::message::{Refuse, Welcome};
 
-/// Who has opened a link that receives.
+/// The component that opened a receiving link.
 pub(super) enum LinkOwner {
     /// This node follows a primary or a peer.
     Roles(SourceId),
-    /// This node is about to own some slots of another primary.
+    /// This node is importing slots from another primary.
     Import(Arc<Import>),
 }
 
 impl LinkOwner {
-    /// Whether received records are still installed.
+    /// Whether incoming records should still be installed.
     pub fn is_active(&self) -> bool {
         match self {
             LinkOwner::Roles(_) => true,

@@ -114,7 +114,7 @@ impl Replicas {
             had,
             position = position.0,
             forgotten = forgotten.0,
-            "a replica continues: {start:?}"
+            "replica connected: {start:?}"
         );
         sender.start(
             start,

@@ -135,10 +135,10 @@ pub enum FrameError {
     #[error("checksum mismatch in a frame header")]
     Header,
     /// An unknown kind or flag, perhaps of another version.
-    #[error("a frame of unknown kind {0}")]
+    #[error("unknown frame kind {0}")]
     Kind(u8),
     /// The payload is longer than this kind allows.
-    #[error("a frame of {0} bytes, which is too long")]
+    #[error("frame too long: {0} bytes")]
     Long(u32),
     /// The checksum of the payload does not match, and this kind can't be requested again.
     #[error("checksum mismatch in a frame")]

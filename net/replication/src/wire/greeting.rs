@@ -102,13 +102,13 @@ pub enum GreetingError {
     )]
     Version(u16),
     /// The purpose is unknown, perhaps of a later version.
-    #[error("the other node connects for an unknown purpose ({0}), perhaps of a later version")]
+    #[error("the other node connects for an unknown purpose ({0}): it may run a newer version")]
     Purpose(u8),
     /// The proof is wrong or missing.
-    #[error("the other node does not know the secret")]
+    #[error("the other node does not have the same secret")]
     Secret,
     /// The node has connected to itself.
-    #[error("the other node is this one")]
+    #[error("this node connected to itself")]
     Itself,
     /// The requested shard does not exist.
     #[error("the other node requests shard {0}, which does not exist")]

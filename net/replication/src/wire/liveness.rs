@@ -97,7 +97,7 @@ impl Liveness {
                     tracing::warn!(
                         seconds = gap.seconds(),
                         unlogged,
-                        "the clocks of this node and of the other one differ"
+                        "clock skew between this node and the other node"
                     );
                 }
             }

@@ -299,7 +299,7 @@ pub enum Refuse {
     #[error("a replica that needs a full copy must first leave the in-sync set")]
     InSync = 7,
     /// A reason that only a later version knows.
-    #[error("unknown reason, perhaps of a later version")]
+    #[error("unknown reason: the other node may run a newer version")]
     Other = 255,
 }
 

@@ -22,7 +22,7 @@ use crate::cluster::{Cluster, settings};
 const MOVE_PAUSE_MAX: Duration = Duration::from_secs(90);
 /// How long it waits for a node without slots to lose its roles: a replica may have to be copied.
 const ROLE_PAUSE_MAX: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The slots that still have to move, with their owners. `None`: the command is complete.
 type Remaining = Option<Vec<(SlotRange, GroupId)>>;
@@ -202,7 +202,7 @@ fn follow(
     let (mut version, mut total_bytes, mut done_bytes) = (0, 0, 0);
     let (mut last, mut moved_at) = (None, Instant::now());
     loop {
-        version = cluster.await_change(version, LOOK_EVERY);
+        version = cluster.await_change(version, POLL_INTERVAL);
         let (topology, seen) = snapshot(cluster)?;
         let Some(ranges) = remaining(&topology)? else { return Ok(()) };
         let bytes =

@@ -77,7 +77,7 @@ pub enum GatewayError {
     #[error("{0}: {1}")]
     Refused(Address, String),
     /// The reply has another form than that of etcd 3.4 and later.
-    #[error("the reply is not one of etcd's: is this the client port of etcd 3.4 or later?")]
+    #[error("not an etcd reply: is this the client port of etcd 3.4 or later?")]
     Reply,
 }
 

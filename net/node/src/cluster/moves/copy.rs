@@ -11,7 +11,7 @@ use ringcache_engine::Version;
 use ringcache_replication::state::import::Import;
 
 use super::MoveContext;
-use super::import::{Intake, LOOK_EVERY, MoveError, check_complete};
+use super::import::{IncomingMove, MoveError, POLL_INTERVAL, check_complete};
 use super::protocol::{MoveReply, MoveRequest};
 use crate::peer::PeerStream;
 use crate::tasks::ShardContext;
@@ -34,7 +34,7 @@ const PREPARE_TIME_MAX: Duration = Duration::from_secs(2);
 /// A copy in progress. Dropping it closes its links.
 pub(super) struct SlotCopy<'a> {
     pub import: Arc<Import>,
-    intake: &'a Intake,
+    incoming: &'a IncomingMove,
     address: &'a str,
     context: &'a MoveContext,
     /// The connection for requests, unless it is broken.
@@ -49,25 +49,25 @@ pub(super) struct SlotCopy<'a> {
 impl<'a> SlotCopy<'a> {
     /// Errors: the source cannot be reached, or does not know the hand-over.
     pub fn begin(
-        intake: &'a Intake,
+        incoming: &'a IncomingMove,
         address: &'a str,
         context: &'a MoveContext,
     ) -> Result<Self, MoveError> {
         let (mut stream, shards) = context.host.dial(address)?;
-        MoveRequest::Begin(intake.token(context)?).write(&mut stream)?;
+        MoveRequest::Begin(incoming.token(context)?).write(&mut stream)?;
         let MoveReply::Serving { flushed, bytes, keys } = MoveReply::read(&mut stream)? else {
             return Err(MoveError::NotReady);
         };
         context.prepare_shards(keys, bytes)?;
         Ok(Self {
-            import: Arc::new(Import::new(intake.slots, shards)),
-            intake,
+            import: Arc::new(Import::new(incoming.slots, shards)),
+            incoming,
             address,
             context,
             stream: Some(stream),
             flushed,
             progress: CopyProgress {
-                handover: intake.number,
+                handover: incoming.number,
                 received_bytes: 0,
                 expected_bytes: bytes,
             },
@@ -80,7 +80,7 @@ impl<'a> SlotCopy<'a> {
     /// of each shard.
     pub fn follow_until_fenced(&mut self) -> Result<(HandoverToken, Vec<Version>), MoveError> {
         loop {
-            let token = self.intake.token(self.context)?;
+            let token = self.incoming.token(self.context)?;
             check_complete(&self.import)?;
             self.update_rate()?;
             if let Err(error) = self.connect() {
@@ -92,7 +92,7 @@ impl<'a> SlotCopy<'a> {
             {
                 return Ok((token, positions));
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -16,9 +16,9 @@ use crate::cluster::group::Followers;
 use crate::tasks::Stopped;
 
 /// How often the target checks its progress while records are copied.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often the target checks its progress while clients wait for the slots.
-const LOOK_FENCED_EVERY: Duration = Duration::from_micros(200);
+const FENCED_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// In-sync replicas must be this close before clients have to wait for them.
 const REPLICA_LAG_MAX: Duration = Duration::from_millis(20);
 
@@ -37,7 +37,7 @@ pub(super) enum MoveError {
     Gap,
     #[error("the other node was flushed")]
     Flushed,
-    #[error("the last records or a replica were too slow")]
+    #[error("timed out waiting for the last records or for a replica")]
     Late,
     #[error("{0} records do not fit into the memory of this node (-m, -M)")]
     NoMemory(u64),
@@ -57,14 +57,14 @@ impl From<Stopped> for MoveError {
 
 /// A hand-over in which this primary receives slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Intake {
+pub(super) struct IncomingMove {
     pub number: u64,
     pub slots: SlotSpan,
     /// The primary that has the slots. `None`: nobody has them.
     source: Option<(NodeId, Address)>,
 }
 
-impl Intake {
+impl IncomingMove {
     /// The hand-over in which this group receives slots, if there is one.
     pub fn of(topology: &Topology, group: GroupId) -> Option<Self> {
         topology.handovers.iter().find_map(|handover| match handover.transfer {
@@ -104,7 +104,7 @@ impl Intake {
     /// Errors: the hand-over has ended, or its source has another primary.
     pub fn token(&self, context: &MoveContext) -> Result<HandoverToken, MoveError> {
         let token = context.topology()?.and_then(|(me, topology)| {
-            let current = Intake::of(&topology, topology.led_by(me)?.id)?;
+            let current = IncomingMove::of(&topology, topology.led_by(me)?.id)?;
             let mut handovers = topology.handovers.iter();
             let handover = handovers.find(|handover| handover.number == self.number)?;
             topology.token(handover).filter(|_| current == *self)
@@ -168,7 +168,7 @@ impl Intake {
             if self.token(context)? != token {
                 return Err(MoveError::Changed);
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -199,7 +199,7 @@ fn await_fenced(mut holds: impl FnMut() -> Result<bool, MoveError>) -> Result<()
         if Instant::now() >= deadline {
             return Err(MoveError::Late);
         }
-        thread::sleep(LOOK_FENCED_EVERY);
+        thread::sleep(FENCED_POLL_INTERVAL);
     }
     Ok(())
 }
@@ -210,7 +210,7 @@ impl MoveContext {
     fn finish_installs(&self) -> Result<(), MoveError> {
         while !self.host.finish_writes(timing::FENCE_TIMEOUT) {}
         while self.tasks.run_on_all(|context| context.has_installs)?.contains(&true) {
-            thread::sleep(LOOK_FENCED_EVERY);
+            thread::sleep(FENCED_POLL_INTERVAL);
         }
         Ok(())
     }

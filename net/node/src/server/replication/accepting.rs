@@ -69,7 +69,7 @@ impl ThreadContext {
                     replica = address,
                     unlogged,
                     last = last.take(),
-                    "a link is refused: {reason}"
+                    "link refused: {reason}"
                 );
             }
             None => *last = Some(format!("{address}: {reason}")),
@@ -107,8 +107,8 @@ impl ThreadContext {
         let (node, replication) = (Arc::clone(&self.node), Arc::clone(&self.replication));
         let mut here = LocalNode::new(node, replication, self.tasks.clone());
         let is_welcome = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
-        let patient = stream.set_patience(Some(VERIFY_SILENCE));
-        let served = patient.map_err(Into::into).and_then(|()| {
+        let has_timeout = stream.set_timeout(Some(VERIFY_SILENCE));
+        let served = has_timeout.map_err(Into::into).and_then(|()| {
             let mut wire = RemoteNode::new(stream);
             if is_welcome {
                 serve(&mut wire, &mut here)
@@ -141,7 +141,7 @@ impl ThreadContext {
                 self.log_refusal(address, &error)
             }
             Err(error) => {
-                tracing::info!(node = address, "a connection of the cluster has ended: {error}")
+                tracing::info!(node = address, "cluster connection closed: {error}")
             }
         }
     }

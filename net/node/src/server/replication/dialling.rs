@@ -65,7 +65,7 @@ impl Dialler {
         let dialler = self.clone();
         Box::new(move |address| {
             let (stream, _) = dialler.dial(address, 0, Purpose::Comparison)?;
-            stream.set_patience(Some(VERIFY_SILENCE))?;
+            stream.set_timeout(Some(VERIFY_SILENCE))?;
             Ok(RemoteNode::new(stream))
         })
     }

@@ -22,7 +22,7 @@ use crate::worker::message::WorkerRequest;
 impl MoveHost for ThreadContext {
     fn dial(&self, address: &str) -> io::Result<(PeerStream, u16)> {
         let (stream, peer) = self.dialler.dial(address, 0, Purpose::Moving)?;
-        stream.set_patience(Some(MOVE_REPLY_TIME_MAX))?;
+        stream.set_timeout(Some(MOVE_REPLY_TIME_MAX))?;
         Ok((stream, peer.shards))
     }
 
@@ -47,7 +47,7 @@ impl MoveHost for ThreadContext {
         finished.recv_timeout(most) == Err(RecvTimeoutError::Disconnected)
     }
 
-    fn will_read(&self, slots: SlotSpan) -> bool {
+    fn has_pending_reads(&self, slots: SlotSpan) -> bool {
         let (found, any) = channel::unbounded();
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::FindReads(slots, found.clone()));
@@ -82,8 +82,9 @@ impl ThreadContext {
                 .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
         let context = self.move_context(Arc::clone(cluster));
-        let patient = stream.set_patience(Some(MOVE_SILENCE_MAX));
-        let served = patient.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
+        let has_timeout = stream.set_timeout(Some(MOVE_SILENCE_MAX));
+        let served =
+            has_timeout.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
         if let Err(error) = served {
             tracing::info!(node = address, "a hand-over of slots was interrupted: {error}");
         }

@@ -65,13 +65,13 @@ pub(super) fn push_not_served(number: u64, epoch: u64, latest: Version, output: 
 impl Worker {
     /// Whether a pending reply to a client or to another node needs a record in these slots. Cost:
     /// a pass over all connections.
-    pub(in crate::worker) fn will_read(&self, slots: SlotSpan) -> bool {
+    pub(in crate::worker) fn has_pending_reads(&self, slots: SlotSpan) -> bool {
         let mut relayed =
             self.forwarding.iter().flat_map(|forwarding| forwarding.relays.commands.iter_from(0));
         let clients = self.connections.connection_ids(|client| {
-            client.phase < Phase::Closing && client.session.will_read(slots)
+            client.phase < Phase::Closing && client.session.has_pending_reads(slots)
         });
-        !clients.is_empty() || relayed.any(|(.., (command, _))| command.will_read(slots))
+        !clients.is_empty() || relayed.any(|(.., (command, _))| command.has_pending_reads(slots))
     }
 
     /// Executes a command of another node. Returns `None` if the reply follows later.

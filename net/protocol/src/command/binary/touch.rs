@@ -72,7 +72,7 @@ pub fn get_and_touch(
 
 /// Encodes the reply to a read with a touch that another worker has executed. `kept` is the stored
 /// request data, followed by the key.
-pub fn answer_later(
+pub fn encode_deferred_reply(
     kept: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,

@@ -45,7 +45,7 @@ pub fn arithmetic(context: &mut CommandContext<'_, '_, '_>, command: CommandLine
 
 /// Encodes the reply to an `ma` that another worker has executed. `text` is the line after the
 /// verb.
-pub fn answer_later(
+pub fn encode_deferred_reply(
     text: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,

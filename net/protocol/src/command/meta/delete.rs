@@ -1,4 +1,4 @@
-//! `md <key> <flag>*`.
+//! The meta delete command: `md <key> <flag>*`.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -36,7 +36,7 @@ pub fn delete(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>
 
 /// Encodes the reply to an `md` that another worker has executed. `text` is the line after the
 /// verb.
-pub fn answer_later(
+pub fn encode_deferred_reply(
     text: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,
@@ -49,7 +49,7 @@ pub fn answer_later(
 
 fn delete_of(flags: &Flags<'_>, read_context: ReadContext<'_>) -> Delete {
     Delete {
-        // With CAS uniques disabled, every record has 0, which only matches 0.
+        // With CAS uniques disabled, every record's CAS is 0, which only matches 0.
         compare: flags
             .compare
             .filter(|&cas| read_context.cas || cas != 0)

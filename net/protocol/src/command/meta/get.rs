@@ -59,7 +59,7 @@ pub fn answer_deferred(text: &[u8], read_context: ReadContext<'_>, output: &mut 
 
 /// Encodes the reply to an `mg` whose write another worker has executed. `text` is the line after
 /// the verb.
-pub fn answer_later(
+pub fn encode_deferred_reply(
     text: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,

@@ -75,7 +75,7 @@ pub fn set(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
 
 /// Encodes the reply to an `ms` that another worker has executed. `text` is the line after the
 /// verb.
-pub fn answer_later(
+pub fn encode_deferred_reply(
     text: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,

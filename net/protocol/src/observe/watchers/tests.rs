@@ -6,12 +6,12 @@ use ringcache_engine::send_buffer::SendBuffer;
 use super::{TooMany, Watch, Watchers};
 use crate::limits::WATCHERS_MAX;
 use crate::observe::Streams;
-use crate::observe::events::{Events, Got, WatchEvent};
+use crate::observe::events::{Events, FetchResult, WatchEvent};
 
 const NOW: Now = Now::from_unix_millis(7_004);
 
 fn fetch(key: &[u8]) -> WatchEvent<'_> {
-    WatchEvent::Fetch { key, got: Got::Found { value_bytes: 3 }, socket: 9 }
+    WatchEvent::Fetch { key, got: FetchResult::Found { value_bytes: 3 }, socket: 9 }
 }
 
 fn take(watchers: &Watchers, keys: &[&str]) -> Streams {
