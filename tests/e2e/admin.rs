@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use crate::replication::await_that;
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, ringctl_path};
 
 /// A server, and `ringctl` for it.
@@ -41,6 +42,23 @@ impl ServerWithAdmin {
 fn ringctl(socket: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(ringctl_path());
     command.arg("--socket").arg(socket).args(arguments).output().expect("ringctl was built")
+}
+
+/// Opens 16 connections that the node has admitted. Closed ones may still count against its limit,
+/// so refused connections are replaced.
+pub fn admitted_operators<S: Read + Write>(connect: impl Fn(u8) -> S) -> Vec<S> {
+    let mut admitted: Vec<S> = Vec::new();
+    await_that("16 operators are admitted", || {
+        let (mut stream, mut line) = (connect(admitted.len() as u8), String::new());
+        if stream.write_all(b"{\"command\":\"status\"}\n").is_ok()
+            && BufReader::new(&mut stream).read_line(&mut line).is_ok()
+            && line.starts_with(r#"{"event":"done""#)
+        {
+            admitted.push(stream);
+        }
+        admitted.len() == 16
+    });
+    admitted
 }
 
 /// The output of a program as text.
@@ -120,15 +138,15 @@ fn invalid_requests_get_an_error() {
         );
     }
     assert!(ask(&vec![b'x'; 65_537]).contains("at most 65536 bytes"));
-    let silent: Vec<_> =
-        (0..16).map(|_| UnixStream::connect(&node.socket).expect("it is listening")).collect();
+    let silent =
+        admitted_operators(|_| UnixStream::connect(&node.socket).expect("it is listening"));
     let mut refused = String::new();
     let one_more = UnixStream::connect(&node.socket).expect("it is listening");
     BufReader::new(one_more).read_line(&mut refused).expect("an answer");
     assert!(refused.contains("16 operators are already connected"), "{refused}");
     drop(silent);
     let is_served = || ask(b"{\"command\":\"status\"}\n").starts_with(r#"{"event":"done""#);
-    assert!((0..1000).any(|_| is_served()), "their connections are released");
+    await_that("their connections are released", is_served);
     assert_eq!(node.server.connect().ask("mn"), "MN");
 }
 

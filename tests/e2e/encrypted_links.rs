@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::admin::text;
 use crate::certificates::Authority;
 use crate::interference::Proxy;
-use crate::replication::{Node, await_equal, write_some};
+use crate::replication::{Node, await_equal, await_that, write_some};
 use crate::server::REPLY_TIMEOUT;
 
 /// Waits until a node's log has all of these words on one line.
@@ -42,6 +42,9 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
         let replica =
             Node::replica_of(proxy.port(), &flags(&tls, &["-t", theirs, "-m", "256", "-I", "64m"]));
         await_equal(&primary, &replica);
+        await_that("the copy is complete", || {
+            !replica.status()["replication"]["position"].is_null()
+        });
         let sent =
             |name: &str| primary.connect().stat("stats replication", name).expect("a number");
         let before: u64 = sent("record_bytes").parse().expect("a number");

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::certificates::Authority;
 use crate::cluster::{Nodes, status};
+use crate::http::await_value;
 use crate::server::{Directory, peer_program, run_ringcached};
 
 /// Longest wait for a change. A passing test waits for some seconds at most.
@@ -85,6 +86,11 @@ impl EtcdServer {
             name: name.to_owned(),
             credentials: self.credentials.clone(),
         })
+    }
+
+    /// Repeats a request until etcd answers, because the client waits only 200 ms.
+    fn ask(&self, name: &str, request: &StoreRequest) -> StoreContent {
+        await_value(|| self.client(name).carry_out(request), Result::is_ok).expect("etcd answers")
     }
 
     fn stop(&mut self) {
@@ -167,6 +173,9 @@ fn the_last_node_takes_over() {
     for key in 0..20 {
         assert_eq!(client.ask(&format!("set key{key} 0 0 1\r\nx")), "STORED");
     }
+    await_that("the asynchronous replicas have all records", || {
+        nodes.running().all(|node| node.server.stat_number("curr_items") == 20)
+    });
     let mut gone = vec![];
     while gone.len() < 2 {
         let primary = nodes.primary();
@@ -266,7 +275,7 @@ fn one_of_two_leaders_succeeds() {
     };
     let write = |leader: u64, epoch: u64, revision: u64| {
         let request = StoreRequest { number: 1, write: Some((revision, topology(leader, epoch))) };
-        etcd.client("race").carry_out(&request).expect("etcd answers")
+        etcd.ask("race", &request)
     };
     let mut content = StoreContent::default();
     for epoch in 1..=50 {
@@ -279,7 +288,7 @@ fn one_of_two_leaders_succeeds() {
         content = found[0].clone();
         assert_eq!(content.topology.as_ref().map(|topology| topology.epoch), Some(epoch));
     }
-    assert_eq!(etcd.client("race").carry_out(&READ).expect("etcd answers"), content);
+    assert_eq!(etcd.ask("race", &READ), content);
 }
 
 /// Goal: what `etcdctl` needs to connect is enough for a node, and an error says what is missing.
@@ -309,11 +318,11 @@ fn etcd_can_require_certificates_and_a_login() {
         etcd.client("any").carry_out(&READ).expect_err("it lacks something").to_string()
     };
     authority.install(&authority.sign());
-    assert!(refusal(&etcd).contains("CommonName"), "{}", refusal(&etcd));
+    await_value(|| refusal(&etcd), |reason| reason.contains("CommonName"));
     authority.install(&authority.sign_unnamed());
     etcd.credentials.login = Some(("root".to_owned(), "wrong".to_owned()));
-    assert!(refusal(&etcd).contains("invalid user ID or password"), "{}", refusal(&etcd));
+    await_value(|| refusal(&etcd), |reason| reason.contains("invalid user ID or password"));
     let other = Authority::new();
     etcd.credentials.authorities = Some(other.path("ca.pem"));
-    assert!(refusal(&etcd).contains("certificate"), "{}", refusal(&etcd));
+    await_value(|| refusal(&etcd), |reason| reason.contains("certificate"));
 }

@@ -90,8 +90,9 @@ fn idle_connections_cost_little_memory() {
 /// All connections are listed, whichever workers serve them.
 #[test]
 fn every_connection_is_listed() {
-    let server = Server::ringcached(&["-t", "2"]);
+    let server = Server::ringcached(&["-t", "2", "-o", "relaxed_privileges"]);
     let mut connections: Vec<Connection> = (0..6).map(|_| server.connect()).collect();
+    assert_eq!(connections[0].ask("debugtime p"), "OK");
     connections.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
     connections[0].send("stats conns\r\n");
     let listed =

@@ -70,11 +70,14 @@ fn a_full_cache_without_evictions_reports_errors() {
 
 #[test]
 fn expired_records_free_memory_without_access() {
-    let server = Server::ringcached(&["-m", &MEMORY_MIB.to_string(), "-t", "2"]);
+    let server =
+        Server::ringcached(&["-m", &MEMORY_MIB.to_string(), "-t", "2", "-o", "relaxed_privileges"]);
     let mut connection = server.connect();
+    assert_eq!(connection.ask("debugtime p"), "OK");
     store_with(&mut connection, (0..20_000).map(|key| (key, 0)), 2);
     store(&mut connection, (20_000..20_010).map(|key| (key, 0)));
     assert_eq!(server.stat_number("curr_items"), 20_010);
+    assert_eq!(connection.ask("debugtime r"), "OK");
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     // Meanwhile, the only requests are for statistics.
     while server.stat_number("curr_items") > 10 {

@@ -1,5 +1,7 @@
 //! The meta commands (memcached's protocol.txt, "Meta Commands").
 
+use crate::replication::await_that;
+use crate::server::Server;
 use crate::transcript::{Transcript, play_everywhere, play_on_memcached};
 
 #[test]
@@ -11,6 +13,26 @@ fn replies_to_meta_commands_match_memcached() {
 #[test]
 fn the_meta_transcripts_hold_for_memcached() {
     play_on_memcached(&transcripts());
+}
+
+/// The clock of memcached can't be stopped, so the commands are repeated if it ticks between them.
+#[test]
+fn the_last_access_of_a_new_record_was_zero_seconds_ago() {
+    let ours = Server::ringcached(&["-t", "4", "-o", "relaxed_privileges"]);
+    assert_eq!(ours.connect().ask("debugtime p"), "OK");
+    for server in [Some(ours), Server::memcached(&[])].into_iter().flatten() {
+        let mut connection = server.connect();
+        await_that("the commands run within one second", || {
+            let before = server.stat("time");
+            assert_eq!(connection.ask("set k 0 0 1\r\na"), "STORED");
+            let replies = ["mg k u h l", "mg k h l", "mg k h l"].map(|line| connection.ask(line));
+            if server.stat("time") != before {
+                return false;
+            }
+            assert_eq!(replies, ["HD h0 l0", "HD h0 l0", "HD h1 l0"]);
+            true
+        });
+    }
 }
 
 fn transcripts() -> Vec<Transcript> {
@@ -49,9 +71,9 @@ fn fetching() -> Transcript {
         .step("mg a c\r\n", "HD c{cas}\r\n")
         .step("gets a\r\n", "VALUE a 5 2 {cas}\r\nhi\r\nEND\r\n")
         .step("set fresh 0 0 1\r\na\r\n", "STORED\r\n")
-        .step("mg fresh u h l\r\n", "HD h0 l0\r\n")
-        .step("mg fresh h l\r\n", "HD h0 l0\r\n")
-        .step("mg fresh h l\r\n", "HD h1 l0\r\n")
+        .step("mg fresh u h l\r\n", "HD h0 l{first}\r\n")
+        .step("mg fresh h l\r\n", "HD h0 l{second}\r\n")
+        .step("mg fresh h l\r\n", "HD h1 l{third}\r\n")
         .step("mg a P1 Lx v\r\n", "VA 2\r\nhi\r\n")
         .step("mg  a   v\r\n", "VA 2\r\nhi\r\n")
 }

@@ -71,11 +71,12 @@ fn latency_includes_the_wait_for_another_node() {
     let nodes = Nodes::formed(2, &["--http", "-1", "-t", "1"]);
     let (key, server) = (nodes.key_of(1), &nodes.node(0).server);
     let mut client = server.connect();
+    let before = scrape(server)["memcached_read_bytes_total"];
     nodes.node(1).server.signal("STOP");
     let state = || fs::read_to_string(format!("/proc/{}/status", nodes.node(1).server.pid()));
     await_value(|| state().expect("it runs"), |state| state.contains("(stopped)"));
     client.send(format!("mg {key}\r\n"));
-    await_value(|| scrape(server)["memcached_read_bytes_total"], |bytes| *bytes > 0.0);
+    await_value(|| scrape(server)["memcached_read_bytes_total"], |bytes| *bytes > before);
     std::thread::sleep(Duration::from_millis(100));
     nodes.node(1).server.signal("CONT");
     client.receive_line();

@@ -9,7 +9,7 @@ use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use serde_json::Value;
 
-use crate::admin::text;
+use crate::admin::{admitted_operators, text};
 use crate::certificates::Authority;
 use crate::ports::free_port;
 use crate::replication::{Node, await_equal, await_that, write_some};
@@ -220,7 +220,7 @@ fn invalid_remote_requests_get_an_error() {
     assert!(say(&vec![b'x'; 300_000]).contains("at most 65536 bytes"));
     let is_served = || say(b"{\"command\":\"status\"}\n").starts_with(r#"{"event":"done""#);
     await_that("their connections are released", is_served);
-    let silent: Vec<PeerStream> = (0..16).map(dial).collect();
+    let silent = admitted_operators(dial);
     await_that("one more is refused", || {
         let mut refused = String::new();
         BufReader::new(dial(17)).read_line(&mut refused).is_ok()

@@ -235,8 +235,8 @@ fn status_shows_lag_and_traffic() {
     for key in 0..100 {
         assert_eq!(primary.ask(&format!("set lag{key} 0 0 1\r\nx")), "STORED");
     }
-    assert_eq!(lag(), 100);
-    assert!(number(&primary, "lag_records") > 0.0 && number(&primary, "lag_ms") > 0.0);
+    await_that("the lag is 100 records", || lag() == 100 && number(&primary, "lag_ms") > 0.0);
+    assert!(number(&primary, "lag_records") > 0.0);
     replica.node.server.signal("CONT");
     await_that("the replica has caught up", || lag() == 0);
     assert!(number(&primary, "sent_bytes") > number(&primary, "record_bytes"));
@@ -250,10 +250,11 @@ fn status_shows_lag_and_traffic() {
         assert_eq!(replica.ask(write), REPLICA);
         assert_eq!(number(&replica, "writes_refused"), count as f64 + 1.0, "{write}");
     }
-    let sent = number(&primary, "sent_bytes");
+    let (sent, records) = (number(&primary, "sent_bytes"), number(&primary, "record_bytes"));
     drop(replica);
     await_that("the links are closed", || number(&primary, "replicas") == 0.0);
-    assert_eq!(number(&primary, "sent_bytes"), sent, "closed links are still counted");
+    assert_eq!(number(&primary, "record_bytes"), records, "closed links are still counted");
+    assert!(number(&primary, "sent_bytes") >= sent, "heartbeats can only add to this one");
 }
 
 /// Operators choose by the position which replica to promote. Without a primary, no link shows it.
@@ -303,6 +304,7 @@ fn an_interrupted_link_resumes_at_its_position() {
     let proxy = Proxy::start(primary.port());
     let replica = Node::replica_of(proxy.port(), &["-t", "2"]);
     await_equal(&primary, &replica);
+    await_that("the copy is complete", || !replica.status()["replication"]["position"].is_null());
     let sent = |kind: &str| -> u64 {
         primary.links("replica").iter().map(|link| link[kind].as_u64().expect("a number")).sum()
     };

@@ -3,6 +3,7 @@
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
+use crate::ports::free_port;
 use crate::server::{Directory, Server, ringcached_path, run, run_ringcached};
 
 #[test]
@@ -10,9 +11,8 @@ fn a_killed_node_starts_again_at_once() {
     let directory = Directory::create();
     let memory = directory.path().join("memory");
     let memory = memory.to_str().expect("UTF-8");
-    let first = Server::ringcached(&["-U", "-1", "-e", memory]);
-    let (port, udp_port) = (first.port().to_string(), first.udp_port().to_string());
-    let mut server = first;
+    let (port, udp_port) = (free_port().to_string(), free_port().to_string());
+    let mut server = Server::ringcached(&["-p", &port, "-U", &udp_port, "-e", memory]);
     for round in 0..10 {
         // Requests in flight keep more of the process's sockets open.
         let clients: Vec<_> = (0..10).map(|_| server.connect()).collect();

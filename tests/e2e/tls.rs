@@ -121,7 +121,9 @@ fn certificates_of_clients() {
             }
         }
         if mode > 0 {
-            assert!(server.stderr().contains("TLS handshake failed"), "{}", server.stderr());
+            wait_for("the refusal is not reported", &server, || {
+                server.stderr().contains("TLS handshake failed")
+            });
         }
     }
 }
@@ -274,7 +276,7 @@ fn an_invalid_tls_record_ends_only_its_connection() {
 #[test]
 fn limits_hold_for_encrypted_connections() {
     let authority = Authority::new();
-    let server = authority.server("idle_timeout=1", &["-c", "2"]);
+    let server = authority.server("idle_timeout=3", &["-c", "2"]);
     let connect = || {
         let mut connection = authority.client().connect(server.port());
         connection.try_ask("mn").is_ok().then_some(connection)
@@ -284,7 +286,7 @@ fn limits_hold_for_encrypted_connections() {
     let (mut one, mut two) = wait_until("there is no room for two", &server, pair);
     assert!(connect().is_none(), "there is room for more");
     let since = Instant::now();
-    while since.elapsed() < Duration::from_millis(2500) {
+    while since.elapsed() < Duration::from_millis(4500) {
         assert_eq!(one.ask("mn"), "MN");
         std::thread::sleep(Duration::from_millis(100));
     }

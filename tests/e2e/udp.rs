@@ -6,6 +6,8 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use crate::frames::{Frame, code};
+use crate::ports::free_port;
+use crate::replication::await_that;
 use crate::server::{REPLY_TIMEOUT, Server, run_ringcached};
 
 /// If nothing arrives for this time, nothing more is expected.
@@ -190,6 +192,10 @@ fn invalid_datagrams_are_dropped_and_counted() {
             .send(&[b"\0\x01\0\0\0\x01\0\0", cut.as_bytes()].concat())
             .expect("the datagram is sent");
     }
+    await_that("all datagrams are counted", || {
+        server.stat_number("ringcache_udp_parted") >= 3
+            && server.stat_number("ringcache_udp_malformed") >= 6
+    });
     assert_eq!(client.receive_all(), Vec::<Vec<u8>>::new());
     assert_eq!(Client::of(&server).ask("get k\r\n"), "END\r\n", "a valid request still works");
     assert_eq!(server.stat_number("ringcache_udp_parted"), 3);
@@ -205,10 +211,7 @@ fn invalid_datagrams_are_dropped_and_counted() {
 /// or to the port of this node on another machine.
 #[test]
 fn requests_from_server_ports_get_no_reply() {
-    let port = UdpSocket::bind("127.0.0.1:0")
-        .and_then(|socket| socket.local_addr())
-        .expect("a port")
-        .port();
+    let port = free_port();
     let server = Server::ringcached(&["-U", &port.to_string()]);
     let same_port =
         UdpSocket::bind(("127.0.0.2", port)).expect("the other address has this port free");
@@ -225,6 +228,9 @@ fn requests_from_server_ports_get_no_reply() {
         assert_eq!(client.receive_all(), Vec::<Vec<u8>>::new(), "{:?}", client.socket);
         dropped += 1;
     }
+    await_that("the requests are counted", || {
+        server.stat_number("ringcache_udp_dropped") >= dropped
+    });
     assert_eq!(server.stat_number("ringcache_udp_dropped"), dropped);
     assert_eq!(Client::at("127.0.0.1", port).ask("mn\r\n"), "MN\r\n");
 }
@@ -259,10 +265,13 @@ fn replies_to_a_source_are_limited_by_its_allowance() {
     for _ in 0..ASKED {
         client.send(b"get large\r\n");
     }
+    await_that("the replies are limited", || {
+        client.receive_all();
+        server.stat_number("ringcache_udp_limited") >= ASKED - 4
+    });
     client.receive_all();
     let sent = server.stat_number("bytes_written") - before;
     assert!(sent < 4 << 20, "{sent} bytes");
-    assert!(server.stat_number("ringcache_udp_limited") >= ASKED - 4);
     assert_eq!(
         client.ask("mn\r\n"),
         "MN\r\n",

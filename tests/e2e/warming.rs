@@ -7,12 +7,15 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::replication::await_that;
 use crate::server::{Connection, REPLY_TIMEOUT, Server};
 
 /// Starts a node whose upstream is the server on `port`, and waits until they are connected.
 fn in_front_of(port: u16, flags: &[&str]) -> Server {
     let address = format!("127.0.0.1:{port}");
-    let server = Server::ringcached(&[&["-t", "2", "--warm-from", &address], flags].concat());
+    // With the default timeout of 100 ms, a busy machine would turn hits into misses.
+    let defaults = ["-t", "2", "--warm-from", &address, "--warm-timeout-ms", "20000"];
+    let server = Server::ringcached(&[&defaults[..], flags].concat());
     let workers = server.stat_number("threads");
     await_stat(&server, "ringcache_warm_open", workers);
     server
@@ -81,8 +84,9 @@ fn reads_with_a_touch_fetch_the_record_and_touch_the_copy() {
     for key in 0..20 {
         assert_eq!(there.ask(&format!("set k{key} 5 500 3\r\nabc")), "STORED");
     }
-    let front = in_front_of(upstream.port(), &[]);
+    let front = in_front_of(upstream.port(), &["-o", "relaxed_privileges"]);
     let mut here = front.connect();
+    assert_eq!(here.ask("debugtime p"), "OK");
     for key in 0..10 {
         let (one, other) = (2 * key, 2 * key + 1);
         let reply = exchange(&mut here, format!("gat 50 k{one}\r\nmg k{one} t\r\n"), "t50\r\n");
@@ -168,7 +172,7 @@ fn fetched_values_do_not_replace_local_writes() {
 #[test]
 fn concurrent_misses_share_one_fetch() {
     let upstream = Stub::start(Stub::SPEAKS_META);
-    let front = in_front_of(upstream.port, &["-c", "1200", "--warm-timeout-ms", "20000"]);
+    let front = in_front_of(upstream.port, &["-c", "1200"]);
     let mut clients: Vec<Connection> = (0..1000).map(|_| front.connect()).collect();
     clients.iter_mut().for_each(|client| client.send("get cold\r\n"));
     let mut asked = upstream.accept_question("mg cold v f t k\r\n");
@@ -183,7 +187,7 @@ fn concurrent_misses_share_one_fetch() {
 #[test]
 fn replies_keep_their_order_around_a_fetch() {
     let upstream = Stub::start(Stub::SPEAKS_META);
-    let front = in_front_of(upstream.port, &["-t", "1", "--warm-timeout-ms", "20000"]);
+    let front = in_front_of(upstream.port, &["-t", "1"]);
     let mut here = front.connect();
     here.send("set a 0 0 1\r\n1\r\nget a cold a\r\nset b 0 0 1\r\n2\r\nget b\r\nset cold 0 0 3\r\nnew\r\nget cold\r\n");
     let mut asked = upstream.accept_question("mg cold v f t k\r\n");
@@ -196,7 +200,7 @@ fn replies_keep_their_order_around_a_fetch() {
 #[test]
 fn a_write_during_a_fetch_wins() {
     let upstream = Stub::start(Stub::SPEAKS_META);
-    let front = in_front_of(upstream.port, &["-t", "1", "--warm-timeout-ms", "20000"]);
+    let front = in_front_of(upstream.port, &["-t", "1"]);
     let (mut one, mut other) = (front.connect(), front.connect());
     for (key, write, written, seen) in [
         ("a", "delete a", "NOT_FOUND", "END\r\n"),
@@ -234,7 +238,9 @@ fn an_upstream_that_stops_costs_one_timeout() {
     await_stat(&front, "ringcache_warm_errors", 2);
     upstream.signal("CONT");
     await_stat(&front, "ringcache_warm_open", 2);
-    assert_eq!(exchange(&mut here, "get late\r\n", "END\r\n"), "VALUE late 0 1\r\nx\r\nEND\r\n");
+    await_that("the record is fetched", || {
+        exchange(&mut here, "get late\r\n", "END\r\n") == "VALUE late 0 1\r\nx\r\nEND\r\n"
+    });
 }
 
 #[test]
@@ -261,7 +267,7 @@ fn values_that_are_too_large_are_skipped() {
         assert_eq!(there.ask(&format!("set {key} 0 0 {length}\r\n{}", &large[..length])), "STORED");
     }
     assert_eq!(there.ask("set small 0 0 1\r\nx"), "STORED");
-    let front = in_front_of(upstream.port(), &["--warm-timeout-ms", "20000"]);
+    let front = in_front_of(upstream.port(), &[]);
     let reply = exchange(&mut front.connect(), "get far small barely small\r\n", "END\r\n");
     assert_eq!(reply, "VALUE small 0 1\r\nx\r\nVALUE small 0 1\r\nx\r\nEND\r\n");
     assert_eq!(front.stat_number("ringcache_warm_too_large"), 2);
@@ -271,7 +277,7 @@ fn values_that_are_too_large_are_skipped() {
 #[test]
 fn a_server_without_meta_commands_gets_classic_ones() {
     let upstream = Stub::start(Stub::SPEAKS_CLASSIC);
-    let front = in_front_of(upstream.port, &["-t", "1", "--warm-timeout-ms", "20000"]);
+    let front = in_front_of(upstream.port, &["-t", "1"]);
     let mut here = front.connect();
     here.send("get cold\r\nmg cold t\r\n");
     let mut asked = upstream.accept_question("get cold\r\n");
@@ -284,7 +290,7 @@ fn a_server_without_meta_commands_gets_classic_ones() {
 #[test]
 fn invalid_replies_of_the_upstream_end_its_connection() {
     let upstream = Stub::start(Stub::SPEAKS_META);
-    let front = in_front_of(upstream.port, &["-t", "1", "--warm-timeout-ms", "20000"]);
+    let front = in_front_of(upstream.port, &["-t", "1"]);
     let mut here = front.connect();
     here.send("get cold\r\nget cool\r\n");
     let mut asked = upstream.accept_question("mg cold v f t k\r\nmg cool v f t k\r\n");

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
+use crate::replication::await_that;
 use crate::server::{Address, Connection, Server};
 
 /// The next event without its time and number.
@@ -26,7 +27,8 @@ fn watch(server: &Server, streams: &str) -> Connection {
 #[test]
 fn every_command_is_streamed() {
     for workers in ["1", "3"] {
-        let server = Server::ringcached(&["-t", workers]);
+        let server = Server::ringcached(&["-t", workers, "-o", "relaxed_privileges"]);
+        assert_eq!(server.connect().ask("debugtime p"), "OK");
         let mut watchers: Vec<Connection> =
             (0..3).map(|_| watch(&server, "fetchers mutations deletions")).collect();
         for client in 0..3 {
@@ -147,7 +149,11 @@ fn evictions_are_streamed() {
 #[test]
 fn connection_events_include_the_reason_of_the_close() {
     let server = Server::ringcached(&["-t", "2", "-o", "idle_timeout=1"]);
-    let mut watcher = watch(&server, "connevents");
+    let mut watcher = server.connect();
+    await_that("the probe that waited for the server is closed", || {
+        watcher.stat("stats", "curr_connections").as_deref() == Some("1")
+    });
+    assert_eq!(watcher.ask("watch connevents"), "OK");
     let mut leaving = server.connect();
     assert_eq!(leaving.ask("mn"), "MN");
     let opened = event(&mut watcher);

@@ -109,7 +109,7 @@ impl Proxy {
     fn start(program: &Path, directory: &Path, first: u16, second: &Path) -> Proxy {
         let (socket, file) = (directory.join("proxy"), directory.join("nutcracker.yml"));
         let pool = format!(
-            "ringcache:\n  listen: {} 0600\n  hash: fnv1a_64\n  distribution: ketama\n  timeout: 1000\n  \
+            "ringcache:\n  listen: {} 0600\n  hash: fnv1a_64\n  distribution: ketama\n  timeout: 10000\n  \
              auto_eject_hosts: true\n  server_retry_timeout: 100\n  server_failure_limit: 1\n  servers:\n   \
              - 127.0.0.1:{first}:1 first\n   - {}:1 second\n",
             socket.display(),

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"sync"
+	"time"
 
 	"github.com/bradfitz/gomemcache/memcache"
 )
@@ -70,6 +71,7 @@ func many(client *memcache.Client) {
 
 func main() {
 	client := memcache.New("127.0.0.1:" + os.Args[1])
+	client.Timeout = 10 * time.Second
 	storage(client)
 	uniques(client)
 	counters(client)

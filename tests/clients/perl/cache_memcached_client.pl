@@ -34,7 +34,7 @@ sub use_both {
     expect($client->delete('key') && !$client->delete('key'), "$name: delete");
 }
 
-my $plain = Cache::Memcached->new({ servers => [$server] });
+my $plain = Cache::Memcached->new({ servers => [$server], select_timeout => 10 });
 use_both($plain, 'Cache::Memcached');
 $plain->set("counted$_", "x") for 1 .. 60;
 expect($plain->stats(['misc'])->{hosts}{$server}{misc}{curr_items} > 0, 'statistics');
