@@ -27,6 +27,7 @@ pub(super) fn open(
 
 pub(super) fn options_of(plan: &Plan, source: Option<usize>) -> ReplicationOptions {
     ReplicationOptions {
+        tunnels: Default::default(),
         replica_of: source.map(|source| source.to_string()),
         peers: (0..plan.peers)
             .filter(|peer| *peer != plan.place)
