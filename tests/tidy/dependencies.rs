@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::root;
 
 /// Licences that permit the distribution of the programs under MIT or Apache-2.0.
-const LICENCES: [&str; 13] = [
+const LICENCES: [&str; 14] = [
     "MIT",
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
@@ -19,6 +19,8 @@ const LICENCES: [&str; 13] = [
     "Unlicense",
     "Unicode-3.0",
     "CC0-1.0",
+    // Of `webpki-roots`, a list of certificates that the bridge's MySQL client contains.
+    "CDLA-Permissive-2.0",
     // Of `bitmaps`, which glommio uses: it only requires changes to that library to be published.
     "MPL-2.0+",
 ];

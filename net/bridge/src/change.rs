@@ -57,6 +57,11 @@ impl Change {
         Self { key: key.into(), action, condition, cause: None }
     }
 
+    /// Deletes a key whose data has just changed.
+    pub(crate) fn invalidation(key: Bytes) -> Self {
+        Self::new(key, Action::Delete, Condition::Newest)
+    }
+
     pub(crate) fn version(&self) -> Option<u64> {
         match self.condition {
             Condition::Version(version) => Some(version),

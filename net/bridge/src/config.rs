@@ -15,7 +15,7 @@ use crate::pipeline::PipelineContext;
 const TIMEOUT_SECONDS: u32 = 30;
 const RETRY_SECONDS: u32 = 3600;
 /// Settings of a source or target that may change without affecting a checkpoint.
-const NOT_IN_FINGERPRINT: [&str; 4] = ["user", "password", "tls", "parallel"];
+const NOT_IN_FINGERPRINT: [&str; 5] = ["keys", "user", "password", "tls", "parallel"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

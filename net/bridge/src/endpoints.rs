@@ -7,6 +7,8 @@ use crate::cache::CacheConfig;
 use crate::error::Result;
 use crate::files::{ExportConfig, ImportConfig};
 use crate::pipeline::{PipelineContext, Source, Target};
+use crate::postgres::FollowConfig;
+use crate::sql::{LoadConfig, TableConfig};
 use crate::subscription::CacheSourceConfig;
 
 /// The `from` table of a pipeline.
@@ -15,6 +17,8 @@ use crate::subscription::CacheSourceConfig;
 pub(crate) enum SourceConfig {
     Cache(CacheSourceConfig),
     File(ImportConfig),
+    Sql(LoadConfig),
+    PostgresChanges(FollowConfig),
 }
 
 /// The `to` table of a pipeline.
@@ -23,6 +27,7 @@ pub(crate) enum SourceConfig {
 pub(crate) enum TargetConfig {
     Cache(CacheConfig),
     File(ExportConfig),
+    Sql(TableConfig),
 }
 
 impl SourceConfig {
@@ -31,15 +36,22 @@ impl SourceConfig {
         &self,
         cx: &PipelineContext,
         position: Option<&Value>,
+        target: &TargetConfig,
     ) -> Result<Box<dyn Source>> {
         match self {
             Self::Cache(config) => config.open(position).await,
             Self::File(config) => config.open(cx, position),
+            Self::Sql(config) => config.open(cx, position).await,
+            Self::PostgresChanges(config) => config.open(cx, position, target.cache()).await,
         }
     }
 }
 
 impl TargetConfig {
+    fn cache(&self) -> Option<&CacheConfig> {
+        if let Self::Cache(config) = self { Some(config) } else { None }
+    }
+
     /// Connects and checks the target. `position` is the last saved [`Target::position`].
     pub(crate) async fn open(
         &self,
@@ -49,6 +61,7 @@ impl TargetConfig {
         match self {
             Self::Cache(config) => config.open(cx).await,
             Self::File(config) => config.open(position),
+            Self::Sql(config) => config.open(cx).await,
         }
     }
 }

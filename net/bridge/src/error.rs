@@ -24,6 +24,11 @@ impl Error {
         Self { message: message.to_string(), is_transient: false }
     }
 
+    pub(crate) fn timeout(peer: &str, timeout: Duration) -> Self {
+        let advice = "check its load and the network, or raise `timeout`";
+        Self::transient(format!("{peer} did not answer within {timeout:?}: {advice}"))
+    }
+
     pub(crate) fn is_transient(&self) -> bool {
         self.is_transient
     }
@@ -64,8 +69,5 @@ pub(crate) async fn within<T>(
     peer: &str,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
-        let advice = "check its load and the network, or raise `timeout`";
-        Err(Error::transient(format!("{peer} did not answer within {timeout:?}: {advice}")))
-    })
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(Error::timeout(peer, timeout)))
 }

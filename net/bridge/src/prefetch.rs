@@ -143,8 +143,13 @@ impl Source for PrefetchedSource {
             Some(queue) => queue,
             None => self.queue.insert(self.start()?),
         };
+        let Ok(received) = tokio::time::timeout(self.cx.timeout, queue.recv()).await else {
+            // A query may need any time for its first row. Repeating it would only add load.
+            tracing::warn!("{}: still waiting for the source", self.cx.name);
+            return Ok(Some(Batch::default()));
+        };
         let PartBatch { part, offset, mut batch } =
-            queue.recv().await.ok_or_else(|| Error::fatal("a reading thread crashed"))??;
+            received.ok_or_else(|| Error::fatal("a reading thread crashed"))??;
         let PartsPosition { parts, remaining, .. } = &mut self.position;
         let before = match offset {
             Some(offset) => remaining.insert(part, offset),

@@ -22,6 +22,7 @@ pub(crate) struct Counts {
     /// The age of the last batch when the target confirmed it, if the source knows it.
     pub(crate) lag: Option<Duration>,
     pub(crate) is_up: bool,
+    pub(crate) has_failed: bool,
     /// The source has an end, which is not reached yet.
     pub(crate) is_incomplete: bool,
 }

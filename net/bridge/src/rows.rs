@@ -28,7 +28,7 @@ pub(crate) struct RowFormat {
 }
 
 /// How a cell is written in JSON. A template inserts every cell as it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum CellKind {
     Text,
     /// A number, a boolean or a JSON document. Cells such as `NaN` become strings.
@@ -38,7 +38,7 @@ pub(crate) enum CellKind {
 }
 
 /// The cells of one row. The memory is reused for the next row.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Row {
     bytes: Vec<u8>,
     cells: Vec<Option<(CellKind, std::ops::Range<usize>)>>,
@@ -64,7 +64,34 @@ impl Row {
         self.cell(column).map(|(_, bytes)| bytes)
     }
 
-    fn cell(&self, column: usize) -> Option<(CellKind, &[u8])> {
+    /// The cell as text; empty if it is NULL, missing or not UTF-8.
+    pub(crate) fn text(&self, column: usize) -> &str {
+        self.get(column).and_then(|cell| str::from_utf8(cell).ok()).unwrap_or_default()
+    }
+
+    /// The cell's value if it is a number without a fraction.
+    pub(crate) fn integer(&self, column: usize) -> Option<i64> {
+        self.cell(column).filter(|(kind, _)| *kind == CellKind::Json)?;
+        self.text(column).parse().ok()
+    }
+
+    pub(crate) fn cells(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        (0..self.cells.len()).map(|column| self.get(column))
+    }
+
+    /// A new row with the cells of `columns`.
+    pub(crate) fn select(&self, columns: &[usize]) -> Self {
+        let mut row = Self::default();
+        for column in columns {
+            match self.cell(*column) {
+                Some((kind, cell)) => row.push(kind, cell),
+                None => row.push_null(),
+            }
+        }
+        row
+    }
+
+    pub(crate) fn cell(&self, column: usize) -> Option<(CellKind, &[u8])> {
         let (kind, range) = self.cells.get(column)?.clone()?;
         Some((kind, &self.bytes[range]))
     }
@@ -133,6 +160,11 @@ impl RowMapper {
             scratch: Vec::new(),
             chunk: BytesMut::new(),
         })
+    }
+
+    /// Like [`Self::new`], for a result that need not contain the fields of the key.
+    pub(crate) fn of_values(format: &RowFormat, columns: &[String]) -> Result<Self> {
+        Self::new(&RowFormat { key: Template::default(), ..format.clone() }, columns)
     }
 
     /// Errors: a template needs a cell that is NULL, or text is not UTF-8.

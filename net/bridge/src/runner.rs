@@ -64,7 +64,8 @@ impl<'a> Runner<'a> {
     }
 
     async fn open_source(&self) -> Result<Box<dyn Source>> {
-        let opening = self.config.from.open(self.cx, self.checkpoint.source.as_ref());
+        let opening =
+            self.config.from.open(self.cx, self.checkpoint.source.as_ref(), &self.config.to);
         within(self.cx.timeout, "the source", opening).await
     }
 

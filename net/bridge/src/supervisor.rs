@@ -8,12 +8,16 @@ use tokio::task::JoinSet;
 
 use crate::checkpoint::{Checkpoint, CheckpointFile};
 use crate::config::{Config, ErrorPolicy, PipelineConfig};
+use crate::endpoints::SourceConfig;
 use crate::error::{Error, ErrorContext, Result};
 use crate::metrics;
 use crate::pipeline::{PipelineContext, block_on};
 use crate::runner::Runner;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+type Threads = JoinSet<(ErrorPolicy, Result<()>)>;
 
 #[derive(Clone, Copy, clap::Args)]
 #[group(multiple = false)]
@@ -55,21 +59,46 @@ pub(crate) async fn run(config: Config, options: RunOptions) -> Result<()> {
     if let Some(address) = config.http.as_ref().filter(|_| !options.dry_run) {
         metrics::serve(address, contexts.clone())?;
     }
-    let mut threads = JoinSet::new();
-    for (pipeline, cx) in config.pipelines.into_values().zip(contexts.clone()) {
-        let state = config.state.clone();
-        threads.spawn_blocking(move || {
-            let result = run_pipeline(&pipeline, &cx, &state, options);
-            cx.progress.update(|counts| counts.is_up = result.is_ok());
-            (pipeline.on_error, result.map_err(|error| error.about(&cx.name)))
-        });
-    }
+    let threads = start(config, &contexts, options);
     tokio::spawn(log_progress(contexts.clone()));
     tokio::select! {
         result = join(threads) => result,
         _ = terminate.recv() => stop(&contexts),
         _ = interrupt.recv() => stop(&contexts),
     }
+}
+
+fn start(config: Config, contexts: &[PipelineContext], options: RunOptions) -> Threads {
+    let followers: Vec<_> = (config.pipelines.values().zip(contexts))
+        .filter(|(pipeline, _)| matches!(pipeline.from, SourceConfig::PostgresChanges(_)))
+        .map(|(_, cx)| cx.clone())
+        .collect();
+    let mut threads = JoinSet::new();
+    for (pipeline, cx) in config.pipelines.into_values().zip(contexts.iter().cloned()) {
+        let state = config.state.clone();
+        // A change between a load's snapshot and the creation of a slot would be lost.
+        let is_load = matches!(pipeline.from, SourceConfig::Sql(_));
+        let awaited = if is_load { followers.clone() } else { Vec::new() };
+        threads.spawn_blocking(move || {
+            let result = awaited.iter().try_for_each(wait_until_up);
+            let result = result.and_then(|()| run_pipeline(&pipeline, &cx, &state, options));
+            cx.progress.update(|counts| {
+                (counts.is_up, counts.has_failed) = (result.is_ok(), result.is_err());
+            });
+            (pipeline.on_error, result.map_err(|error| error.about(&cx.name)))
+        });
+    }
+    threads
+}
+
+fn wait_until_up(other: &PipelineContext) -> Result<()> {
+    while !other.progress.counts().is_up {
+        if other.progress.counts().has_failed {
+            return Err(Error::fatal(format!("not started, because {} has failed", other.name)));
+        }
+        std::thread::sleep(START_POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 fn run_pipeline(
@@ -99,7 +128,7 @@ fn run_pipeline(
     Ok(())
 }
 
-async fn join(mut threads: JoinSet<(ErrorPolicy, Result<()>)>) -> Result<()> {
+async fn join(mut threads: Threads) -> Result<()> {
     let mut result = Ok(());
     while let Some(ended) = threads.join_next().await {
         match ended.or_stop("a pipeline crashed")? {

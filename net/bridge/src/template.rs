@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// Text with `{field}` placeholders. `{{` and `}}` are literal braces.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct Template {
     prefix: String,
@@ -16,7 +16,7 @@ impl TryFrom<String> for Template {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let mut template = Self { prefix: String::new(), parts: Vec::new() };
+        let mut template = Self::default();
         let mut rest = text.as_str();
         while let Some(at) = rest.find(['{', '}']) {
             template.push_text(&rest[..at]);
@@ -65,6 +65,13 @@ impl Template {
             out.extend_from_slice(after.as_bytes());
         }
         Ok(())
+    }
+
+    /// The template as an SQL statement, in which field N, counted from 1, is `parameter(N)`.
+    pub(crate) fn statement(&self, parameter: impl Fn(usize) -> String) -> String {
+        let parts =
+            self.parts.iter().zip(1..).map(|((_, after), number)| parameter(number) + after);
+        self.prefix.clone() + &parts.collect::<String>()
     }
 
     /// Takes the fields from a JSON object. `{a.b}` is the member `b` of the member `a`.

@@ -3,15 +3,20 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use crate::error::{Error, ErrorContext, Result};
+
+/// The time between TCP probes, which detect a dead machine during a long query.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// A connection of any kind.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -77,8 +82,12 @@ pub(crate) async fn connect(address: &str, tls: Option<&TlsConfig>) -> Result<Bo
 
 /// Connects to `HOST:PORT`.
 pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream> {
-    let stream = TcpStream::connect(address).await;
-    match stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream)) {
+    let configure = |stream: TcpStream| {
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+        SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+        stream.set_nodelay(true).map(|()| stream)
+    };
+    match TcpStream::connect(address).await.and_then(configure) {
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
             Err(Error::fatal(format!("invalid address {address}: write HOST:PORT")))
         }

@@ -165,7 +165,7 @@ impl<'a> PendingChange<'a> {
             }
             (_, Condition::Unchanged(_)) => {
                 outcome.conflicts.push(self.change.key.clone());
-                return Self::delete(self.change);
+                return None;
             }
             (Reply::Missing, Condition::Version(_)) => Step::Add,
             (Reply::Refused, Condition::Version(_)) => Step::LookUp,

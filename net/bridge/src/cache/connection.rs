@@ -4,40 +4,35 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use ringcache_engine::limits::KEY_BYTES_MAX;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::CacheConfig;
 use crate::change::{Action, Change, Condition, expires_after};
-use crate::error::{Error, ErrorContext, Result};
-use crate::tls::{Stream, connect};
+use crate::error::{Error, Result};
+use crate::socket::BufferedSocket;
+use crate::tls::connect;
 
 /// The largest value that any cache can be configured for.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
 const LINE_BYTES_MAX: usize = 1 << 20;
-const READ_BYTES: usize = 64 << 10;
 
 /// A connection that is logged in. It has no timeouts, and must be dropped after an error or a
 /// cancelled call.
 pub(crate) struct CacheConnection {
-    address: String,
-    reader: ReadHalf<Box<dyn Stream>>,
-    writer: WriteHalf<Box<dyn Stream>>,
-    input: BytesMut,
+    socket: BufferedSocket,
 }
 
 impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
-        let (reader, writer) = tokio::io::split(connect(address, config.tls.as_ref()).await?);
-        let mut connection =
-            Self { address: address.to_owned(), reader, writer, input: BytesMut::new() };
+        let stream = connect(address, config.tls.as_ref()).await?;
+        let mut connection = Self { socket: BufferedSocket::new(address, stream) };
         connection.log_in(config).await?;
         Ok(connection)
     }
 
     pub(crate) fn address(&self) -> &str {
-        &self.address
+        &self.socket.address
     }
 
     async fn log_in(&mut self, config: &CacheConfig) -> Result<()> {
@@ -47,19 +42,19 @@ impl CacheConnection {
         if greeting.starts_with(b"CLIENT_ERROR unauthenticated") {
             let refused = Error::fatal("login refused: check `user` and `password`");
             let (Some(user), Some(password)) = (&config.user, &config.password) else {
-                return Err(refused.about(&self.address));
+                return Err(refused.about(self.address()));
             };
             let login = format!("{user} {password}");
             let request = format!("set login 0 0 {}\r\n{login}\r\n", login.len());
             if self.ask(request.as_bytes()).await? != "STORED" {
-                return Err(refused.about(&self.address));
+                return Err(refused.about(self.address()));
             }
         } else if !greeting.starts_with(b"VERSION") {
             return Err(self.unexpected(&greeting));
         }
         // A server without meta commands would execute values as commands.
         if self.ask(b"mn\r\n").await? != "MN" {
-            return Err(Error::fatal("needs Ringcache or memcached 1.6").about(&self.address));
+            return Err(Error::fatal("needs Ringcache or memcached 1.6").about(self.address()));
         }
         Ok(())
     }
@@ -70,21 +65,9 @@ impl CacheConnection {
         self.line().await
     }
 
-    /// Sends requests. Replies are buffered meanwhile, because a server stops reading while its
-    /// replies are not read.
+    /// Sends any number of requests.
     pub(crate) async fn send(&mut self, requests: &[u8]) -> Result<()> {
-        let Self { address, reader, writer, input } = self;
-        let mut sending = std::pin::pin!(async {
-            writer.write_all(requests).await?;
-            writer.flush().await
-        });
-        loop {
-            tokio::select! {
-                biased;
-                sent = &mut sending => return sent.or_retry(address),
-                received = receive(reader, input, address) => received?,
-            }
-        }
+        self.socket.send(requests).await
     }
 
     /// Returns the next line without its line end.
@@ -95,16 +78,16 @@ impl CacheConnection {
     /// Like [`Self::line`], without a copy.
     pub(super) async fn parse_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> T) -> Result<T> {
         loop {
-            if let Some(end) = memchr::memchr(b'\n', &self.input) {
-                let line = &self.input[..end];
+            if let Some(end) = memchr::memchr(b'\n', &self.socket.input) {
+                let line = &self.socket.input[..end];
                 let parsed = parse(line.strip_suffix(b"\r").unwrap_or(line));
-                self.input.advance(end + 1);
+                self.socket.input.advance(end + 1);
                 return Ok(parsed);
             }
-            if self.input.len() > LINE_BYTES_MAX {
-                return Err(self.unexpected(&self.input));
+            if self.socket.input.len() > LINE_BYTES_MAX {
+                return Err(self.unexpected(&self.socket.input));
             }
-            receive(&mut self.reader, &mut self.input, &self.address).await?;
+            self.socket.receive().await?;
         }
     }
 
@@ -143,10 +126,10 @@ impl CacheConnection {
         else {
             return Err(self.unexpected(&line));
         };
-        while self.input.len() < bytes + 2 {
-            receive(&mut self.reader, &mut self.input, &self.address).await?;
+        while self.socket.input.len() < bytes + 2 {
+            self.socket.receive().await?;
         }
-        let value = self.input.split_to(bytes + 2).freeze().slice(..bytes);
+        let value = self.socket.input.split_to(bytes + 2).freeze().slice(..bytes);
         let expires = u32::try_from(ttl).map_or(0, |ttl| expires_after(ttl.max(1)));
         // A copy of a stale value, or of the placeholder of a lease, would look valid.
         let is_invalid = words(&line).any(|word| word == b"X" || word == b"Z" && bytes == 0);
@@ -156,7 +139,7 @@ impl CacheConnection {
     /// Returns the addresses of a cluster's primaries, or that of this server if it is alone.
     pub(crate) async fn primaries(&mut self) -> Result<Vec<String>> {
         match &self.ask(b"config get cluster\r\n").await?[..] {
-            b"ERROR" => return Ok(vec![self.address.clone()]),
+            b"ERROR" => return Ok(vec![self.address().to_owned()]),
             line if line.starts_with(b"CONFIG") => {}
             line => return Err(self.unexpected(line)),
         }
@@ -173,24 +156,12 @@ impl CacheConnection {
     /// The error for a reply that the caller cannot use.
     pub(crate) fn unexpected(&self, line: &[u8]) -> Error {
         let message =
-            format!("{} replied `{:.200}`", self.address, line.escape_ascii().to_string());
+            format!("{} replied `{:.200}`", self.address(), line.escape_ascii().to_string());
         let passing = [&b"SERVER_ERROR"[..], b"BUSY", b"ERROR Too many"];
         match passing.iter().any(|start| line.starts_with(start)) {
             true => Error::transient(message),
             false => Error::fatal(message),
         }
-    }
-}
-
-async fn receive(
-    reader: &mut ReadHalf<Box<dyn Stream>>,
-    input: &mut BytesMut,
-    address: &str,
-) -> Result<()> {
-    input.reserve(READ_BYTES);
-    match reader.read_buf(input).await.or_retry(address)? {
-        0 => Err(Error::transient(format!("{address} closed the connection"))),
-        _ => Ok(()),
     }
 }
 

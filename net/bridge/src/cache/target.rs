@@ -33,6 +33,10 @@ impl Target for CacheTarget {
             self.apply(distinct, &mut outcome).await?;
             changes = &changes[used..];
         }
+        // Either value of a conflict may be the older one.
+        let conflicts: Vec<_> =
+            outcome.conflicts.iter().cloned().map(Change::invalidation).collect();
+        self.apply(conflicts.iter().collect(), &mut outcome).await?;
         Ok(outcome)
     }
 }

@@ -3,6 +3,7 @@
 mod bridge;
 mod campaign;
 mod client;
+mod database;
 mod node;
 mod process;
 pub mod rounds;
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 pub use bridge::Bridge;
 pub use campaign::{Scenario, campaign};
 pub use client::Client;
+pub use database::{Database, Session};
 pub use node::Node;
 pub use process::{Folder, Process, free_port};
 

@@ -9,3 +9,5 @@ mod cache_source;
 mod cache_target;
 mod files;
 mod harness;
+mod postgres;
+mod sql;

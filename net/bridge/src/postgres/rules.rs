@@ -1,0 +1,156 @@
+//! Which keys a changed row concerns. No I/O.
+
+use std::collections::{BTreeMap, HashSet};
+
+use bytes::Bytes;
+use serde::Deserialize;
+
+use super::pgoutput::RowChange;
+use super::wire::Oid;
+use crate::error::{Error, ErrorContext, Result};
+use crate::rows::{Row, RowFormat, find_columns};
+use crate::sql::Dialect;
+use crate::template::Template;
+
+/// One entry of `keys`: a kind of key, and the tables that its value depends on.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RuleConfig {
+    #[serde(flatten)]
+    format: RowFormat,
+    /// Returns the row of one key. Without it, keys are invalidated.
+    query: Option<Template>,
+    tables: BTreeMap<String, KeyFields>,
+}
+
+/// How a row of a table leads to the fields of keys.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "each of `tables` is {}, { field = \"column\" } or a query")]
+enum KeyFields {
+    /// The column of each field whose name differs.
+    Columns(BTreeMap<String, String>),
+    /// A query with columns of the row as parameters, which returns the fields.
+    Lookup(String),
+}
+
+pub(super) struct Rule {
+    pub(super) format: RowFormat,
+    /// The query, and the key's field for each of its parameters.
+    pub(super) refresh: Option<(String, Vec<usize>)>,
+    pub(super) dependencies: Vec<Dependency>,
+    /// Keys that wait to be written, with their fields.
+    pub(super) pending: BTreeMap<Bytes, Row>,
+    /// Why all keys of this rule must be deleted, if so.
+    pub(super) clear: Option<String>,
+}
+
+pub(super) struct Dependency {
+    /// As it is written in SQL.
+    pub(super) table: String,
+    /// Set by the first check of the catalog.
+    pub(super) oid: Option<Oid>,
+    /// The parameters of `lookup`, or else the fields of the key.
+    pub(super) columns: Vec<String>,
+    pub(super) lookup: Option<String>,
+    /// Parameters for which `lookup` has not run yet.
+    pub(super) pending: HashSet<Row>,
+}
+
+impl Rule {
+    pub(super) fn new(config: &RuleConfig) -> Result<Self> {
+        let RuleConfig { format, query, tables } = config;
+        if tables.is_empty() {
+            return Err(Error::fatal("a key needs at least one entry in `tables`"));
+        }
+        if query.is_none() && (format.value.is_some() || format.ttl != 0 || format.flags != 0) {
+            return Err(Error::fatal("`value`, `ttl` and `flags` need `query`"));
+        }
+        let fields: Vec<_> = format.key.fields().map(String::from).collect();
+        let refresh = query.as_ref().map(|query| {
+            let parameters = find_columns(query.fields(), &fields);
+            parameters.map(|parameters| (statement(query), parameters))
+        });
+        let dependencies = tables.iter().map(|(table, how)| Dependency::new(table, how, &fields));
+        Ok(Self {
+            format: format.clone(),
+            refresh: refresh
+                .transpose()
+                .map_err(|error| error.about("`query` and `key` differ"))?,
+            dependencies: dependencies.collect::<Result<_>>()?,
+            pending: BTreeMap::new(),
+            clear: None,
+        })
+    }
+
+    pub(super) fn handle_row(&mut self, change: &RowChange) {
+        for at in 0..self.dependencies.len() {
+            let dependency = &mut self.dependencies[at];
+            if dependency.oid != Some(change.relation.oid) {
+                continue;
+            }
+            match change.select(&dependency.columns) {
+                Some(rows) if dependency.lookup.is_some() => dependency.pending.extend(rows),
+                Some(rows) => rows.into_iter().for_each(|fields| self.add_key(fields)),
+                None => self.add_all_keys(at, "has a change without the columns of the key"),
+            }
+        }
+    }
+
+    pub(super) fn handle_truncate(&mut self, tables: &[Oid]) {
+        let is_truncated = |used: &Dependency| used.oid.is_some_and(|oid| tables.contains(&oid));
+        if let Some(at) = self.dependencies.iter().position(is_truncated) {
+            self.add_all_keys(at, "was truncated");
+        }
+    }
+
+    /// Adds the key with these fields. If one of them is NULL, there is no such key.
+    pub(super) fn add_key(&mut self, fields: Row) {
+        let mut key = Vec::new();
+        let rendered = self.format.key.render(&mut key, |field, _, out| {
+            fields.get(field).map(|cell| out.extend_from_slice(cell)).ok_or(())
+        });
+        if rendered.is_ok() {
+            self.pending.insert(key.into(), fields);
+        }
+    }
+
+    /// Handles an `event` in the table of a dependency that may concern any key.
+    pub(super) fn add_all_keys(&mut self, dependency: usize, event: &str) {
+        if self.format.key.fields().next().is_none() {
+            return self.add_key(Row::default());
+        }
+        self.clear = Some(format!("{} {event}", self.dependencies[dependency].table));
+    }
+
+    /// The index of a dependency with pending lookups.
+    pub(super) fn next_lookup(&self) -> Option<usize> {
+        self.dependencies.iter().position(|dependency| !dependency.pending.is_empty())
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.clear.is_none() && self.next_lookup().is_none()
+    }
+}
+
+impl Dependency {
+    fn new(table: &str, how: &KeyFields, fields: &[String]) -> Result<Self> {
+        let (columns, lookup) = match how {
+            KeyFields::Columns(renamed) => {
+                if let Some(name) = renamed.keys().find(|name| !fields.contains(name)) {
+                    return Err(Error::fatal(format!("tables.{table}: the key has no {{{name}}}")));
+                }
+                let column = |field| renamed.get(field).unwrap_or(field).clone();
+                (fields.iter().map(column).collect(), None)
+            }
+            KeyFields::Lookup(query) => {
+                let query = Template::try_from(query.clone()).or_stop(table)?;
+                (query.fields().map(String::from).collect(), Some(statement(&query)))
+            }
+        };
+        Ok(Self { table: table.to_owned(), oid: None, columns, lookup, pending: HashSet::new() })
+    }
+}
+
+fn statement(query: &Template) -> String {
+    query.statement(|number| Dialect::Postgres.parameter(number))
+}

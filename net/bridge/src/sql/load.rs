@@ -1,0 +1,145 @@
+//! Loads the rows of a query, in ranges of an integer column if there is one.
+
+use std::num::NonZeroU8;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Database, DatabaseConfig};
+use crate::change::{Condition, version_now};
+use crate::error::{Error, ErrorContext, Result, within};
+use crate::pipeline::{PipelineContext, Source};
+use crate::prefetch::{self, PartReader, PartSink, PartsPosition, PrefetchedSource};
+use crate::rows::{Row, RowFormat, RowMapper};
+
+/// The width of a range, unless that results in fewer ranges than threads, or too many.
+const RANGE_WIDTH: i128 = 250_000;
+const RANGES_MAX: i128 = 256;
+
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LoadConfig {
+    #[serde(flatten)]
+    database: DatabaseConfig,
+    query: String,
+    #[serde(flatten)]
+    format: RowFormat,
+    split_by: Option<String>,
+    parallel: Option<NonZeroU8>,
+}
+
+impl LoadConfig {
+    pub(crate) async fn open(
+        &self,
+        cx: &PipelineContext,
+        position: Option<&Value>,
+    ) -> Result<Box<dyn Source>> {
+        if self.split_by.is_none() && self.parallel.is_some_and(|threads| threads.get() > 1) {
+            return Err(Error::fatal("`parallel` needs `split_by`: an indexed integer column"));
+        }
+        let mut database = self.database.connect(false).await?;
+        RowMapper::new(&self.format, &database.columns(&self.query).await?)?;
+        // PostgreSQL only checks rights when it runs a query.
+        database.query(&self.select("*", "1 = 0")).await?;
+        let position = match PartsPosition::parse(position)? {
+            Some(saved) => saved,
+            None => {
+                let bounds = self.find_bounds(database.as_mut()).await?;
+                PartsPosition::new(bounds[..].into(), self.queries(&bounds).len())
+            }
+        };
+        let bounds = Vec::deserialize(&position.plan).or_stop("invalid checkpoint")?;
+        let load =
+            Load { config: self.clone(), queries: self.queries(&bounds), timeout: cx.timeout };
+        Ok(PrefetchedSource::open(cx, load, prefetch::threads(self.parallel), position))
+    }
+
+    fn select(&self, columns: &str, condition: &str) -> String {
+        // The line end closes a comment at the end of the query.
+        let query = self.query.trim_end().trim_end_matches(';');
+        format!("SELECT {columns} FROM ({query}\n) AS loaded WHERE {condition}")
+    }
+
+    async fn find_bounds(&self, database: &mut dyn Database) -> Result<Vec<i64>> {
+        let Some(column) = &self.split_by else { return Ok(Vec::new()) };
+        let extremes = self.select(&format!("min({column}), max({column})"), "1 = 1");
+        let extremes =
+            database.query(&extremes).await.map_err(|error| error.about("`split_by`"))?;
+        let Some(row) = extremes.first().filter(|row| row.get(0).is_some()) else {
+            return Ok(Vec::new());
+        };
+        let parse = |at| row.text(at).parse().or_stop("`split_by` must be a 64-bit integer column");
+        Ok(divide(parse(0)?, parse(1)?, prefetch::threads(self.parallel)))
+    }
+
+    /// Queries that together return every row once, even if it was inserted after the planning.
+    fn queries(&self, bounds: &[i64]) -> Vec<String> {
+        let (Some(column), Some(first), Some(last)) =
+            (&self.split_by, bounds.first(), bounds.last())
+        else {
+            return vec![self.query.clone()];
+        };
+        let between = |pair: &[i64]| format!("{column} >= {} AND {column} < {}", pair[0], pair[1]);
+        let mut conditions = vec![format!("{column} < {first}")];
+        conditions.extend(bounds.windows(2).map(between));
+        conditions.extend([format!("{column} >= {last}"), format!("{column} IS NULL")]);
+        conditions.iter().map(|condition| self.select("*", condition)).collect()
+    }
+}
+
+/// The values at which one range ends and the next one starts.
+fn divide(min: i64, max: i64, threads: usize) -> Vec<i64> {
+    let span = i128::from(max) - i128::from(min) + 1;
+    let ranges = (span / RANGE_WIDTH).clamp(threads as i128, RANGES_MAX).min(span);
+    (1..ranges).map(|range| (i128::from(min) + span * range / ranges) as i64).collect()
+}
+
+struct Load {
+    config: LoadConfig,
+    queries: Vec<String>,
+    timeout: Duration,
+}
+
+#[async_trait(?Send)]
+impl PartReader for Load {
+    async fn read(&self, sink: &mut PartSink) -> Result<()> {
+        let query =
+            self.queries.get(sink.part).ok_or("no such range").or_stop("invalid checkpoint")?;
+        // Taken before the snapshot, so that everything newer than the rows has a higher version.
+        let version = version_now();
+        let connecting = self.config.database.connect(false);
+        let mut database = within(self.timeout, "the database", connecting).await?;
+        let mapper = RowMapper::new(&self.config.format, &database.columns(query).await?)?;
+        database.scan(query, &mut RowSink { mapper, version, sink }).await
+    }
+}
+
+/// Accepts the rows of a query.
+pub(crate) struct RowSink<'a> {
+    mapper: RowMapper,
+    version: u64,
+    sink: &'a mut PartSink,
+}
+
+impl RowSink<'_> {
+    /// Waits while the target is behind.
+    pub(crate) async fn add(&mut self, row: &Row) -> Result<()> {
+        let change = self.mapper.change(row, Condition::Version(self.version));
+        self.sink.add(change, || "a row".to_owned()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_span_can_be_divided() {
+        assert!(divide(7, 7, 4).is_empty());
+        assert_eq!(divide(1, 100, 4), [26, 51, 76]);
+        let bounds = divide(i64::MIN, i64::MAX, 255);
+        assert!(bounds.len() == 255 && bounds.is_sorted());
+    }
+}

@@ -1,0 +1,87 @@
+//! SQLite. Its calls block, which only delays the pipeline that makes them.
+
+use async_trait::async_trait;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ErrorCode, OpenFlags, params_from_iter};
+
+use super::{Database, RowSink, Verdict};
+use crate::error::{Error, Result};
+use crate::rows::{CellKind, Row};
+
+/// Opens the existing file of `sqlite:PATH` or `sqlite://PATH`.
+pub(super) fn open(url: &str, may_write: bool) -> Result<Connection> {
+    let path = url.trim_start_matches("sqlite:");
+    let flags = match may_write {
+        true => OpenFlags::SQLITE_OPEN_READ_WRITE,
+        false => OpenFlags::SQLITE_OPEN_READ_ONLY,
+    };
+    Ok(Connection::open_with_flags(path.strip_prefix("//").unwrap_or(path), flags)?)
+}
+
+#[async_trait(?Send)]
+impl Database for Connection {
+    async fn columns(&mut self, statement: &str) -> Result<Vec<String>> {
+        Ok(self.prepare(statement)?.column_names().map(String::from).collect())
+    }
+
+    async fn query(&mut self, statement: &str) -> Result<Vec<Row>> {
+        Ok(self.prepare(statement)?.query_map([], convert)?.collect::<Result<_, _>>()?)
+    }
+
+    async fn scan(&mut self, query: &str, sink: &mut RowSink<'_>) -> Result<()> {
+        for row in self.prepare(query)?.query_map([], convert)? {
+            sink.add(&row?).await?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<Verdict> {
+        use ErrorCode::{ConstraintViolation, TooBig, TypeMismatch};
+        let mut statement = self.prepare(statement)?;
+        for row in parameters {
+            if let Err(error) = statement.execute(params_from_iter(values_of(row))) {
+                return match error.sqlite_error_code() {
+                    Some(ConstraintViolation | TooBig | TypeMismatch) => Ok(Err(error.to_string())),
+                    _ => Err(error.into()),
+                };
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// UTF-8 becomes text, because no blob is equal to a string in a user's query.
+fn values_of(row: &Row) -> impl Iterator<Item = ValueRef<'_>> {
+    row.cells().enumerate().map(|(column, cell)| match (row.integer(column), cell) {
+        (Some(number), _) => ValueRef::Integer(number),
+        (_, None) => ValueRef::Null,
+        (_, Some(text)) if str::from_utf8(text).is_ok() && !text.contains(&0) => {
+            ValueRef::Text(text)
+        }
+        (_, Some(bytes)) => ValueRef::Blob(bytes),
+    })
+}
+
+fn convert(received: &rusqlite::Row<'_>) -> rusqlite::Result<Row> {
+    let mut row = Row::default();
+    for column in 0..received.as_ref().column_count() {
+        match received.get_ref(column)? {
+            ValueRef::Null => row.push_null(),
+            ValueRef::Integer(number) => row.push(CellKind::Json, number.to_string().as_bytes()),
+            ValueRef::Real(number) => row.push(CellKind::Json, format!("{number:?}").as_bytes()),
+            ValueRef::Text(text) => row.push(CellKind::Text, text),
+            ValueRef::Blob(bytes) => row.push(CellKind::Binary, bytes),
+        }
+    }
+    Ok(row)
+}
+
+impl From<rusqlite::Error> for Error {
+    fn from(error: rusqlite::Error) -> Self {
+        let converted = match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy | ErrorCode::DiskFull) => Self::transient(error),
+            _ => Self::fatal(error),
+        };
+        converted.about("SQLite")
+    }
+}

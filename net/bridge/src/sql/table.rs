@@ -1,0 +1,192 @@
+//! Write behind: a table as the target of a pipeline. A batch is one transaction.
+
+use async_trait::async_trait;
+use serde::Deserialize;
+
+use super::{Database, DatabaseConfig, Dialect, Verdict};
+use crate::change::{Action, Change, Condition, Rejected, version_now};
+use crate::error::{Error, ErrorContext, Result};
+use crate::json::CAUSES_OF_DROPS;
+use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::rows::{CellKind, Row, find_columns};
+use crate::template::Template;
+
+/// The fields that a statement can use, in the order of [`fields_of`]. All but the key have a
+/// column of the same name. MySQL needs the version last, because it assigns from left to right.
+const FIELDS: [&str; 5] = ["key", "value", "flags", "expires", "version"];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TableConfig {
+    #[serde(flatten)]
+    database: DatabaseConfig,
+    /// A table in the standard layout, named as in SQL.
+    table: Option<String>,
+    /// Statements that replace the standard one.
+    set: Option<Template>,
+    delete: Option<Template>,
+}
+
+impl TableConfig {
+    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
+        let dialect = self.database.dialect()?;
+        let standard = self.table.as_ref().map(|table| Template::try_from(upsert(table, dialect)));
+        let standard = standard.transpose().or_stop("`table`")?;
+        let [Some(set), Some(delete)] =
+            [&self.set, &self.delete].map(|own| own.as_ref().or(standard.as_ref()))
+        else {
+            return Err(Error::fatal("set `table`, or both statements `set` and `delete`"));
+        };
+        let (set, delete) = (Statement::new(set, dialect)?, Statement::new(delete, dialect)?);
+        let exists = self.prepare_table(cx).await?;
+        let mut database = self.database.connect(true).await?;
+        if exists {
+            database.columns(&set.text).await?;
+            database.columns(&delete.text).await?;
+        }
+        Ok(Box::new(TableTarget { database, set, delete }))
+    }
+
+    /// Creates the table if it is missing. Returns `false` if a dry run has left it missing.
+    async fn prepare_table(&self, cx: &PipelineContext) -> Result<bool> {
+        let Some(table) = &self.table else { return Ok(true) };
+        // `IF NOT EXISTS` alone would need the right to create tables even if this one exists.
+        let probe = format!("SELECT * FROM {table} WHERE 1 = 0");
+        match self.database.connect(true).await?.columns(&probe).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.is_transient() => Err(error),
+            Err(error) if cx.dry_run => {
+                tracing::warn!("{}: {error}; a run will try to create the table", cx.name);
+                Ok(false)
+            }
+            Err(_) => {
+                let create = create_table(table, self.database.dialect()?);
+                self.database.connect(true).await?.query(&create).await.map(|_| true)
+            }
+        }
+    }
+}
+
+fn create_table(table: &str, dialect: Dialect) -> String {
+    let (key, value) = match dialect {
+        Dialect::Postgres => ("bytea", "bytea"),
+        Dialect::Mysql => ("varbinary(250)", "longblob"),
+        Dialect::Sqlite => ("blob", "blob"),
+    };
+    format!(
+        "CREATE TABLE IF NOT EXISTS {table} (cache_key {key} PRIMARY KEY, value {value}, \
+         flags bigint NOT NULL, expires bigint NOT NULL, version bigint NOT NULL)"
+    )
+}
+
+/// The standard statement. A delete leaves a row without a value, which keeps its version.
+fn upsert(table: &str, dialect: Dialect) -> String {
+    let row =
+        format!("(cache_key, {}) VALUES ({{{}}})", FIELDS[1..].join(", "), FIELDS.join("}, {"));
+    let assign = |name: &&str| match dialect {
+        Dialect::Mysql => {
+            format!("{name} = IF(version <= VALUES(version), VALUES({name}), {name})")
+        }
+        Dialect::Postgres | Dialect::Sqlite => format!("{name} = excluded.{name}"),
+    };
+    let assignments = FIELDS[1..].iter().map(assign).collect::<Vec<_>>().join(", ");
+    match dialect {
+        Dialect::Mysql => {
+            format!("INSERT INTO {table} {row} ON DUPLICATE KEY UPDATE {assignments}")
+        }
+        Dialect::Postgres | Dialect::Sqlite => format!(
+            "INSERT INTO {table} AS present {row} ON CONFLICT (cache_key) \
+             DO UPDATE SET {assignments} WHERE present.version <= excluded.version"
+        ),
+    }
+}
+
+#[derive(PartialEq)]
+struct Statement {
+    text: String,
+    /// The index in [`FIELDS`] of each parameter.
+    fields: Vec<usize>,
+}
+
+impl Statement {
+    fn new(template: &Template, dialect: Dialect) -> Result<Self> {
+        let fields = find_columns(template.fields(), &FIELDS.map(String::from))?;
+        Ok(Self { text: template.statement(|number| dialect.parameter(number)), fields })
+    }
+}
+
+struct TableTarget {
+    database: Box<dyn Database>,
+    set: Statement,
+    delete: Statement,
+}
+
+#[async_trait(?Send)]
+impl Target for TableTarget {
+    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+        let changes: Vec<_> = changes.iter().filter(|change| concerns_the_table(change)).collect();
+        let mut outcome = Outcome::default();
+        // A refused transaction is halved until the changes with bad data are alone.
+        let mut pending = vec![&changes[..]];
+        while let Some(changes) = pending.pop().filter(|changes| !changes.is_empty()) {
+            match (self.transact(changes).await?, changes) {
+                (Ok(()), _) => {}
+                (Err(reason), [change]) => {
+                    outcome.rejected.push(Rejected::key(&change.key, reason))
+                }
+                (Err(_), _) => {
+                    let (earlier, later) = changes.split_at(changes.len() / 2);
+                    pending.extend([later, earlier]);
+                }
+            }
+        }
+        Ok(outcome)
+    }
+}
+
+impl TableTarget {
+    async fn transact(&mut self, changes: &[&Change]) -> Result<Verdict> {
+        let statement_of = |change: &Change| {
+            if change.action == Action::Delete { &self.delete } else { &self.set }
+        };
+        self.database.query("BEGIN").await?;
+        for run in changes.chunk_by(|one, next| statement_of(one) == statement_of(next)) {
+            let Statement { text, fields } = statement_of(run[0]);
+            let rows: Vec<_> = run.iter().map(|change| fields_of(change).select(fields)).collect();
+            if let Err(reason) = self.database.execute(text, &rows).await? {
+                return self.database.query("ROLLBACK").await.map(|_| Err(reason));
+            }
+        }
+        self.database.query("COMMIT").await.map(|_| Ok(()))
+    }
+}
+
+/// The table keeps what the cache merely drops: expired, evicted and flushed records.
+fn concerns_the_table(change: &Change) -> bool {
+    match change.action {
+        Action::Set { .. } => true,
+        Action::Delete => !change.cause.is_some_and(|cause| CAUSES_OF_DROPS.contains(&cause)),
+        Action::Clear => false,
+    }
+}
+
+fn fields_of(change: &Change) -> Row {
+    let mut row = Row::default();
+    row.push(CellKind::Binary, &change.key);
+    let (flags, expires) = if let Action::Set { value, flags, expires } = &change.action {
+        row.push(CellKind::Binary, value);
+        (*flags, *expires)
+    } else {
+        row.push_null();
+        (0, 0)
+    };
+    let version = match change.condition {
+        Condition::Version(version) => version,
+        Condition::IfAbsent => 0,
+        Condition::Always | Condition::Newest | Condition::Unchanged(_) => version_now(),
+    };
+    for number in [flags.into(), expires.into(), version] {
+        row.push(CellKind::Json, itoa::Buffer::new().format(number).as_bytes());
+    }
+    row
+}

@@ -1,0 +1,202 @@
+//! Databases, used through their own command line clients.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use rustix::process::{Signal, geteuid};
+
+use super::{Folder, Process, free_port, installed};
+
+const NOBODY: u32 = 65534;
+
+/// A database `shop`, which belongs to the user `app`. Sessions are those of a superuser.
+pub struct Database {
+    /// SQLite has none.
+    pub server: Option<Process>,
+    pub port: u16,
+    pub url: String,
+    client: Vec<String>,
+    /// The server's files, including its `cert.pem`.
+    pub folder: Folder,
+}
+
+/// A server's program. The servers refuse to run as root.
+fn unprivileged(folder: &Folder, program: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments.split(' '));
+    if geteuid().is_root() {
+        for name in [".", "key.pem"] {
+            std::os::unix::fs::chown(folder.path().join(name), Some(NOBODY), None).unwrap();
+        }
+        command.uid(NOBODY).gid(NOBODY);
+    }
+    command
+}
+
+fn words(program: &Path, arguments: &str) -> Vec<String> {
+    program.to_str().into_iter().chain(arguments.split(' ')).map(String::from).collect()
+}
+
+impl Database {
+    /// PostgreSQL with logical replication.
+    pub fn postgres() -> Option<Self> {
+        Self::postgres_with("wal_level = logical")
+    }
+
+    /// The user `guest` needs TLS and a password.
+    pub fn postgres_with(settings: &str) -> Option<Self> {
+        let (initdb, folder, port) = (installed("initdb")?, Folder::new(), free_port());
+        folder.write_certificate();
+        let init = unprivileged(&folder, &initdb, "-D data -U postgres -E UTF8 --no-locale -N");
+        assert!(Process::spawn(&folder, init).wait().success());
+        folder.write(
+            "data/pg_hba.conf",
+            "hostssl all guest all md5\nhost all app,postgres all trust",
+        );
+        let all = format!(
+            "port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n\
+             fsync = off\ndynamic_shared_memory_type = mmap\nssl = on\n\
+             ssl_cert_file = '../cert.pem'\nssl_key_file = '../key.pem'\n{settings}"
+        );
+        folder.write("data/postgresql.conf", all);
+        let server = unprivileged(&folder, &initdb.with_file_name("postgres"), "-D data");
+        let client = format!("-XqAt -v ON_ERROR_STOP=1 -h 127.0.0.1 -p {port} -U postgres");
+        let client = words(&initdb.with_file_name("psql"), &client);
+        let setup = "CREATE ROLE app LOGIN REPLICATION; CREATE DATABASE shop OWNER app";
+        Some(Self::start(folder, server, client, ("postgres", port), setup))
+    }
+
+    pub fn mariadb() -> Option<Self> {
+        let (program, folder, port) = (installed("mariadbd")?, Folder::new(), free_port());
+        folder.write_certificate();
+        let files = format!(
+            "--no-defaults --datadir={0}/data --tmpdir={0} --innodb-log-file-size=8M \
+             --innodb-use-native-aio=0 --innodb-flush-log-at-trx-commit=2",
+            folder.path().display()
+        );
+        let init =
+            format!("{files} --auth-root-authentication-method=normal --skip-test-db --force");
+        let init = unprivileged(&folder, &installed("mariadb-install-db")?, &init);
+        assert!(Process::spawn(&folder, init).wait().success());
+        let flags = format!(
+            "{files} --bind-address=127.0.0.1 --port={port} --socket=socket --skip-name-resolve \
+             --ssl-cert=../cert.pem --ssl-key=../key.pem --character-set-server=utf8mb4"
+        );
+        let server = unprivileged(&folder, &program, &flags);
+        let client = format!("--no-defaults -BNn --skip-ssl -h 127.0.0.1 -P {port} -u root");
+        let setup = "CREATE DATABASE shop; CREATE USER app; GRANT ALL ON shop.* TO app";
+        Some(Self::start(
+            folder,
+            server,
+            words(&installed("mariadb")?, &client),
+            ("mysql", port),
+            setup,
+        ))
+    }
+
+    pub fn sqlite() -> Option<Self> {
+        let folder = Folder::new();
+        let path = folder.write("shop", "").display().to_string();
+        let mut client = words(&installed("sqlite3")?, "-bail -cmd");
+        client.extend([".timeout 100000".into(), path.clone()]);
+        Some(Self { server: None, port: 0, url: format!("sqlite:{path}"), client, folder })
+    }
+
+    fn start(
+        folder: Folder,
+        server: Command,
+        client: Vec<String>,
+        (scheme, port): (&str, u16),
+        setup: &str,
+    ) -> Self {
+        let url = format!("{scheme}://app@127.0.0.1:{port}/shop");
+        let server = Some(Process::spawn(&folder, server));
+        let mut database = Self { server, port, url, client, folder };
+        database.wait_until_ready(0);
+        database.query(setup);
+        database.client.push("shop".into());
+        database
+    }
+
+    /// Kills all processes of the server with SIGKILL, and starts it again.
+    pub fn restart(&mut self) {
+        let Some(server) = &mut self.server else { return };
+        server.kill();
+        let earlier_log_bytes = server.log().len();
+        self.wait_until_ready(earlier_log_bytes);
+    }
+
+    fn wait_until_ready(&mut self, earlier_log_bytes: usize) {
+        let lines = ["ready to accept connections", "ready for connections"];
+        let is_ready = |log: &str| lines.iter().any(|line| log[earlier_log_bytes..].contains(line));
+        self.server.as_mut().unwrap().wait_until_ready(is_ready);
+    }
+
+    pub fn client(&self) -> Command {
+        let mut command = Command::new(&self.client[0]);
+        command.args(&self.client[1..]).env("PGSSLMODE", "disable");
+        command
+    }
+
+    pub fn session(&self) -> Session {
+        let mut client = self.client();
+        let mut child = client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        Session { output: BufReader::new(child.stdout.take().unwrap()), child }
+    }
+
+    /// Runs statements in a new session.
+    #[track_caller]
+    pub fn query(&self, statements: &str) -> Vec<String> {
+        self.session().query(statements)
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        // A killed PostgreSQL would leave its shared memory segment.
+        if let Some(server) = self.server.as_mut().filter(|_| self.url.starts_with("postgres")) {
+            server.signal(Signal::CONT);
+            server.signal(Signal::QUIT);
+            server.wait();
+        }
+    }
+}
+
+pub struct Session {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Session {
+    /// Returns the rows of all statements, with `|` between the cells.
+    #[track_caller]
+    pub fn query(&mut self, statements: &str) -> Vec<String> {
+        self.start(statements);
+        self.finish().expect(statements)
+    }
+
+    pub fn start(&mut self, statements: &str) {
+        let input = format!("{statements};\nSELECT 'end';\n");
+        self.child.stdin.as_mut().unwrap().write_all(input.as_bytes()).unwrap();
+    }
+
+    /// Waits for the rows of the started statements. Returns `None` after an error.
+    pub fn finish(&mut self) -> Option<Vec<String>> {
+        let mut rows = Vec::new();
+        loop {
+            match (&mut self.output).lines().next()?.unwrap() {
+                line if line == "end" => return Some(rows),
+                line => rows.push(line.replace('\t', "|")),
+            }
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
