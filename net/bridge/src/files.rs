@@ -1,5 +1,6 @@
 //! Files as sources and targets.
 
+mod backup;
 mod export;
 mod import;
 mod text;
@@ -19,6 +20,7 @@ enum FileFormat {
     Csv,
     /// The output of `lru_crawler mgdump`: keys without values.
     Mgdump,
+    Backup,
 }
 
 impl FileFormat {
@@ -29,6 +31,7 @@ impl FileFormat {
             Some("jsonl" | "ndjson") => Some(Self::Jsonl),
             Some("csv") => Some(Self::Csv),
             Some("mgdump") => Some(Self::Mgdump),
+            Some("backup") => Some(Self::Backup),
             _ => None,
         };
         configured

@@ -74,8 +74,6 @@ pub const BACKUP_STEP_BYTES: usize = 64 * 1024;
 pub const BACKUP_UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of blocks that are stored uncompressed after blocks that did not compress well.
 pub const BACKUP_CODEC_SKIPS_MAX: u32 = 63;
-/// Largest block that is compressed, by its uncompressed size.
-pub const BACKUP_LZ4_BYTES_MAX: u32 = 8 << 20;
 /// Threads that check a backup.
 pub const BACKUP_CHECK_THREADS_MAX: usize = 4;
 /// Corrupted places that `--salvage` logs individually; it counts all of them.

@@ -12,7 +12,7 @@ use flate2::bufread::MultiGzDecoder;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{FileFormat, text};
+use super::{FileFormat, backup, text};
 use crate::cache::{CacheConfig, MARKER_PREFIX};
 use crate::change::{Action, Change};
 use crate::error::{Error, ErrorContext, Result};
@@ -76,6 +76,7 @@ impl ImportConfig {
             (FileFormat::Jsonl, rows) => Ok(Decoder::Jsonl(rows)),
             (FileFormat::Csv, rows) => Ok(Decoder::Csv(rows)),
             (_, Some(_)) => Err(Error::fatal("`key` only applies to jsonl and csv")),
+            (FileFormat::Backup, None) => Ok(Decoder::Backup),
             (FileFormat::Mgdump, None) => values_from.map(Decoder::Mgdump).ok_or_else(|| {
                 Error::fatal("a dump has only keys: add values_from.servers = [\"HOST:PORT\"]")
             }),
@@ -87,6 +88,7 @@ enum Decoder {
     Jsonl(Option<RowFormat>),
     Csv(Option<RowFormat>),
     Mgdump(CacheConfig),
+    Backup,
 }
 
 struct Import {
@@ -106,6 +108,10 @@ impl PartReader for Import {
             Decoder::Jsonl(rows) => text::read_json(input, rows.as_ref(), sink).await,
             Decoder::Csv(rows) => text::read_csv(input, rows.as_ref(), sink).await,
             Decoder::Mgdump(server) => text::read_dump(input, server, self.timeout, sink).await,
+            Decoder::Backup => {
+                backup::check(input).or_stop(path.display())?;
+                backup::read(open_input(path).or_stop(path.display())?, sink).await
+            }
         };
         result.map_err(|error| error.about(path.display()))
     }
@@ -171,7 +177,7 @@ fn list(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Opens a file, and decompresses it if it is gzip.
-pub(super) fn open_input(path: &Path) -> io::Result<Box<dyn BufRead>> {
+fn open_input(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::with_capacity(READ_BYTES, File::open(path)?);
     Ok(match file.fill_buf()?.starts_with(&GZIP_MAGIC) {
         true => Box::new(BufReader::with_capacity(READ_BYTES, MultiGzDecoder::new(file))),

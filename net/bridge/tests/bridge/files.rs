@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::harness::{Bridge, Folder, Node, Scenario, campaign, millis};
+use crate::harness::{Bridge, Folder, Node, Scenario, campaign, example, millis};
 
 fn import(settings: &str, to: &str) -> String {
     format!("[pipeline.p]\nfrom = {{ type = 'file', {settings} }}\n{to}\n")
@@ -103,6 +103,48 @@ fn a_dump_is_imported_with_the_values_of_its_server() {
     let reply = new.client().ask("mg YSBi b f t");
     assert!((4800..5005).contains(&reply.strip_prefix("HD f9 t").unwrap().parse().unwrap()));
     assert_eq!(["gone", "newer"].map(|key| new.client().get(key)), [None, Some("new".into())]);
+}
+
+#[test]
+fn exports_and_backups_restore_the_selected_records() {
+    let folder = Folder::new();
+    let old = Node::start(&folder, &[]);
+    let (mut client, large) = (old.client(), "x".repeat(500_000));
+    assert_eq!(client.ask("ms user:1 1 F9 T5000\r\nx"), "HD");
+    ["user:2", "user:3", "other"].into_iter().for_each(|key| client.set(key, &large));
+    let export = example("bridge/files.md", "Exporting", "toml");
+    Bridge::start(&folder, &export.replace("12211", &old.replication_port.to_string())).succeeds();
+    old.control(&["backup", "--compress", folder.path().join("a.backup").to_str().unwrap()]);
+    for settings in ["path = 'users.jsonl.gz'", "path = 'a.backup', prefixes = ['user:']"] {
+        let new = Node::start(&folder, &[]);
+        let mut client = new.client();
+        client.set("user:3", "newer");
+        Bridge::start(&folder, &import(settings, &new.as_target())).succeeds();
+        let reply = client.ask("mg user:1 f t");
+        assert!((4800..5005).contains(&reply.strip_prefix("HD f9 t").unwrap().parse().unwrap()));
+        let values = ["user:2", "user:3", "other"].map(|key| client.get(key));
+        assert!(values == [Some(large.clone()), Some("newer".into()), None], "{settings}");
+    }
+}
+
+#[test]
+fn damaged_and_incremental_backups_are_refused() {
+    let folder = Folder::new();
+    let node = Node::start(&folder, &[]);
+    node.client().set("key", "value");
+    let [full, other] = ["a", "b"].map(|name| format!("{}/{name}.backup", folder.path().display()));
+    node.control(&["backup", &full]);
+    node.control(&["backup", "--since", &full, &other]);
+    let read = || Bridge::start(&folder, &convert("b.backup", "b.csv"));
+    read().fails_with("need `ringctl restore`");
+    let intact = fs::read(full).unwrap();
+    for at in (10..intact.len()).step_by(23) {
+        for damaged in [&intact[..at], &[&intact[..at], &[!intact[at]], &intact[at + 1..]].concat()]
+        {
+            folder.write("b.backup", damaged);
+            read().fails_with("damaged at byte");
+        }
+    }
 }
 
 struct Conversion {

@@ -54,7 +54,12 @@ pub fn installed(program: &str) -> Option<PathBuf> {
 
 /// The first code block in `language` after a heading of docs/bridge.md.
 pub fn recipe(heading: &str, language: &str) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/bridge.md");
+    example("bridge.md", heading, language)
+}
+
+/// Like [`recipe`], for any page in docs/.
+pub fn example(page: &str, heading: &str, language: &str) -> String {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
     let page = std::fs::read_to_string(page).unwrap();
     let (_, section) = page.split_once(&format!("# {heading}\n")).expect("the heading exists");
     let (_, block) = section.split_once(&format!("```{language}\n")).expect("the block exists");

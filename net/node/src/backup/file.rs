@@ -16,11 +16,9 @@ use memchr::memmem;
 use memmap2::{Advice, Mmap};
 use ringcache_engine::{Expiry, RecordError, RecordHead, RecordKind, Version};
 
-use super::format::{
-    BLOCK_MAGIC, BackupHeader, BlockHead, BlockKind, Closing, Codec, HEAD_BYTES, Tally,
-};
+use super::format::{BLOCK_MAGIC, BackupHeader, BlockHead, BlockKind, Closing, HEAD_BYTES, Tally};
 use super::{BackupError, Damage, FileFault};
-use crate::limits::{BACKUP_CHECK_THREADS_MAX, BACKUP_LOSSES_SHOWN_MAX, BACKUP_LZ4_BYTES_MAX};
+use crate::limits::{BACKUP_CHECK_THREADS_MAX, BACKUP_LOSSES_SHOWN_MAX};
 
 /// A memory-mapped backup file with its header. If another process truncates the file while it is
 /// mapped, a read ends this process (SIGBUS).
@@ -141,21 +139,14 @@ impl Backup {
     ///
     /// Errors: a checksum mismatch.
     pub fn verify(&self, block: &Block) -> Result<(), FileFault> {
-        let fits = crc32c::crc32c(self.payload(block)) == block.head.payload_crc;
-        fits.then_some(()).ok_or_else(|| Damage::Payload.at(block.at as u64))
+        block.head.verify(self.payload(block)).map_err(|damage| damage.at(block.at as u64))
     }
 
     /// Returns the records of a block, decompressed if necessary.
     ///
     /// Errors: the payload cannot be decompressed.
     pub fn records(&self, block: &Block) -> Result<Cow<'_, [u8]>, FileFault> {
-        let payload = self.payload(block);
-        if block.head.codec == Codec::None {
-            return Ok(Cow::Borrowed(payload));
-        }
-        let raw = lz4_flex::block::decompress(payload, block.head.raw_bytes as usize);
-        let fits = |raw: &Vec<u8>| raw.len() == block.head.raw_bytes as usize;
-        raw.ok().filter(fits).map(Cow::Owned).ok_or_else(|| Damage::Codec.at(block.at as u64))
+        block.head.unpack(self.payload(block)).map_err(|damage| damage.at(block.at as u64))
     }
 
     /// Returns the closing block, from which an incremental backup continues. Checks only the end
@@ -369,16 +360,6 @@ impl LastFlush {
 fn check_block(backup: &Backup, block: &Block) -> Verdict {
     let at = block.at as u64;
     backup.verify(block)?;
-    let BlockHead { codec, raw_bytes, stored_bytes, .. } = block.head;
-    // Without this limit, a forged length could cause a huge allocation.
-    let is_possible = if codec == Codec::None {
-        raw_bytes == stored_bytes
-    } else {
-        raw_bytes <= BACKUP_LZ4_BYTES_MAX
-    };
-    if !is_possible {
-        return Err(Damage::Codec.at(at));
-    }
     let records = backup.records(block)?;
     let mut rest = &*records;
     let (mut tally, mut flush) = (Tally::default(), LastFlush::default());

@@ -10,10 +10,12 @@ use std::path::Path;
 
 use ringcache_engine::{RecordHead, Version};
 
-use super::format::{BackupHeader, BlockHead, BlockKind, Closing, Codec, HEAD_BYTES, Tally};
+use super::format::{
+    BACKUP_LZ4_BYTES_MAX, BackupHeader, BlockHead, BlockKind, Closing, Codec, HEAD_BYTES, Tally,
+};
 use super::{Damage, FileFault};
 use crate::files::Replacement;
-use crate::limits::{BACKUP_CODEC_SKIPS_MAX, BACKUP_LZ4_BYTES_MAX, BACKUP_UNSYNCED_BYTES_MAX};
+use crate::limits::{BACKUP_CODEC_SKIPS_MAX, BACKUP_UNSYNCED_BYTES_MAX};
 
 /// Mode of the file, which contains clients' data.
 const MODE: u32 = 0o600;

@@ -1,6 +1,8 @@
 //! Encodes and decodes the parts of a backup file. The documentation of the parent module shows the
 //! layout.
 
+use std::borrow::Cow;
+
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{RecordHead, Slot, Version};
 
@@ -12,6 +14,8 @@ pub const FORMAT: u16 = 1;
 pub const HEAD_BYTES: usize = 40;
 /// The first bytes of every block.
 pub const BLOCK_MAGIC: [u8; 4] = *b"RBLK";
+/// Largest block that is compressed, by its uncompressed size.
+pub const BACKUP_LZ4_BYTES_MAX: u32 = 8 << 20;
 
 const MAGIC: [u8; 8] = *b"RINGBACK";
 const HEADER_FIXED_BYTES: usize = 56;
@@ -157,6 +161,25 @@ pub struct BlockHead {
 }
 
 impl BlockHead {
+    /// Checks the block's payload against its checksum.
+    pub fn verify(&self, payload: &[u8]) -> Result<(), Damage> {
+        (crc32c::crc32c(payload) == self.payload_crc).then_some(()).ok_or(Damage::Payload)
+    }
+
+    /// Returns the records in the block's payload, decompressed if necessary.
+    ///
+    /// Errors: the payload cannot be decompressed to the stated size.
+    pub fn unpack<'a>(&self, payload: &'a [u8]) -> Result<Cow<'a, [u8]>, Damage> {
+        let raw_bytes = self.raw_bytes as usize;
+        let raw = match self.codec {
+            Codec::None => Some(Cow::Borrowed(payload)),
+            // Without this limit, a forged length could cause a huge allocation.
+            Codec::Lz4 if self.raw_bytes > BACKUP_LZ4_BYTES_MAX => None,
+            Codec::Lz4 => lz4_flex::block::decompress(payload, raw_bytes).ok().map(Cow::Owned),
+        };
+        raw.filter(|raw| raw.len() == raw_bytes).ok_or(Damage::Codec)
+    }
+
     /// Encodes the head.
     pub fn encode(&self) -> [u8; HEAD_BYTES] {
         let mut out = [0; HEAD_BYTES];

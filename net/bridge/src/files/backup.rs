@@ -1,0 +1,98 @@
+//! Reads the records of a backup, one block at a time.
+
+use std::io::{self, Cursor, Read};
+
+use bytes::Bytes;
+use ringcache_backup::format::{
+    BackupFileKind, BackupHeader, BlockHead, BlockKind, Closing, HEAD_BYTES, Tally,
+};
+use ringcache_backup::{Damage, FileFault};
+use ringcache_engine::{Now, RecordContent, RecordHead};
+
+use super::import::FileSink;
+use crate::change::{Action, Change, Condition};
+use crate::error::{Error, ErrorContext, Result};
+
+/// More than the header of a node with the largest number of shards.
+const START_BYTES: usize = 64 << 10;
+
+/// Checks all checksums, and that no block is missing.
+pub(super) fn check(input: impl Read) -> Result<(), FileFault> {
+    let (mut blocks, mut tally) = (Blocks::open(input)?, Tally::default());
+    loop {
+        let (at, (kind, payload)) = (blocks.offset, blocks.next()?);
+        if kind == BlockKind::Closing {
+            let closing = Closing::decode(&payload, blocks.header.since.len());
+            return closing
+                .filter(|stated| stated.tally == tally)
+                .map(drop)
+                .ok_or(Damage::Sums.at(at));
+        }
+        let mut rest = &payload[..];
+        while !rest.is_empty() {
+            let head = RecordHead::verify(rest).map_err(|error| Damage::Record(error).at(at))?;
+            tally.count_head(&head);
+            rest = &rest[head.total..];
+        }
+    }
+}
+
+/// Passes the values of a backup that has passed [`check`] to `sink`.
+pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()> {
+    let mut blocks = Blocks::open(input).or_stop("cannot read")?;
+    // Their touches and delayed flushes are not changes that a target can apply.
+    if blocks.header.kind == BackupFileKind::Changes {
+        return Err(Error::fatal("incremental backups need `ringctl restore`"));
+    }
+    let (taken, mut number) = (Now::from_unix_millis(blocks.header.unix_millis), 0);
+    while let (BlockKind::Records, payload) = blocks.next().or_stop("cannot read")? {
+        let mut rest = &payload[..];
+        while !rest.is_empty() {
+            let (head, content) = RecordContent::read(rest).or_stop("cannot read")?;
+            (rest, number) = (&rest[head.total..], number + 1);
+            let RecordContent::Value { flags, value } = content else { continue };
+            // Copies, because a few selected records must not keep whole blocks in memory.
+            let [key, value] = [head.key, value].map(Bytes::copy_from_slice);
+            let set = Action::Set { value, flags, expires: head.expiry.unix_seconds(taken) };
+            sink.add(number, || Ok(Change::new(key, set, Condition::Version(head.version.0))))
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+struct Blocks<R> {
+    input: io::Chain<Cursor<Vec<u8>>, R>,
+    header: BackupHeader,
+    /// Of the next block.
+    offset: u64,
+}
+
+impl<R: Read> Blocks<R> {
+    fn open(mut input: R) -> Result<Self, FileFault> {
+        let mut start = read_up_to(&mut input, START_BYTES)?;
+        let (header, bytes) = BackupHeader::decode(&start)?;
+        let input = Cursor::new(start.split_off(bytes)).chain(input);
+        Ok(Self { input, header, offset: bytes as u64 })
+    }
+
+    /// Returns the next block's payload, verified and decompressed.
+    fn next(&mut self) -> Result<(BlockKind, Vec<u8>), FileFault> {
+        let at = self.offset;
+        let head = BlockHead::decode(&self.read_exactly(HEAD_BYTES)?).ok_or(Damage::Head.at(at))?;
+        let payload = self.read_exactly(head.stored_bytes as usize)?;
+        let raw = head.verify(&payload).and_then(|()| head.unpack(&payload));
+        Ok((head.kind, raw.map_err(|damage| damage.at(at))?.into_owned()))
+    }
+
+    fn read_exactly(&mut self, count: usize) -> Result<Vec<u8>, FileFault> {
+        let bytes = read_up_to(&mut self.input, count)?;
+        self.offset += bytes.len() as u64;
+        (bytes.len() == count).then_some(bytes).ok_or(Damage::Short.at(self.offset))
+    }
+}
+
+fn read_up_to(input: impl Read, count: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(count as u64).read_to_end(&mut bytes).map(|_| bytes)
+}
