@@ -11,3 +11,5 @@ mod files;
 mod harness;
 mod postgres;
 mod sql;
+mod sql_kills;
+mod sql_speed;

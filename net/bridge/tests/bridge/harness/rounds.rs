@@ -60,13 +60,21 @@ pub fn write(port: u16, round: u64, command: fn(&str, Option<u64>) -> String) ->
 /// Waits until a cache has the result of the last three rounds. No value may decrease meanwhile.
 #[track_caller]
 pub fn expect(client: &mut Client, round: u64) {
+    expect_with(round, |keys| {
+        let values = client.get_all(keys);
+        values.into_iter().map(|value| Some(value?.parse().unwrap())).collect()
+    });
+}
+
+/// Like [`expect`], for any target. `read` returns the values of keys.
+#[track_caller]
+pub fn expect_with(round: u64, mut read: impl FnMut(Vec<String>) -> Vec<Option<u64>>) {
     let first = round.saturating_sub(2).max(1);
     let (mut highest, expected) = (result(first..round), result(first..=round));
     wait_for("all changes of a round", || {
         let mut is_complete = true;
-        for ((key, wanted), value) in expected.iter().zip(client.get_all(expected.keys().cloned()))
+        for ((key, wanted), value) in expected.iter().zip(read(expected.keys().cloned().collect()))
         {
-            let value = value.map(|value| value.parse().unwrap());
             let before = value.and_then(|_| highest.insert(key.clone(), value));
             assert!(before.is_none_or(|old| old.is_some() && old <= value), "{key} went back");
             is_complete &= value == *wanted;
@@ -87,6 +95,11 @@ impl SafeCluster {
     pub fn as_source(&self) -> String {
         let nodes: Vec<_> = self.0.iter().map(Node::link_address).collect();
         format!("from = {{ type = 'cache', nodes = {nodes:?}, secret_file = 'secret' }}")
+    }
+
+    pub fn as_target(&self) -> String {
+        let servers: Vec<_> = self.0.iter().map(Node::address).collect();
+        format!("to = {{ type = 'cache', servers = {servers:?} }}")
     }
 
     /// Waits until all nodes know that both replicas are in sync, and returns the primary's index.

@@ -1,0 +1,219 @@
+//! The paths between a database and a cluster, while bridge, database and primary are killed.
+
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crate::harness::rounds::{self, SafeCluster};
+use crate::harness::{
+    Bridge, Database, Folder, Scenario, Session, campaign, kills, millis, wait_for,
+};
+use crate::postgres::{REFRESH, follow};
+use crate::sql::load;
+
+const VICTIMS: &[&str] = &["bridge", "database", "primary"];
+const LOADED_ROWS: u64 = 4000;
+const COUNTERS: u64 = 20;
+
+/// The processes of a path.
+struct Site {
+    bridge: Option<Bridge>,
+    cluster: SafeCluster,
+    primary: usize,
+    database: Database,
+    folder: Folder,
+}
+
+impl Site {
+    fn new(database: Database) -> Self {
+        let folder = Folder::new();
+        let cluster = SafeCluster::start(&folder);
+        Self { bridge: None, primary: cluster.settle(), cluster, database, folder }
+    }
+
+    fn create_users(&self, rows: u64) {
+        let role = if self.database.url.starts_with("postgres") { "SET ROLE app;" } else { "" };
+        let rows: Vec<_> = (0..rows).map(|id| format!("({id}, 0)")).collect();
+        let table = "CREATE TABLE users (id int PRIMARY KEY, name int)";
+        self.database.query(&format!("{role}{table}; INSERT INTO users VALUES {}", rows.join(",")));
+    }
+
+    fn kill(&mut self, victim: &str) {
+        match victim {
+            "primary" => self.cluster.0[self.primary].restart(),
+            "database" if self.database.server.is_some() => self.database.restart(),
+            _ => self.bridge.as_mut().unwrap().restart(),
+        }
+    }
+
+    fn settle(&mut self) {
+        self.primary = self.cluster.settle();
+    }
+
+    /// Reads numbers through a node that was not killed.
+    fn cached(&self, prefix: &str, ids: &[u64]) -> Vec<Option<u64>> {
+        let mut client = self.cluster.0[(self.primary + 1) % 3].client();
+        let values = client.get_all(ids.iter().map(|id| format!("{prefix}:{id}")));
+        values.into_iter().map(|value| Some(value?.parse().unwrap())).collect()
+    }
+
+    /// The result of a query for a key and a number that may be NULL.
+    fn stored(&self, query: &str) -> BTreeMap<String, Option<u64>> {
+        let rows = self.database.query(query);
+        let pairs = rows.iter().map(|row| row.split_once('|').unwrap());
+        pairs.map(|(key, value)| (key.to_owned(), value.parse().ok())).collect()
+    }
+}
+
+/// MariaDB and SQLite share all code that resumes with PostgreSQL, so only long campaigns use them.
+fn databases() -> impl Iterator<Item = Database> {
+    let all = [Database::postgres, Database::mariadb, Database::sqlite];
+    all.into_iter().take(if kills().is_some() { all.len() } else { 1 }).filter_map(|start| start())
+}
+
+struct Loading(Site);
+
+impl Scenario for Loading {
+    const VICTIMS: &[&str] = VICTIMS;
+    const WINDOW: Duration = millis(if cfg!(debug_assertions) { 200 } else { 60 });
+
+    fn produce(&mut self, run: u64) {
+        let Site { database, cluster, folder, bridge, .. } = &mut self.0;
+        database.query(&format!("UPDATE users SET name = {run}"));
+        let settings = "query = 'SELECT * FROM users', key = 'user:{id}', value = '{name}', \
+            split_by = 'id', parallel = 3";
+        *bridge = Some(Bridge::start(folder, &load(database, settings, &cluster.as_target())));
+    }
+
+    fn kill(&mut self, victim: &str) {
+        self.0.kill(victim);
+    }
+
+    fn verify(&mut self, run: u64) {
+        self.0.bridge.take().unwrap().succeeds();
+        self.0.settle();
+        let ids: Vec<_> = (0..LOADED_ROWS).collect();
+        wait_for("all rows", || self.0.cached("user", &ids).iter().all(|name| *name == Some(run)));
+    }
+}
+
+#[test]
+fn kills_lose_no_row_of_a_load() {
+    for site in databases().map(Site::new) {
+        site.create_users(LOADED_ROWS);
+        campaign(&mut Loading(site));
+    }
+}
+
+/// `user:ID` is refreshed, and `page:ID` is invalidated. Each transaction raises a counter and
+/// inserts a row that never changes again, so a later change cannot hide a gap.
+struct Following {
+    writer: Option<Session>,
+    /// The highest value of each counter that was read from the cache.
+    highest: Vec<Option<u64>>,
+    site: Site,
+}
+
+fn inserted_ids(run: u64) -> Vec<u64> {
+    (run * 100..run * 100 + 100).collect()
+}
+
+impl Following {
+    fn check_counters(&mut self) {
+        let values = self.site.cached("user", &Vec::from_iter(0..COUNTERS));
+        for (highest, value) in self.highest.iter_mut().zip(values) {
+            assert!(value.is_none() || value >= *highest, "read {value:?} after {highest:?}");
+            *highest = value.max(*highest);
+        }
+    }
+}
+
+impl Scenario for Following {
+    const VICTIMS: &[&str] = VICTIMS;
+
+    fn produce(&mut self, run: u64) {
+        let (mut client, mut script) = (self.site.cluster.0[0].client(), String::new());
+        for id in inserted_ids(run) {
+            wait_for("a write", || client.ask(&format!("ms page:{id} 1\r\n0")) == "HD");
+            script += &format!(
+                "BEGIN; INSERT INTO users VALUES ({id}, 1); SELECT pg_sleep(0.001);
+                 UPDATE users SET name = name + 1 WHERE id = {id} % {COUNTERS}; COMMIT;\n"
+            );
+        }
+        let writer = self.writer.insert(self.site.database.session());
+        writer.query("");
+        writer.start(&script);
+    }
+
+    fn kill(&mut self, victim: &str) {
+        self.check_counters();
+        self.site.kill(victim);
+    }
+
+    fn verify(&mut self, run: u64) {
+        self.check_counters();
+        self.writer.take().unwrap().finish();
+        let rows = self.site.stored("SELECT id, nullif(name, 0) FROM users");
+        let stored = |id: &u64| rows.get(&id.to_string()).copied().flatten();
+        let ids: Vec<_> = (0..COUNTERS).chain(inserted_ids(run)).collect();
+        let users: Vec<_> = ids.iter().map(stored).collect();
+        let pages: Vec<_> = inserted_ids(run).iter().map(|id| stored(id).xor(Some(0))).collect();
+        wait_for("all changes", || {
+            self.check_counters();
+            self.site.cached("user", &ids) == users
+                && self.site.cached("page", &inserted_ids(run)) == pages
+        });
+        self.site.settle();
+    }
+}
+
+#[test]
+fn kills_lose_no_change_of_postgres() {
+    let Some(mut site) = Database::postgres().map(Site::new) else { return };
+    site.create_users(COUNTERS);
+    let config = follow(&site.database, REFRESH, &site.cluster.as_target())
+        + "[[pipeline.f.from.keys]]\nkey = 'page:{id}'\ntables.users = {}";
+    site.bridge = Some(Bridge::start(&site.folder, &config).running());
+    campaign(&mut Following { site, writer: None, highest: vec![None; COUNTERS as usize] });
+}
+
+struct WritingBehind {
+    writer: Option<JoinHandle<()>>,
+    site: Site,
+}
+
+impl Scenario for WritingBehind {
+    const VICTIMS: &[&str] = VICTIMS;
+
+    fn produce(&mut self, run: u64) {
+        self.writer = Some(rounds::write(self.site.cluster.0[0].port, run, rounds::command));
+    }
+
+    fn kill(&mut self, victim: &str) {
+        self.site.kill(victim);
+    }
+
+    fn verify(&mut self, run: u64) {
+        let query = match self.site.database.url.starts_with("postgres") {
+            true => "SELECT encode(cache_key, 'escape'), encode(value, 'escape') FROM kept",
+            false => "SELECT cache_key, value FROM kept",
+        };
+        rounds::expect_with(run, |keys| {
+            let rows =
+                self.site.stored(&format!("{query} WHERE cache_key IN ('{}')", keys.join("','")));
+            keys.iter().map(|key| rows.get(key).copied().flatten()).collect()
+        });
+        self.writer.take().unwrap().join().unwrap();
+        self.site.settle();
+    }
+}
+
+#[test]
+fn kills_lose_no_write_behind() {
+    for mut site in databases().map(Site::new) {
+        let to = format!("to = {{ type = 'sql', url = '{}', table = 'kept' }}", site.database.url);
+        let config = format!("[pipeline.p]\n{}\n{to}", site.cluster.as_source());
+        site.bridge = Some(Bridge::start(&site.folder, &config).running());
+        campaign(&mut WritingBehind { site, writer: None });
+    }
+}
