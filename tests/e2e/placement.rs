@@ -191,7 +191,7 @@ fn a_flush_removes_records_that_were_already_copied() {
     nodes.fill_megabytes(20);
     let mut connection = nodes.node(1).server.connect();
     std::thread::scope(|scope| {
-        scope.spawn(|| nodes.json(&format!("move 0-16383 {} --move-rate 1", nodes.address(0))));
+        scope.spawn(|| nodes.json(&format!("move 0-16000 {} --move-rate 1", nodes.address(0))));
         nodes.await_received(500_000);
         assert_eq!(connection.ask("flush_all"), "OK");
     });
