@@ -63,15 +63,16 @@ impl DatabaseConfig {
         }
     }
 
-    /// Connects. Without `may_write`, the database refuses every change.
+    /// Connects. Without `may_write`, this also starts a transaction that refuses every change.
     async fn connect(&self, may_write: bool) -> Result<Box<dyn Database>> {
         let mut database: Box<dyn Database> = match self.dialect()? {
             Dialect::Postgres => Box::new(PostgresConnection::open(self, &[]).await?),
             Dialect::Mysql => Box::new(mysql::connect(self).await?),
-            Dialect::Sqlite => return Ok(Box::new(sqlite::open(&self.url, may_write)?)),
+            Dialect::Sqlite => Box::new(sqlite::open(&self.url, may_write)?),
         };
         if !may_write {
-            database.query("START TRANSACTION READ ONLY").await?;
+            let is_sqlite = self.dialect()? == Dialect::Sqlite;
+            database.query(if is_sqlite { "BEGIN" } else { "START TRANSACTION READ ONLY" }).await?;
         }
         Ok(database)
     }

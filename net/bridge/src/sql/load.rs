@@ -50,6 +50,7 @@ impl LoadConfig {
                 PartsPosition::new(bounds[..].into(), self.queries(&bounds).len())
             }
         };
+        database.query("COMMIT").await?;
         let bounds = Vec::deserialize(&position.plan).or_stop("invalid checkpoint")?;
         let load =
             Load { config: self.clone(), queries: self.queries(&bounds), timeout: cx.timeout };
@@ -112,7 +113,8 @@ impl PartReader for Load {
         let connecting = self.config.database.connect(false);
         let mut database = within(self.timeout, "the database", connecting).await?;
         let mapper = RowMapper::new(&self.config.format, &database.columns(query).await?)?;
-        database.scan(query, &mut RowSink { mapper, version, sink }).await
+        database.scan(query, &mut RowSink { mapper, version, sink }).await?;
+        database.query("COMMIT").await.map(drop)
     }
 }
 
