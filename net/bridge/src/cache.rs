@@ -55,6 +55,12 @@ impl CacheConfig {
         Err(failure)
     }
 
+    /// Like [`Self::connect`], but starts with the server that was chosen last.
+    pub(crate) async fn connect_to_same(&self) -> Result<CacheConnection> {
+        let last = self.attempts.load(Ordering::Relaxed).saturating_sub(1);
+        Self { attempts: Arc::new(last.into()), ..self.clone() }.connect().await
+    }
+
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
         Ok(Box::new(target::CacheTarget::open(self, cx).await?))
     }

@@ -43,15 +43,19 @@ impl CheckpointFile {
         }
     }
 
-    /// Replaces the file atomically. Cost: one `fdatasync`. A power failure may bring back an
-    /// earlier checkpoint, which only repeats changes.
+    /// Replaces the file atomically. Cost: one disk flush, or two if the target has a position.
     pub(crate) fn save(&self, checkpoint: &Checkpoint) -> Result<()> {
         let temporary = self.path.with_extension("new");
         let replace = || -> io::Result<()> {
             let mut file = File::create(&temporary)?;
             file.write_all(&serde_json::to_vec(checkpoint)?)?;
             file.sync_data()?;
-            fs::rename(&temporary, &self.path)
+            fs::rename(&temporary, &self.path)?;
+            // An earlier position of a source only repeats changes. That of a target discards some.
+            if checkpoint.target.is_some() {
+                File::open(self.path.with_file_name("."))?.sync_all()?;
+            }
+            Ok(())
         };
         replace().or_stop(format_args!("cannot write {}", self.path.display()))
     }

@@ -65,7 +65,15 @@ impl Config {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let written: Value = toml::from_str(text).map_err(|error| error.to_string())?;
+        let written: Value = toml::from_str(text).map_err(|error| {
+            // The error's own text quotes the line, which may contain a password.
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            format!(
+                "line {}: {}",
+                before.filter(|byte| *byte == b'\n').count() + 1,
+                error.message()
+            )
+        })?;
         let mut expanded = written.clone();
         expand_strings(&mut expanded)?;
         let mut config: Self =
@@ -150,6 +158,12 @@ mod tests {
             let error = Config::parse(&FILE.replace(right, wrong)).err().unwrap();
             assert!(error.contains(wrong.trim_end_matches(']')), "{error}");
         }
+    }
+
+    #[test]
+    fn a_syntax_error_shows_no_password() {
+        let error = Config::parse(&FILE.replace("secret'", "secret")).err().unwrap();
+        assert!(error.starts_with("line 3: ") && !error.contains("secret"), "{error}");
     }
 
     #[test]

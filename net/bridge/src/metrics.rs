@@ -12,12 +12,13 @@ use crate::progress::Counts;
 type Reading = fn(&Counts) -> Option<f64>;
 
 /// Name, help text and value. Names that end with `_total` are counters, the others gauges.
-const METRICS: [(&str, &str, Reading); 7] = [
+const METRICS: [(&str, &str, Reading); 8] = [
     ("up", "0 while the pipeline retries, or has failed.", |counts| Some(counts.is_up.into())),
     ("changes_total", "Changes sent to the target.", |counts| Some(counts.changes as f64)),
     ("bytes_total", "Size of their keys and values.", |counts| Some(counts.bytes as f64)),
     ("superseded_total", "Changes that were not newer.", |counts| Some(counts.superseded as f64)),
     ("skipped_total", "Bad inputs that were skipped.", |counts| Some(counts.skipped as f64)),
+    ("expired_total", "Values that expired unwritten.", |counts| Some(counts.expired as f64)),
     ("retries_total", "Failed attempts.", |counts| Some(counts.retries as f64)),
     ("lag_seconds", "Age of the last written batch.", |counts| Some(counts.lag?.as_secs_f64())),
 ];

@@ -16,6 +16,8 @@ pub(crate) struct Counts {
     pub(crate) bytes: u64,
     pub(crate) superseded: u64,
     pub(crate) skipped: u64,
+    /// Values that a table did not get, because they were no longer valid when they were read.
+    pub(crate) expired: u64,
     pub(crate) retries: u64,
     /// Completed and all parts of a source that reads ranges or files.
     pub(crate) parts: (usize, usize),
@@ -43,6 +45,9 @@ impl fmt::Display for Counts {
         let mebibytes = self.bytes as f64 / f64::from(1 << 20);
         write!(formatter, "{changes} changes ({mebibytes:.1} MiB)")?;
         write!(formatter, ", {superseded} superseded, {skipped} skipped")?;
+        if self.expired > 0 {
+            write!(formatter, ", {} expired unwritten", self.expired)?;
+        }
         if *parts > 1 {
             write!(formatter, ", {done} of {parts} parts")?;
         }

@@ -29,6 +29,8 @@ enum Step {
 enum Reply {
     Done,
     Found(u64),
+    /// The record is stale, and clients now expect the bridge to replace it.
+    Won(u64),
     Missing,
     /// The key exists although it should not, or has changed.
     Refused,
@@ -81,7 +83,11 @@ impl Reply {
             b"EN" | b"NF" => Self::Missing,
             b"NS" | b"EX" => Self::Refused,
             b"SERVER_ERROR object too large for cache" => Self::TooLarge,
-            _ => flag(line, b'c').map_or_else(|| Self::Other(line.to_vec()), Self::Found),
+            _ => match flag(line, b'c') {
+                Some(unique) if line.contains(&b'W') => Self::Won(unique),
+                Some(unique) => Self::Found(unique),
+                None => Self::Other(line.to_vec()),
+            },
         }
     }
 }
@@ -170,10 +176,13 @@ impl<'a> PendingChange<'a> {
             (Reply::Missing, Condition::Version(_)) => Step::Add,
             (Reply::Refused, Condition::Version(_)) => Step::LookUp,
             // A delete wins against a value of the same version.
-            (&Reply::Found(unique), Condition::Version(version))
+            (&(Reply::Found(unique) | Reply::Won(unique)), Condition::Version(version))
                 if unique < version || unique == version && self.deletes =>
             {
                 Step::Swap(unique)
+            }
+            (&Reply::Won(unique), _) => {
+                return Some(Self { step: Step::Swap(unique), deletes: true, ..self });
             }
             _ => {
                 outcome.superseded += 1;

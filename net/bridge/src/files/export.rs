@@ -47,13 +47,17 @@ impl ExportConfig {
         if fs::metadata(&self.path).is_ok_and(|file| !file.is_file()) {
             return Err(Error::fatal("not a regular file").about(self.path.display()));
         }
-        let mut path = self.path.clone();
+        let mut path = std::path::absolute(&self.path).or_stop("invalid `path`")?;
         if !self.append {
             path.as_mut_os_string().push(".partial");
         }
         let present = fs::metadata(&path).map_or(0, |file| file.len());
-        let bytes =
-            position.and_then(Value::as_u64).unwrap_or(if self.append { present } else { 0 });
+        let bytes = match position.map(|lengths| lengths[&*path.to_string_lossy()].as_u64()) {
+            Some(Some(saved)) => saved,
+            _ if self.append => present,
+            Some(None) => return Err(Error::fatal("`path` has changed: add --restart")),
+            None => 0,
+        };
         if present < bytes {
             return Err(
                 Error::fatal("shorter than at the checkpoint: add --restart").about(path.display())
@@ -84,7 +88,8 @@ impl Target for Export {
     }
 
     fn position(&self) -> Option<Value> {
-        Some(self.bytes.into())
+        // With the path, so that no other file is truncated to this length.
+        Some(serde_json::json!({ self.path.to_string_lossy(): self.bytes }))
     }
 
     async fn finish(&mut self) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Checks that a database reports every change that the rules need, and creates what is missing.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::rows::Row;
 use crate::sql::Database;
 
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// For the table `$table` and each of its partitions: its name, each column that is replicated, and
@@ -138,6 +139,24 @@ impl Subscription {
             let name = escape_identifier(&self.publication);
             let advice = Error::fatal(format!("run ALTER PUBLICATION {name} {remedy}"));
             return Err(advice.about(format!("changes of {table} are not published")));
+        }
+        Ok(())
+    }
+
+    /// Waits until the server has noticed the end of the slot's last reader. Retrying for longer
+    /// would take the slot from another pipeline when that one reconnects.
+    pub(super) async fn wait_until_unused(
+        &self,
+        database: &mut PostgresConnection,
+        limit: Duration,
+    ) -> Result<()> {
+        let (name, started) = (escape_literal(&self.slot), Instant::now());
+        let query = format!("SELECT FROM pg_replication_slots WHERE slot_name = {name} AND active");
+        while !database.query(&query).await?.is_empty() {
+            if started.elapsed() > limit {
+                return Err(Error::fatal(format!("the slot {name} is in use: set another `slot`")));
+            }
+            tokio::time::sleep(SLOT_POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use ringcache_engine::Version;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -17,7 +18,7 @@ use super::pgoutput::WalEvent;
 use super::rules::{Rule, RuleConfig};
 use super::stream::{self, WalStream};
 use crate::cache::{CacheConfig, CacheConnection};
-use crate::change::{Action, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejected};
+use crate::change::{Action, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejected, unix_time};
 use crate::error::{Error, Result, within};
 use crate::pipeline::{PipelineContext, Source};
 use crate::rows::{Row, RowMapper, find_columns};
@@ -64,15 +65,19 @@ impl FollowConfig {
         }
         subscription.check_publication(&mut database, &rules).await?;
         let has_existed = position.is_some_and(|slot| *slot == subscription.slot);
+        if !cx.dry_run && !has_existed {
+            subscription.wait_until_unused(&mut database, cx.timeout / 2).await?;
+        }
         if !cx.dry_run && subscription.prepare_slot(&mut database, has_existed).await? {
             tracing::info!("{}: created the replication slot {}", cx.name, subscription.slot);
         }
         database.query("SET default_transaction_read_only = on").await?;
+        let refreshes = rules.iter().any(|rule| rule.refresh.is_some());
         Ok(Box::new(Follower {
             cx: cx.clone(),
             stream: WalStream::start(&self.database, &subscription, cx).await?,
-            cache: match cache.filter(|_| rules.iter().any(|rule| rule.refresh.is_some())) {
-                Some(cache) => Some(cache.connect().await?),
+            cache: match cache.filter(|_| refreshes && !cx.dry_run) {
+                Some(cache) => Some(cache.connect_to_same().await?),
                 None => None,
             },
             subscription,
@@ -80,6 +85,7 @@ impl FollowConfig {
             rules,
             checked: Instant::now(),
             committed: None,
+            version: 0,
             refreshed: Default::default(),
         }))
     }
@@ -137,6 +143,8 @@ struct Follower {
     checked: Instant,
     /// The time of the latest commit, unless the log is idle.
     committed: Option<u64>,
+    /// Of the last refresh, if the target is not a cache.
+    version: u64,
     /// The rule and the keys of the last refresh.
     refreshed: (usize, BTreeMap<Bytes, Row>),
 }
@@ -246,7 +254,12 @@ impl Follower {
             Some(cache) => {
                 cache.cas_uniques(&names).await?.into_iter().map(Condition::Unchanged).collect()
             }
-            None => vec![Condition::Newest; names.len()],
+            None => {
+                // Above the version of every record that a client has filled with an older row.
+                let now = Version::last_of(unix_time().as_millis() as u64);
+                self.version = now.0.max(self.version + 1);
+                vec![Condition::Version(self.version); names.len()]
+            }
         };
         let mut mapper = RowMapper::of_values(format, &self.database.columns(query).await?)?;
         let parameters: Vec<_> = keys.values().map(|key| key.select(fields)).collect();
@@ -258,6 +271,7 @@ impl Follower {
             });
             batch.push(match set {
                 Some(set) => Change::new(key, set, condition),
+                None if self.cache.is_none() => Change::new(key, Action::Delete, condition),
                 None => Change::invalidation(key),
             });
         }

@@ -38,7 +38,8 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn parse(config: &DatabaseConfig) -> Result<Self> {
-        let url = Url::parse(&config.url).or_stop("invalid `url`")?;
+        let url =
+            Url::parse(&config.url).or_stop("`url` is not postgres://USER@HOST:PORT/DATABASE")?;
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let mut login = Self {
             host: decode(url.host_str().unwrap_or("localhost")),

@@ -44,7 +44,12 @@ impl TableConfig {
             database.columns(&set.text).await?;
             database.columns(&delete.text).await?;
         }
-        Ok(Box::new(TableTarget { database, set, delete }))
+        let begin = match dialect {
+            // An error at the commit would not count as bad data.
+            Dialect::Postgres => "BEGIN; SET CONSTRAINTS ALL IMMEDIATE",
+            Dialect::Mysql | Dialect::Sqlite => "BEGIN",
+        };
+        Ok(Box::new(TableTarget { cx: cx.clone(), begin, database, set, delete }))
     }
 
     /// Creates the table if it is missing. Returns `false` if a dry run has left it missing.
@@ -116,6 +121,8 @@ impl Statement {
 }
 
 struct TableTarget {
+    cx: PipelineContext,
+    begin: &'static str,
     database: Box<dyn Database>,
     set: Statement,
     delete: Statement,
@@ -124,6 +131,8 @@ struct TableTarget {
 #[async_trait(?Send)]
 impl Target for TableTarget {
     async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+        let expired = changes.iter().filter(|change| change.cause == Some("expired")).count();
+        self.cx.progress.update(|counts| counts.expired += expired as u64);
         let changes: Vec<_> = changes.iter().filter(|change| concerns_the_table(change)).collect();
         let mut outcome = Outcome::default();
         // A refused transaction is halved until the changes with bad data are alone.
@@ -149,7 +158,7 @@ impl TableTarget {
         let statement_of = |change: &Change| {
             if change.action == Action::Delete { &self.delete } else { &self.set }
         };
-        self.database.query("BEGIN").await?;
+        self.database.query(self.begin).await?;
         for run in changes.chunk_by(|one, next| statement_of(one) == statement_of(next)) {
             let Statement { text, fields } = statement_of(run[0]);
             let rows: Vec<_> = run.iter().map(|change| fields_of(change).select(fields)).collect();

@@ -45,6 +45,16 @@ fn the_highest_version_wins_even_if_it_is_a_delete() {
 }
 
 #[test]
+fn a_stale_record_is_not_left_without_a_client_to_refill_it() {
+    let folder = Folder::new();
+    let node = Node::start(&folder, &[]);
+    node.client().set("k", "stale");
+    assert_eq!(node.client().ask("md k I"), "HD");
+    apply(&folder, &[set("k", 1)], &node.as_target()).succeeds();
+    assert_eq!(node.client().ask("mg k N9"), "HD W");
+}
+
+#[test]
 fn concurrent_bridges_agree_on_the_highest_version() {
     let folders = [Folder::new(), Folder::new(), Folder::new()];
     let node = Node::start(&folders[0], &[]);

@@ -76,6 +76,18 @@ fn an_import_resumes_at_its_checkpoint() {
 }
 
 #[test]
+fn the_checkpoint_of_one_file_does_not_truncate_another() {
+    let folder = Folder::new();
+    folder.write("a.jsonl", "broken");
+    let archive = folder.write("c.jsonl", "archive");
+    let config = convert("a.jsonl", "b.jsonl").replace("b.jsonl'", "b.jsonl', append = true");
+    Bridge::start(&folder, &config).fails_with("invalid JSON");
+    let config = config.replace("b.jsonl", "c.jsonl") + "on_error = 'skip'";
+    Bridge::start_with(&folder, &config, &["run", "--resume"]).succeeds();
+    assert_eq!(fs::read(archive).unwrap(), b"archive");
+}
+
+#[test]
 fn a_truncated_gzip_file_is_an_error() {
     let folder = Folder::new();
     folder.write("a.jsonl", numbered_lines(100, 1));

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub use bridge::Bridge;
-pub use campaign::{Scenario, campaign, kills};
+pub use campaign::{Scenario, campaign};
 pub use client::Client;
 pub use database::{Database, Session};
 pub use node::Node;

@@ -1,10 +1,13 @@
 //! Following PostgreSQL, and its recipes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use rustix::process::Signal;
 
-use crate::harness::{Bridge, Client, Database, Folder, Node, Session, millis, recipe, wait_for};
+use crate::harness::{
+    Bridge, Client, DEADLINE, Database, Folder, Node, Session, millis, recipe, wait_for,
+};
 use crate::sql::load;
 
 const SCHEMA: &str = "SET ROLE app;
@@ -103,6 +106,9 @@ fn the_recipes_load_and_invalidate_exactly_the_changed_keys() {
         shop.expect(statements, values);
     }
     assert!(shop.node.client().get("other").is_some());
+    let second = follow(&shop.database, INVALIDATE, &(shop.node.as_target() + "\ntimeout = 3"));
+    let second = second.replace("pipeline.f", "pipeline.users");
+    Bridge::start(&Folder::new(), &second).fails_with("set another `slot`");
 }
 
 #[test]
@@ -235,13 +241,16 @@ fn a_slow_refresh_does_not_replace_a_clients_newer_value() {
 }
 
 #[test]
-fn a_silent_database_is_noticed() {
+fn silent_servers_are_noticed() {
     let Some(mut shop) = Database::postgres().map(Shop::new) else { return };
-    let config = follow(&shop.database, REFRESH, &(shop.node.as_target() + "\ntimeout = 2"));
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let to = shop.node.as_target().replace(']', &format!(", '{}']", silent.local_addr().unwrap()));
+    let config = follow(&shop.database, REFRESH, &(to + "\ntimeout = 3"));
     let mut bridge = Bridge::start(&shop.folder, &config).running();
+    shop.expect("UPDATE users SET name = 'old'", "old old old");
     let server = shop.database.server.as_mut().unwrap();
     server.signal(Signal::STOP);
-    bridge.process.wait_for_log("did not answer within 2s");
+    bridge.process.wait_for_log("did not answer within 3s");
     server.signal(Signal::CONT);
     shop.expect("UPDATE users SET name = 'new'", "new new new");
 }
@@ -262,13 +271,16 @@ fn read_through(cache: &mut Client, database: &mut Session) -> Option<u64> {
 /// Reads until the value is `last`. `highest` is the highest value that any client has read.
 fn read_until(shop: &Shop, last: u64, highest: &AtomicU64) {
     let (mut cache, mut database) = (shop.node.client(), shop.database.session());
-    let (started, mut values) = (std::time::Instant::now(), Vec::new());
+    let (mut changed, mut values) = (Instant::now(), Vec::new());
     while values.last() != Some(&last) {
-        assert!(started.elapsed() < crate::harness::DEADLINE, "the value stays old");
+        assert!(changed.elapsed() < DEADLINE, "the value stays old");
         let earlier = highest.load(Ordering::SeqCst);
         if let Some(value) = read_through(&mut cache, &mut database) {
             assert!(value >= earlier, "read {value} after {earlier}");
             highest.fetch_max(value, Ordering::SeqCst);
+            if values.last() != Some(&value) {
+                changed = Instant::now();
+            }
             values.push(value);
         }
         std::thread::sleep(millis(1) / 10);

@@ -120,3 +120,17 @@ fn sqlite_is_a_source_and_a_target() {
     let Some(database) = Database::sqlite() else { return };
     check_all(&database, "", ("blob", "x'ff00'"));
 }
+
+#[test]
+fn a_load_resumes_after_its_completed_ranges() {
+    let Some(database) = Database::sqlite() else { return };
+    database.query("CREATE TABLE t (id, v); INSERT INTO t VALUES (1, 'first'), (500000, NULL)");
+    let settings = "query = 'SELECT * FROM t', key = '{v}', split_by = 'id', parallel = 1";
+    let config = load(&database, settings, "to = { type = 'file', path = 'out.csv' }");
+    Bridge::start(&database.folder, &config).fails_with("`v` is NULL");
+    database.query("UPDATE t SET v = 'second'");
+    Bridge::start(&database.folder, &config).succeeds();
+    let lines = std::fs::read_to_string(database.folder.path().join("out.csv")).unwrap();
+    let keys: Vec<_> = lines.lines().filter_map(|line| line.split(',').nth(1)).collect();
+    assert_eq!(keys, ["key", "first", "second"]);
+}

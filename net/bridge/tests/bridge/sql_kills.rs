@@ -5,9 +5,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::harness::rounds::{self, SafeCluster};
-use crate::harness::{
-    Bridge, Database, Folder, Scenario, Session, campaign, kills, millis, wait_for,
-};
+use crate::harness::{Bridge, Database, Folder, Scenario, Session, campaign, millis, wait_for};
 use crate::postgres::{REFRESH, follow};
 use crate::sql::load;
 
@@ -65,24 +63,30 @@ impl Site {
     }
 }
 
-/// MariaDB and SQLite share all code that resumes with PostgreSQL, so only long campaigns use them.
-fn databases() -> impl Iterator<Item = Database> {
-    let all = [Database::postgres, Database::mariadb, Database::sqlite];
-    all.into_iter().take(if kills().is_some() { all.len() } else { 1 }).filter_map(|start| start())
+/// PostgreSQL, unless `RINGCACHE_BRIDGE_DATABASE` names another one. All share the code to resume.
+fn database() -> Option<Database> {
+    match std::env::var("RINGCACHE_BRIDGE_DATABASE").as_deref() {
+        Ok("mariadb") => Database::mariadb(),
+        Ok("sqlite") => Database::sqlite(),
+        _ => Database::postgres(),
+    }
 }
 
 struct Loading(Site);
 
 impl Scenario for Loading {
     const VICTIMS: &[&str] = VICTIMS;
-    const WINDOW: Duration = millis(if cfg!(debug_assertions) { 200 } else { 60 });
+    const WINDOW: Duration = millis(10);
 
     fn produce(&mut self, run: u64) {
         let Site { database, cluster, folder, bridge, .. } = &mut self.0;
         database.query(&format!("UPDATE users SET name = {run}"));
         let settings = "query = 'SELECT * FROM users', key = 'user:{id}', value = '{name}', \
             split_by = 'id', parallel = 3";
-        *bridge = Some(Bridge::start(folder, &load(database, settings, &cluster.as_target())));
+        *bridge =
+            Some(Bridge::start(folder, &load(database, settings, &cluster.as_target())).running());
+        let samples: Vec<_> = (0..LOADED_ROWS).step_by(500).collect();
+        wait_for("the first rows", || self.0.cached("user", &samples).contains(&Some(run)));
     }
 
     fn kill(&mut self, victim: &str) {
@@ -99,10 +103,9 @@ impl Scenario for Loading {
 
 #[test]
 fn kills_lose_no_row_of_a_load() {
-    for site in databases().map(Site::new) {
-        site.create_users(LOADED_ROWS);
-        campaign(&mut Loading(site));
-    }
+    let Some(site) = database().map(Site::new) else { return };
+    site.create_users(LOADED_ROWS);
+    campaign(&mut Loading(site));
 }
 
 /// `user:ID` is refreshed, and `page:ID` is invalidated. Each transaction raises a counter and
@@ -210,10 +213,9 @@ impl Scenario for WritingBehind {
 
 #[test]
 fn kills_lose_no_write_behind() {
-    for mut site in databases().map(Site::new) {
-        let to = format!("to = {{ type = 'sql', url = '{}', table = 'kept' }}", site.database.url);
-        let config = format!("[pipeline.p]\n{}\n{to}", site.cluster.as_source());
-        site.bridge = Some(Bridge::start(&site.folder, &config).running());
-        campaign(&mut WritingBehind { site, writer: None });
-    }
+    let Some(mut site) = database().map(Site::new) else { return };
+    let to = format!("to = {{ type = 'sql', url = '{}', table = 'kept' }}", site.database.url);
+    let config = format!("[pipeline.p]\n{}\n{to}", site.cluster.as_source());
+    site.bridge = Some(Bridge::start(&site.folder, &config).running());
+    campaign(&mut WritingBehind { site, writer: None });
 }

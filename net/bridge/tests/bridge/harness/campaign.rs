@@ -23,7 +23,7 @@ pub trait Scenario {
 }
 
 /// The configured number of runs.
-pub fn kills() -> Option<u64> {
+fn kills() -> Option<u64> {
     std::env::var("RINGCACHE_BRIDGE_KILLS").ok().map(|runs| runs.parse().expect("a number"))
 }
 
