@@ -112,7 +112,9 @@ fn run(pair: &Pair<'_>, seed: u64, count: usize) {
         if let Err(difference) = result {
             let commands: Vec<Command> = history.iter().flatten().cloned().collect();
             let is_about_time = met.get(&Exception::LateClock).copied() != late_clocks;
-            if is_about_time && (0..REPETITIONS).any(|_| differs(pair, seed, &commands).is_none()) {
+            let is_explained =
+                |_| clocks_disagree(pair) || differs(pair, seed, &commands).is_none();
+            if is_about_time && (0..REPETITIONS).any(is_explained) {
                 conversation = Conversation::open(pair, seed);
                 history.clear();
                 continue;
@@ -128,6 +130,15 @@ fn run(pair: &Pair<'_>, seed: u64, count: usize) {
         }
     }
     println!("{done} commands, 0 unexplained differences; exceptions met: {met:?}");
+}
+
+/// Whether the clocks of the servers differ by more than a tick during the next second. memcached
+/// rounds its start time and reads the clock once per second, so that can recur in every second.
+fn clocks_disagree(pair: &Pair<'_>) -> bool {
+    (0..100).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        pair.stock.stat_number("time").abs_diff(pair.ours.stat_number("time")) > 1
+    })
 }
 
 /// Runs `commands` on empty caches. Returns the first difference, if there is one.

@@ -24,6 +24,8 @@ use stream::Stream;
 /// Longest wait for a reply. A failing test waits this long once; a passing one never does.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Long enough to compile and run a client in Java on a busy machine.
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The address of a server.
@@ -428,7 +430,7 @@ pub fn run_limited(descriptors: u32, flags: &[&str]) -> Output {
 
 /// Like [`run_ringcached`], for any command.
 pub fn run(command: &mut Command) -> Output {
-    run_within(START_TIMEOUT, command)
+    run_within(RUN_TIMEOUT, command)
 }
 
 /// Like [`run`], with the time that it may take.
