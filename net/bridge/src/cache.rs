@@ -15,7 +15,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::Deserialize;
 
-pub(crate) use self::connection::{CacheConnection, dumped_key};
+pub(crate) use self::connection::{
+    CacheConnection, INVALID_KEY, dumped_key, is_valid_key, push_command, push_number, push_store,
+};
 pub(crate) use self::markers::MARKER_PREFIX;
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target};

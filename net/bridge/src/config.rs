@@ -123,7 +123,7 @@ fn expand_strings(value: &mut Value) -> Result<(), String> {
 }
 
 /// Replaces `${NAME}` with an environment variable, and `$${` with `${`.
-fn expand(mut text: &str) -> Result<String, String> {
+pub(crate) fn expand(mut text: &str) -> Result<String, String> {
     let mut expanded = String::new();
     while let Some((before, after)) = text.split_once("${") {
         expanded += before;

@@ -8,6 +8,8 @@ use crate::error::Result;
 use crate::files::{ExportConfig, ImportConfig};
 use crate::pipeline::{PipelineContext, Source, Target};
 use crate::postgres::FollowConfig;
+use crate::queues::kafka::{KafkaSourceConfig, KafkaTargetConfig};
+use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
 use crate::sql::{LoadConfig, TableConfig};
 use crate::subscription::CacheSourceConfig;
 
@@ -16,6 +18,8 @@ use crate::subscription::CacheSourceConfig;
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub(crate) enum SourceConfig {
     Cache(CacheSourceConfig),
+    Kafka(KafkaSourceConfig),
+    Rabbitmq(RabbitSourceConfig),
     File(ImportConfig),
     Sql(LoadConfig),
     PostgresChanges(FollowConfig),
@@ -26,6 +30,8 @@ pub(crate) enum SourceConfig {
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub(crate) enum TargetConfig {
     Cache(CacheConfig),
+    Kafka(KafkaTargetConfig),
+    Rabbitmq(RabbitTargetConfig),
     File(ExportConfig),
     Sql(TableConfig),
 }
@@ -40,6 +46,8 @@ impl SourceConfig {
     ) -> Result<Box<dyn Source>> {
         match self {
             Self::Cache(config) => config.open(position).await,
+            Self::Kafka(config) => config.open(cx).await,
+            Self::Rabbitmq(config) => config.open(cx).await,
             Self::File(config) => config.open(cx, position),
             Self::Sql(config) => config.open(cx, position).await,
             Self::PostgresChanges(config) => config.open(cx, position, target.cache()).await,
@@ -60,6 +68,8 @@ impl TargetConfig {
     ) -> Result<Box<dyn Target>> {
         match self {
             Self::Cache(config) => config.open(cx).await,
+            Self::Kafka(config) => config.open(cx).await,
+            Self::Rabbitmq(config) => config.open(cx).await,
             Self::File(config) => config.open(position),
             Self::Sql(config) => config.open(cx).await,
         }

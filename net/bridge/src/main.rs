@@ -17,10 +17,12 @@ mod error;
 mod files;
 mod json;
 mod metrics;
+mod migrate;
 mod pipeline;
 mod postgres;
 mod prefetch;
 mod progress;
+mod queues;
 mod rows;
 mod runner;
 mod socket;
@@ -29,11 +31,14 @@ mod subscription;
 mod supervisor;
 mod template;
 mod tls;
+mod tunnel;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::prelude::*;
 
 use crate::config::Config;
 use crate::error::Result;
@@ -55,11 +60,19 @@ enum Command {
         /// The configuration (TOML)
         file: PathBuf,
     },
+    /// Copy running memcached, Redis or Valkey servers into a cache, and follow their changes
+    Migrate(migrate::MigrateOptions),
+    /// Carry the links between nodes at distant sites over QUIC
+    Tunnel(tunnel::TunnelOptions),
 }
 
 fn main() -> ExitCode {
     let command = Command::parse();
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
+    // These libraries log each error that they also return.
+    let repeating = ["lapin", "quinn", "rdkafka"].map(|library| (library, LevelFilter::OFF));
+    let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(repeating);
+    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
+    log.finish().with(filter).init();
     match pipeline::block_on(execute(command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -73,5 +86,7 @@ async fn execute(command: Command) -> Result<()> {
     match command {
         Command::Run { file, options } => supervisor::run(Config::read(&file)?, options).await,
         Command::Check { file } => supervisor::check(&Config::read(&file)?).await,
+        Command::Migrate(options) => migrate::run(options).await,
+        Command::Tunnel(options) => tunnel::run(options).await,
     }
 }

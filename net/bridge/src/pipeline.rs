@@ -54,6 +54,12 @@ pub(crate) trait Target {
     /// Writes changes, those of one key in order, and returns when the peer has confirmed them.
     async fn write(&mut self, changes: &[Change]) -> Result<Outcome>;
 
+    /// After a failed or cancelled write: how many of its first changes need not be repeated.
+    /// Without this, a peer that is too slow for a whole batch would never get past it.
+    fn confirmed(&self) -> usize {
+        0
+    }
+
     /// State that is saved with the position of the source, and passed to the next `open`.
     fn position(&self) -> Option<Value> {
         None

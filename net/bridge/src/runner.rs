@@ -126,8 +126,9 @@ impl<'a> Runner<'a> {
             return Ok(Vec::new());
         }
         let mut backoff = Backoff::new(self.config.retry_for());
+        let mut unconfirmed = &batch.changes[..];
         let outcome = loop {
-            match self.write(&batch.changes).await {
+            match self.write(&mut unconfirmed).await {
                 Ok(outcome) => break outcome,
                 Err(error) => backoff.wait(error, self.cx).await?,
             }
@@ -143,7 +144,8 @@ impl<'a> Runner<'a> {
         Ok(outcome.conflicts)
     }
 
-    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+    /// After an error, `changes` are those that must be written again.
+    async fn write(&mut self, changes: &mut &[Change]) -> Result<Outcome> {
         if self.cx.dry_run {
             let printed = std::io::stdout().write_all(&json::lines(changes));
             return printed.map(|()| Outcome::default()).or_stop("cannot print");
@@ -152,7 +154,8 @@ impl<'a> Runner<'a> {
             Some(target) => target,
             None => self.open_target().await?,
         };
-        let outcome = within(self.cx.timeout, "the target", target.write(changes)).await?;
+        let outcome = within(self.cx.timeout, "the target", target.write(changes)).await;
+        let outcome = outcome.inspect_err(|_| *changes = &changes[target.confirmed()..])?;
         self.target = Some(target);
         Ok(outcome)
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::checkpoint::{Checkpoint, CheckpointFile};
@@ -33,6 +33,23 @@ pub(crate) struct RunOptions {
     resume: bool,
 }
 
+/// SIGTERM and SIGINT, which no longer end the process once this exists.
+pub(crate) struct StopSignals(Signal, Signal);
+
+impl StopSignals {
+    pub(crate) fn new() -> Result<Self> {
+        let handle = |kind| signal(kind).or_stop("cannot handle signals");
+        Ok(Self(handle(SignalKind::terminate())?, handle(SignalKind::interrupt())?))
+    }
+
+    pub(crate) async fn next(&mut self) {
+        tokio::select! {
+            _ = self.0.recv() => {}
+            _ = self.1.recv() => {}
+        }
+    }
+}
+
 /// Opens both ends of every pipeline as for a dry run, and logs each result.
 pub(crate) async fn check(config: &Config) -> Result<()> {
     let mut result = Ok(());
@@ -51,8 +68,7 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
 
 /// Runs all pipelines until they have ended, one of them stops the bridge, or a signal arrives.
 pub(crate) async fn run(config: Config, options: RunOptions) -> Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).or_stop("cannot handle signals")?;
-    let mut interrupt = signal(SignalKind::interrupt()).or_stop("cannot handle signals")?;
+    let mut signals = StopSignals::new()?;
     let pipelines = config.pipelines.iter();
     let contexts: Vec<_> =
         pipelines.map(|(name, pipeline)| pipeline.context(name, options.dry_run)).collect();
@@ -63,8 +79,7 @@ pub(crate) async fn run(config: Config, options: RunOptions) -> Result<()> {
     tokio::spawn(log_progress(contexts.clone()));
     tokio::select! {
         result = join(threads) => result,
-        _ = terminate.recv() => stop(&contexts),
-        _ = interrupt.recv() => stop(&contexts),
+        () = signals.next() => stop(&contexts),
     }
 }
 
@@ -157,7 +172,8 @@ fn stop(contexts: &[PipelineContext]) -> Result<()> {
     result
 }
 
-async fn log_progress(contexts: Vec<PipelineContext>) {
+/// Logs the counters that have changed, every few seconds.
+pub(crate) async fn log_progress(contexts: Vec<PipelineContext>) {
     let mut logged = vec![0; contexts.len()];
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;

@@ -37,14 +37,28 @@ pub(crate) struct TlsConfig {
 impl TlsConfig {
     /// Reads the files, so each new connection uses renewed certificates.
     pub(crate) fn client(&self) -> Result<ClientConfig> {
+        let builder = ClientConfig::builder().with_root_certificates(self.roots()?);
+        match self.identity()? {
+            Some((chain, key)) => builder.with_client_auth_cert(chain, key).or_stop("`cert`"),
+            None => Ok(builder.with_no_client_auth()),
+        }
+    }
+
+    pub(crate) fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.authorities()?);
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        Ok(roots)
+    }
+
+    /// The certificate chain and the key of this end, if it has them.
+    pub(crate) fn identity(
+        &self,
+    ) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
         match (&self.cert, &self.key) {
-            (None, None) => Ok(builder.with_no_client_auth()),
+            (None, None) => Ok(None),
             (Some(cert), Some(key)) => {
                 let key = PrivateKeyDer::from_pem_file(key).or_stop(key.display())?;
-                builder.with_client_auth_cert(certificates(cert)?, key).or_stop(cert.display())
+                Ok(Some((certificates(cert)?, key)))
             }
             _ => Err(Error::fatal("`tls` needs both `cert` and `key`, or neither")),
         }
@@ -59,8 +73,7 @@ impl TlsConfig {
 
     /// Does the handshake with the server at `address` (`HOST:PORT`).
     pub(crate) async fn secure(&self, address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).or_stop(host)?;
+        let name = ServerName::try_from(host_of(address).to_owned()).or_stop(address)?;
         let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client()?));
         match connector.connect(name, tcp).await {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
@@ -93,6 +106,11 @@ pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream> {
         }
         stream => stream.or_retry(format!("cannot connect to {address}")),
     }
+}
+
+/// The name in `HOST:PORT` for which a certificate must be valid.
+pub(crate) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {

@@ -5,17 +5,15 @@
 //! three: add, look up, swap.
 
 use super::connection::{
-    CacheConnection, VALUE_BYTES_MAX, flag, is_valid_key, push_command, push_number,
+    CacheConnection, INVALID_KEY, VALUE_BYTES_MAX, flag, is_valid_key, push_command, push_number,
+    push_store,
 };
 use crate::change::{Action, Change, Condition, Rejected};
 use crate::error::{Error, Result};
 use crate::pipeline::Outcome;
 
 const ROUNDS_MAX: usize = 64;
-/// The protocol reads expiry times up to this one as relative.
-const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
 const TOO_LARGE: &str = "the value is too large for the cache: raise its -I";
-const INVALID_KEY: &str = "a key has 1 to 250 bytes, or up to 186 with spaces or line ends";
 
 /// The next command for a change.
 #[derive(Clone, Copy)]
@@ -130,13 +128,7 @@ impl<'a> PendingChange<'a> {
                 out.extend_from_slice(b" c u");
             }
             (Action::Set { value, flags, expires }, _) if !self.deletes => {
-                push_command(out, b"ms ", key, Some(value.len()));
-                if *flags != 0 {
-                    push_number(out, b" F", u64::from(*flags));
-                }
-                if *expires != 0 {
-                    push_number(out, b" T", u64::from(*expires.max(&(RELATIVE_SECONDS_MAX + 1))));
-                }
+                push_store(out, key, value.len(), *flags, *expires);
                 if let Some(version) = self.change.version() {
                     push_number(out, b" E", version);
                 }

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes};
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
-use super::CacheConfig;
+use super::{CacheConfig, MARKER_PREFIX};
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::error::{Error, Result};
 use crate::socket::BufferedSocket;
@@ -15,7 +15,21 @@ use crate::tls::connect;
 
 /// The largest value that any cache can be configured for.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
+pub(crate) const INVALID_KEY: &str =
+    "a key has 1 to 250 bytes, or up to 186 with spaces or line ends";
+/// The protocol reads expiry times up to this one as relative.
+const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
 const LINE_BYTES_MAX: usize = 1 << 20;
+/// Enough keys to reach each of 64 groups of the same size.
+const PROBES: u16 = 1024;
+
+/// The nodes that have the records of a cache.
+#[derive(PartialEq)]
+pub(crate) struct Primaries {
+    /// Changes with every failover and move.
+    epoch: Bytes,
+    pub(crate) addresses: Vec<String>,
+}
 
 /// A connection that is logged in. It has no timeouts, and must be dropped after an error or a
 /// cancelled call.
@@ -136,21 +150,31 @@ impl CacheConnection {
         Ok((!is_invalid).then_some(Action::Set { value, flags, expires }))
     }
 
-    /// Returns the addresses of a cluster's primaries, or that of this server if it is alone.
-    pub(crate) async fn primaries(&mut self) -> Result<Vec<String>> {
+    /// Returns the primaries of a cluster, or this server if it is alone. Lists of their keys are
+    /// only complete if the result is the same before and after them.
+    pub(crate) async fn primaries(&mut self) -> Result<Primaries> {
+        // A primary that has restarted empty stays listed until the failover. Reads wait for that.
+        let probe = |number: u16| [MARKER_PREFIX, number.to_string().as_bytes()].concat().into();
+        self.cas_uniques(&(0..PROBES).map(probe).collect::<Vec<_>>()).await?;
         match &self.ask(b"config get cluster\r\n").await?[..] {
-            b"ERROR" => return Ok(vec![self.address().to_owned()]),
+            b"ERROR" => {
+                return Ok(Primaries {
+                    epoch: Bytes::new(),
+                    addresses: vec![self.address().to_owned()],
+                });
+            }
             line if line.starts_with(b"CONFIG") => {}
             line => return Err(self.unexpected(line)),
         }
-        let (_version, nodes) = (self.line().await?, self.line().await?);
+        let (epoch, nodes) = (self.line().await?, self.line().await?);
         while self.line().await? != "END" {}
         let address = |node: &[u8]| {
             let (host, rest) = str::from_utf8(node).ok()?.split_once('|')?;
             Some(format!("{host}:{}", rest.split_once('|')?.1))
         };
         let addresses: Option<_> = words(&nodes).map(address).collect();
-        addresses.ok_or_else(|| Error::transient("the cluster has no primary"))
+        let addresses = addresses.ok_or_else(|| Error::transient("the cluster has no primary"))?;
+        Ok(Primaries { epoch, addresses })
     }
 
     /// The error for a reply that the caller cannot use.
@@ -184,13 +208,13 @@ fn needs_base64(key: &[u8]) -> bool {
 }
 
 /// Whether a meta command can name `key`. The limit applies to the encoded key.
-pub(super) fn is_valid_key(key: &[u8]) -> bool {
+pub(crate) fn is_valid_key(key: &[u8]) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.len())
         && (key.len() <= KEY_BYTES_MAX / 4 * 3 || !needs_base64(key))
 }
 
 /// Appends a meta command up to its flags. The key must be valid.
-pub(super) fn push_command(out: &mut Vec<u8>, name: &[u8], key: &[u8], bytes: Option<usize>) {
+pub(crate) fn push_command(out: &mut Vec<u8>, name: &[u8], key: &[u8], bytes: Option<usize>) {
     let encoded = needs_base64(key).then(|| STANDARD.encode(key));
     out.extend_from_slice(name);
     out.extend_from_slice(encoded.as_ref().map_or(key, String::as_bytes));
@@ -202,7 +226,18 @@ pub(super) fn push_command(out: &mut Vec<u8>, name: &[u8], key: &[u8], bytes: Op
     }
 }
 
-pub(super) fn push_number(out: &mut Vec<u8>, before: &[u8], number: u64) {
+/// Appends the start of an `ms` command for a value of `bytes`. `expires` is a Unix time, or 0.
+pub(crate) fn push_store(out: &mut Vec<u8>, key: &[u8], bytes: usize, flags: u32, expires: u32) {
+    push_command(out, b"ms ", key, Some(bytes));
+    if flags != 0 {
+        push_number(out, b" F", u64::from(flags));
+    }
+    if expires != 0 {
+        push_number(out, b" T", u64::from(expires.max(RELATIVE_SECONDS_MAX + 1)));
+    }
+}
+
+pub(crate) fn push_number(out: &mut Vec<u8>, before: &[u8], number: u64) {
     out.extend_from_slice(before);
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }

@@ -71,7 +71,7 @@ impl CacheTarget {
     async fn clear(&mut self, clear: &Change) -> Result<()> {
         tracing::info!("{}: deleting the keys `{}*`", self.pipeline, clear.key.escape_ascii());
         let primaries = self.connection.primaries().await?;
-        for address in &primaries {
+        for address in &primaries.addresses {
             self.clear_node(address, clear).await?;
         }
         if self.connection.primaries().await? != primaries {

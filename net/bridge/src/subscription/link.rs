@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -72,6 +72,7 @@ struct Link<'g> {
     reader: FrameReader,
     subscriber: LogSubscriber,
     decoder: Decoder<'g>,
+    acknowledged_at: Instant,
 }
 
 struct Decoder<'g> {
@@ -129,6 +130,7 @@ impl<'g> Link<'g> {
             reader: FrameReader::default(),
             subscriber: LogSubscriber::new(&group.bookmark.request(shard)),
             decoder: Decoder::new(group, shard, &Welcome::default()),
+            acknowledged_at: Instant::now(),
         };
         match link.next_event().await? {
             LinkEvent::Welcomed { welcome, .. } => Ok((link, welcome)),
@@ -166,6 +168,10 @@ impl<'g> Link<'g> {
     }
 
     async fn receive(&mut self) -> Result<()> {
+        // A large value can take longer than the node's timeout.
+        if self.acknowledged_at.elapsed() >= HEARTBEAT_EVERY {
+            self.acknowledge().await?;
+        }
         self.send().await?;
         for _ in 0..HEARTBEATS_MAX {
             let Ok(received) = timeout(HEARTBEAT_EVERY, self.node.stream.fill_buf()).await else {
@@ -191,6 +197,7 @@ impl<'g> Link<'g> {
         let position = |bookmark: &Bookmark| bookmark.position(history, shard);
         let durable = group.committed.borrow().get(&group.group).map(position);
         self.subscriber.acknowledge(durable.unwrap_or_default());
+        self.acknowledged_at = Instant::now();
         self.send().await
     }
 

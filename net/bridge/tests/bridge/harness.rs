@@ -4,6 +4,7 @@ mod bridge;
 mod campaign;
 mod client;
 mod database;
+pub mod mirror;
 mod node;
 mod process;
 pub mod rounds;

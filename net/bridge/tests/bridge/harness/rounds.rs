@@ -37,24 +37,24 @@ pub fn command(key: &str, value: Option<u64>) -> String {
 
 /// Writes a round on a new thread. Repeats each command until the server has confirmed it.
 pub fn write(port: u16, round: u64, command: fn(&str, Option<u64>) -> String) -> JoinHandle<()> {
-    let mut connection = None;
-    let mut ask = move |request: &str| -> io::Result<String> {
-        let stream =
-            connection.take().map_or_else(|| TcpStream::connect(("127.0.0.1", port)), Ok)?;
-        let mut reply = String::new();
-        stream.set_read_timeout(Some(DEADLINE))?;
-        (&stream).write_all(format!("{request}\r\n").as_bytes())?;
-        BufReader::new(&stream).read_line(&mut reply)?;
-        connection = Some(stream);
-        Ok(reply)
-    };
-    let is_confirmed = |reply: String| matches!(reply.trim(), "HD" | "NF" | "+OK" | ":0" | ":1");
     std::thread::spawn(move || {
-        for (key, value) in changes(round) {
-            wait_for("a write", || ask(&command(&key, value)).is_ok_and(is_confirmed));
-            std::thread::sleep(millis(1) / 4);
+        // No key is twice in a chunk, so repeating one never lowers a counter.
+        for chunk in changes(round).chunks(KEYS as usize) {
+            let commands: Vec<_> =
+                chunk.iter().map(|(key, value)| command(key, *value) + "\r\n").collect();
+            wait_for("writes", || are_confirmed(port, &commands).unwrap_or(false));
+            std::thread::sleep(millis(7));
         }
     })
+}
+
+fn are_confirmed(port: u16, commands: &[String]) -> io::Result<bool> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(DEADLINE))?;
+    stream.write_all(commands.concat().as_bytes())?;
+    let replies = BufReader::new(stream).lines().take(commands.len()).map_while(Result::ok);
+    let confirmed = replies.filter(|reply| matches!(&**reply, "HD" | "NF" | "+OK" | ":0" | ":1"));
+    Ok(confirmed.count() == commands.len())
 }
 
 /// Waits until a cache has the result of the last three rounds. No value may decrease meanwhile.

@@ -1,0 +1,94 @@
+//! The keys that an old server has reported as changed, until they are copied.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use ringcache_engine::limits::KEY_BYTES_MAX;
+use tokio::sync::Notify;
+
+use crate::error::{Error, Result};
+
+/// At most about 100 MiB.
+const KEYS_MAX: usize = 1 << 18;
+
+/// A bounded queue in which each key is at most once.
+#[derive(Default)]
+pub(super) struct ChangedKeys {
+    state: Mutex<State>,
+    news: Notify,
+    flushes: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<Bytes>,
+    queued: HashSet<Bytes>,
+    has_gap: bool,
+    is_closed: bool,
+}
+
+impl ChangedKeys {
+    pub fn add(&self, key: Bytes) {
+        let mut state = self.change();
+        if state.queue.len() >= KEYS_MAX {
+            state.has_gap = true;
+        } else if key.len() <= KEY_BYTES_MAX && state.queued.insert(key.clone()) {
+            state.queue.push_back(key);
+        }
+    }
+
+    /// Notes that unknown keys have changed.
+    pub fn note_gap(&self) {
+        self.change().has_gap = true;
+    }
+
+    /// Notes that the server has deleted all keys.
+    pub fn note_flush(&self) {
+        self.flushes.notify_one();
+    }
+
+    /// Returns when there was a flush since the last call.
+    pub async fn flush(&self) {
+        self.flushes.notified().await;
+    }
+
+    /// Notes that the server reports no more changes.
+    pub fn close(&self) {
+        self.change().is_closed = true;
+    }
+
+    /// Removes up to `most` of the oldest keys.
+    ///
+    /// Errors: the server reports no more changes.
+    pub fn take(&self, most: usize) -> Result<Vec<Bytes>> {
+        let State { queue, queued, is_closed: false, .. } = &mut *self.lock() else {
+            return Err(Error::transient("the old server has closed the connection"));
+        };
+        Ok(queue.drain(..most.min(queue.len())).filter(|key| queued.remove(key)).collect())
+    }
+
+    pub fn len(&self) -> usize {
+        self.lock().queue.len()
+    }
+
+    /// Whether there was a gap since the last call.
+    pub fn take_gap(&self) -> bool {
+        std::mem::take(&mut self.lock().has_gap)
+    }
+
+    /// Returns when something was reported since the last call.
+    pub async fn news(&self) {
+        self.news.notified().await;
+    }
+
+    fn change(&self) -> MutexGuard<'_, State> {
+        let state = self.lock();
+        self.news.notify_one();
+        state
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,100 @@
+//! Lists the keys of a memcached or Ringcache with `lru_crawler`.
+//!
+//! memcached may hold the lock of a key while the reader of a dump is slow. So the dump is first
+//! written to a temporary file, by a task that waits for nothing else.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use percent_encoding::percent_decode;
+use tokio::task::JoinSet;
+
+use super::old_server::{KeyList, PAGE_KEYS};
+use crate::cache::{CacheConfig, CacheConnection, dumped_key};
+use crate::error::{ErrorContext, Result, within};
+
+/// From the best to the one that every memcached 1.6 has, which can miss keys that are in use.
+const COMMANDS: [&str; 3] = ["mgdump hash", "metadump hash", "metadump all"];
+/// A server creates one dump at a time.
+const BUSY_PAUSE: Duration = Duration::from_millis(200);
+const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
+
+/// The keys of one server.
+pub(super) struct KeyDump {
+    dumping: JoinSet<Result<File>>,
+    /// Each key after its length in one byte.
+    file: Option<BufReader<File>>,
+}
+
+impl KeyDump {
+    /// `timeout` applies to each line of the dump.
+    pub fn start(config: &CacheConfig, address: &str, timeout: Duration) -> Self {
+        let mut dumping = JoinSet::new();
+        dumping.spawn(dump(config.clone(), address.to_owned(), timeout));
+        Self { dumping, file: None }
+    }
+}
+
+#[async_trait(?Send)]
+impl KeyList for KeyDump {
+    async fn next_page(&mut self) -> Result<Option<Vec<Bytes>>> {
+        if let Some(dumped) = self.dumping.join_next().await {
+            self.file = Some(BufReader::new(dumped.or_stop("cannot list the keys")??));
+        }
+        let keys = std::iter::from_fn(|| read_key(self.file.as_mut()?).transpose());
+        let keys: Vec<_> = keys.take(PAGE_KEYS).collect::<io::Result<_>>().or_stop(FILE_ERROR)?;
+        Ok(Some(keys).filter(|keys| !keys.is_empty()))
+    }
+}
+
+fn read_key(file: &mut BufReader<File>) -> io::Result<Option<Bytes>> {
+    let Some(length) = file.bytes().next().transpose()? else { return Ok(None) };
+    let mut key = vec![0; length.into()];
+    file.read_exact(&mut key)?;
+    Ok(Some(key.into()))
+}
+
+async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result<File> {
+    let mut file = BufWriter::new(tempfile::tempfile().or_stop(FILE_ERROR)?);
+    let mut server = within(timeout, &address, CacheConnection::open(&config, &address)).await?;
+    let mut line = within(timeout, &address, request(&mut server)).await?;
+    while line != "EN" && line != "END" {
+        let key = dumped_key(&line).or_else(|| key_field(&line));
+        let Some((Ok(length), key)) = key.map(|key| (u8::try_from(key.len()), key)) else {
+            let advice = "cannot list the keys (this needs lru_crawler, and no -X)";
+            return Err(server.unexpected(&line).about(advice));
+        };
+        file.write_all(&[length]).and_then(|()| file.write_all(&key)).or_stop(FILE_ERROR)?;
+        line = within(timeout, &address, server.line()).await?;
+    }
+    file.rewind().or_stop(FILE_ERROR)?;
+    file.into_inner().or_stop(FILE_ERROR)
+}
+
+/// Starts the best dump that the server knows, and returns its first line.
+async fn request(server: &mut CacheConnection) -> Result<Bytes> {
+    let mut choice = 0;
+    loop {
+        let line = server.ask(format!("lru_crawler {}\r\n", COMMANDS[choice]).as_bytes()).await?;
+        if line.starts_with(b"BUSY") || line.starts_with(b"ERROR locked") {
+            tokio::time::sleep(BUSY_PAUSE).await;
+        } else if (line == "ERROR" || line.starts_with(b"BADCLASS")) && choice + 1 < COMMANDS.len()
+        {
+            choice += 1;
+        } else if line == "OK" {
+            // Older versions begin without this line.
+            return server.line().await;
+        } else {
+            return Ok(line);
+        }
+    }
+}
+
+/// The key in a line of `metadump` or `watch`.
+pub(super) fn key_field(line: &[u8]) -> Option<Bytes> {
+    let key = line.split(|byte| *byte == b' ').find_map(|field| field.strip_prefix(b"key="))?;
+    Some(percent_decode(key).collect())
+}

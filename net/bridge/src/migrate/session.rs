@@ -1,0 +1,241 @@
+//! The connections of a migration, and its passes over the keys.
+//!
+//! One page of keys is read and written at a time, so an older value never follows a newer one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::changed_keys::ChangedKeys;
+use super::copies::{Comparison, Copies, Finding, Tally};
+use super::key_dump::KeyDump;
+use super::memcached::Memcached;
+use super::old_server::{KeyList, OldServer, PAGE_KEYS};
+use super::redis::Redis;
+use super::{Migration, seconds};
+use crate::change::Rejected;
+use crate::error::{Result, within};
+
+/// Pauses after which `--verify` compares a key again, because its change may be on its way.
+const RECHECK_MILLIS: [u64; 4] = [5, 25, 125, 625];
+/// With more differences than this, the result is certain and keys are compared only once.
+const RECHECKED_DIFFERENCES_MAX: u64 = 10;
+/// An idle memcached passes on its reports about once per second.
+const REPORT_DELAY_MAX: Duration = Duration::from_millis(1200);
+/// Further skipped or differing keys are only counted.
+const KEYS_LOGGED_MAX: u32 = 20;
+
+pub(super) struct Session<'m> {
+    migration: &'m Migration<'m>,
+    old: Box<dyn OldServer>,
+    copies: Copies,
+    changed: Arc<ChangedKeys>,
+    logged_keys: u32,
+}
+
+/// Which of the listed keys a pass compares.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    All,
+    Copies,
+}
+
+impl<'m> Session<'m> {
+    /// Connects to both sides. With `follows`, changes are collected from now on.
+    pub async fn open(migration: &'m Migration<'m>, follows: bool) -> Result<Self> {
+        let Migration { from, to, cx, .. } = migration;
+        let copies =
+            Copies::new(within(cx.timeout, "the new cache", to.connect()).await?, &cx.name);
+        let changed = Arc::new(ChangedKeys::default());
+        let watcher = follows.then(|| Arc::clone(&changed));
+        let connecting = async {
+            Ok(match from.database {
+                Some(_) => {
+                    Box::new(Redis::connect(from, cx.timeout, watcher).await?) as Box<dyn OldServer>
+                }
+                None => Box::new(Memcached::connect(from, cx.timeout, watcher).await?),
+            })
+        };
+        let old = within(cx.timeout, "the old server", connecting).await?;
+        Ok(Self { migration, old, copies, changed, logged_keys: 0 })
+    }
+
+    /// Compares the copies that exist, and then all keys of the old server.
+    pub async fn copy_all(&mut self) -> Result<Tally> {
+        let mut tally = Tally::default();
+        tally.deleted = self.check_copies().await?.deleted;
+        self.pass(self.old.keys(), Scope::All, &mut tally).await?;
+        Ok(tally)
+    }
+
+    /// Finds the changes that the old server has not reported. Copies that were deleted or evicted
+    /// in the new cache are restored only if reports were lost.
+    pub async fn check(&mut self) -> Result<Tally> {
+        let timeout = self.migration.cx.timeout;
+        let has_dropped = within(timeout, "the old server", self.old.has_dropped_reports()).await?;
+        let has_gap = self.changed.take_gap() || has_dropped;
+        let tally = if has_gap { self.copy_all().await? } else { self.check_copies().await? };
+        self.copy_changed().await?;
+        Ok(tally)
+    }
+
+    /// Starts again if a failover or a move may have hidden copies.
+    async fn check_copies(&mut self) -> Result<Tally> {
+        let Migration { to, cx, .. } = self.migration;
+        let mut tally = Tally::default();
+        let mut listed = None;
+        loop {
+            let primaries =
+                within(cx.timeout, "the new cache", self.copies.connection.primaries()).await?;
+            if listed.as_ref() == Some(&primaries) {
+                return Ok(tally);
+            }
+            for node in &listed.insert(primaries).addresses {
+                self.pass(
+                    Box::new(KeyDump::start(to, node, cx.timeout)),
+                    Scope::Copies,
+                    &mut tally,
+                )
+                .await?;
+            }
+        }
+    }
+
+    async fn pass(
+        &mut self,
+        mut list: Box<dyn KeyList>,
+        scope: Scope,
+        tally: &mut Tally,
+    ) -> Result<()> {
+        let Migration { options, cx, .. } = self.migration;
+        while let Some(mut keys) = self.follow_until(list.next_page()).await?? {
+            if scope == Scope::Copies {
+                keys = within(cx.timeout, "the new cache", self.copies.among(keys)).await?;
+            }
+            let share =
+                |rate: std::num::NonZeroU32| Duration::from_secs(keys.len() as u64) / rate.get();
+            let next_at = options.rate.map(|rate| Instant::now() + share(rate));
+            if options.verify {
+                self.verify(keys, tally).await?;
+            } else {
+                self.copy(keys, tally).await?;
+            }
+            if let Some(next_at) = next_at {
+                self.follow_until(sleep_until(next_at)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies changed keys until a check is due. Returns true if the operator switches over.
+    pub async fn follow(&mut self) -> Result<bool> {
+        let (changed, mut is_ending) =
+            (Arc::clone(&self.changed), self.migration.is_ending.clone());
+        let pause = sleep(seconds(self.migration.options.check_every.get()));
+        let due = async {
+            tokio::select! {
+                _ = is_ending.wait_for(|is_ending| *is_ending) => true,
+                () = changed.flush() => false,
+                () = pause => false,
+            }
+        };
+        let is_last = self.follow_until(due).await?;
+        if is_last {
+            self.follow_until(sleep(REPORT_DELAY_MAX)).await?;
+        }
+        Ok(is_last)
+    }
+
+    /// Copies changed keys until `event` is ready.
+    async fn follow_until<T>(&mut self, event: impl Future<Output = T>) -> Result<T> {
+        let mut event = std::pin::pin!(event);
+        loop {
+            self.copy_next_changed().await?;
+            tokio::select! {
+                biased;
+                result = &mut event => return Ok(result),
+                () = tokio::task::yield_now(), if self.changed.len() > 0 => {}
+                () = self.changed.news() => {}
+            }
+        }
+    }
+
+    /// Copies the keys that were reported so far.
+    async fn copy_changed(&mut self) -> Result<()> {
+        for _ in 0..self.changed.len().div_ceil(PAGE_KEYS) {
+            self.copy_next_changed().await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_next_changed(&mut self) -> Result<()> {
+        self.copy(self.changed.take(PAGE_KEYS)?, &mut Tally::default()).await
+    }
+
+    async fn copy(&mut self, keys: Vec<Bytes>, tally: &mut Tally) -> Result<()> {
+        let mut comparisons = self.compare(keys).await?;
+        let timeout = self.migration.cx.timeout;
+        within(timeout, "the new cache", self.copies.correct(&mut comparisons)).await?;
+        self.count(&comparisons, tally);
+        Ok(())
+    }
+
+    async fn verify(&mut self, keys: Vec<Bytes>, tally: &mut Tally) -> Result<()> {
+        let mut comparisons = self.compare(keys).await?;
+        for millis in RECHECK_MILLIS {
+            let differs = |comparison: &mut Comparison| comparison.finding.is_difference();
+            if tally.differences() > RECHECKED_DIFFERENCES_MAX
+                || !comparisons.iter_mut().any(differs)
+            {
+                break;
+            }
+            sleep(Duration::from_millis(millis)).await;
+            let keys = comparisons.extract_if(.., differs).map(|differing| differing.key).collect();
+            comparisons.extend(self.compare(keys).await?);
+        }
+        self.count(&comparisons, tally);
+        Ok(())
+    }
+
+    async fn compare(&mut self, mut keys: Vec<Bytes>) -> Result<Vec<Comparison>> {
+        let Migration { options, cx, .. } = self.migration;
+        keys.retain(|key| options.selects(key));
+        let fetching = self.old.fetch(&keys, options.max_value_size);
+        let originals = within(cx.timeout, "the old server", fetching).await?;
+        within(cx.timeout, "the new cache", self.copies.compare(&keys, originals)).await
+    }
+
+    fn count(&mut self, comparisons: &[Comparison], tally: &mut Tally) {
+        for Comparison { key, finding, .. } in comparisons {
+            tally.count(*finding);
+            self.log(key, *finding);
+        }
+        let count = |has: fn(Finding) -> bool| {
+            comparisons.iter().filter(|key| has(key.finding)).count() as u64
+        };
+        self.migration.cx.progress.update(|counts| {
+            counts.changes += comparisons.len() as u64;
+            counts.bytes += std::mem::take(&mut self.copies.sent_bytes);
+            counts.superseded +=
+                count(|finding| matches!(finding, Finding::Equal | Finding::Foreign));
+            counts.skipped += count(|finding| matches!(finding, Finding::Skipped(_)));
+        });
+    }
+
+    fn log(&mut self, key: &[u8], finding: Finding) {
+        let (verb, reason) = match finding {
+            _ if self.logged_keys >= KEYS_LOGGED_MAX => return,
+            Finding::Skipped(reason) => ("skipped", reason),
+            _ if !self.migration.options.verify => return,
+            Finding::Missing => ("missing", "the new cache lacks it"),
+            Finding::Outdated => ("outdated", "the copy differs"),
+            Finding::Deleted => ("deleted", "only the copy exists"),
+            Finding::Absent | Finding::Equal | Finding::Foreign => return,
+        };
+        self.logged_keys += 1;
+        let Rejected { what, reason } = Rejected::key(key, reason);
+        tracing::warn!("{}: {verb} {what}: {reason}", self.migration.cx.name);
+    }
+}

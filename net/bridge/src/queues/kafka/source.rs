@@ -1,0 +1,205 @@
+//! Reads a Kafka topic in a consumer group. An offset is stored when the target has its message,
+//! and the client commits stored offsets in the background.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::FutureExt;
+use rdkafka::consumer::{Consumer, StreamConsumer};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::message::{BorrowedMessage, Headers};
+use rdkafka::{Message as _, Offset, TopicPartitionList};
+use serde::Deserialize;
+
+use super::{ClientSettings, KafkaLog, Properties, explain, look_up};
+use crate::change::{Batch, Change, Condition, unix_time};
+use crate::error::{ErrorContext, Result};
+use crate::pipeline::{PipelineContext, Source, spawn_thread};
+use crate::queues::message::{Format, Message, RecordRule};
+
+type KafkaConsumer = Arc<StreamConsumer<KafkaLog>>;
+
+/// `type = "kafka"` as a source.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct KafkaSourceConfig {
+    brokers: Vec<String>,
+    topic: String,
+    group: String,
+    #[serde(default)]
+    format: Format,
+    record: Option<RecordRule>,
+    /// Messages without a version get their offset as one.
+    #[serde(default)]
+    version_from_offset: bool,
+    #[serde(default)]
+    properties: Properties,
+}
+
+struct KafkaSource {
+    config: KafkaSourceConfig,
+    cx: PipelineContext,
+    /// `None` only while the source is dropped.
+    consumer: Option<KafkaConsumer>,
+    /// By partition: the last offset in the current batch.
+    offsets: BTreeMap<i32, i64>,
+    /// The timestamp of the last message in it.
+    produced_at: Option<Duration>,
+}
+
+impl KafkaSourceConfig {
+    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Source>> {
+        let settings = ClientSettings {
+            brokers: &self.brokers,
+            defaults: &[
+                ("auto.offset.reset", "earliest"),
+                ("auto.commit.interval.ms", "500"),
+                // After a crash, the partitions are idle for this time.
+                ("session.timeout.ms", "10000"),
+                ("fetch.queue.backoff.ms", "10"),
+                ("check.crcs", "true"),
+            ],
+            properties: &self.properties,
+            fixed: &[
+                ("group.id", &self.group),
+                ("enable.auto.commit", "true"),
+                ("enable.auto.offset.store", "false"),
+            ],
+        };
+        let source = KafkaSource {
+            config: self.clone(),
+            cx: cx.clone(),
+            consumer: Some(Arc::new(settings.create(&cx.name)?)),
+            offsets: BTreeMap::new(),
+            produced_at: None,
+        };
+        source.subscribe().await?;
+        Ok(Box::new(source))
+    }
+
+    fn change_of(&self, received: &BorrowedMessage<'_>) -> Result<Change, String> {
+        // Only one format has headers. The client cannot return those whose name is not UTF-8.
+        let headers = received.headers().filter(|_| self.format == Format::Value);
+        let headers = headers.into_iter().flat_map(|headers| headers.iter());
+        let message = Message {
+            key: received.key(),
+            body: received.payload().map(Cow::Borrowed),
+            headers: headers
+                .filter_map(|header| Some((header.key, header.value?.into())))
+                .collect(),
+        };
+        let mut change = message.to_change(self.format, self.record.as_ref())?;
+        if self.version_from_offset && change.version().is_none() {
+            change.condition = Condition::Version(received.offset().unsigned_abs() + 1);
+        }
+        Ok(change)
+    }
+}
+
+impl KafkaSource {
+    fn consumer(&self) -> KafkaConsumer {
+        Arc::clone(self.consumer.as_ref().expect("the source is in use"))
+    }
+
+    async fn subscribe(&self) -> Result<()> {
+        let (consumer, topic) = (self.consumer(), &self.config.topic);
+        // The client reports why it cannot connect only while it is polled.
+        let ids = tokio::select! {
+            ids = self.look_up() => ids?,
+            error = lasting_error(&consumer) => return Err(explain(&error, topic)),
+        };
+        if !self.cx.dry_run {
+            return consumer.subscribe(&[topic]).map_err(|error| explain(&error, topic));
+        }
+        // Joining the group would take partitions from its members.
+        let mut all = TopicPartitionList::new();
+        let listed =
+            ids.iter().try_for_each(|id| all.add_partition_offset(topic, *id, Offset::Stored));
+        listed.and_then(|()| consumer.assign(&all)).map_err(|error| explain(&error, topic))
+    }
+
+    async fn look_up(&self) -> Result<Vec<i32>> {
+        let (consumer, topic) = (self.consumer(), self.config.topic.clone());
+        let timeout = self.cx.timeout / 2;
+        let found =
+            tokio::task::spawn_blocking(move || look_up(consumer.client(), &topic, timeout));
+        found.await.or_stop("Kafka")?
+    }
+
+    fn add(&mut self, received: &BorrowedMessage<'_>, batch: &mut Batch) {
+        let (id, offset) = (received.partition(), received.offset());
+        let place = || format!("topic {}, partition {id}, offset {offset}", self.config.topic);
+        batch.add(self.config.change_of(received), place);
+        self.offsets.insert(id, offset);
+        let millis = received.timestamp().to_millis().and_then(|millis| millis.try_into().ok());
+        self.produced_at = millis.map(Duration::from_millis);
+    }
+}
+
+#[async_trait(?Send)]
+impl Source for KafkaSource {
+    async fn read(&mut self) -> Result<Option<Batch>> {
+        let (consumer, mut batch) = (self.consumer(), Batch::default());
+        self.offsets.clear();
+        while self.offsets.is_empty() {
+            let mut next = tokio::time::timeout(self.cx.timeout, consumer.recv()).await.ok();
+            if next.is_none() {
+                // Distinguishes an idle topic from brokers that do not answer.
+                self.look_up().await?;
+            }
+            while let Some(received) = next {
+                match received {
+                    Ok(received) => self.add(&received, &mut batch),
+                    Err(error) if is_passing(&error) => {}
+                    Err(error) => return Err(explain(&error, &self.config.topic)),
+                }
+                next = if batch.is_full() { None } else { consumer.recv().now_or_never() };
+            }
+        }
+        Ok(Some(batch))
+    }
+
+    async fn commit(&mut self) -> Result<()> {
+        for (id, offset) in &self.offsets {
+            // Fails if another member has the partition by now. That one repeats the messages.
+            let _ = self.consumer().store_offset(&self.config.topic, *id, *offset);
+        }
+        let lag = self.produced_at.map(|at| unix_time().saturating_sub(at));
+        self.cx.progress.update(|counts| counts.lag = lag);
+        Ok(())
+    }
+}
+
+impl Drop for KafkaSource {
+    fn drop(&mut self) {
+        // Leaving the group blocks until a broker answers or the session has timed out.
+        let consumer = self.consumer.take();
+        let _ = spawn_thread("kafka-close", move || drop(consumer));
+    }
+}
+
+/// Whether the client recovers from this error by itself.
+fn is_passing(error: &KafkaError) -> bool {
+    matches!(
+        error.rdkafka_error_code(),
+        Some(
+            Code::BrokerTransportFailure
+                | Code::AllBrokersDown
+                | Code::Resolve
+                | Code::PollExceeded
+        )
+    )
+}
+
+/// Polls a consumer that has no partitions yet.
+async fn lasting_error(consumer: &KafkaConsumer) -> KafkaError {
+    loop {
+        match consumer.recv().await {
+            Err(error) if !is_passing(&error) => return error,
+            _ => {}
+        }
+    }
+}

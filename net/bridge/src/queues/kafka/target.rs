@@ -1,0 +1,132 @@
+//! Publishes changes to a Kafka topic, with an idempotent producer.
+
+use std::collections::VecDeque;
+
+use async_trait::async_trait;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer};
+use serde::Deserialize;
+
+use super::{ClientSettings, KafkaLog, Properties, explain, look_up};
+use crate::change::{Change, Rejected};
+use crate::error::{ErrorContext, Result};
+use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::queues::message::{Format, Message};
+
+const TOO_LARGE: &str = "the message is too large: raise the property message.max.bytes and the \
+    topic's max.message.bytes, or use format = \"event\"";
+
+/// `type = "kafka"` as a target.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct KafkaTargetConfig {
+    brokers: Vec<String>,
+    topic: String,
+    #[serde(default)]
+    format: Format,
+    #[serde(default)]
+    properties: Properties,
+}
+
+struct KafkaTarget {
+    config: KafkaTargetConfig,
+    producer: FutureProducer<KafkaLog>,
+    confirmed: usize,
+}
+
+impl KafkaTargetConfig {
+    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
+        let settings = ClientSettings {
+            brokers: &self.brokers,
+            defaults: &[
+                // Keys go to the same partitions as with the Java client.
+                ("partitioner", "murmur2_random"),
+                ("compression.codec", "lz4"),
+                ("linger.ms", "1"),
+                ("allow.auto.create.topics", if cx.dry_run { "false" } else { "true" }),
+            ],
+            properties: &self.properties,
+            // This implies `acks=all`, and keeps the order when the client repeats a request.
+            fixed: &[("enable.idempotence", "true"), ("delivery.report.only.error", "false")],
+        };
+        let producer: FutureProducer<KafkaLog> = settings.create(&cx.name)?;
+        let (asking, topic, timeout) = (producer.clone(), self.topic.clone(), cx.timeout / 2);
+        let found = tokio::task::spawn_blocking(move || look_up(asking.client(), &topic, timeout));
+        found.await.or_stop("Kafka")??;
+        Ok(Box::new(KafkaTarget { config: self.clone(), producer, confirmed: 0 }))
+    }
+}
+
+#[async_trait(?Send)]
+impl Target for KafkaTarget {
+    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+        self.confirmed = 0;
+        let (mut outcome, mut in_flight) = (Outcome::default(), VecDeque::new());
+        // A broker refuses a whole batch of the client for one large message.
+        let mut in_flight_max = usize::MAX;
+        let mut done = 0;
+        while let Some(change) = changes.get(done) {
+            self.send_more(&changes[done..], in_flight_max, &mut in_flight);
+            let was_queued = matches!(in_flight.front(), Some(Ok(_)));
+            match delivery(in_flight.pop_front().expect("one message was sent")).await {
+                Ok(()) => {}
+                Err(error) if !is_too_large(&error) => {
+                    return Err(explain(&error, &self.config.topic));
+                }
+                Err(_) if was_queued && in_flight_max > 1 => {
+                    futures_util::future::join_all(in_flight.drain(..).map(delivery)).await;
+                    in_flight_max = 1;
+                    continue;
+                }
+                Err(_) => outcome.rejected.push(Rejected::key(&change.key, TOO_LARGE)),
+            }
+            done += 1;
+            self.confirmed += usize::from(outcome.rejected.is_empty());
+        }
+        Ok(outcome)
+    }
+
+    fn confirmed(&self) -> usize {
+        self.confirmed
+    }
+}
+
+type Sent = Result<DeliveryFuture, KafkaError>;
+
+impl KafkaTarget {
+    /// Sends those of the first `most` changes that are not in flight, while the client has room.
+    fn send_more(&self, changes: &[Change], most: usize, in_flight: &mut VecDeque<Sent>) {
+        for change in &changes[in_flight.len()..most.min(changes.len())] {
+            match self.send(change) {
+                Err(KafkaError::MessageProduction(Code::QueueFull)) if !in_flight.is_empty() => {
+                    break;
+                }
+                sent => in_flight.push_back(sent),
+            }
+        }
+    }
+
+    fn send(&self, change: &Change) -> Sent {
+        let Message { key, body, headers } = Message::of(change, self.config.format);
+        let headers = headers.iter().map(|(key, value)| Header { key, value: Some(&**value) });
+        let record = FutureRecord {
+            key,
+            payload: body.as_deref(),
+            headers: Some(headers.fold(OwnedHeaders::new(), OwnedHeaders::insert)),
+            ..FutureRecord::to(&self.config.topic)
+        };
+        self.producer.send_result(record).map_err(|(error, _)| error)
+    }
+}
+
+async fn delivery(sent: Sent) -> Result<(), KafkaError> {
+    sent?.await.map_err(|_| KafkaError::Canceled)?.map(drop).map_err(|(error, _)| error)
+}
+
+fn is_too_large(error: &KafkaError) -> bool {
+    matches!(
+        error.rdkafka_error_code(),
+        Some(Code::MessageSizeTooLarge | Code::MessageBatchTooLarge)
+    )
+}

@@ -1,0 +1,184 @@
+//! How a change becomes a message, and a message a change.
+
+use std::borrow::Cow;
+use std::num::NonZeroU64;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::change::{Action, Change, Condition, expires_after};
+use crate::json::{self, CAUSES_OF_DROPS, ChangeFields};
+use crate::template::Template;
+
+/// What the body of a message contains.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Format {
+    /// The whole change.
+    #[default]
+    Json,
+    /// The change without its value. A source deletes the key.
+    Event,
+    /// The value as it is. Everything else is in headers.
+    Value,
+}
+
+/// A message of either broker.
+pub(super) struct Message<'m> {
+    pub key: Option<&'m [u8]>,
+    /// `None` is a tombstone of Kafka.
+    pub body: Option<Cow<'m, [u8]>>,
+    pub headers: Vec<(&'m str, Cow<'m, [u8]>)>,
+}
+
+/// The `record` table of a source: builds changes from the JSON messages of other programs.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RecordRule {
+    key: Template,
+    /// By default the whole message.
+    value: Option<Template>,
+    version: Option<Template>,
+    #[serde(default)]
+    ttl: u32,
+    #[serde(default)]
+    flags: u32,
+    /// Deletes the key instead of storing a value.
+    #[serde(default)]
+    invalidate: bool,
+}
+
+impl<'m> Message<'m> {
+    pub fn of(change: &'m Change, format: Format) -> Self {
+        let key = Some(&change.key[..]);
+        if format != Format::Value {
+            let mut body = Vec::new();
+            json::encode(change, format == Format::Json, &mut body);
+            return Self { key, body: Some(body.into()), headers: Vec::new() };
+        }
+        let fields = ChangeFields::of(change, false);
+        let headers = [
+            ("event", fields.event.map(Cow::into_owned)),
+            ("version", fields.version),
+            ("flags", fields.flags.map(|flags| flags.to_string())),
+            ("expires", fields.expires.map(|expires| expires.to_string())),
+            ("cause", fields.cause.map(Cow::into_owned)),
+        ];
+        let present = |(name, text): (_, Option<String>)| Some((name, text?.into_bytes().into()));
+        let body = match &change.action {
+            Action::Set { value, .. } => Some(Cow::Borrowed(&value[..])),
+            Action::Delete | Action::Clear => None,
+        };
+        Self { key, body, headers: headers.into_iter().filter_map(present).collect() }
+    }
+
+    /// Errors: why the message does not have the format, or does not fit the rule.
+    pub fn to_change(&self, format: Format, rule: Option<&RecordRule>) -> Result<Change, String> {
+        match (rule, format, self.body.as_deref()) {
+            (Some(rule), _, Some(body)) => rule.apply(body),
+            (Some(rule), _, None) => rule.apply_to_tombstone(self.key.unwrap_or_default()),
+            (None, Format::Json, Some(body)) => json::decode(body),
+            (None, Format::Event, Some(body)) => invalidation(json::parse(body)?),
+            (None, ..) => self.change_in_headers(),
+        }
+    }
+
+    fn change_in_headers(&self) -> Result<Change, String> {
+        let key = self.header("key").or(self.key).ok_or("the message has no key")?;
+        let action = match (self.header("event"), &self.body) {
+            (Some(b"clear"), _) => Action::Clear,
+            (Some(b"delete"), _) | (_, None) => Action::Delete,
+            (_, Some(body)) => Action::Set {
+                value: Bytes::copy_from_slice(body),
+                flags: number("flags", self.header("flags"))?.unwrap_or(0),
+                expires: number("expires", self.header("expires"))?.unwrap_or(0),
+            },
+        };
+        let condition = condition(self.header("version"))?;
+        let is_cause = |cause: &&str| self.header("cause") == Some(cause.as_bytes());
+        let cause = CAUSES_OF_DROPS.into_iter().find(is_cause);
+        Ok(Change { key: Bytes::copy_from_slice(key), action, condition, cause })
+    }
+
+    fn header(&self, name: &str) -> Option<&[u8]> {
+        self.headers.iter().find(|header| header.0 == name).map(|header| &*header.1)
+    }
+}
+
+impl RecordRule {
+    fn apply(&self, body: &[u8]) -> Result<Change, String> {
+        let object: Value = json::parse(body)?;
+        let render = |template: &Option<Template>| {
+            template.as_ref().map(|template| template.render_json(&object)).transpose()
+        };
+        let key = self.key.render_json(&object)?;
+        if self.invalidate {
+            // Clients fill the key again, and their versions cannot be compared with this one.
+            return Ok(Change::new(key, Action::Delete, Condition::Always));
+        }
+        let value = render(&self.value)?.unwrap_or_else(|| body.to_vec()).into();
+        let action = Action::Set { value, flags: self.flags, expires: expires_after(self.ttl) };
+        Ok(Change::new(key, action, condition(render(&self.version)?.as_deref())?))
+    }
+
+    /// A tombstone has no body, so the fields of the key must be in the message's key.
+    fn apply_to_tombstone(&self, message_key: &[u8]) -> Result<Change, String> {
+        let key = json::parse(message_key).and_then(|object| self.key.render_json(&object));
+        let key = key.map_err(|reason| format!("the key of a message without a body: {reason}"))?;
+        Ok(Change::new(key, Action::Delete, Condition::Always))
+    }
+}
+
+/// An event says that the key has changed, but not how.
+fn invalidation(mut fields: ChangeFields<'_>) -> Result<Change, String> {
+    if matches!(fields.event.as_deref(), None | Some("set")) {
+        // With this cause, no row of a database is deleted.
+        (fields.event, fields.cause) = (Some("delete".into()), Some("expired".into()));
+    }
+    fields.into_change()
+}
+
+fn condition(version: Option<&[u8]>) -> Result<Condition, String> {
+    let version: Option<NonZeroU64> = number("version", version)?;
+    Ok(version.map_or(Condition::Always, |version| Condition::Version(version.get())))
+}
+
+fn number<T: FromStr>(name: &str, text: Option<&[u8]>) -> Result<Option<T>, String> {
+    let parse = |text| str::from_utf8(text).ok()?.parse().ok();
+    text.map(|text| parse(text).ok_or_else(|| format!("`{name}` is not a valid number")))
+        .transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_survive_the_way_through_a_message() {
+        let set = |value| Action::Set { value: Bytes::from_static(value), flags: 3, expires: 9 };
+        for action in [set(b"\xff\0"), set(b""), Action::Delete, Action::Clear] {
+            let change = Change::new(&b"\xfe k"[..], action, Condition::Version(u64::MAX));
+            let passed = |format| Message::of(&change, format).to_change(format, None).unwrap();
+            assert_eq!(passed(Format::Json), change);
+            assert_eq!(passed(Format::Value), change);
+            assert!(!matches!(passed(Format::Event).action, Action::Set { .. }));
+        }
+    }
+
+    #[test]
+    fn a_rule_reads_foreign_messages() {
+        let rule = toml::from_str("key = 'u:{id}'\nvalue = '{a.b}'\nversion = '{v}'").unwrap();
+        let read = |body: Option<&[u8]>| {
+            let (key, body) = (Some(&br#"{"id":2}"#[..]), body.map(Cow::Borrowed));
+            Message { key, body, headers: Vec::new() }.to_change(Format::Json, Some(&rule))
+        };
+        let set = Action::Set { value: "x".into(), flags: 0, expires: 0 };
+        let stored = read(Some(br#"{"id":1,"a":{"b":"x"},"v":7}"#));
+        assert_eq!(stored, Ok(Change::new("u:1", set, Condition::Version(7))));
+        assert_eq!(read(None), Ok(Change::new("u:2", Action::Delete, Condition::Always)));
+        assert!(read(Some(br#"{"id":1,"a":{"b":"x"},"v":-1}"#)).unwrap_err().contains("version"));
+        assert_eq!(read(Some(b"\xff")).unwrap_err(), "not UTF-8");
+    }
+}

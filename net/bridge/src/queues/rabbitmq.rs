@@ -1,0 +1,107 @@
+//! RabbitMQ, over AMQP 0-9-1: the connection of the source and the target.
+
+mod source;
+mod target;
+mod transport;
+
+use lapin::options::QueueDeclareOptions;
+use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
+use lapin::types::{FieldTable, ShortString};
+use lapin::uri::{AMQPScheme, AMQPUri};
+use lapin::{Channel, Connection, ConnectionProperties, ErrorKind};
+use socket2::{SockRef, Socket};
+
+pub(crate) use self::source::RabbitSourceConfig;
+pub(crate) use self::target::RabbitTargetConfig;
+use crate::error::{Error, ErrorContext, Result};
+use crate::pipeline::PipelineContext;
+use crate::tls::{TlsConfig, connect_tcp};
+
+/// A connection with one channel.
+struct Broker {
+    connection: Connection,
+    channel: Channel,
+    _socket: ClosingSocket,
+}
+
+/// Ends a connection when it is dropped. Otherwise lapin would keep a thread and its unsent
+/// messages for as long as the broker does not read.
+struct ClosingSocket(Socket);
+
+impl Drop for ClosingSocket {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(std::net::Shutdown::Both);
+    }
+}
+
+impl Broker {
+    async fn connect(url: &str, tls: Option<&TlsConfig>, cx: &PipelineContext) -> Result<Self> {
+        // The error of the parser would show the password.
+        let invalid = |_| Error::fatal("`url` must be amqp[s]://USER:PASSWORD@HOST:PORT/VHOST");
+        let mut uri: AMQPUri = url.parse().map_err(invalid)?;
+        // A connection ends after two missed heartbeats.
+        uri.query.heartbeat.get_or_insert((cx.timeout.as_secs() / 2).clamp(1, 60) as u16);
+        let default_tls = (uri.scheme == AMQPScheme::AMQPS).then(TlsConfig::default);
+        let address = format!("{}:{}", uri.authority.host, uri.authority.port);
+        let tcp = connect_tcp(&address).await?;
+        let socket = ClosingSocket(SockRef::from(&tcp).try_clone().or_retry(&address)?);
+        let stream = match tls.or(default_tls.as_ref()) {
+            Some(tls) => tls.secure(&address, tcp).await?,
+            None => Box::new(tcp),
+        };
+        let name = format!("ringcache-bridge {}", cx.name);
+        let properties = ConnectionProperties::default().with_connection_name(name.into());
+        let connection = transport::log_in(stream, uri, properties).await;
+        let connection = connection.map_err(|error| explain(error).about(address))?;
+        let channel = connection.create_channel().await.map_err(explain)?;
+        Ok(Self { connection, channel, _socket: socket })
+    }
+
+    /// Creates a durable queue, unless one exists or this is a dry run.
+    async fn ensure_queue(&mut self, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
+        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
+        match self.channel.queue_declare(queue.clone(), passive, FieldTable::default()).await {
+            Err(error) if kind_of(&error) == Some(&NOT_FOUND) => {}
+            found => return found.map(drop).map_err(explain),
+        }
+        // The broker closes a channel after an error.
+        self.channel = self.connection.create_channel().await.map_err(explain)?;
+        if cx.dry_run {
+            tracing::info!("{}: would create the queue {queue}", cx.name);
+            return Ok(());
+        }
+        let durable = QueueDeclareOptions { durable: true, ..Default::default() };
+        let created = self.channel.queue_declare(queue.clone(), durable, FieldTable::default());
+        created.await.map(drop).map_err(explain)
+    }
+}
+
+const NOT_FOUND: AMQPErrorKind = AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND);
+
+fn short(setting: &str, text: &str) -> Result<ShortString> {
+    ShortString::try_new(text).or_stop(format_args!("`{setting}`"))
+}
+
+fn kind_of(error: &lapin::Error) -> Option<&AMQPErrorKind> {
+    match error.kind() {
+        ErrorKind::ProtocolError(error) => Some(error.kind()),
+        _ => None,
+    }
+}
+
+/// Says what to do about an error, and decides whether another attempt can succeed.
+fn explain(error: lapin::Error) -> Error {
+    let message = format!("RabbitMQ: {error}");
+    match kind_of(&error) {
+        Some(
+            AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED)
+            | AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED),
+        ) => {
+            Error::fatal(message + ": check the login and virtual host in `url`, and their rights")
+        }
+        Some(_) if message.contains("max size") => {
+            Error::fatal(message + ": set `max_message_size` to the limit of the broker")
+        }
+        _ => Error::transient(message),
+    }
+}

@@ -1,0 +1,202 @@
+//! Publishes changes to RabbitMQ as persistent messages, with publisher confirms.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::try_join_all;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{BasicProperties, Confirmation, ExchangeKind, PublisherConfirm};
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+
+use super::{Broker, explain, short};
+use crate::change::{Change, Rejected};
+use crate::error::{Error, Result};
+use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::queues::message::{Format, Message};
+use crate::tls::TlsConfig;
+
+/// The default limit of RabbitMQ 4.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+const IN_FLIGHT_MAX: usize = 1024;
+const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(50);
+const PERSISTENT: u8 = 2;
+const TOO_LARGE: &str = "the message is too large: raise `max_message_size` here and in the \
+    broker, or use format = \"event\"";
+
+/// `type = "rabbitmq"` as a target.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RabbitTargetConfig {
+    url: String,
+    tls: Option<TlsConfig>,
+    queue: Option<String>,
+    exchange: Option<String>,
+    /// By default the key of the change.
+    routing_key: Option<String>,
+    #[serde(default)]
+    format: Format,
+    max_message_size: Option<usize>,
+}
+
+struct RabbitTarget {
+    config: RabbitTargetConfig,
+    cx: PipelineContext,
+    broker: Broker,
+    exchange: ShortString,
+    routing_key: Option<ShortString>,
+    /// Messages that are sent before their confirms are awaited. Doubles while all are accepted.
+    window: usize,
+    confirmed: usize,
+    /// A queue has refused a message, and no whole batch was accepted since.
+    is_full: bool,
+}
+
+/// What has become of a change.
+#[derive(PartialEq)]
+enum Verdict {
+    Stored,
+    QueueFull,
+    Invalid(&'static str),
+}
+
+impl RabbitTargetConfig {
+    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
+        let (exchange, routing_key) = match (&self.queue, &self.exchange, &self.routing_key) {
+            (Some(queue), None, None) => (ShortString::default(), Some(short("queue", queue)?)),
+            (None, Some(exchange), key) => {
+                let key = key.as_ref().map(|key| short("routing_key", key)).transpose()?;
+                (short("exchange", exchange)?, key)
+            }
+            _ => return Err(Error::fatal("set either `queue`, or `exchange` and `routing_key`")),
+        };
+        let mut broker = Broker::connect(&self.url, self.tls.as_ref(), cx).await?;
+        match routing_key.as_ref().filter(|_| self.queue.is_some()) {
+            Some(queue) => broker.ensure_queue(queue, cx).await?,
+            None => find_exchange(&broker, exchange.clone()).await?,
+        }
+        broker.channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(explain)?;
+        Ok(Box::new(RabbitTarget {
+            config: self.clone(),
+            cx: cx.clone(),
+            broker,
+            exchange,
+            routing_key,
+            window: 1,
+            confirmed: 0,
+            is_full: false,
+        }))
+    }
+}
+
+async fn find_exchange(broker: &Broker, name: ShortString) -> Result<()> {
+    // The broker ignores the kind in a passive declaration.
+    let passive = ExchangeDeclareOptions { passive: true, ..Default::default() };
+    let (kind, arguments) = (ExchangeKind::Direct, FieldTable::default());
+    broker.channel.exchange_declare(name, kind, passive, arguments).await.map_err(explain)
+}
+
+#[async_trait(?Send)]
+impl Target for RabbitTarget {
+    async fn write(&mut self, mut changes: &[Change]) -> Result<Outcome> {
+        self.confirmed = 0;
+        let (mut outcome, mut was_refused) = (Outcome::default(), false);
+        while !changes.is_empty() {
+            let verdicts = self.publish_all(&changes[..self.window.min(changes.len())]).await?;
+            // Messages after a refused one are sent again, so that the newest is always the last.
+            for verdict in verdicts.iter().take_while(|verdict| **verdict != Verdict::QueueFull) {
+                if let Verdict::Invalid(reason) = verdict {
+                    outcome.rejected.push(Rejected::key(&changes[0].key, reason));
+                }
+                self.confirmed += usize::from(outcome.rejected.is_empty());
+                changes = &changes[1..];
+            }
+            self.window = IN_FLIGHT_MAX.min(self.window * 2);
+            if verdicts.contains(&Verdict::QueueFull) {
+                was_refused = true;
+                self.await_room().await;
+            }
+        }
+        self.is_full = was_refused;
+        Ok(outcome)
+    }
+
+    fn confirmed(&self) -> usize {
+        self.confirmed
+    }
+}
+
+impl RabbitTarget {
+    async fn await_room(&mut self) {
+        if !std::mem::replace(&mut self.is_full, true) {
+            let advice = "add consumers or raise its limit";
+            tracing::warn!("{}: a queue is full or unavailable: {advice}; waiting", self.cx.name);
+        }
+        self.window = 1;
+        sleep(FULL_QUEUE_PAUSE).await;
+    }
+
+    async fn publish_all(&self, changes: &[Change]) -> Result<Vec<Verdict>> {
+        let mut publishing = std::pin::pin!(async {
+            let mut sent = Vec::with_capacity(changes.len());
+            for change in changes {
+                sent.push(self.publish(change).await?);
+            }
+            try_join_all(sent.into_iter().map(verdict)).await
+        });
+        if let Ok(verdicts) = timeout(self.cx.timeout / 2, &mut publishing).await {
+            return verdicts;
+        }
+        if self.broker.connection.status().blocked() {
+            tracing::warn!("{}: RabbitMQ blocks publishers: free its memory or disk", self.cx.name);
+        }
+        publishing.await
+    }
+
+    /// Returns the pending confirm, or why the change cannot be a message.
+    async fn publish(&self, change: &Change) -> Result<Result<PublisherConfirm, &'static str>> {
+        let message = Message::of(change, self.config.format);
+        let body = message.body.as_deref().unwrap_or_default();
+        if body.len() > self.config.max_message_size.unwrap_or(MESSAGE_BYTES_MAX) {
+            return Ok(Err(TOO_LARGE));
+        }
+        let own_key = || ShortString::try_new(String::from_utf8_lossy(&change.key)).ok();
+        let Some(routing_key) = self.routing_key.clone().or_else(own_key) else {
+            return Ok(Err("the key is too long for a routing key: set `routing_key`"));
+        };
+        let options = BasicPublishOptions { mandatory: true, immediate: false };
+        let (exchange, properties) = (self.exchange.clone(), self.properties(&message));
+        let sent =
+            self.broker.channel.basic_publish(exchange, routing_key, options, body, properties);
+        sent.await.map(Ok).map_err(explain)
+    }
+
+    fn properties(&self, message: &Message<'_>) -> BasicProperties {
+        let properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
+        if self.config.format != Format::Value {
+            return properties.with_content_type("application/json".into());
+        }
+        let mut table = FieldTable::default();
+        let headers = message.headers.iter().map(|(name, value)| (*name, &**value));
+        for (name, value) in headers.chain(message.key.map(|key| ("key", key))) {
+            table.insert(name.into(), AMQPValue::LongString(value.into()));
+        }
+        properties.with_headers(table)
+    }
+}
+
+async fn verdict(sent: Result<PublisherConfirm, &'static str>) -> Result<Verdict> {
+    let confirm = match sent {
+        Ok(confirm) => confirm,
+        Err(reason) => return Ok(Verdict::Invalid(reason)),
+    };
+    match confirm.await.map_err(explain)? {
+        Confirmation::Ack(None) => Ok(Verdict::Stored),
+        Confirmation::Ack(Some(returned)) => Err(Error::transient(format!(
+            "no queue receives the routing key `{}`: bind one to the exchange",
+            returned.delivery.routing_key
+        ))),
+        Confirmation::Nack(_) | Confirmation::NotRequested => Ok(Verdict::QueueFull),
+    }
+}

@@ -1,0 +1,60 @@
+//! The campaign of a broker: a cluster, a bridge, the broker, another bridge, another cluster.
+
+use std::thread::JoinHandle;
+
+use super::rounds::{self, SafeCluster};
+use super::{Bridge, Folder, Scenario, campaign};
+
+struct Mirror<'b> {
+    source: SafeCluster,
+    publisher: Bridge,
+    restart_broker: &'b mut dyn FnMut(),
+    consumer: Bridge,
+    target: SafeCluster,
+    primaries: [usize; 2],
+    writer: Option<JoinHandle<()>>,
+}
+
+/// `to` and `from` are the settings of the broker as a target and as a source.
+pub fn run(to: &str, from: &str, restart_broker: &mut dyn FnMut()) {
+    let folder = Folder::new();
+    let (source, target) = (SafeCluster::start(&folder), SafeCluster::start(&folder));
+    let publishing =
+        format!("[pipeline.out]\ntimeout = 4\n{}\nto = {{ {to} }}", source.as_source());
+    let consuming =
+        format!("[pipeline.in]\ntimeout = 4\nfrom = {{ {from} }}\n{}", target.0[0].as_target());
+    campaign(&mut Mirror {
+        source,
+        publisher: Bridge::start(&folder, &publishing).running(),
+        restart_broker,
+        consumer: Bridge::start(&folder, &consuming).running(),
+        target,
+        primaries: [0; 2],
+        writer: None,
+    });
+}
+
+impl Scenario for Mirror<'_> {
+    const VICTIMS: &'static [&'static str] =
+        &["publisher", "consumer", "broker", "source node", "target node"];
+
+    fn produce(&mut self, run: u64) {
+        self.primaries = [self.source.settle(), self.target.settle()];
+        self.writer = Some(rounds::write(self.source.0[0].port, run, rounds::command));
+    }
+
+    fn kill(&mut self, victim: &str) {
+        match victim {
+            "publisher" => self.publisher.restart(),
+            "consumer" => self.consumer.restart(),
+            "broker" => (self.restart_broker)(),
+            "source node" => self.source.0[self.primaries[0]].restart(),
+            _ => self.target.0[self.primaries[1]].restart(),
+        }
+    }
+
+    fn verify(&mut self, run: u64) {
+        rounds::expect(&mut self.target.0[0].client(), run);
+        self.writer.take().unwrap().join().unwrap();
+    }
+}

@@ -1,0 +1,165 @@
+//! Kafka as a target and as a source, with the mock cluster of librdkafka.
+
+use std::time::Duration;
+
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::mocking::MockCluster;
+use rdkafka::producer::{BaseProducer, BaseRecord, DefaultProducerContext, Producer};
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::harness::{Bridge, DEADLINE, Folder, Node, millis, mirror, recipe, wait_for};
+
+const TOPIC: &str = "cache-changes";
+/// The group waits only briefly for a member that was killed.
+const GROUP: &str = ", group = 'g', properties = { 'session.timeout.ms' = '4000', \
+    'heartbeat.interval.ms' = '300' }";
+
+struct Kafka(MockCluster<'static, DefaultProducerContext>);
+
+fn settings(brokers: &str, more: &str) -> String {
+    format!("type = 'kafka', brokers = ['{brokers}'], topic = '{TOPIC}'{more}")
+}
+
+impl Kafka {
+    /// As many brokers as the topic has partitions.
+    fn start(brokers: i32) -> Self {
+        let cluster = MockCluster::new(brokers).unwrap();
+        cluster.create_topic(TOPIC, brokers, brokers).unwrap();
+        Self(cluster)
+    }
+
+    fn settings(&self, more: &str) -> String {
+        settings(&self.0.bootstrap_servers(), more)
+    }
+
+    fn client(&self) -> ClientConfig {
+        ClientConfig::new().set("bootstrap.servers", self.0.bootstrap_servers()).clone()
+    }
+
+    fn publish(&self, key: &str, body: Option<&[u8]>) {
+        let producer: BaseProducer = self.client().create().unwrap();
+        producer.send(BaseRecord { payload: body, ..BaseRecord::to(TOPIC).key(key) }).unwrap();
+        producer.flush(DEADLINE).unwrap();
+    }
+
+    /// Waits for the first message with this key, and returns its body.
+    fn receive(&self, key: &str) -> Value {
+        let consumer: BaseConsumer = self.client().set("group.id", "test").create().unwrap();
+        let mut start = TopicPartitionList::new();
+        start.add_partition_offset(TOPIC, 0, Offset::Beginning).unwrap();
+        consumer.assign(&start).unwrap();
+        let mut messages = std::iter::from_fn(|| consumer.poll(DEADLINE)).flatten();
+        let message = messages.find(|message| message.key() == Some(key.as_bytes())).expect(key);
+        serde_json::from_slice(message.payload().unwrap()).unwrap()
+    }
+
+    fn committed(&self) -> Offset {
+        let consumer: BaseConsumer = self.client().set("group.id", "g").create().unwrap();
+        let mut list = TopicPartitionList::new();
+        list.add_partition(TOPIC, 0);
+        consumer.committed_offsets(list, DEADLINE).unwrap().elements()[0].offset()
+    }
+}
+
+#[test]
+fn the_recipe_publishes_changes() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    let heading = "Publish changes to Kafka";
+    let config = recipe(heading, "toml").replace("127.0.0.1:12211", &node.link_address());
+    let _bridge =
+        Bridge::start(&folder, &config.replace("127.0.0.1:9092", &kafka.0.bootstrap_servers()));
+    let reply = node.client().ask("ms user:42 3 c\r\nAda");
+    let mut expected: Value = serde_json::from_str(&recipe(heading, "json")).unwrap();
+    expected["version"] = reply.strip_prefix("HD c").into();
+    assert_eq!(kafka.receive("user:42"), expected);
+}
+
+#[test]
+fn offsets_are_committed_only_after_the_write() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let mut node = Node::start(&folder, &[]);
+    let from = kafka.settings(&format!("{GROUP}, format = 'value', version_from_offset = true"));
+    let config = format!("[pipeline.p]\ntimeout = 3\nfrom = {{ {from} }}\n{}", node.as_target());
+    kafka.publish("a", Some(b"\xff"));
+    Bridge::start_with(&folder, &config, &["run", "--dry-run"]).process.wait_for_log("/w==");
+    let mut bridge = Bridge::start(&folder, &config);
+    wait_for("the commit", || kafka.committed() == Offset::Offset(1));
+    assert_eq!(node.client().ask("mg a c s"), "HD c1 s1");
+    node.process.signal(Signal::STOP);
+    kafka.publish("a", None);
+    bridge.process.wait_for_log("the target did not answer");
+    assert_eq!(kafka.committed(), Offset::Offset(1));
+    node.process.signal(Signal::CONT);
+    wait_for("the commit", || kafka.committed() == Offset::Offset(2));
+    assert_eq!(node.client().get("a"), None);
+}
+
+#[test]
+fn a_bad_message_stops_the_bridge_or_is_skipped() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    kafka.publish("", Some(b"\xff"));
+    kafka.publish("", Some(br#"{"id":7,"name":"Ada"}"#));
+    let from =
+        kafka.settings(&format!("{GROUP}, record = {{ key = 'u:{{id}}', value = '{{name}}' }}"));
+    let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
+    Bridge::start(&folder, &config).fails_with("partition 0, offset 0: not UTF-8");
+    let _bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
+    wait_for("the good message", || node.client().get("u:7").as_deref() == Some("Ada"));
+}
+
+#[test]
+fn a_target_reports_large_values_missing_rights_and_silence() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    let (from, to) = (node.as_source(""), kafka.settings(""));
+    let config = format!("[pipeline.p]\ntimeout = 3\n{from}\nto = {{ {to} }}");
+    let refuse = |error| kafka.0.request_errors(RDKafkaApiKey::Produce, &[error]);
+    node.client().set("first", "1");
+    refuse(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED);
+    Bridge::start(&folder, &config).fails_with("grant the user access");
+    node.client().set("large", "x".repeat(1_020_000));
+    Bridge::start(&folder, &config).fails_with("key large: the message is too large");
+    let mut bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
+    bridge.process.wait_for_log("skipped key large");
+    assert_eq!(kafka.receive("first")["value"], "1");
+
+    refuse(RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE);
+    node.client().set("in-a-large-batch", "2");
+    assert_eq!(kafka.receive("in-a-large-batch")["value"], "2");
+    kafka.0.broker_round_trip_time(1, DEADLINE).unwrap();
+    node.client().set("slow", "3");
+    bridge.process.wait_for_log("did not answer");
+    node.client().set("last", "4");
+    kafka.0.broker_round_trip_time(1, Duration::ZERO).unwrap();
+    assert_eq!([&kafka.receive("slow")["value"], &kafka.receive("last")["value"]], ["3", "4"]);
+}
+
+/// The mock brokers cannot be killed, but they drop all connections. Those that a child process
+/// has inherited stay open and silent.
+#[test]
+fn kills_lose_nothing() {
+    let kafka = Kafka::start(3);
+    mirror::run(&kafka.settings(""), &kafka.settings(GROUP), &mut || {
+        (1..=3).for_each(|broker| kafka.0.broker_down(broker).unwrap());
+        std::thread::sleep(millis(200));
+        (1..=3).for_each(|broker| kafka.0.broker_up(broker).unwrap());
+    });
+}
+
+/// `RINGCACHE_KAFKA` is the address of a broker with an empty topic `cache-changes`, and
+/// `RINGCACHE_KAFKA_FAULT` a shell command that kills and restarts it.
+#[test]
+#[ignore = "needs a real broker"]
+fn kills_lose_nothing_with_a_real_broker() {
+    let variables = ["RINGCACHE_KAFKA", "RINGCACHE_KAFKA_FAULT"];
+    let [broker, fault] = variables.map(|name| std::env::var(name).expect(name));
+    let to = settings(&broker, ", format = 'value'");
+    mirror::run(&to, &format!("{to}{GROUP}"), &mut || {
+        assert!(std::process::Command::new("sh").args(["-c", &fault]).status().unwrap().success());
+    });
+}

@@ -1,0 +1,194 @@
+//! `migrate` from memcached and Redis. `RINGCACHE_REDIS` names another program, such as Valkey's.
+
+use std::net::TcpStream;
+use std::process::Command;
+use std::thread::JoinHandle;
+
+use rustix::process::Signal;
+
+use crate::harness::rounds::{self, SafeCluster};
+use crate::harness::{
+    Bridge, Client, Folder, Node, Process, Scenario, campaign, free_port, installed, wait_for,
+};
+
+const READY: &str = "ready to switch over";
+
+struct OldServer {
+    process: Process,
+    port: u16,
+    url: String,
+    command: fn(&str, Option<u64>) -> String,
+}
+
+impl OldServer {
+    fn memcached(folder: &Folder) -> Option<Self> {
+        let (mut command, port) = (Command::new(installed("memcached")?), free_port());
+        command.args(format!("-u nobody -t 2 -I 4m -l 127.0.0.1 -p {port}").split(' '));
+        let (process, url) =
+            (Process::spawn(folder, command), format!("memcached://127.0.0.1:{port}"));
+        Some(Self { process, port, url, command: rounds::command }.ready())
+    }
+
+    fn redis(folder: &Folder, flags: &str) -> Option<Self> {
+        let program = std::env::var("RINGCACHE_REDIS").unwrap_or("redis-server".into());
+        let (mut command, port) = (Command::new(installed(&program)?), free_port());
+        command.args(format!("--bind 127.0.0.1 --port {port} {flags}").split_whitespace());
+        let (process, url) = (Process::spawn(folder, command), format!("redis://127.0.0.1:{port}"));
+        let command = |key: &str, value: Option<u64>| {
+            value.map_or(format!("DEL {key}"), |value| format!("SET {key} {value}"))
+        };
+        Some(Self { process, port, url, command }.ready())
+    }
+
+    fn ready(mut self) -> Self {
+        self.process.wait_until_ready(|_| TcpStream::connect(("127.0.0.1", self.port)).is_ok());
+        self
+    }
+
+    fn write(&self, round: u64) -> JoinHandle<()> {
+        rounds::write(self.port, round, self.command)
+    }
+}
+
+fn migrate(folder: &Folder, from: &str, to: &Node, flags: &str) -> Bridge {
+    let mut command = Bridge::command();
+    command.args(format!("migrate --from {from} --to {} {flags}", to.address()).split_whitespace());
+    Bridge { process: Process::spawn(folder, command) }
+}
+
+fn seconds_left(client: &mut Client, key: &str) -> u32 {
+    client.ask(&format!("mg {key} t")).strip_prefix("HD t").unwrap().parse().unwrap()
+}
+
+#[test]
+fn memcached_is_copied_followed_verified_and_switched_over() {
+    let folder = Folder::new();
+    let Some(old) = OldServer::memcached(&folder) else { return };
+    let nodes = Node::cluster(&folder, &[]);
+    let (mut source, mut target) = (Client::connect(old.port), nodes[1].client());
+    old.write(1).join().unwrap();
+    source.ask("ms 100%ü 1 F7 T5000\r\n1");
+    source.set("large", vec![0; 2 << 20]);
+    source.set("both", "old");
+    ["both", "own"].into_iter().for_each(|key| target.set(key, "new"));
+    let run = |flags| migrate(&folder, &old.url, &nodes[0], flags);
+    run("--dry-run").fails_with("121 keys differ");
+
+    let mut bridge = run("--check-every 3600 --max-value-size 9999999");
+    bridge.process.wait_for_log(READY);
+    bridge.process.wait_for_log("skipped key large: the value is too large");
+    assert_eq!(target.ask("mg 100%ü f"), "HD f7");
+    assert!((4000..=5002).contains(&seconds_left(&mut target, "100%ü")));
+    source.set("later", "1");
+    wait_for("a change", || target.get("later").is_some());
+    run("--verify").succeeds();
+
+    // memcached reports neither of these.
+    source.ask("incr later 1");
+    source.ask("touch 100%ü 900");
+    old.write(2).join().unwrap();
+    bridge.process.signal(Signal::TERM);
+    bridge.succeeds();
+    rounds::expect(&mut target, 2);
+    assert!(seconds_left(&mut target, "100%ü") < 1000);
+    assert_eq!(["later", "both", "own"].map(|key| target.get(key).unwrap()), ["2", "new", "new"]);
+}
+
+#[test]
+fn redis_is_followed_with_login_and_tls() {
+    let (folder, port) = (Folder::new(), free_port());
+    folder.write_certificate();
+    let tls = "--tls-cert-file cert.pem --tls-key-file key.pem --tls-auth-clients no";
+    let flags = format!("--requirepass p@ss --tls-port {port} {tls}");
+    let Some(old) = OldServer::redis(&folder, &flags) else { return };
+    let node = Node::start(&folder, &[]);
+    let (mut source, mut target) = (Client::connect(old.port), node.client());
+    let requests = r#"AUTH p@ss;SELECT 2;SET "a b" "\xff";SET a1 1 EX 5000;SET a2 2;SET a3 3;SET b 1;SETRANGE a4 2000000 x"#;
+    requests.split(';').for_each(|request| assert!(!source.ask(request).starts_with('-')));
+    migrate(&folder, &old.url, &node, "").fails_with("check the login");
+    let url = format!("rediss://:p%40ss@127.0.0.1:{port}/2");
+    let mut bridge = migrate(&folder, &url, &node, "--ca cert.pem --prefix a --check-every 3600");
+    bridge.process.wait_for_log("4 missing, 0 outdated, 0 deleted, 0 written by others, 1 skipped");
+    assert_eq!(target.get_bytes("YSBi b"), Some(vec![0xff]));
+    assert!((4000..=5002).contains(&seconds_left(&mut target, "a1")));
+    target.set("a3", "of a client");
+    "INCR a3;INCR a1;SADD s x;RENAME s a2".split(';').for_each(|request| drop(source.ask(request)));
+    wait_for("changes", || target.get("a1").as_deref() == Some("2") && target.get("a2").is_none());
+    bridge.process.wait_for_log("skipped key a2: only strings");
+    source.ask("FLUSHALL");
+    wait_for("the flush", || target.get("a1").is_none());
+    assert_eq!(target.get("a3").as_deref(), Some("of a client"));
+}
+
+#[test]
+fn servers_keep_the_copies_of_each_other() {
+    let folder = Folder::new();
+    let (Some(one), Some(other)) = (OldServer::memcached(&folder), OldServer::memcached(&folder))
+    else {
+        return;
+    };
+    let node = Node::start(&folder, &[]);
+    Client::connect(one.port).set("one", "1");
+    Client::connect(other.port).set("other", "2");
+    migrate(&folder, &format!("{} {}", one.url, other.url), &node, "--once").succeeds();
+    Client::connect(one.port).ask("md one");
+    migrate(&folder, &one.url, &node, "--verify").fails_with("deleted key one");
+    migrate(&folder, &one.url, &node, "--once").succeeds();
+    assert_eq!(["one", "other"].map(|key| node.client().get(key)), [None, Some("2".into())]);
+}
+
+/// Only an old server that keeps its records is killed.
+struct Migration<const IS_DURABLE: bool> {
+    old: OldServer,
+    bridge: Bridge,
+    cluster: SafeCluster,
+    primary: usize,
+    writer: Option<JoinHandle<()>>,
+}
+
+impl<const IS_DURABLE: bool> Migration<IS_DURABLE> {
+    fn run(folder: &Folder, old: Option<OldServer>, flags: &str) {
+        let Some(old) = old else { return };
+        let cluster = SafeCluster::start(folder);
+        let bridge = migrate(folder, &old.url, &cluster.0[0], flags);
+        campaign(&mut Self { old, bridge, cluster, primary: 0, writer: None });
+    }
+}
+
+impl<const IS_DURABLE: bool> Scenario for Migration<IS_DURABLE> {
+    const VICTIMS: &[&str] =
+        if IS_DURABLE { &["bridge", "node", "server"] } else { &["bridge", "node"] };
+
+    fn produce(&mut self, run: u64) {
+        (self.primary, self.writer) = (self.cluster.settle(), Some(self.old.write(run)));
+    }
+
+    fn kill(&mut self, victim: &str) {
+        match victim {
+            "bridge" => self.bridge.restart(),
+            "node" => self.cluster.0[self.primary].restart(),
+            _ => {
+                self.old.process.kill();
+                self.old.process.start();
+            }
+        }
+    }
+
+    fn verify(&mut self, run: u64) {
+        rounds::expect(&mut self.cluster.0[0].client(), run);
+        self.writer.take().unwrap().join().unwrap();
+    }
+}
+
+#[test]
+fn kills_lose_nothing_of_memcached() {
+    let folder = Folder::new();
+    Migration::<false>::run(&folder, OldServer::memcached(&folder), "--check-every 1");
+}
+
+#[test]
+fn kills_lose_nothing_of_redis() {
+    let folder = Folder::new();
+    let old = OldServer::redis(&folder, "--appendonly yes --appendfsync no");
+    Migration::<true>::run(&folder, old, "--check-every 3600");
+}
