@@ -70,6 +70,8 @@ pub struct SenderCounters {
     pub unacknowledged_bytes: AtomicU64,
     /// Round-trip time in microseconds.
     pub round_trip_us: AtomicU64,
+    /// The lowest one so far, which includes no queueing. `u64::MAX` before the first.
+    pub round_trip_min_us: AtomicU64,
     /// Bytes of records before compression.
     pub record_bytes: Counter,
     /// Bytes of frames with records.
@@ -95,6 +97,7 @@ impl Default for SenderCounters {
             applied_millis: AtomicU64::default(),
             unacknowledged_bytes: AtomicU64::default(),
             round_trip_us: AtomicU64::default(),
+            round_trip_min_us: AtomicU64::new(u64::MAX),
             record_bytes: Counter::default(),
             sent_bytes: Counter::default(),
             batches: Counter::default(),
@@ -136,7 +139,10 @@ impl SenderCounters {
     ) {
         self.position.store(position.0, Ordering::Relaxed);
         if let Some(round_trip) = round_trip {
-            self.round_trip_us.store(round_trip.as_micros() as u64, Ordering::Relaxed);
+            let micros = round_trip.as_micros() as u64;
+            let lowest = micros.min(self.round_trip_min_us.load(Ordering::Relaxed));
+            self.round_trip_us.store(micros, Ordering::Relaxed);
+            self.round_trip_min_us.store(lowest, Ordering::Relaxed);
         }
         if let Some((_, at)) = applied {
             self.applied_millis.store(at.as_millis() as u64, Ordering::Relaxed);

@@ -38,6 +38,7 @@ pub(super) struct Followers(BTreeMap<(NodeId, u16), Follower>);
 struct Follower {
     position: Version,
     lag: Duration,
+    round_trip_us: u64,
 }
 
 impl Followers {
@@ -50,7 +51,8 @@ impl Followers {
             }
             let position = Version(counters.position.load(Ordering::Relaxed));
             let lag = Duration::from_millis(counters.lag_millis(at)?);
-            Some(((NodeId(*node as u64), *shard), Follower { position, lag }))
+            let round_trip_us = counters.round_trip_min_us.load(Ordering::Relaxed);
+            Some(((NodeId(*node as u64), *shard), Follower { position, lag, round_trip_us }))
         });
         Self(followers.collect())
     }
@@ -60,6 +62,13 @@ impl Followers {
         let is_near =
             |shard| self.0.get(&(replica, shard)).is_some_and(|follower| follower.lag <= most);
         (0..shards).all(is_near)
+    }
+
+    /// The lowest round-trip time of all links to a node; zero if none is known.
+    pub fn round_trip(&self, node: NodeId) -> Duration {
+        let links = self.0.range((node, 0)..=(node, u16::MAX));
+        let lowest = links.map(|(_, follower)| follower.round_trip_us).min();
+        Duration::from_micros(lowest.filter(|micros| *micros != u64::MAX).unwrap_or(0))
     }
 
     /// Whether a replica has everything up to these versions of all shards.

@@ -74,7 +74,10 @@ impl MoveContext {
             return Ok(MoveReply::Unknown);
         };
         let most = LAG_MAX.max(backpressure.waited() / LAG_SHARE).min(LAG_MOST);
-        if !self.followers().is_near(target, self.tasks.workers(), most) {
+        let followers = self.followers();
+        // A write waits for the acknowledgement of the previous batch, and then for its own.
+        let unavoidable = (followers.round_trip(target) * 2).min(timing::FENCE_TIMEOUT / 2);
+        if !followers.is_near(target, self.tasks.workers(), most + unavoidable) {
             backpressure.renew(self, slots);
             return self.serving(slots, owned);
         }
