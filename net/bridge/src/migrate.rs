@@ -14,7 +14,7 @@ mod session;
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use tokio::sync::watch;
@@ -139,9 +139,14 @@ impl Migration<'_> {
     async fn run(&self) -> Result<u64> {
         let mut backoff = Backoff::new(seconds(self.options.retry_for));
         loop {
+            let began = Instant::now();
             match self.attempt(&mut backoff).await {
                 Ok(differences) => return Ok(differences),
                 Err(error) => {
+                    // An attempt that has outlasted several timeouts has worked meanwhile.
+                    if began.elapsed() > self.cx.timeout * 4 {
+                        backoff.reset(&self.cx);
+                    }
                     self.cx.progress.update(|counts| counts.is_incomplete = true);
                     backoff
                         .wait(error, &self.cx)

@@ -242,6 +242,16 @@ impl CacheSource {
         self.subscriptions.insert(group, links);
     }
 
+    /// The clear for one group's flush also removes what others have stored since their own.
+    fn copy_others(&mut self, flushed: u64) {
+        for (group, primary) in self.layout.groups.clone() {
+            if group != flushed {
+                self.bookmarks.entry(group).or_default().rewind();
+                self.subscribe(group, primary, 0);
+            }
+        }
+    }
+
     fn handle(&mut self, message: Message, batch: &mut Batch) -> Result<()> {
         match message {
             Message::Layout(layout) => self.apply_layout(layout),
@@ -265,7 +275,8 @@ impl CacheSource {
                 bookmark.enter(&welcome, shards);
             }
             LinkEvent::Records(frame) => {
-                if bookmark.note_flush(frame.flushed) {
+                let is_flush = bookmark.note_flush(frame.flushed);
+                if is_flush {
                     self.config.push_clears(frame.flushed, batch);
                 }
                 // The link of another shard may have delivered a later flush already.
@@ -279,6 +290,9 @@ impl CacheSource {
                 links.caught_up[usize::from(frame.shard)] |= frame.is_end_of_log;
                 if !links.caught_up.contains(&false) {
                     links.errors = 0;
+                }
+                if is_flush {
+                    self.copy_others(group);
                 }
             }
             LinkEvent::Failed(error) if links.errors >= REDIALS_MAX => return Err(error),

@@ -34,7 +34,7 @@ pub(crate) struct TunnelOptions {
     /// Accept QUIC on this UDP address, and pass its links to this node; can be repeated
     #[arg(long, value_name = "LISTEN=NODE", value_parser = route, required_unless_present = "connect")]
     accept: Vec<Route>,
-    /// Accept links on this TCP address, and carry them to this other tunnel; can be repeated
+    /// Accept links on this loopback address, and carry them to this other tunnel; can be repeated
     #[arg(long, value_name = "LISTEN=TUNNEL", value_parser = route)]
     connect: Vec<Route>,
     /// The certificate of this end (PEM); SIGHUP reads all three files again
@@ -91,6 +91,9 @@ pub(crate) async fn run(options: TunnelOptions) -> Result<()> {
     }
     for Route { listen, to } in connect {
         let listener = TcpListener::bind(&listen).await.or_stop(format!("cannot bind {listen}"))?;
+        if !listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
+            return Err(Error::fatal("--connect asks for no login: listen on a loopback address"));
+        }
         tokio::spawn(tunnel(to).accept_tcp(listener));
     }
     tracing::info!("the tunnel is running");
@@ -126,7 +129,9 @@ impl Tunnel {
 
     async fn serve(self: &Arc<Self>, incoming: Incoming) -> Result<()> {
         let peer = incoming.remote_address();
-        let connection = incoming.await.or_retry(format!("refused {peer}"))?;
+        let refused = format!("refused {peer}");
+        let connection = tokio::time::timeout(OPEN_TIME_MAX, incoming).await;
+        let connection = connection.or_retry(&refused)?.or_retry(&refused)?;
         tracing::info!("{peer} has connected");
         loop {
             let stream = connection.accept_bi().await.or_retry(format!("lost {peer}"))?;

@@ -108,29 +108,49 @@ impl CacheConnection {
     /// Returns the CAS unique of each key that exists.
     pub(crate) async fn cas_uniques(&mut self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
         self.send(&gets(keys, b" c u\r\n")).await?;
-        let mut uniques = Vec::with_capacity(keys.len());
-        for _ in keys {
-            uniques.push(match &self.line().await?[..] {
+        let (mut uniques, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
+        for key in keys {
+            let line = self.line().await?;
+            won.extend(won_token(key, &line));
+            uniques.push(match &line[..] {
                 b"EN" | b"MN" => None,
                 line => Some(flag(line, b'c').ok_or_else(|| self.unexpected(line))?),
             });
         }
+        self.return_tokens(&won).await?;
         Ok(uniques)
     }
 
     /// Returns the record of each key that exists, with [`Condition::Always`].
     pub(crate) async fn fetch(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Change>>> {
-        self.send(&gets(keys, b" v f t u\r\n")).await?;
-        let mut records = Vec::with_capacity(keys.len());
+        self.send(&gets(keys, b" v f t c u\r\n")).await?;
+        let (mut records, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
-            let action = self.record().await?;
+            let line = self.line().await?;
+            won.extend(won_token(key, &line));
+            let action = self.record(line).await?;
             records.push(action.map(|set| Change::new(key.clone(), set, Condition::Always)));
         }
+        self.return_tokens(&won).await?;
         Ok(records)
     }
 
-    async fn record(&mut self) -> Result<Option<Action>> {
-        let line = self.line().await?;
+    /// Invalidates stale records again. Otherwise no client would refresh them.
+    async fn return_tokens(&mut self, won: &[(&Bytes, u64)]) -> Result<()> {
+        for (key, unique) in won {
+            let mut request = Vec::new();
+            push_command(&mut request, b"md ", key, None);
+            push_number(&mut request, b" I C", *unique);
+            let keeping = [&request, format!(" E{unique}\r\n").as_bytes()].concat();
+            // An older memcached cannot keep the CAS unique.
+            if self.ask(&keeping).await?.starts_with(b"CLIENT_ERROR") {
+                self.ask(&[&request[..], b"\r\n"].concat()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn record(&mut self, line: Bytes) -> Result<Option<Action>> {
         if line == "EN" || line == "MN" {
             return Ok(None);
         }
@@ -187,6 +207,11 @@ impl CacheConnection {
             false => Error::fatal(message),
         }
     }
+}
+
+/// The key and its CAS unique, if this reply has the token of a stale record.
+fn won_token<'k>(key: &'k Bytes, line: &[u8]) -> Option<(&'k Bytes, u64)> {
+    line.contains(&b'W').then(|| Some((key, flag(line, b'c')?)))?
 }
 
 /// One `mg` per key. An invalid key becomes `mn`, so that every key has a reply.

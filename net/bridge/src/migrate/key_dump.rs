@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use crate::error::{ErrorContext, Result, within};
 const COMMANDS: [&str; 3] = ["mgdump hash", "metadump hash", "metadump all"];
 /// A server creates one dump at a time.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
+const BUSY_TIME_MAX: Duration = Duration::from_secs(600);
 const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
 
 /// The keys of one server.
@@ -60,7 +61,7 @@ fn read_key(file: &mut BufReader<File>) -> io::Result<Option<Bytes>> {
 async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result<File> {
     let mut file = BufWriter::new(tempfile::tempfile().or_stop(FILE_ERROR)?);
     let mut server = within(timeout, &address, CacheConnection::open(&config, &address)).await?;
-    let mut line = within(timeout, &address, request(&mut server)).await?;
+    let mut line = request(&mut server, timeout).await?;
     while line != "EN" && line != "END" {
         let key = dumped_key(&line).or_else(|| key_field(&line));
         let Some((Ok(length), key)) = key.map(|key| (u8::try_from(key.len()), key)) else {
@@ -75,18 +76,20 @@ async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result
 }
 
 /// Starts the best dump that the server knows, and returns its first line.
-async fn request(server: &mut CacheConnection) -> Result<Bytes> {
-    let mut choice = 0;
+async fn request(server: &mut CacheConnection, timeout: Duration) -> Result<Bytes> {
+    let (mut choice, began) = (0, Instant::now());
     loop {
-        let line = server.ask(format!("lru_crawler {}\r\n", COMMANDS[choice]).as_bytes()).await?;
-        if line.starts_with(b"BUSY") || line.starts_with(b"ERROR locked") {
+        let command = format!("lru_crawler {}\r\n", COMMANDS[choice]);
+        let line = within(timeout, "a server", server.ask(command.as_bytes())).await?;
+        let is_busy = line.starts_with(b"BUSY") || line.starts_with(b"ERROR locked");
+        if is_busy && began.elapsed() < BUSY_TIME_MAX {
             tokio::time::sleep(BUSY_PAUSE).await;
         } else if (line == "ERROR" || line.starts_with(b"BADCLASS")) && choice + 1 < COMMANDS.len()
         {
             choice += 1;
         } else if line == "OK" {
             // Older versions begin without this line.
-            return server.line().await;
+            return within(timeout, "a server", server.line()).await;
         } else {
             return Ok(line);
         }

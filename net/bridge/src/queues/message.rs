@@ -108,6 +108,11 @@ impl<'m> Message<'m> {
 }
 
 impl RecordRule {
+    /// Whether the rule says which of two changes wins.
+    pub fn decides_order(&self) -> bool {
+        self.invalidate || self.version.is_some()
+    }
+
     fn apply(&self, body: &[u8]) -> Result<Change, String> {
         let object: Value = json::parse(body)?;
         let render = |template: &Option<Template>| {
@@ -129,6 +134,14 @@ impl RecordRule {
         let key = key.map_err(|reason| format!("the key of a message without a body: {reason}"))?;
         Ok(Change::new(key, Action::Delete, Condition::Always))
     }
+}
+
+/// The change that is published instead of one that is too large, so that consumers do not keep
+/// the older value. Its version is lower, so that the change itself can still follow.
+pub(super) fn eviction(change: &Change) -> Change {
+    let earlier = change.version().map(|version| Condition::Version(version.max(2) - 1));
+    let condition = earlier.unwrap_or(Condition::Always);
+    Change { key: change.key.clone(), action: Action::Delete, condition, cause: Some("evicted") }
 }
 
 /// An event says that the key has changed, but not how.

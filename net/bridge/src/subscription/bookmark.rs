@@ -30,7 +30,7 @@ impl Bookmark {
         Self { skips_copy: !copy, ..Self::default() }
     }
 
-    /// Whether some shards have no position yet, and start at the end of the log.
+    /// Whether no link was accepted yet, and the first ones start at the end of the log.
     pub fn skips_copy(&self) -> bool {
         self.skips_copy
     }
@@ -66,6 +66,8 @@ impl Bookmark {
 
     /// Continues in the history of a primary that has accepted a link.
     pub fn enter(&mut self, welcome: &Welcome, shards: u16) {
+        // If these links end without a position, only a copy has the changes since now.
+        self.skips_copy = false;
         self.flushed.get_or_insert(welcome.flushed.0);
         let shards = usize::from(shards);
         if self.current.history() == welcome.history && self.current.shards.len() == shards {
@@ -84,8 +86,13 @@ impl Bookmark {
     pub fn advance(&mut self, shard: u16, position: Version) {
         self.current.shards[usize::from(shard)] = position.0;
         if !self.current.shards.contains(&0) {
-            (self.former, self.skips_copy) = (None, false);
+            self.former = None;
         }
+    }
+
+    /// Lets the next links begin with a full copy.
+    pub fn rewind(&mut self) {
+        *self = Self { flushed: self.flushed, ..Self::default() };
     }
 
     /// All records up to this version are flushed.

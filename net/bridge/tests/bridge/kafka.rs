@@ -126,6 +126,7 @@ fn a_target_reports_large_values_missing_rights_and_silence() {
     Bridge::start(&folder, &config).fails_with("key large: the message is too large");
     let mut bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
     bridge.process.wait_for_log("skipped key large");
+    assert_eq!(kafka.receive("large")["cause"], "evicted");
     assert_eq!(kafka.receive("first")["value"], "1");
 
     refuse(RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE);

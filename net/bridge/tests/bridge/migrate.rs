@@ -71,6 +71,10 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     source.set("large", vec![0; 2 << 20]);
     source.set("both", "old");
     ["both", "own"].into_iter().for_each(|key| target.set(key, "new"));
+    for client in [&mut source, &mut target] {
+        client.set("stale", "1");
+        client.ask("md stale I");
+    }
     let run = |flags| migrate(&folder, &old.url, &nodes[0], flags);
     run("--dry-run").fails_with("121 keys differ");
 
@@ -90,6 +94,7 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     bridge.process.signal(Signal::TERM);
     bridge.succeeds();
     rounds::expect(&mut target, 2);
+    assert!(source.ask("mg stale s").contains('W') && target.ask("mg stale s").contains('W'));
     assert!(seconds_left(&mut target, "100%ü") < 1000);
     assert_eq!(["later", "both", "own"].map(|key| target.get(key).unwrap()), ["2", "new", "new"]);
 }

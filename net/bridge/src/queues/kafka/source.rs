@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use super::{ClientSettings, KafkaLog, Properties, explain, look_up};
 use crate::change::{Batch, Change, Condition, unix_time};
-use crate::error::{ErrorContext, Result};
+use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source, spawn_thread};
 use crate::queues::message::{Format, Message, RecordRule};
 
@@ -52,6 +52,9 @@ struct KafkaSource {
 
 impl KafkaSourceConfig {
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Source>> {
+        if self.version_from_offset && self.record.as_ref().is_some_and(RecordRule::decides_order) {
+            return Err(Error::fatal("`version_from_offset` excludes `version` and `invalidate`"));
+        }
         let settings = ClientSettings {
             brokers: &self.brokers,
             defaults: &[

@@ -9,10 +9,10 @@ use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer};
 use serde::Deserialize;
 
 use super::{ClientSettings, KafkaLog, Properties, explain, look_up};
-use crate::change::{Change, Rejected};
+use crate::change::{Action, Change, Rejected};
 use crate::error::{ErrorContext, Result};
 use crate::pipeline::{Outcome, PipelineContext, Target};
-use crate::queues::message::{Format, Message};
+use crate::queues::message::{Format, Message, eviction};
 
 const TOO_LARGE: &str = "the message is too large: raise the property message.max.bytes and the \
     topic's max.message.bytes, or use format = \"event\"";
@@ -32,6 +32,8 @@ pub(crate) struct KafkaTargetConfig {
 struct KafkaTarget {
     config: KafkaTargetConfig,
     producer: FutureProducer<KafkaLog>,
+    /// The partitions of the topic when the target was opened.
+    ids: Vec<i32>,
     confirmed: usize,
 }
 
@@ -53,8 +55,8 @@ impl KafkaTargetConfig {
         let producer: FutureProducer<KafkaLog> = settings.create(&cx.name)?;
         let (asking, topic, timeout) = (producer.clone(), self.topic.clone(), cx.timeout / 2);
         let found = tokio::task::spawn_blocking(move || look_up(asking.client(), &topic, timeout));
-        found.await.or_stop("Kafka")??;
-        Ok(Box::new(KafkaTarget { config: self.clone(), producer, confirmed: 0 }))
+        let ids = found.await.or_stop("Kafka")??;
+        Ok(Box::new(KafkaTarget { config: self.clone(), producer, ids, confirmed: 0 }))
     }
 }
 
@@ -79,7 +81,15 @@ impl Target for KafkaTarget {
                     in_flight_max = 1;
                     continue;
                 }
-                Err(_) => outcome.rejected.push(Rejected::key(&change.key, TOO_LARGE)),
+                Err(_) => {
+                    outcome.rejected.push(Rejected::key(&change.key, TOO_LARGE));
+                    match delivery(self.send(&eviction(change))).await {
+                        Err(error) if !is_too_large(&error) => {
+                            return Err(explain(&error, &self.config.topic));
+                        }
+                        _ => {}
+                    }
+                }
             }
             done += 1;
             self.confirmed += usize::from(outcome.rejected.is_empty());
@@ -92,7 +102,7 @@ impl Target for KafkaTarget {
     }
 }
 
-type Sent = Result<DeliveryFuture, KafkaError>;
+type Sent = Result<Vec<DeliveryFuture>, KafkaError>;
 
 impl KafkaTarget {
     /// Sends those of the first `most` changes that are not in flight, while the client has room.
@@ -107,11 +117,20 @@ impl KafkaTarget {
         }
     }
 
+    /// A clear goes to every partition, because it must follow the older values in each of them.
     fn send(&self, change: &Change) -> Sent {
+        match change.action {
+            Action::Clear => self.ids.iter().map(|id| self.send_to(change, Some(*id))).collect(),
+            _ => Ok(vec![self.send_to(change, None)?]),
+        }
+    }
+
+    fn send_to(&self, change: &Change, id: Option<i32>) -> Result<DeliveryFuture, KafkaError> {
         let Message { key, body, headers } = Message::of(change, self.config.format);
         let headers = headers.iter().map(|(key, value)| Header { key, value: Some(&**value) });
         let record = FutureRecord {
             key,
+            partition: id,
             payload: body.as_deref(),
             headers: Some(headers.fold(OwnedHeaders::new(), OwnedHeaders::insert)),
             ..FutureRecord::to(&self.config.topic)
@@ -121,7 +140,10 @@ impl KafkaTarget {
 }
 
 async fn delivery(sent: Sent) -> Result<(), KafkaError> {
-    sent?.await.map_err(|_| KafkaError::Canceled)?.map(drop).map_err(|(error, _)| error)
+    for report in sent? {
+        report.await.map_err(|_| KafkaError::Canceled)?.map_err(|(error, _)| error)?;
+    }
+    Ok(())
 }
 
 fn is_too_large(error: &KafkaError) -> bool {

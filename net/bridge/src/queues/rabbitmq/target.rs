@@ -14,7 +14,7 @@ use super::{Broker, explain, short};
 use crate::change::{Change, Rejected};
 use crate::error::{Error, Result};
 use crate::pipeline::{Outcome, PipelineContext, Target};
-use crate::queues::message::{Format, Message};
+use crate::queues::message::{Format, Message, eviction};
 use crate::tls::TlsConfig;
 
 /// The default limit of RabbitMQ 4.
@@ -108,6 +108,10 @@ impl Target for RabbitTarget {
             for verdict in verdicts.iter().take_while(|verdict| **verdict != Verdict::QueueFull) {
                 if let Verdict::Invalid(reason) = verdict {
                     outcome.rejected.push(Rejected::key(&changes[0].key, reason));
+                    while self.publish_all(&[eviction(&changes[0])]).await? == [Verdict::QueueFull]
+                    {
+                        self.await_room().await;
+                    }
                 }
                 self.confirmed += usize::from(outcome.rejected.is_empty());
                 changes = &changes[1..];
