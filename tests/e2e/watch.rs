@@ -218,14 +218,13 @@ fn a_slow_watcher_delays_no_other_client() {
     }
     assert_ne!(connection.stat("stats", "log_watcher_skipped").as_deref(), Some("0"));
     // The number of missed events is sent with the next line for which there is space.
-    let deadline = Instant::now() + Duration::from_secs(20);
-    loop {
+    for lines in 0.. {
         let line = slow.receive_until(b"\n");
         if line.starts_with(b"skipped=") {
             break;
         }
         assert!(
-            line.starts_with(b"ts=") && Instant::now() < deadline,
+            line.starts_with(b"ts=") && lines < 100_000,
             "{:?}",
             String::from_utf8_lossy(&line)
         );
