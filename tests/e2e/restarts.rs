@@ -1,10 +1,11 @@
 //! Stops, crashes and starts in any order: clients reach the running node.
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixStream;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::ports::free_port;
-use crate::server::{Directory, Server, ringcached_path, run, run_ringcached};
+use crate::server::{Directory, Server, peer_program, ringcached_path, run, run_ringcached, skip};
 
 #[test]
 fn a_killed_node_starts_again_at_once() {
@@ -61,4 +62,26 @@ fn a_port_in_use_is_an_error_that_names_it() {
         output.status.code() == Some(71) && text.contains(&server.port().to_string()),
         "{text}"
     );
+}
+
+/// Goal: a worker resumes at whichever system call it has lost its CPU.
+#[test]
+fn a_worker_survives_a_delay_after_each_system_call() {
+    let Some(strace) = peer_program("strace") else { return };
+    let server = Server::ringcached(&["-t", "1"]);
+    let mut connection = server.connect();
+    let mut tracer = Command::new(strace)
+        .args(["-f", "-o", "/dev/null", "-e", "inject=io_uring_enter:delay_exit=150000"])
+        .args(["-p", &server.pid().to_string()])
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("strace starts");
+    let mut messages = BufReader::new(tracer.stderr.take().expect("a pipe")).lines();
+    if messages.next().is_some_and(|line| line.is_ok_and(|line| line.contains("attached"))) {
+        (0..10).for_each(|_| assert_eq!(connection.ask("mn"), "MN"));
+    } else {
+        skip("no permission to trace a process");
+    }
+    let _ = tracer.kill();
+    tracer.wait().expect("it is a child process");
 }

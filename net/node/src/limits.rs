@@ -143,6 +143,9 @@ pub const SPIN_US_MAX: u32 = 10_000;
 pub const SPIN_US_DEFAULT: u32 = 0;
 /// Memory that glommio's executor registers for its own file operations: the minimum.
 pub const EXECUTOR_BYTES: usize = 64 * 1024;
+/// glommio 0.9 sleeps without running a task if this time passes just before it picks one. Its
+/// default of 100 ms can pass on a busy machine.
+pub const EXECUTOR_PREEMPT_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Depth of glommio's own rings, which only its timers and files use.
 pub const EXECUTOR_RING_DEPTH: usize = 32;
 /// File descriptors of the process in addition to connections and workers: listeners, standard

@@ -66,8 +66,6 @@ const CLOCK_STEP_MILLIS: u64 = 5;
 const BUCKET_PREFETCH_DISTANCE: usize = 8;
 /// How many completions ahead the record of a read is prefetched.
 const RECORD_PREFETCH_DISTANCE: usize = 4;
-/// How often a busy worker yields to glommio's other tasks.
-const YIELD_EVERY: Duration = Duration::from_millis(1);
 
 /// The parts of a worker that the starting thread creates; the worker's own thread adds the ring.
 pub struct WorkerInit {
@@ -183,17 +181,11 @@ impl Worker {
     }
 
     /// Serves until the node has stopped, then returns the shard, which nothing accesses any more.
-    /// Sleeps inside the system call of its own ring, where a wake-up is cheapest, and yields to
-    /// glommio's tasks about once per millisecond.
-    pub async fn run(mut self) -> Shard {
-        let mut yielded = Instant::now();
+    /// Sleeps inside the system call of its own ring, where a wake-up is cheapest.
+    pub fn run(mut self) -> Shard {
         while !self.has_stopped() {
             self.turn();
             self.latency.turn_began = Instant::now();
-            if self.latency.turn_began - yielded >= YIELD_EVERY {
-                glommio::executor().yield_task_queue_now().await;
-                yielded = Instant::now();
-            }
         }
         self.local.shard
     }

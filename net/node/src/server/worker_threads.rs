@@ -16,7 +16,9 @@ use ringcache_uring::wakers::Wakers;
 
 use super::ServeError;
 use crate::channel;
-use crate::limits::{EXECUTOR_BYTES, EXECUTOR_RING_DEPTH, OTHER_THREADS_MAX};
+use crate::limits::{
+    EXECUTOR_BYTES, EXECUTOR_PREEMPT_TIME, EXECUTOR_RING_DEPTH, OTHER_THREADS_MAX,
+};
 use crate::worker::{Worker, WorkerInit};
 
 /// A worker's thread with its ring, waiting for [`WorkerThread::launch`]. If this is dropped
@@ -93,6 +95,7 @@ impl WorkerThread {
             .name(&format!("worker-{number}"))
             .io_memory(EXECUTOR_BYTES)
             .ring_depth(EXECUTOR_RING_DEPTH)
+            .preempt_timer(EXECUTOR_PREEMPT_TIME)
             .spawn(move || async move {
                 let made = Driver::new(wakers.event(number))
                     .and_then(|driver| Worker::prepare(driver, sockets));
@@ -103,7 +106,7 @@ impl WorkerThread {
                 // The receiver is gone if another thread was refused.
                 let _ = ready.send(result);
                 drop(ready);
-                Some(Worker::new(seed.recv().ok()?, prepared?).run().await)
+                Some(Worker::new(seed.recv().ok()?, prepared?).run())
             })
             .map_err(|error| ServeError::Executor(error.to_string()))?;
         Ok(WorkerThread { thread, seeds })
