@@ -59,7 +59,10 @@ impl Rabbit {
     }
 
     fn wait_until_ready(&mut self, earlier_log_bytes: usize) {
-        self.process.wait_until_ready(|log| log[earlier_log_bytes..].contains("startup complete"));
+        // A start takes over 10 seconds of CPU time, so each stage has a deadline of its own.
+        for stage in ["Feature flags", "Starting RabbitMQ", "startup complete"] {
+            self.process.wait_until_ready(|log| log[earlier_log_bytes..].contains(stage));
+        }
     }
 
     fn settings(&self, more: &str) -> String {

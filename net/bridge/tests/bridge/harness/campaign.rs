@@ -1,6 +1,7 @@
 //! Kills the processes of a path at random moments.
 //!
 //! `RINGCACHE_BRIDGE_KILLS` sets the number of runs. By default, each process is killed once.
+//! `RINGCACHE_BRIDGE_SPARE` names a process that is never killed, because it starts too slowly.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -28,10 +29,11 @@ fn kills() -> Option<u64> {
 }
 
 pub fn campaign<S: Scenario>(scenario: &mut S) {
-    for run in 1..=kills().unwrap_or(S::VICTIMS.len() as u64) {
+    let spared = std::env::var("RINGCACHE_BRIDGE_SPARE").unwrap_or_default();
+    let victims: Vec<_> = S::VICTIMS.iter().filter(|victim| **victim != spared).collect();
+    for run in 1..=kills().unwrap_or(victims.len() as u64) {
         let random = |bound: usize| RandomState::new().hash_one(run) as usize % bound;
-        let victim =
-            S::VICTIMS.get(run as usize - 1).unwrap_or(&S::VICTIMS[random(S::VICTIMS.len())]);
+        let victim = victims.get(run as usize - 1).unwrap_or(&victims[random(victims.len())]);
         let delay = S::WINDOW * random(1000) as u32 / 1000;
         println!("run {run}: killing the {victim} after {delay:?}");
         scenario.produce(run);
