@@ -182,3 +182,18 @@ fn changes_continue_after_a_failover() {
         wait_for("all changes", || replay(&folder) == rounds::result(1..=round));
     }
 }
+
+#[test]
+fn a_mirror_of_a_cluster_keeps_only_what_follows_a_flush() {
+    let folder = Folder::new();
+    let (nodes, mirror) = (Node::cluster(&folder, &[]), Node::start(&folder, &[]));
+    let config = format!("[pipeline.p]\n{}\n{}", nodes[0].as_source(SECRET), mirror.as_target());
+    let _bridge = Bridge::start(&folder, &config);
+    let mut client = nodes[0].client();
+    wait_for("a write", || client.ask("ms old 1\r\nx") == "HD");
+    wait_for("its copy", || mirror.client().get("old").is_some());
+    wait_for("a flush", || client.ask("flush_all") == "OK");
+    rounds::write(nodes[0].port, 1, rounds::command).join().unwrap();
+    wait_for("its effect", || mirror.client().get("old").is_none());
+    rounds::expect(&mut mirror.client(), 1);
+}

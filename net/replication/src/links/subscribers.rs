@@ -21,7 +21,10 @@ pub(super) fn welcome(
     shard: &mut Shard,
     out: &mut SendBuffer,
 ) {
-    if replication.role() == Role::Replica {
+    // A primary that was killed and started again has the same address, but no records. Its empty
+    // history would replace the position from which the subscriber can resume at the successor.
+    let is_spare = replication.options.is_in_cluster && !replication.in_sync.leads_group();
+    if replication.role() == Role::Replica || is_spare {
         return sender.refuse(Refuse::NotPrimary, out);
     }
     if senders > SUBSCRIBERS_MAX {

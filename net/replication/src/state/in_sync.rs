@@ -30,6 +30,11 @@ impl InSyncReplicas {
         has_changed
     }
 
+    /// Whether the cluster has made this node the primary of a group.
+    pub fn leads_group(&self) -> bool {
+        self.lock().is_some()
+    }
+
     /// Whether `replica` may get a full copy although the node has writes: it cannot be promoted
     /// before the copy is complete.
     pub fn may_copy_to(&self, replica: u128) -> bool {
