@@ -40,10 +40,6 @@ pub(crate) struct CacheConfig {
 }
 
 impl CacheConfig {
-    pub(crate) fn new(servers: Vec<String>) -> Self {
-        Self { servers, ..Self::default() }
-    }
-
     /// Connects to the next server that can be reached, and logs in.
     pub(crate) async fn connect(&self) -> Result<CacheConnection> {
         let mut failure = Error::fatal("`servers` is empty: add \"HOST:PORT\" of a node");

@@ -56,6 +56,11 @@ impl SourceConfig {
 }
 
 impl TargetConfig {
+    /// Larger batches are written in pieces, each with its own timeout.
+    pub(crate) fn changes_per_write_max(&self) -> usize {
+        if let Self::Sql(_) = self { TableConfig::TRANSACTION_CHANGES_MAX } else { usize::MAX }
+    }
+
     fn cache(&self) -> Option<&CacheConfig> {
         if let Self::Cache(config) = self { Some(config) } else { None }
     }

@@ -5,7 +5,6 @@
 //! lists all sources and targets.
 
 #![forbid(unsafe_code)]
-#![allow(dead_code, reason = "not all sources and targets exist yet")]
 
 mod backoff;
 mod cache;

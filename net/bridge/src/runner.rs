@@ -119,14 +119,19 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Writes a batch, with retries. Returns the keys with conflicts.
+    /// Writes a batch. Returns the keys with conflicts.
     async fn deliver(&mut self, batch: &Batch) -> Result<Vec<Bytes>> {
         self.reject(&batch.rejected)?;
-        if batch.changes.is_empty() {
-            return Ok(Vec::new());
+        let mut conflicts = Vec::new();
+        for changes in batch.changes.chunks(self.config.to.changes_per_write_max()) {
+            conflicts.extend(self.write_with_retries(changes).await?);
         }
+        Ok(conflicts)
+    }
+
+    async fn write_with_retries(&mut self, changes: &[Change]) -> Result<Vec<Bytes>> {
         let mut backoff = Backoff::new(self.config.retry_for());
-        let mut unconfirmed = &batch.changes[..];
+        let mut unconfirmed = changes;
         let outcome = loop {
             match self.write(&mut unconfirmed).await {
                 Ok(outcome) => break outcome,
@@ -135,9 +140,9 @@ impl<'a> Runner<'a> {
         };
         backoff.reset(self.cx);
         self.reject(&outcome.rejected)?;
-        let bytes: usize = batch.changes.iter().map(Change::bytes).sum();
+        let bytes: usize = changes.iter().map(Change::bytes).sum();
         self.cx.progress.update(|counts| {
-            counts.changes += batch.changes.len() as u64;
+            counts.changes += changes.len() as u64;
             counts.bytes += bytes as u64;
             counts.superseded += outcome.superseded;
         });

@@ -1,4 +1,4 @@
-//! Write behind: a table as the target of a pipeline. A batch is one transaction.
+//! Write behind: a table as the target of a pipeline. A write is one transaction.
 
 use async_trait::async_trait;
 use serde::Deserialize;
@@ -28,6 +28,9 @@ pub(crate) struct TableConfig {
 }
 
 impl TableConfig {
+    /// A change can cost a round trip, and a refused one several.
+    pub(crate) const TRANSACTION_CHANGES_MAX: usize = 256;
+
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
         let dialect = self.database.dialect()?;
         let standard = self.table.as_ref().map(|table| Template::try_from(upsert(table, dialect)));

@@ -3,8 +3,6 @@
 //! The tests need `ringcached` and `ringctl` next to the bridge: run `cargo test --workspace`, or
 //! `cargo build` first.
 
-#![allow(dead_code, reason = "not all sources and targets exist yet")]
-
 mod cache_source;
 mod cache_target;
 mod files;

@@ -111,8 +111,9 @@ fn mariadb_is_a_source_and_a_target() {
     database.query("SET GLOBAL max_allowed_packet = 32768");
     let log = write(&database, "table = 'kept'", &format!("set,k,{:40000},,", ""));
     assert!(log.contains("raise max_allowed_packet"), "{log}");
-    let many: String = (0..99).map(|key| format!("set,{key},{:9000},,\n", "")).collect();
-    assert!(write(&database, "table = 'kept'", &many).contains("0 skipped"));
+    let many: String = (0..300).map(|key| format!("set,{key},{:9000},,\n", "")).collect();
+    assert!(write(&database, "table = 'kept'", &many).contains(" 0 skipped"));
+    assert_eq!(database.query("SELECT count(*) FROM kept"), ["301"]);
 }
 
 #[test]
