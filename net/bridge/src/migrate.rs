@@ -31,7 +31,7 @@ use session::Session;
 
 #[derive(clap::Args)]
 pub(crate) struct MigrateOptions {
-    /// The old servers: memcached://, redis:// or valkey://[USER:PASSWORD@]HOST[:PORT][/DB]. For
+    /// The old servers: memcached://, redis:// or `valkey://[USER:PASSWORD@]HOST[:PORT][/DB]`. For
     /// TLS, add an s to the scheme. The bridge expands ${VARIABLE}
     #[arg(long, value_name = "URL", num_args = 1.., required = true)]
     from: Vec<String>,
