@@ -1,7 +1,7 @@
 //! `ringcache-bridge` keeps a cache in step with databases, queues and files (docs/bridge.md).
 //!
 //! A configuration names pipelines. Each one moves batches of changes from a source to a target,
-//! on a thread of its own. Start reading at `change`, then `pipeline` and `runner`. `endpoints`
+//! on a separate thread. Start reading at `change`, then `pipeline` and `runner`. `endpoints`
 //! lists all sources and targets.
 
 #![forbid(unsafe_code)]

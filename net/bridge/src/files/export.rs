@@ -1,6 +1,6 @@
 //! Writes changes to a file as JSON lines or CSV.
 //!
-//! Several threads encode the pieces of a batch, and compress each to a gzip member of its own.
+//! Several threads encode the pieces of a batch, and compress each to a separate gzip member.
 //! So the file is valid after every batch, and a resumed export truncates it to the saved length.
 
 use std::fs::{self, File};

@@ -17,7 +17,7 @@ const BINARY_CHARACTER_SET: u16 = 63;
 const PACKET_OVERHEAD_BYTES: usize = 1024;
 /// Disk full, too many connections (twice), table full, lock timeout, read-only (twice).
 const TRANSIENT_CODES: [u16; 7] = [1021, 1040, 1203, 1114, 1205, 1290, 1836];
-/// Bad data without an SQLSTATE of its own: truncated, wrong value, failed check.
+/// Bad data without a specific SQLSTATE: truncated, wrong value, failed check.
 const DATA_CODES: [u16; 3] = [1265, 1366, 3819];
 
 pub(super) struct MysqlConnection {

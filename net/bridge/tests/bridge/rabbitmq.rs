@@ -59,7 +59,7 @@ impl Rabbit {
     }
 
     fn wait_until_ready(&mut self, earlier_log_bytes: usize) {
-        // A start takes over 10 seconds of CPU time, so each stage has a deadline of its own.
+        // A start takes over 10 seconds of CPU time, so each stage has a separate deadline.
         for stage in ["Feature flags", "Starting RabbitMQ", "startup complete"] {
             self.process.wait_until_ready(|log| log[earlier_log_bytes..].contains(stage));
         }

@@ -184,7 +184,7 @@ impl Drop for KafkaSource {
     }
 }
 
-/// Whether the client recovers from this error by itself.
+/// Whether the client recovers from this error automatically.
 fn is_passing(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
