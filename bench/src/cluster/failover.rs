@@ -41,6 +41,11 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
             waits[usize::from(has_leader)].push(wait.as_secs_f64() * 1000.0);
         }
         let longest = waits.iter().flatten().copied().fold(0.0, f64::max);
+        if longest > goal * 1000.0 {
+            let place = setup.keep.join(mode);
+            nodes.folder().keep_logs(&place, &format!("a failover took {longest:.0} ms"))?;
+            finding.notes.push(format!("the logs of the nodes are in {}", place.display()));
+        }
         finding.ratios.push(Ratio {
             name: format!("longest wait in seconds, {mode}"),
             value: longest / 1000.0,
@@ -90,12 +95,12 @@ fn kill_primary(
     let begun = Instant::now();
     let warm_up = Duration::from_millis(u64::from(50 + random.below(200)));
     while !is_served()? || begun.elapsed() < warm_up {
-        check_patience(begun)?;
+        check_deadline(begun)?;
     }
     let last_reply = Instant::now();
     killed.iter().try_for_each(|place| nodes.nodes[*place].signal(Signal::KILL))?;
     while !is_served()? {
-        check_patience(last_reply)?;
+        check_deadline(last_reply)?;
         std::thread::sleep(RETRY_PAUSE);
     }
     let wait = last_reply.elapsed();
@@ -104,7 +109,7 @@ fn kill_primary(
     Ok(wait)
 }
 
-fn check_patience(since: Instant) -> Result<(), BenchError> {
+fn check_deadline(since: Instant) -> Result<(), BenchError> {
     if since.elapsed() < WAIT_MAX {
         return Ok(());
     }

@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use ringcache_cluster::{Group, Handover, HandoverToken, NodeId, Time, Topology, Transfer, timing};
+use ringcache_cluster::{
+    Group, Handover, HandoverToken, Member, NodeId, Time, Topology, Transfer, timing,
+};
 use ringcache_engine::Version;
 use ringcache_uring::sys;
 
@@ -156,7 +158,11 @@ impl GroupKeeper {
         if in_sync == group.in_sync {
             return Ok(());
         }
-        self.context.cluster.call(move |node, now| node.request_in_sync(in_sync, now)).map(drop)
+        let lost = &group.in_sync - &in_sync;
+        if self.context.cluster.call(move |node, now| node.request_in_sync(in_sync, now))? {
+            lost.iter().filter_map(|replica| topology.node(*replica)).for_each(log_lost_replica);
+        }
+        Ok(())
     }
 
     /// Changes for which replicas writes wait although they are not in sync. A new one must then
@@ -216,4 +222,9 @@ impl GroupKeeper {
             thread::sleep(FENCED_POLL_INTERVAL);
         }
     }
+}
+
+fn log_lost_replica(replica: &Member) {
+    let (address, state) = (&replica.address, if replica.is_up { "lagging" } else { "down" });
+    tracing::warn!(%address, "a replica is {state}, and cannot take over until it has caught up");
 }

@@ -118,7 +118,10 @@ impl Member {
 
     fn handle(&mut self, event: Event, now: Time) {
         match event {
-            Event::Received(envelope) => self.node.receive(&envelope.from, envelope.message, now),
+            Event::Received(envelope) => {
+                self.peers.note_alive(&envelope.from);
+                self.node.receive(&envelope.from, envelope.message, now);
+            }
             Event::Persisted(number) => self.node.persisted(number, now),
             Event::Answered(reply) => self.node.receive_from_store(reply, now),
             Event::Call(run) => run(&mut self.node, now),

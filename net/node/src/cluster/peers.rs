@@ -46,6 +46,16 @@ impl Peers {
         Self { from, dial, mailboxes: HashMap::new() }
     }
 
+    /// Notes that a message from this node has arrived, which ends the pause before the next
+    /// connection to it. A restarted node counts as down unless its heartbeats are answered within
+    /// the failure timeout.
+    pub fn note_alive(&self, node: &Address) {
+        let Some(mailbox) = self.mailboxes.get(node) else { return };
+        if !std::mem::replace(&mut mailbox.lock().is_heard, true) {
+            mailbox.changed.notify_one();
+        }
+    }
+
     /// Sends a message to the node at `to`. Never blocks.
     pub fn send(&mut self, to: &Address, message: ClusterMessage) {
         let frame = Envelope { from: self.from.clone(), message }.encode();
@@ -86,6 +96,8 @@ struct Mailbox {
 #[derive(Default)]
 struct Waiting {
     frames: VecDeque<Vec<u8>>,
+    /// The node has sent a message since the last pause.
+    is_heard: bool,
     /// The thread has ended.
     is_closed: bool,
 }
@@ -120,6 +132,17 @@ impl Mailbox {
         waiting.is_closed = frame.is_none();
         frame
     }
+
+    /// Waits for `time`, or until the node is heard, but at least for [`PAUSE_MIN`]. Then drops
+    /// the waiting messages.
+    fn pause(&self, time: Duration) {
+        thread::sleep(PAUSE_MIN);
+        let is_silent = |waiting: &mut Waiting| !waiting.is_heard;
+        let waited = self.changed.wait_timeout_while(self.lock(), time - PAUSE_MIN, is_silent);
+        let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        waiting.is_heard = false;
+        waiting.frames.clear();
+    }
 }
 
 /// Sends the messages of a mailbox until there are none for a while. Connects when necessary.
@@ -147,9 +170,8 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
                     tracing::info!(node = %address, "cannot send to a node of the cluster: {error}");
                 }
                 failure = error;
-                thread::sleep(pause);
+                mailbox.pause(pause);
                 pause = (2 * pause).min(PAUSE_MAX);
-                mailbox.lock().frames.clear();
             }
         }
     }
@@ -198,9 +220,29 @@ pub fn receive(stream: &mut PeerStream, mut take: impl FnMut(Envelope) -> bool) 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Arc, mpsc};
     use std::time::Duration;
 
-    use super::{Mailbox, WAITING_MAX};
+    use super::{Address, Mailbox, Peers, WAITING_MAX};
+
+    #[test]
+    fn a_message_from_a_node_ends_the_pause_before_connecting_to_it() {
+        let (node, mailbox) = (Address::from("b:1"), Arc::new(Mailbox::default()));
+        let mut peers = Peers::new("a:1".into(), Arc::new(|_| unreachable!("nothing is sent")));
+        peers.mailboxes.insert(node.clone(), Arc::clone(&mailbox));
+        let (resume, resumed) = mpsc::channel();
+        std::thread::spawn(move || {
+            for _ in 0..2 {
+                mailbox.pause(Duration::from_secs(3600));
+                resume.send(()).unwrap();
+            }
+        });
+        for _ in 0..2 {
+            assert!(resumed.recv_timeout(Duration::from_millis(100)).is_err());
+            peers.note_alive(&node);
+            resumed.recv_timeout(Duration::from_secs(60)).expect("the pause ends");
+        }
+    }
 
     #[test]
     fn a_full_mailbox_loses_its_oldest_messages() {
