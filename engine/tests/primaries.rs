@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 use bed::{Model, Node, Random, START, WriteMix, seeds, whole};
 use ringcache_engine::{
-    Cut, Delete, EngineOptions, Expiry, LogCursor, LogStep, Now, Op, Seconds, SlotCursor,
-    SlotDigests, Status, Store, Version,
+    Cut, Delete, EngineOptions, Expiry, LogCursor, LogStep, Now, Op, RecordContent, Seconds,
+    SlotCursor, SlotDigests, Status, Store, Version,
 };
 
 /// A link from one shard of a node to another node.
@@ -264,6 +264,26 @@ fn a_failed_conditional_delete_is_not_logged() {
         !read_log(&mut node, &mut LogCursor::new(Version::ZERO)).is_empty(),
         "an unconditional delete is logged"
     );
+}
+
+/// A database that follows the log must not take this for a client's delete.
+#[test]
+fn a_set_without_memory_is_logged_as_discarded() {
+    let mut node = Node::open(&EngineOptions {
+        memory_bytes: 8 << 20,
+        evictions: false,
+        log_changes: true,
+        ..EngineOptions::default()
+    });
+    let value = vec![0; 1_000_000];
+    let set = |bytes| Op::Store(Store::set(&value[..bytes], 0, Expiry::NEVER));
+    node.apply(b"k", set(1));
+    assert!((0..20).any(|key| node.apply(&[key], set(value.len())).status == Status::NoMemory));
+    let mut cursor = LogCursor::new(Version::ZERO);
+    read_log(&mut node, &mut cursor);
+    assert_eq!(node.apply(b"k", set(value.len())).status, Status::NoMemory);
+    let logged = read_log(&mut node, &mut cursor);
+    assert_eq!(RecordContent::read(&logged).unwrap().1, RecordContent::Discarded);
 }
 
 /// Otherwise two nodes would return the same touch to each other endlessly.

@@ -2,7 +2,8 @@
 
 use crate::record::received::{RecordError, parse};
 use crate::record::{
-    RecordHead, RecordKind, TOKEN_EVICTED, TOKEN_EXPIRED, TOKEN_STALE, TOKEN_TAKEN,
+    RecordHead, RecordKind, TOKEN_DISCARDED, TOKEN_EVICTED, TOKEN_EXPIRED, TOKEN_STALE,
+    TOKEN_TAKEN, tombstone_cause,
 };
 use crate::version::Version;
 
@@ -22,6 +23,8 @@ pub enum RecordContent<'a> {
     Expired,
     /// The value was evicted. Only nodes with peers log this.
     Evicted,
+    /// The value was removed because a new one could not be stored.
+    Discarded,
     /// The expiry has changed.
     Touched,
     /// All keys up to this version were flushed. Zero announces a delayed flush.
@@ -40,9 +43,12 @@ impl<'a> RecordContent<'a> {
             RecordKind::Value if has(TOKEN_STALE) => Self::Expired,
             RecordKind::Value if has(TOKEN_TAKEN) && value.is_empty() => Self::Expired,
             RecordKind::Value => Self::Value { flags: draft.flags, value },
-            RecordKind::Tombstone if has(TOKEN_EVICTED) => Self::Evicted,
-            RecordKind::Tombstone if has(TOKEN_EXPIRED) => Self::Expired,
-            RecordKind::Tombstone => Self::Deleted,
+            RecordKind::Tombstone => match tombstone_cause(draft.token) {
+                TOKEN_EVICTED => Self::Evicted,
+                TOKEN_EXPIRED => Self::Expired,
+                TOKEN_DISCARDED => Self::Discarded,
+                _ => Self::Deleted,
+            },
             RecordKind::Touch => Self::Touched,
             RecordKind::Flush => {
                 let version = value.try_into().map_err(|_| RecordError::Kind(draft.kind as u8))?;

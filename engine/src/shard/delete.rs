@@ -1,7 +1,7 @@
 //! The operation delete, and its meta variants that keep a stale or emptied record.
 
 use crate::index::Place;
-use crate::record::{Draft, RecordView, TOKEN_STALE};
+use crate::record::{Draft, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_STALE};
 use crate::shard::{Owner, RemovalCause};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
@@ -15,13 +15,14 @@ impl Owner {
         delete: &Delete,
         now: Now,
     ) -> Outcome {
+        let token = if delete.after_failed_store { TOKEN_DISCARDED } else { TOKEN_DELETED };
         let Some(place) = self.find_live(shared, write, now) else {
             // The key may have been evicted here and still exist on followers. With a compare it is
             // unknown whether their record is meant.
             let is_absent =
                 self.exchanged.is_some() || self.find(shared, write.hash, write.key).is_none();
             if is_absent && delete.compare.is_none() {
-                self.remove(shared, write, now);
+                self.remove(shared, write, token, now);
             }
             return Outcome::bare(Status::NotFound);
         };
@@ -38,18 +39,19 @@ impl Owner {
         if delete.invalidate || delete.clear {
             return self.leave_behind(shared, write, delete, outcome, now);
         }
-        self.remove(shared, write, now);
+        self.remove(shared, write, token, now);
         outcome
     }
 
     /// Removes a key, if it exists. If changes are logged, a tombstone replaces it, so that no
     /// older copy returns from another node. Without memory for the tombstone the key is removed
-    /// anyway.
-    pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
+    /// anyway. `token` has the cause.
+    pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
             return self.take_key_out(shared, write, now);
         }
-        let tombstone = Draft::tombstone(self.clock.next(now.unix_millis), write.key, now);
+        let version = self.clock.next(now.unix_millis);
+        let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         if !has_room {

@@ -13,7 +13,7 @@ use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
     Draft, Received, RecordError, RecordKind, RecordView, TOKEN_EVICTED, TOKEN_LATE,
-    TOKEN_RESTORED, Touched, parse, parse_verified, token_after_expiry,
+    TOKEN_RESTORED, Touched, parse, parse_verified, token_after_expiry, tombstone_cause,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::{Shared, Shortage};
@@ -116,7 +116,7 @@ impl Owner {
         if home != self.part_id() {
             return Installed::ElsewhereHere(home);
         }
-        if draft.kind == RecordKind::Tombstone && draft.token & TOKEN_EVICTED != 0 {
+        if draft.kind == RecordKind::Tombstone && tombstone_cause(draft.token) == TOKEN_EVICTED {
             self.part(shared).counters.evicted_by_peers.add(1);
         }
         self.clock.observe(draft.version);

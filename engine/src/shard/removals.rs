@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use crate::hash::KeyHash;
 use crate::limits::{BYTES_PER_REMOVAL, EVICTED_MAX, REMOVALS_MAX, REMOVALS_MIN};
 use crate::reader::{RecordRef, RecordState, state};
-use crate::record::{Location, RecordKind, RecordView, TOKEN_EVICTED};
+use crate::record::{Location, RecordKind, RecordView, TOKEN_EVICTED, tombstone_cause};
 use crate::shard::{Owner, Shard};
 use crate::shared::{EngineOptions, Shared};
 use crate::time::{Expiry, Now, Seconds};
@@ -204,7 +204,7 @@ impl Owner {
     ) -> (RemovalCause, Seconds) {
         let seconds = |unix_millis: u64| Seconds((unix_millis / 1000) as u32);
         if view.kind() == RecordKind::Tombstone {
-            let is_evicted = view.token() & TOKEN_EVICTED != 0;
+            let is_evicted = tombstone_cause(view.token()) == TOKEN_EVICTED;
             let cause = if is_evicted { RemovalCause::Evicted } else { RemovalCause::Deleted };
             (cause, seconds(view.version().unix_millis()))
         } else if view.version() <= self.flushed(shared) {

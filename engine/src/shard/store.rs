@@ -4,7 +4,8 @@
 use crate::index::Place;
 use crate::limits::{ITEM_FIXED_BYTES, ITEM_FLAGS_BYTES};
 use crate::record::{
-    Draft, RECORD_ALIGN, RecordKind, RecordView, TOKEN_STALE, TOKEN_TAKEN, stored_access,
+    Draft, RECORD_ALIGN, RecordKind, RecordView, TOKEN_DISCARDED, TOKEN_STALE, TOKEN_TAKEN,
+    stored_access,
 };
 use crate::shard::Owner;
 use crate::shared::{Shared, Shortage};
@@ -138,7 +139,7 @@ impl Owner {
             Err(shortage) => self.fail(shared, shortage),
         };
         if or_remove && outcome.status == Status::NoMemory {
-            self.remove(shared, write, now);
+            self.remove(shared, write, TOKEN_DISCARDED, now);
         }
         outcome
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::change::{Action, Change, Condition};
 
 /// The causes that say nothing about the data: the cache only dropped its copy.
-pub(crate) const CAUSES_OF_DROPS: [&str; 2] = ["expired", "evicted"];
+pub(crate) const CAUSES_OF_DROPS: [&str; 3] = ["expired", "evicted", "discarded"];
 
 type Text<'a> = Option<Cow<'a, str>>;
 

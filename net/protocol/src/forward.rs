@@ -9,6 +9,9 @@ use crate::node_control::SessionId;
 
 /// The key under which old clients look for the list of nodes.
 pub const NODE_LIST_KEY: &[u8] = b"AmazonElastiCache:cluster";
+/// Begins a command that only nodes send: remove the key of a refused store. The rest of the
+/// command is the key, which may contain any bytes. There is no reply.
+pub(crate) const DISCARD: &[u8] = b"discard ";
 
 /// The cluster as a session sees it.
 pub struct ClusterContext<'a> {

@@ -173,7 +173,7 @@ impl TableTarget {
     }
 }
 
-/// The table keeps what the cache merely drops: expired, evicted and flushed records.
+/// The table keeps what the cache merely drops: expired, evicted, discarded and flushed records.
 fn concerns_the_table(change: &Change) -> bool {
     match change.action {
         Action::Set { .. } => true,

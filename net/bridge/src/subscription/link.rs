@@ -275,6 +275,7 @@ fn change_of(head: &RecordHead<'_>, content: RecordContent<'_>, clocks: Now) -> 
         RecordContent::Deleted => (Action::Delete, Some("deleted")),
         RecordContent::Expired => (Action::Delete, Some("expired")),
         RecordContent::Evicted => (Action::Delete, Some("evicted")),
+        RecordContent::Discarded => (Action::Delete, Some("discarded")),
         RecordContent::Touched | RecordContent::Flushed(_) => return None,
     };
     let (key, condition) = (Bytes::copy_from_slice(head.key), Condition::Version(head.version.0));

@@ -78,6 +78,22 @@ fn changes_arrive_with_version_and_cause() {
     assert_eq!(keys, ["a:1", "a:large", "a:", "a:2"]);
 }
 
+/// Covers keys of the client's worker, of other workers and of other nodes.
+#[test]
+fn a_failed_set_is_not_reported_as_deleted() {
+    let folder = Folder::new();
+    let nodes = Node::cluster(&folder, &["-I", "512k"]);
+    let _bridge = Bridge::start(&folder, &to_file(&nodes[0].as_source(SECRET)));
+    let mut client = nodes[0].client();
+    for key in (0..24).map(|key| key.to_string()) {
+        client.set(&key, "old");
+        let reply = client.ask(&format!("set {key} 0 0 600000\r\n{}", "x".repeat(600_000)));
+        assert_eq!(reply, "SERVER_ERROR object too large for cache");
+        assert_eq!(client.get(&key), None);
+        assert_eq!(wait_for_event(&folder, "delete", &key)["cause"], "discarded");
+    }
+}
+
 #[test]
 fn a_restart_resumes_and_a_gap_is_reported() {
     let folder = Folder::new();

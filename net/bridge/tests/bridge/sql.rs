@@ -57,6 +57,7 @@ fn the_highest_version_stays_in_the_table(database: &Database) {
     for (lines, expected) in [
         ("set,k,a,9,\nset,k,b',10,\nset,k,ccc,8,", "2|10"),
         ("delete,k,,11,expired\ndelete,k,,12,evicted\nclear,,,13,\ndelete,k,,7,", "2|10"),
+        ("delete,k,,14,discarded", "2|10"),
         ("delete,k,,20,\nset,k,a,19,", "-1|20"),
         ("set,k,,21,", "0|21"),
     ] {

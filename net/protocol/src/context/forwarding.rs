@@ -6,10 +6,9 @@ use super::command::CommandContext;
 use super::pending_replies::Keys;
 use super::read_batch::ReadReply;
 use crate::context::Flow;
-use crate::forward::{ForwardedCommand, NODE_LIST_KEY, Target};
+use crate::forward::{DISCARD, ForwardedCommand, NODE_LIST_KEY, Target};
 use crate::reply::{ReplyTemplate, Verb};
 use crate::wire::exptime::RELATIVE_SECONDS_MAX;
-use crate::wire::frame;
 
 impl CommandContext<'_, '_, '_> {
     /// Whether another node serves the key. Cost: one branch without a cluster, and one load with
@@ -143,7 +142,7 @@ impl CommandContext<'_, '_, '_> {
         self.forward(KeyHash::of(key), &[head.as_bytes(), key, b"\r\n"], form, &[])
     }
 
-    /// Removes a key at the node that serves it, without a reply.
+    /// Removes the key of a refused store at the node that serves it, without a reply.
     #[cold]
     pub fn forward_removal(&mut self, hash: KeyHash, key: &[u8]) -> bool {
         // Only a key of a list has no reply whatever happens.
@@ -151,6 +150,6 @@ impl CommandContext<'_, '_, '_> {
             verb: Verb::Forwarded { is_read: false, has_value: false, is_listed: true },
             silent: true,
         };
-        self.forward(hash, &[&frame::quiet_delete(key.len()), key], form, &[])
+        self.forward(hash, &[DISCARD, key], form, &[])
     }
 }

@@ -1,15 +1,16 @@
 //! Executes a command that another node has forwarded, and receives the reply to one that this node
 //! has forwarded.
 
+use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Outcome, ShardId, SlotSpan};
+use ringcache_engine::{KeyHash, Outcome, ShardId, SlotSpan};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
-use crate::command::binary;
 use crate::command::elsewhere::{is_forwarded_line, is_forwarded_request};
+use crate::command::{binary, text};
 use crate::context::{CommandContext, Flow, SessionContext};
-use crate::forward::ForwardError;
+use crate::forward::{DISCARD, ForwardError};
 use crate::reply::UNKNOWN;
 use crate::wire::frame::{BinaryHeader, FrameStatus, REQUEST, push_error};
 
@@ -80,6 +81,12 @@ impl RelayedCommand {
 /// the session executes. Other commands than [`Forwarder`](crate::forward::Forwarder) gets are
 /// refused: a dump, for example, would need a separate connection.
 pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) -> Option<Flow> {
+    if let Some(key) = rest.strip_prefix(DISCARD)
+        && (1..=KEY_BYTES_MAX).contains(&key.len())
+    {
+        let is_sent = text::store::remove(context, KeyHash::of(key), key);
+        return Some(if is_sent { Flow::Taken(rest.len()) } else { Flow::Wait });
+    }
     if rest[0] != REQUEST {
         let is_allowed = is_forwarded_line(rest);
         return if is_allowed { None } else { Some(context.answer(UNKNOWN, rest.len())) };

@@ -157,7 +157,12 @@ impl RequestTag {
 
     /// The header of the same request for a key of this length, without extras and a value.
     pub fn request(self, key_bytes: usize) -> [u8; HEADER_BYTES] {
-        request(self.code, key_bytes, self.opaque)
+        let mut header = [0; HEADER_BYTES];
+        (header[0], header[1]) = (REQUEST, self.code);
+        header[2..4].copy_from_slice(&(key_bytes as u16).to_be_bytes());
+        header[8..12].copy_from_slice(&(key_bytes as u32).to_be_bytes());
+        header[12..16].copy_from_slice(&self.opaque);
+        header
     }
 
     /// Encodes it for a pending reply.
@@ -206,20 +211,6 @@ impl BinaryHeader {
             cas: u64::from_be_bytes(cas),
         })
     }
-}
-
-/// The header of a delete without a reply, for a key of this length.
-pub fn quiet_delete(key_bytes: usize) -> [u8; HEADER_BYTES] {
-    request(0x14, key_bytes, [0; 4])
-}
-
-fn request(code: u8, key_bytes: usize, opaque: [u8; 4]) -> [u8; HEADER_BYTES] {
-    let mut header = [0; HEADER_BYTES];
-    (header[0], header[1]) = (REQUEST, code);
-    header[2..4].copy_from_slice(&(key_bytes as u16).to_be_bytes());
-    header[8..12].copy_from_slice(&(key_bytes as u32).to_be_bytes());
-    header[12..16].copy_from_slice(&opaque);
-    header
 }
 
 /// A response without its value, which the caller appends.

@@ -193,12 +193,13 @@ pub fn refuse(
     context.refuse_data(silent, line, line_bytes, store.bytes)
 }
 
-/// Removes a key without a reply. Returns false if the command has to wait.
+/// Removes the key of a refused store, without a reply. Returns false if the command has to wait.
 pub fn remove(context: &mut CommandContext<'_, '_, '_>, hash: KeyHash, key: &[u8]) -> bool {
     if context.is_elsewhere(hash) {
         return context.forward_removal(hash, key);
     }
-    let write = Write { hash, key, op: Op::Delete(Delete::default()) };
+    let delete = Delete { after_failed_store: true, ..Delete::default() };
+    let write = Write { hash, key, op: Op::Delete(delete) };
     !matches!(
         context.send(&write, ReplyTemplate { verb: Verb::Unasked, silent: true }, &[]),
         WriteProgress::Wait
