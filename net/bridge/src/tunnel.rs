@@ -6,6 +6,7 @@
 //!
 //! docs/decisions/0058-quic-tunnel.md gives the reasons.
 
+mod handshakes;
 mod quic;
 
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, Semaphore};
 
+use self::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
 use crate::supervisor::StopSignals;
@@ -114,24 +116,28 @@ fn renew_certificates(tls: &TlsConfig, endpoints: &[Endpoint]) {
 
 impl Tunnel {
     async fn accept_quic(self: Arc<Self>, endpoint: Endpoint) {
+        let mut handshakes = HandshakeLimit::default();
         while let Some(incoming) = endpoint.accept().await {
             if !incoming.remote_address_validated() {
                 // A forged source address must not occupy a connection.
                 let _ = incoming.retry();
-            } else if endpoint.open_connections() >= CONNECTIONS_MAX {
-                incoming.refuse();
-            } else {
+            } else if endpoint.open_connections() < CONNECTIONS_MAX
+                && let Some(permit) = handshakes.admit(incoming.remote_address().ip())
+            {
                 let tunnel = Arc::clone(&self);
-                tokio::spawn(async move { tunnel.report(tunnel.serve(incoming).await) });
+                tokio::spawn(async move { tunnel.report(tunnel.serve(incoming, permit).await) });
+            } else {
+                incoming.refuse();
             }
         }
     }
 
-    async fn serve(self: &Arc<Self>, incoming: Incoming) -> Result<()> {
+    async fn serve(self: &Arc<Self>, incoming: Incoming, permit: HandshakePermit) -> Result<()> {
         let peer = incoming.remote_address();
         let refused = format!("refused {peer}");
         let connection = tokio::time::timeout(OPEN_TIME_MAX, incoming).await;
         let connection = connection.or_retry(&refused)?.or_retry(&refused)?;
+        drop(permit);
         tracing::info!("{peer} has connected");
         loop {
             let stream = connection.accept_bi().await.or_retry(format!("lost {peer}"))?;
