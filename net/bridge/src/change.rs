@@ -84,12 +84,14 @@ pub(crate) struct Rejected {
     /// How the user finds the input: a key, a line number, an offset.
     pub(crate) what: String,
     pub(crate) reason: String,
+    pub(crate) key: Option<Bytes>,
 }
 
 impl Rejected {
     pub(crate) fn key(key: &[u8], reason: impl Display) -> Self {
         let shown = key[..key.len().min(KEY_BYTES_SHOWN_MAX)].escape_ascii();
-        Self { what: format!("key {shown}"), reason: reason.to_string() }
+        let key = Some(Bytes::copy_from_slice(key));
+        Self { what: format!("key {shown}"), reason: reason.to_string(), key }
     }
 }
 
@@ -114,7 +116,7 @@ impl Batch {
     pub(crate) fn add(&mut self, change: Result<Change, String>, what: impl FnOnce() -> String) {
         match change {
             Ok(change) => self.push(change),
-            Err(reason) => self.rejected.push(Rejected { what: what(), reason }),
+            Err(reason) => self.rejected.push(Rejected { what: what(), reason, key: None }),
         }
     }
 

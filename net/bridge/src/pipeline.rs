@@ -36,6 +36,9 @@ pub(crate) trait Source {
         Ok(Batch::default())
     }
 
+    /// Notes that the target has rejected a change of this key in the last batch.
+    fn note_rejection(&mut self, _key: &[u8]) {}
+
     /// Confirms that the target has everything that was read. Not called in a dry run.
     async fn commit(&mut self) -> Result<()> {
         Ok(())

@@ -109,27 +109,30 @@ impl<'a> Runner<'a> {
 
     /// Delivers a batch, and resolves its conflicts.
     async fn complete(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
-        let mut conflicts = self.deliver(batch).await?;
+        let mut conflicts = self.deliver(batch, source).await?;
         for _ in 0..REREADS_MAX {
             if !conflicts.is_empty() {
                 let again = within(self.cx.timeout, "the source", source.reread(&conflicts));
-                conflicts = self.deliver(&again.await?).await?;
+                conflicts = self.deliver(&again.await?, source).await?;
             }
         }
         Ok(())
     }
 
     /// Writes a batch. Returns the keys with conflicts.
-    async fn deliver(&mut self, batch: &Batch) -> Result<Vec<Bytes>> {
+    async fn deliver(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<Vec<Bytes>> {
         self.reject(&batch.rejected)?;
         let mut conflicts = Vec::new();
         for changes in batch.changes.chunks(self.config.to.changes_per_write_max()) {
-            conflicts.extend(self.write_with_retries(changes).await?);
+            let outcome = self.write_with_retries(changes).await?;
+            let rejected = outcome.rejected.into_iter().filter_map(|rejected| rejected.key);
+            rejected.for_each(|key| source.note_rejection(&key));
+            conflicts.extend(outcome.conflicts);
         }
         Ok(conflicts)
     }
 
-    async fn write_with_retries(&mut self, changes: &[Change]) -> Result<Vec<Bytes>> {
+    async fn write_with_retries(&mut self, changes: &[Change]) -> Result<Outcome> {
         let mut backoff = Backoff::new(self.config.retry_for());
         let mut unconfirmed = changes;
         let outcome = loop {
@@ -146,7 +149,7 @@ impl<'a> Runner<'a> {
             counts.bytes += bytes as u64;
             counts.superseded += outcome.superseded;
         });
-        Ok(outcome.conflicts)
+        Ok(outcome)
     }
 
     /// After an error, `changes` are those that must be written again.
@@ -166,7 +169,7 @@ impl<'a> Runner<'a> {
     }
 
     fn reject(&self, rejected: &[Rejected]) -> Result<()> {
-        for Rejected { what, reason } in rejected.iter().take(REJECTIONS_LOGGED_MAX) {
+        for Rejected { what, reason, .. } in rejected.iter().take(REJECTIONS_LOGGED_MAX) {
             if self.config.on_error == ErrorPolicy::Stop {
                 let advice = "Correct this and start again, or set on_error = \"skip\"";
                 return Err(Error::fatal(format!("{what}: {reason}. {advice}")));

@@ -235,7 +235,7 @@ impl<'m> Session<'m> {
             Finding::Absent | Finding::Equal | Finding::Foreign => return,
         };
         self.logged_keys += 1;
-        let Rejected { what, reason } = Rejected::key(key, reason);
+        let Rejected { what, reason, .. } = Rejected::key(key, reason);
         tracing::warn!("{}: {verb} {what}: {reason}", self.migration.cx.name);
     }
 }

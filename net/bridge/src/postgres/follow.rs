@@ -309,7 +309,7 @@ async fn look_up(database: &mut PostgresConnection, rule: &mut Rule, at: usize) 
         };
         if let Err(reason) = database.read_result(accept).await? {
             let what = format!("a change of {}", rule.dependencies[at].table);
-            batch.rejected.push(Rejected { what, reason });
+            batch.rejected.push(Rejected { what, reason, key: None });
         }
     }
     if rule.pending.len() > PENDING_KEYS_MAX {

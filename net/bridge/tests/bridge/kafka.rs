@@ -1,5 +1,7 @@
 //! Kafka as a target and as a source, with the mock cluster of librdkafka.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -43,6 +45,23 @@ impl Kafka {
         let producer: BaseProducer = self.client().create().unwrap();
         producer.send(BaseRecord { payload: body, ..BaseRecord::to(TOPIC).key(key) }).unwrap();
         producer.flush(DEADLINE).unwrap();
+    }
+
+    /// Publishes a message whose header has the name FF. The client cannot send that, so this is a
+    /// Produce request of version 3, with one record in a batch of version 2.
+    fn publish_invalid_header(&self) {
+        let sized = |bytes: &[u8]| [&(bytes.len() as u32).to_be_bytes(), bytes].concat();
+        let (attributes_and_times, no_producer, one) = ([0; 22], [0xff; 14], 1_u32.to_be_bytes());
+        let record = b"\x16\0\0\0\x02k\x02v\x02\x02\xff\0";
+        let checked = [&attributes_and_times[..], &no_producer, &one, record].concat();
+        let checksum = crc32c::crc32c(&checked).to_be_bytes();
+        let batch = [vec![0; 8], sized(&[&[0, 0, 0, 0, 2][..], &checksum, &checked].concat())];
+        let header = b"\0\0\0\x03\0\0\0\0\xff\xff\xff\xff\0\x01\0\0\xff\xff";
+        let topic = &sized(TOPIC.as_bytes())[2..];
+        let request = [&header[..], &one, topic, &one, &[0; 4], &sized(&batch.concat())].concat();
+        let mut broker = TcpStream::connect(self.0.bootstrap_servers()).unwrap();
+        broker.write_all(&sized(&request)).unwrap();
+        broker.read_exact(&mut [0]).unwrap();
     }
 
     /// Waits for the first message with this key, and returns its body.
@@ -110,6 +129,19 @@ fn a_bad_message_stops_the_bridge_or_is_skipped() {
     Bridge::start(&folder, &config).fails_with("partition 0, offset 0: not UTF-8");
     let _bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
     wait_for("the good message", || node.client().get("u:7").as_deref() == Some("Ada"));
+}
+
+#[test]
+fn an_invalid_header_is_bad_input() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    kafka.publish_invalid_header();
+    kafka.publish("good", Some(b"1"));
+    let from = kafka.settings(&format!("{GROUP}, format = 'value'"));
+    let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
+    let mut bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
+    bridge.process.wait_for_log("offset 0: a header's name is not UTF-8");
+    wait_for("the good message", || node.client().get("good").is_some());
 }
 
 #[test]

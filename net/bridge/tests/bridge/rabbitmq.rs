@@ -168,6 +168,9 @@ fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {
     let _bridge = Bridge::start(&folder, &skipping);
     wait_for("the good message", || node.client().get("a").is_some());
     wait_for("the dead letter", || rabbit.take("dead") == Some(vec![0xff]));
+    let long_key = format!(r#"{{"key":"{:0300}","value":"1"}}"#, 0).into_bytes();
+    rabbit.publish("in", &long_key);
+    wait_for("the rejected message", || rabbit.take("dead").as_ref() == Some(&long_key));
 }
 
 fn refusals_say_what_to_do(rabbit: &Rabbit) {

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures_util::FutureExt;
 use rdkafka::consumer::{Consumer, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::message::{BorrowedMessage, Headers};
+use rdkafka::message::{BorrowedHeaders, BorrowedMessage, Headers};
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 use serde::Deserialize;
 
@@ -20,6 +20,7 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source, spawn_thread};
 use crate::queues::message::{Format, Message, RecordRule};
 
+type Header<'m> = (&'m str, Cow<'m, [u8]>);
 type KafkaConsumer = Arc<StreamConsumer<KafkaLog>>;
 
 /// `type = "kafka"` as a source.
@@ -55,6 +56,9 @@ impl KafkaSourceConfig {
         if self.version_from_offset && self.record.as_ref().is_some_and(RecordRule::decides_order) {
             return Err(Error::fatal("`version_from_offset` excludes `version` and `invalidate`"));
         }
+        if cfg!(panic = "abort") && self.format == Format::Value {
+            tracing::warn!("an invalid Kafka header would crash this build: use --profile bridge");
+        }
         let settings = ClientSettings {
             brokers: &self.brokers,
             defaults: &[
@@ -84,15 +88,11 @@ impl KafkaSourceConfig {
     }
 
     fn change_of(&self, received: &BorrowedMessage<'_>) -> Result<Change, String> {
-        // Only one format has headers. The client cannot return those whose name is not UTF-8.
         let headers = received.headers().filter(|_| self.format == Format::Value);
-        let headers = headers.into_iter().flat_map(|headers| headers.iter());
         let message = Message {
             key: received.key(),
             body: received.payload().map(Cow::Borrowed),
-            headers: headers
-                .filter_map(|header| Some((header.key, header.value?.into())))
-                .collect(),
+            headers: headers.map_or(Ok(Vec::new()), read_headers)?,
         };
         let mut change = message.to_change(self.format, self.record.as_ref())?;
         if self.version_from_offset && change.version().is_none() {
@@ -182,6 +182,12 @@ impl Drop for KafkaSource {
         let consumer = self.consumer.take();
         let _ = spawn_thread("kafka-close", move || drop(consumer));
     }
+}
+
+/// The client panics if a name is not UTF-8, and has no safe way to check that first.
+fn read_headers(headers: &BorrowedHeaders) -> Result<Vec<Header<'_>>, String> {
+    let pairs = headers.iter().filter_map(|header| Some((header.key, header.value?.into())));
+    std::panic::catch_unwind(|| pairs.collect()).map_err(|_| "a header's name is not UTF-8".into())
 }
 
 /// Whether the client recovers from this error automatically.

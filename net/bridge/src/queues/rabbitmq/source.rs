@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::num::NonZeroU16;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use lapin::Consumer;
 use lapin::message::Delivery;
@@ -40,8 +41,8 @@ struct RabbitSource {
     broker: Broker,
     /// Starts with the first read, so that `check` takes no message from other consumers.
     consumer: Option<Consumer>,
-    /// The delivery tags of the current batch: the last good message, and all bad ones.
-    accepted: Option<u64>,
+    /// The delivery tags of the current batch: good messages with their keys, and bad ones.
+    accepted: Vec<(u64, Bytes)>,
     rejected: Vec<u64>,
 }
 
@@ -49,8 +50,8 @@ impl RabbitSourceConfig {
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Source>> {
         let mut broker = Broker::connect(&self.url, self.tls.as_ref(), cx).await?;
         broker.ensure_queue(&short("queue", &self.queue)?, cx).await?;
-        let (config, cx, rejected) = (self.clone(), cx.clone(), Vec::new());
-        Ok(Box::new(RabbitSource { config, cx, broker, consumer: None, accepted: None, rejected }))
+        let (config, cx, accepted, rejected) = (self.clone(), cx.clone(), Vec::new(), Vec::new());
+        Ok(Box::new(RabbitSource { config, cx, broker, consumer: None, accepted, rejected }))
     }
 
     fn change_of(&self, delivery: &Delivery) -> Result<Change, String> {
@@ -88,8 +89,8 @@ impl Source for RabbitSource {
             let cancelled = || Error::transient("RabbitMQ has cancelled the consumer");
             let delivery = delivery.ok_or_else(cancelled)?.map_err(explain)?;
             let change = self.config.change_of(&delivery);
-            match change {
-                Ok(_) => self.accepted = Some(delivery.delivery_tag),
+            match &change {
+                Ok(change) => self.accepted.push((delivery.delivery_tag, change.key.clone())),
                 Err(_) => self.rejected.push(delivery.delivery_tag),
             }
             let (bytes, queue) = (delivery.data.len(), &self.config.queue);
@@ -98,6 +99,11 @@ impl Source for RabbitSource {
         }
         self.consumer = Some(consumer);
         Ok(Some(batch))
+    }
+
+    fn note_rejection(&mut self, key: &[u8]) {
+        let messages = self.accepted.extract_if(.., |(_, other)| *other == key);
+        self.rejected.extend(messages.map(|(tag, _)| tag));
     }
 
     async fn commit(&mut self) -> Result<()> {
@@ -109,7 +115,7 @@ impl Source for RabbitSource {
                 .await
                 .map_err(explain)?;
         }
-        let Some(tag) = self.accepted.take() else { return Ok(()) };
+        let Some((tag, _)) = std::mem::take(&mut self.accepted).pop() else { return Ok(()) };
         channel.basic_ack(tag, BasicAckOptions { multiple: true }).await.map_err(explain)
     }
 }
