@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! limits retry identity machine log     limits, and modules that use no others
-//! channel                               messages between threads
+//! threads channel                       threads, and messages between them
 //! files socket_file                     files that other processes may use too
 //! clock allowance counters mesh tasks   what workers share with each other and with other threads
 //! key_text traffic                      sampled requests: the load of slots, and hot keys
@@ -54,6 +54,7 @@ pub mod server;
 pub mod socket_file;
 pub mod stats;
 pub mod tasks;
+mod threads;
 pub mod tls;
 pub mod traffic;
 pub mod upstream;

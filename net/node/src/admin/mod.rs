@@ -49,6 +49,7 @@ use crate::limits::{
 };
 use crate::node::Node;
 use crate::tasks::{Stopped, TaskSender};
+use crate::threads;
 use messages::{AdminReply, AdminRequest, ProgressLine};
 use operator::Operator;
 
@@ -107,7 +108,7 @@ pub fn start(listener: UnixListener, context: AdminContext) -> io::Result<()> {
             }
         }
     };
-    thread::Builder::new().name("admin".to_owned()).spawn(run).map(drop)
+    threads::spawn("admin", run).map(drop)
 }
 
 /// Starts a thread for the connection, or refuses it with a reason.
@@ -124,7 +125,7 @@ fn admit(stream: UnixStream, context: &AdminContext, clients: &Arc<AtomicUsize>)
         let _ = patient.and_then(|()| serve(&stream, Origin::Here, &context));
         count.fetch_sub(1, Ordering::Relaxed);
     };
-    if let Err(error) = thread::Builder::new().name("operator".to_owned()).spawn(run) {
+    if let Err(error) = threads::spawn("operator", run) {
         tracing::warn!(%error, "cannot start a thread for an operator");
         clients.fetch_sub(1, Ordering::Relaxed);
     }

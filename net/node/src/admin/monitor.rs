@@ -25,6 +25,7 @@ use super::members::MemberConnection;
 use super::messages::AdminRequest;
 use super::{AdminContext, NICE};
 use crate::node::Node;
+use crate::threads;
 use crate::traffic::HotRanking;
 use crate::{health, machine, readings};
 
@@ -105,7 +106,7 @@ impl Monitor {
 
 /// Starts the thread that records the history. It ends when the node stops.
 pub fn start(context: AdminContext) -> io::Result<()> {
-    thread::Builder::new().name("monitor".to_owned()).spawn(move || record(&context)).map(drop)
+    threads::spawn("monitor", move || record(&context)).map(drop)
 }
 
 fn record(context: &AdminContext) {
@@ -151,11 +152,9 @@ fn start_collectors(context: &AdminContext) {
             continue;
         }
         let (context, other) = (context.clone(), address.clone());
-        let started = thread::Builder::new()
-            .name("collector".to_owned())
-            .spawn(move || collect(&context, &other));
+        let started = threads::spawn("collector", move || collect(&context, &other));
         // After a failure, the next call tries again.
-        state.collectors.extend(started.map(|handle| (address.clone(), handle.thread().clone())));
+        state.collectors.extend(started.map(|thread| (address.clone(), thread)));
     }
 }
 

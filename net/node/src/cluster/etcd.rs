@@ -5,7 +5,6 @@ mod gateway;
 
 use std::io;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -14,6 +13,7 @@ use ringcache_cluster::{DecodeError, Revision, StoreContent, StoreReply, StoreRe
 use serde_json::{Value, json};
 
 use super::latest::Latest;
+use crate::threads;
 use gateway::Gateway;
 pub use gateway::{EtcdCredentials, EtcdOptions, GatewayError};
 
@@ -96,7 +96,7 @@ impl Etcd {
                 }
             }
         };
-        thread::Builder::new().name("etcd".to_owned()).spawn(run)?;
+        threads::spawn("etcd", run)?;
         Ok(requests)
     }
 

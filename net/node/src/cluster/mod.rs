@@ -55,6 +55,7 @@ use crate::channel::{self, SyncSender, TrySendError};
 use crate::identity::random_word;
 use crate::peer::PeerStream;
 use crate::tasks;
+use crate::threads;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
 use group::GroupKeeper;
 use latest::Latest;
@@ -406,24 +407,24 @@ impl OpenedCluster {
         let assignments = Arc::new(Latest::default());
         let roles = RoleKeeper::new(Arc::clone(&replication), tasks.clone());
         let (events, wanted) = (cluster.events.clone(), Arc::clone(&assignments));
-        spawn("roles", move || {
+        threads::spawn("roles", move || {
             roles.run(&wanted, |number| events.send(Event::Assumed(number)).is_ok())
         })?;
         let host_names = Arc::new(Latest::default());
         let (events, asked) = (cluster.events.clone(), Arc::clone(&host_names));
         let look_up =
             move || events.send(Event::LookedUp(node_list::look_up(asked.take()))).is_ok();
-        spawn("names", move || while look_up() {})?;
+        threads::spawn("names", move || while look_up() {})?;
         let group = GroupKeeper::new(moves.clone());
-        spawn("group", move || group.run())?;
+        threads::spawn("group", move || group.run())?;
         let measured = moves.clone();
-        spawn("load", move || load::report_load(&measured))?;
-        spawn("moves", move || SlotMover::new(moves).run())?;
+        threads::spawn("load", move || load::report_load(&measured))?;
+        threads::spawn("moves", move || SlotMover::new(moves).run())?;
         let peers = Peers::new(options.address.clone(), dial);
         let node = ClusterNode::new(options, saved, sys::boot_time());
         let outboxes = Outboxes { writes, requests, assignments, host_names };
         let member = Member::new(node, cluster, replication, tasks, peers, outboxes);
-        spawn("cluster", move || member.run(&heard))?;
+        threads::spawn("cluster", move || member.run(&heard))?;
         Ok(())
     }
 }
@@ -450,7 +451,3 @@ impl Storage {
 }
 
 type StorageInboxes = (Arc<Latest<VoterWrite>>, Arc<Latest<StoreRequest>>);
-
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
-}

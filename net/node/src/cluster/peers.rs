@@ -14,6 +14,7 @@ use ringcache_cluster::limits::NODES_MAX;
 use ringcache_cluster::{Address, ClusterMessage, Envelope, FRAME_HEADER_BYTES};
 
 use crate::peer::PeerStream;
+use crate::threads;
 
 /// Connects to the replication port of another node.
 pub type Dial = Arc<dyn Fn(&str) -> io::Result<PeerStream> + Send + Sync>;
@@ -72,9 +73,7 @@ impl Peers {
         }
         let mailbox = Arc::new(Mailbox::default());
         let (dial, address, waiting) = (Arc::clone(&self.dial), to.clone(), Arc::clone(&mailbox));
-        let started = thread::Builder::new()
-            .name("to-member".to_owned())
-            .spawn(move || deliver(&waiting, &address, &*dial));
+        let started = threads::spawn("to-member", move || deliver(&waiting, &address, &*dial));
         match started {
             Ok(_) => {
                 // It is new, so it accepts the message.

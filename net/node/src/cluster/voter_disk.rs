@@ -15,6 +15,7 @@ use ringcache_cluster::{
 
 use super::latest::Latest;
 use crate::files::{self, PrivateFileError};
+use crate::threads;
 
 /// Pause after a failed write, for example on a full disk.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -72,7 +73,7 @@ impl VoterDisk {
         let writes = Arc::new(Latest::default());
         let waiting = Arc::clone(&writes);
         let run = move || while confirm(self.write_newest(&waiting)) {};
-        thread::Builder::new().name("voter".to_owned()).spawn(run)?;
+        threads::spawn("voter", run)?;
         Ok(writes)
     }
 

@@ -11,6 +11,7 @@ use crate::auth::UserFileError;
 use crate::backup::BackupError;
 use crate::cluster::ClusterError;
 use crate::peer::credentials::CredentialsError;
+use crate::threads;
 use crate::tls::state::TlsError;
 
 /// Why a node did not start or had to stop.
@@ -116,4 +117,13 @@ impl ServeError {
             _ => crate::config::EXIT_SYSTEM,
         }
     }
+}
+
+/// Starts a thread that the server cannot do without.
+pub(super) fn start_thread(
+    name: &str,
+    run: impl FnOnce() + Send + 'static,
+) -> Result<(), ServeError> {
+    let started = threads::spawn(name, run);
+    started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
 }

@@ -23,6 +23,7 @@ use ringcache_uring::sys::{self, Poller, SocketEnd};
 use ringcache_uring::wakers::Wakers;
 
 use super::ServeError;
+use super::error::start_thread;
 use crate::channel;
 use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX, RECEIVE_BUFFER_BYTES};
 use crate::node::Node;
@@ -101,10 +102,7 @@ impl Handshakes {
                 self.turn(&node, &wakers);
             }
         };
-        let started = thread::Builder::new().name("handshakes".to_owned()).spawn(run);
-        started
-            .map(drop)
-            .map_err(|source| ServeError::System { what: "cannot start a thread", source })
+        start_thread("handshakes", run)
     }
 
     fn turn(&mut self, node: &Node, wakers: &Wakers) {

@@ -1,7 +1,6 @@
 //! Opens the port of `--http`, and starts its thread.
 
 use std::os::fd::OwnedFd;
-use std::thread;
 
 use ringcache_http::HttpServer;
 use ringcache_uring::sys;
@@ -11,6 +10,7 @@ use super::addresses::Group;
 use crate::admin::AdminContext;
 use crate::config::Config;
 use crate::http::{HttpAccess, NodeSite};
+use crate::threads;
 
 /// Nice value of the thread, so that workers run first. With `SCHED_IDLE`, probes of a busy node
 /// would time out.
@@ -42,7 +42,7 @@ impl HttpPort {
     pub(super) fn start(self, context: AdminContext) -> Result<(), ServeError> {
         let site = NodeSite::new(context, self.access);
         let started = HttpServer::new(self.sockets).and_then(|server| {
-            thread::Builder::new().name("http".to_owned()).spawn(move || {
+            threads::spawn("http", move || {
                 sys::yield_processor(NICE);
                 server.run(Box::new(site));
             })

@@ -1,9 +1,9 @@
 //! The thread that reloads files, at SIGHUP and by `refresh_certs`.
 
 use std::sync::Arc;
-use std::thread;
 
 use super::ServeError;
+use super::error::start_thread;
 use crate::node::Node;
 use crate::node::reload::ReloadRequest;
 use crate::worker::message::{RequestSender, WorkerRequest};
@@ -27,6 +27,5 @@ pub(super) fn start(node: &Arc<Node>, workers: RequestSender) -> Result<(), Serv
             }
         }
     };
-    let started = thread::Builder::new().name("reload".to_owned()).spawn(run);
-    started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
+    start_thread("reload", run)
 }

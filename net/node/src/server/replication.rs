@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
 
 mod accepting;
@@ -31,6 +30,7 @@ use ringcache_uring::sys;
 
 use super::ServeError;
 use super::addresses::Group;
+use super::error::start_thread;
 use crate::admin::AdminContext;
 use crate::cluster::routes::Owner;
 use crate::cluster::{self, Cluster};
@@ -261,11 +261,6 @@ impl OpenedReplication {
             context.coordinate(&received);
         })
     }
-}
-
-fn start_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), ServeError> {
-    let started = thread::Builder::new().name(name.to_owned()).spawn(run);
-    started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
 }
 
 impl ThreadContext {

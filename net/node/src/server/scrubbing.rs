@@ -26,6 +26,7 @@ use ringcache_replication::verify::{Side, VerifyError};
 use ringcache_uring::sys;
 
 use super::ServeError;
+use super::error::start_thread;
 use crate::admin::operator::DialForVerify;
 use crate::limits::{
     SCRUB_LINES_MAX, SCRUB_LOOK_EVERY, SCRUB_LOST_MAX, SCRUB_PAUSE_MAX, SCRUB_PAUSE_MIN,
@@ -58,8 +59,7 @@ pub(super) fn start(
         // The thread ends when the node stops.
         let Err(Stopped) = scrubber.run();
     };
-    let started = thread::Builder::new().name("scrubber".to_owned()).spawn(run);
-    started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
+    start_thread("scrubber", run)
 }
 
 struct Scrubber {

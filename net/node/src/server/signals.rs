@@ -2,34 +2,32 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread;
 
 use ringcache_uring::sys::{self, Signal};
 use ringcache_uring::wakers::Wakers;
 
 use crate::node::Node;
+use crate::threads;
 
 /// Starts the thread that waits for signals. It runs until the process ends.
 pub(super) fn start(node: Arc<Node>, wakers: Arc<Wakers>) {
-    thread::Builder::new()
-        .name("signals".to_owned())
-        .spawn(move || {
-            loop {
-                match sys::wait_for_signal() {
-                    Signal::Reload => node.reload.request_all(),
-                    signal @ (Signal::Stop | Signal::StopAndKeep) => {
-                        tracing::info!("stopping");
-                        if let Some(cluster) = &node.cluster {
-                            cluster.retire();
-                        }
-                        if signal == Signal::StopAndKeep {
-                            node.keeping.store(true, Ordering::SeqCst);
-                        }
-                        node.stopping.store(true, Ordering::SeqCst);
-                        wakers.wake_all();
+    threads::spawn("signals", move || {
+        loop {
+            match sys::wait_for_signal() {
+                Signal::Reload => node.reload.request_all(),
+                signal @ (Signal::Stop | Signal::StopAndKeep) => {
+                    tracing::info!("stopping");
+                    if let Some(cluster) = &node.cluster {
+                        cluster.retire();
                     }
+                    if signal == Signal::StopAndKeep {
+                        node.keeping.store(true, Ordering::SeqCst);
+                    }
+                    node.stopping.store(true, Ordering::SeqCst);
+                    wakers.wake_all();
                 }
             }
-        })
-        .expect("threads can be started before the first connection");
+        }
+    })
+    .expect("threads can be started before the first connection");
 }

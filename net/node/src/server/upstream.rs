@@ -3,12 +3,12 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_uring::sys;
 
 use super::ServeError;
+use super::error::start_thread;
 use crate::channel::{self, Receiver, RecvTimeoutError};
 use crate::limits::{WARM_DIAL_TIME, WARM_LINE_BYTES_MAX};
 use crate::upstream::replies::{Dialect, ReplyReader};
@@ -33,8 +33,7 @@ pub(super) fn start(
         sys::yield_processor(NICE);
         keep_connected(&upstream, &lost, &requests);
     };
-    let started = thread::Builder::new().name("upstream".to_owned()).spawn(run);
-    started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
+    start_thread("upstream", run)
 }
 
 fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &RequestSender) {

@@ -14,6 +14,7 @@ use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 
 use super::ServeError;
+use super::error::start_thread;
 use crate::node::Node;
 
 /// Time between two checks.
@@ -33,9 +34,7 @@ struct Seen {
 /// Starts the thread. It ends when the node stops.
 pub(super) fn start(node: &Arc<Node>, wakers: &Arc<Wakers>) -> Result<(), ServeError> {
     let (node, wakers) = (Arc::clone(node), Arc::clone(wakers));
-    let started =
-        thread::Builder::new().name("watchdog".to_owned()).spawn(move || watch(&node, &wakers));
-    started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
+    start_thread("watchdog", move || watch(&node, &wakers))
 }
 
 fn watch(node: &Node, wakers: &Wakers) {

@@ -12,6 +12,7 @@ use super::MoveContext;
 use crate::channel::{self, Receiver, RecvTimeoutError, Sender};
 use crate::cluster::ClusterStopped;
 use crate::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
+use crate::threads;
 
 /// Pauses begin when the target has waited for this time.
 const BEGIN_AFTER: Duration = Duration::from_secs(1);
@@ -55,7 +56,7 @@ impl Backpressure {
             let _ = pause_repeatedly(&context, slots, since, &received);
         };
         // If no thread can be started, the next request tries again.
-        let started = thread::Builder::new().name("backpressure".to_owned()).spawn(run);
+        let started = threads::spawn("backpressure", run);
         self.renewals = started.is_ok().then_some(renewals);
     }
 }

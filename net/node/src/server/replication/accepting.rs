@@ -22,6 +22,7 @@ use crate::admin::{members, remote};
 use crate::limits::{VERIFY_PEERS_MAX, VERIFY_SILENCE};
 use crate::peer::PeerStream;
 use crate::peer::admission::AdmittedNode;
+use crate::threads;
 
 /// Limits log lines about refused connections.
 #[derive(Default)]
@@ -47,9 +48,7 @@ impl ThreadContext {
                 stream.peer_addr().map_or_else(|_| "unknown".to_owned(), |peer| peer.to_string());
             let admitted = self.admission.admit(&stream).and_then(|admitted| {
                 let (context, address) = (self.clone(), address.clone());
-                thread::Builder::new()
-                    .name("greeting".to_owned())
-                    .spawn(move || context.answer_peer(stream, admitted, address))
+                threads::spawn("greeting", move || context.answer_peer(stream, admitted, address))
             });
             if let Err(error) = admitted {
                 self.log_refusal(&address, &error);
