@@ -3,20 +3,24 @@
 //!
 //! ```text
 //! units latency      numbers as text; histograms of latencies
+//! key_text           any key as printable text
 //! metrics            the text of `/metrics`
 //! history layout     the last hour of a node; the nodes, groups and slots of a cluster
 //! events             what has happened, in plain words
 //! report             what a node records about itself, and tells others
 //! overview           the reports of all nodes, combined
 //! terminal           an overview as lines of text
+//! admin              the requests of `ringctl`, and their replies
 //! ```
 //!
 //! Each module uses only those that are listed before it. The files of the page are in `page/`.
 
 #![forbid(unsafe_code)]
 
+pub mod admin;
 pub mod events;
 pub mod history;
+pub mod key_text;
 pub mod latency;
 pub mod layout;
 pub mod metrics;

@@ -10,7 +10,7 @@
 //! threads channel                       threads, and messages between them
 //! files socket_file                     files that other processes may use too
 //! clock allowance counters mesh tasks   what workers share with each other and with other threads
-//! key_text traffic                      sampled requests: the load of slots, and hot keys
+//! traffic                               sampled requests: the load of slots, and hot keys
 //! auth tls peer                         who may connect, and encryption
 //! cluster forwarding upstream           other nodes, and the server of `--warm-from`
 //! config                                the command line, as the options of the modules above
@@ -40,7 +40,6 @@ pub mod forwarding;
 pub mod health;
 pub mod http;
 pub mod identity;
-pub mod key_text;
 pub mod limits;
 pub mod log;
 pub mod machine;

@@ -10,11 +10,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ringcache_monitor::admin::HotReport;
 use ringcache_protocol::sampler::{RequestSampler, RequestSamples, SlotVolumes};
 
 use crate::identity::random_word;
 use crate::limits::{HOT_WINDOW_SECONDS, NODE_SAMPLES_PER_SECOND, WORKER_SAMPLES_PER_SECOND};
-pub use report::{HotEntry, HotRanking, HotReport};
 
 /// The sampled traffic of a node. Any thread may read it.
 pub struct Traffic {
@@ -55,7 +55,7 @@ impl Traffic {
             window.lock().expect("no thread panics while it holds the lock").clone()
         };
         let windows: Vec<Window> = self.windows.iter().map(copy).collect();
-        HotReport::of(&windows, self.prefix_delimiter, limit)
+        report::rank_all(&windows, self.prefix_delimiter, limit)
     }
 }
 

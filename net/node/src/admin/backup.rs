@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use ringcache_engine::Slot;
 use ringcache_engine::limits::SLOTS;
+use ringcache_monitor::admin::ProgressLine;
 use serde_json::Value;
 
-use super::messages::ProgressLine;
 use super::{AdminContext, Failure, ProgressSink};
 use crate::backup::file::Mode;
 use crate::backup::restore::{Durations, check_all, into_node, report};

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{Slot, SlotCursor};
+use ringcache_monitor::admin::{HotRanking, HotReport};
 
 use crate::tasks::{Stopped, TaskSender};
-use crate::traffic::{HotRanking, HotReport, Traffic};
+use crate::traffic::Traffic;
 
 /// Less than the time that other nodes wait for the report.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(2);

@@ -8,49 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
-use ringcache_engine::{Now, RecordRef, Slot, SlotCursor};
-use serde::{Deserialize, Serialize};
+use ringcache_engine::{Slot, SlotCursor};
+use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey, ListingEnd};
+use ringcache_monitor::key_text::unescape;
 
 use super::members::MemberConnection;
-use super::messages::{AdminReply, AdminRequest};
 use super::{AdminContext, Failure, ProgressSink};
 use crate::cluster::routes::{Destination, Routes};
-use crate::key_text::{escape, unescape};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
 use crate::tasks::ShardContext;
-
-/// A live record without its value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListedKey {
-    /// The key, as [`escape`] returns it.
-    pub key: String,
-    /// Length of the value.
-    pub value_bytes: usize,
-    /// Time until it expires; `None`: never.
-    pub ttl_seconds: Option<u32>,
-    /// Time since its last access.
-    pub idle_seconds: u32,
-}
-
-impl ListedKey {
-    pub(super) fn of(record: &RecordRef<'_>, now: Now) -> Self {
-        Self {
-            key: escape(record.key()),
-            value_bytes: record.value().len(),
-            ttl_seconds: record.expiry().left(now),
-            idle_seconds: record.idle_seconds(now.seconds),
-        }
-    }
-}
-
-/// The result of a listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListingEnd {
-    /// Number of keys that were sent.
-    pub listed: u64,
-    /// Whether more keys match than the limit allows.
-    pub has_more: bool,
-}
 
 /// Sends up to `limit` keys that start with `prefix`. In a cluster, these are the keys that this
 /// node serves, and with `asks_others` those of all other primaries.

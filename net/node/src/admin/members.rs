@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ringcache_cluster::limits::NODES_MAX;
+use ringcache_monitor::admin::{AdminReply, AdminRequest};
 use ringcache_uring::sys;
 use serde_json::Value;
 
-use super::messages::{AdminReply, AdminRequest};
 use super::{AdminContext, Failure, NICE, Origin, refuse, serve};
 use crate::limits::ADMIN_IDLE_SECONDS;
 use crate::peer::PeerStream;
@@ -55,8 +55,7 @@ impl MemberConnection {
         request: &AdminRequest,
         mut receive: impl FnMut(AdminReply) -> Result<(), Failure>,
     ) -> Result<Value, Failure> {
-        let mut line = serde_json::to_vec(request).map_err(failure)?;
-        line.push(b'\n');
+        let mut line = request.encode().map_err(failure)?;
         self.0.get_mut().write_all(&line).map_err(failure)?;
         loop {
             line.clear();
@@ -64,7 +63,7 @@ impl MemberConnection {
             if input.read_until(b'\n', &mut line).map_err(failure)? == 0 {
                 return Err(failure("the node closed the connection"));
             }
-            match serde_json::from_slice(&line).map_err(failure)? {
+            match AdminReply::decode(&line).map_err(failure)? {
                 AdminReply::Done { result } => return Ok(result),
                 AdminReply::Failed { reason } => return Err(Failure(reason)),
                 other => receive(other)?,

@@ -7,7 +7,8 @@
 //!         <-- {"event":"done","result":{...}} ----------------- or "failed" with a reason
 //! ```
 //!
-//! - `messages`: the protocol.
+//! [`ringcache_monitor::admin`] defines these messages.
+//!
 //! - `socket_path`: the default path of the socket.
 //! - `remote`: operators on other machines.
 //! - `members`: read-only requests between the nodes of a cluster.
@@ -23,11 +24,10 @@
 mod backup;
 mod cluster;
 mod hot;
-pub mod keys;
+mod keys;
 pub mod local_node;
 pub mod members;
-pub mod messages;
-pub mod miss;
+mod miss;
 pub mod monitor;
 pub mod operator;
 pub mod remote;
@@ -41,6 +41,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringcache_monitor::admin::{AdminReply, AdminRequest, ProgressLine};
 use ringcache_uring::sys;
 use serde_json::{Value, json};
 
@@ -50,7 +51,6 @@ use crate::limits::{
 use crate::node::Node;
 use crate::tasks::{Stopped, TaskSender};
 use crate::threads;
-use messages::{AdminReply, AdminRequest, ProgressLine};
 use operator::Operator;
 
 /// Nice value of the threads that serve operators, so that workers run first.
@@ -157,7 +157,7 @@ fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> i
             );
             return Ok(());
         }
-        let reply = match serde_json::from_slice(&line) {
+        let reply = match AdminRequest::decode(&line) {
             Ok(request) => {
                 execute(request, origin, context, &mut ProgressSink::of(input.get_mut()))
             }
@@ -172,9 +172,7 @@ fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> i
 }
 
 fn say(stream: &mut dyn Write, reply: &AdminReply) -> io::Result<()> {
-    let mut line = serde_json::to_vec(reply)?;
-    line.push(b'\n');
-    stream.write_all(&line)
+    stream.write_all(&reply.encode()?)
 }
 
 /// Sends progress reports of a command to its operator, at most one per [`ADMIN_PROGRESS_MILLIS`].
@@ -265,7 +263,7 @@ fn execute(
         AdminRequest::Restore { paths, salvage } => backup::restore(context, sink, &paths, salvage),
         AdminRequest::Watch { millis } => watch(context, sink, millis),
         AdminRequest::Hot { limit } => {
-            Ok(json!(hot::report(&context.node.traffic, &context.tasks, limit)?))
+            Ok(hot::report(&context.node.traffic, &context.tasks, limit)?.to_json())
         }
         AdminRequest::Report { seconds, hot } => {
             Ok(monitor::report(context, seconds, hot).encode().into())
@@ -275,7 +273,7 @@ fn execute(
             Ok(json!(keys::list(context, sink, &prefix, limit, origin != Origin::Member)?))
         }
         AdminRequest::ExplainMiss { key } => {
-            Ok(json!(miss::explain(context, &key, origin != Origin::Member)?))
+            Ok(miss::explain(context, &key, origin != Origin::Member)?.to_json())
         }
         AdminRequest::ClusterStatus {} => cluster::show(context),
         AdminRequest::ClusterExplain { key } => cluster::explain(context, &key),

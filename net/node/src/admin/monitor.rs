@@ -17,16 +17,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
+use ringcache_monitor::admin::{AdminRequest, HotRanking};
 use ringcache_monitor::overview::{ChartQuery, CollectedReports, HOT_ROWS, Overview};
 use ringcache_monitor::report::{HotSpots, MonitorReport, NodeRecorder};
 use ringcache_uring::sys;
 
 use super::members::MemberConnection;
-use super::messages::AdminRequest;
 use super::{AdminContext, NICE};
 use crate::node::Node;
 use crate::threads;
-use crate::traffic::HotRanking;
 use crate::{health, machine, readings};
 
 /// How often a node of a cluster checks for a new topology.

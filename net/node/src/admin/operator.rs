@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{RecordDigest, ShardId, Version};
+use ringcache_monitor::admin::ProgressLine;
 use ringcache_replication::counters::{SenderCounters, Totals};
 use ringcache_replication::guarantee::{AckMode, Guarantee};
 use ringcache_replication::history::{Cause, HistoryId, ReplicationState};
@@ -21,7 +22,6 @@ use ringcache_replication::verify::{self, Report, Side, VerifyError};
 use serde_json::{Value, json};
 
 use super::local_node::LocalNode;
-use super::messages::ProgressLine;
 use super::{Failure, ProgressSink};
 use crate::config::replication::is_address;
 use crate::peer::PeerStream;

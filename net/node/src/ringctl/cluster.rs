@@ -3,7 +3,7 @@
 mod tables;
 
 use clap::Subcommand;
-use ringcache_node::admin::messages::{AdminRequest, MoveOptions};
+use ringcache_monitor::admin::{AdminRequest, MoveOptions};
 
 use crate::Slots;
 pub use tables::table;

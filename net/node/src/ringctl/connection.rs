@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use ringcache_node::admin::messages::{AdminReply, AdminRequest};
+use ringcache_monitor::admin::{AdminReply, AdminRequest};
 use ringcache_node::admin::socket_path;
 use serde_json::Value;
 
@@ -108,15 +108,14 @@ impl NodeConnection {
 
     /// Sends a request, shows its progress and returns the result.
     pub fn ask(&mut self, request: &AdminRequest, show: &Show) -> Result<Value, RequestError> {
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
+        let mut line = request.encode()?;
         self.0.get_mut().write_all(&line)?;
         loop {
             line.clear();
             if self.0.read_until(b'\n', &mut line)? == 0 {
                 return Err(RequestError::Ended);
             }
-            match serde_json::from_slice(&line)? {
+            match AdminReply::decode(&line)? {
                 AdminReply::Progress(progress) => show.progress(&progress),
                 AdminReply::Status { status } => show.status(&status),
                 AdminReply::Keys { keys } => show.keys(&keys).map_err(RequestError::Output)?,

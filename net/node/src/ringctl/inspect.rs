@@ -3,10 +3,9 @@
 use std::num::NonZeroUsize;
 
 use clap::{Subcommand, ValueEnum};
-use ringcache_node::admin::keys::{ListedKey, ListingEnd};
-use ringcache_node::admin::messages::AdminRequest;
-use ringcache_node::admin::miss::{KeyState, MissExplanation};
-use ringcache_node::traffic::{HotEntry, HotReport};
+use ringcache_monitor::admin::{
+    AdminRequest, HotEntry, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation,
+};
 use serde::Deserialize;
 use serde_json::Value;
 

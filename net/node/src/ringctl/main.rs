@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use ringcache_engine::limits::SLOTS;
-use ringcache_node::admin::messages::AdminRequest;
+use ringcache_monitor::admin::AdminRequest;
 use serde_json::Value;
 
 use cluster::ClusterCommand;

@@ -4,8 +4,7 @@ use std::cell::{Cell, OnceCell};
 use std::io::{self, IsTerminal, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringcache_node::admin::keys::ListedKey;
-use ringcache_node::admin::messages::ProgressLine;
+use ringcache_monitor::admin::{ListedKey, ProgressLine};
 use serde_json::{Value, json};
 
 use crate::cluster;

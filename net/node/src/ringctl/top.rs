@@ -9,9 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use console::{Key, Term, style};
+use ringcache_monitor::admin::AdminRequest;
 use ringcache_monitor::history::ChartPeriod;
 use ringcache_monitor::overview::{ChartQuery, Overview};
-use ringcache_node::admin::messages::AdminRequest;
 use serde_json::Value;
 
 use crate::connection::{NodeConnection, RequestError};

@@ -4,60 +4,15 @@ use std::collections::HashMap;
 
 use memchr::memchr;
 use ringcache_engine::Slot;
+use ringcache_monitor::admin::{HotEntry, HotRanking, HotReport};
+use ringcache_monitor::key_text::escape;
 use ringcache_protocol::sampler::RequestSample;
-use serde::{Deserialize, Serialize};
 
 use super::Window;
-use crate::key_text::escape;
 
 /// Entries with a larger relative error are not listed. Among many cold keys, some are sampled a
 /// few times by chance, and would look far hotter than they are.
 const ERROR_MAX: f64 = 0.4;
-
-/// The hottest keys, prefixes and slots: the result of the admin command `hot`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct HotReport {
-    /// The time that the report covers.
-    pub seconds: f64,
-    /// All requests, including those of keys that are not listed.
-    pub requests_per_second: f64,
-    /// The bytes of their keys and values.
-    pub bytes_per_second: f64,
-    /// Single keys.
-    pub keys: HotRanking,
-    /// Keys by their start, up to and including the first delimiter (`-D`).
-    pub prefixes: HotRanking,
-    /// Keys by their slot.
-    pub slots: HotRanking,
-}
-
-/// The hottest entries by two measures, each in descending order.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct HotRanking {
-    /// By requests per second.
-    pub by_requests: Vec<HotEntry>,
-    /// By bytes per second.
-    pub by_bytes: Vec<HotEntry>,
-}
-
-/// The estimated traffic of a key, a prefix or a slot.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct HotEntry {
-    /// The key or prefix as [`escape`] returns it, or the number of the slot.
-    pub name: String,
-    /// `None` for a prefix.
-    pub slot: Option<u16>,
-    /// Reads and writes.
-    pub requests_per_second: f64,
-    /// The writes among the requests.
-    pub writes_per_second: f64,
-    /// Bytes of keys and values.
-    pub bytes_per_second: f64,
-    /// Standard error of the requests, as a fraction of them. 0 if every request was sampled.
-    pub relative_error: f64,
-    /// For a slot, if it was measured: the size of its records.
-    pub memory_bytes: Option<u64>,
-}
 
 /// Sums of samples, per second.
 #[derive(Default)]
@@ -83,45 +38,51 @@ impl Rates {
     }
 }
 
-impl HotReport {
-    pub(super) fn of(windows: &[Window], delimiter: u8, limit: usize) -> Self {
-        let mut keys: HashMap<(&[u8], Slot), Rates> = HashMap::new();
-        let mut prefixes: HashMap<&[u8], Rates> = HashMap::new();
-        let mut slots: HashMap<Slot, Rates> = HashMap::new();
-        let (mut total, mut longest) = (Rates::default(), 0.0);
-        for window in windows {
-            let seconds: f64 = window.iter().map(|period| period.duration.as_secs_f64()).sum();
-            longest = seconds.max(longest);
-            for (key, sample) in window.iter().flat_map(|period| period.samples.iter()) {
-                total.add(sample, seconds);
-                keys.entry((key, sample.slot)).or_default().add(sample, seconds);
-                slots.entry(sample.slot).or_default().add(sample, seconds);
-                if let Some(end) = memchr(delimiter, key) {
-                    prefixes.entry(&key[..=end]).or_default().add(sample, seconds);
-                }
+/// A key, a prefix or a slot.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Subject<'k> {
+    Key(&'k [u8], Slot),
+    Prefix(&'k [u8]),
+    Slot(Slot),
+}
+
+type RatesBySubject<'k> = HashMap<Subject<'k>, Rates>;
+
+pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotReport {
+    let [mut keys, mut prefixes, mut slots]: [RatesBySubject<'_>; 3] = Default::default();
+    let (mut total, mut longest) = (Rates::default(), 0.0);
+    for window in windows {
+        let seconds: f64 = window.iter().map(|period| period.duration.as_secs_f64()).sum();
+        longest = seconds.max(longest);
+        for (key, sample) in window.iter().flat_map(|period| period.samples.iter()) {
+            total.add(sample, seconds);
+            keys.entry(Subject::Key(key, sample.slot)).or_default().add(sample, seconds);
+            slots.entry(Subject::Slot(sample.slot)).or_default().add(sample, seconds);
+            if let Some(end) = memchr(delimiter, key) {
+                prefixes.entry(Subject::Prefix(&key[..=end])).or_default().add(sample, seconds);
             }
         }
-        Self {
-            seconds: longest,
-            requests_per_second: total.requests,
-            bytes_per_second: total.bytes,
-            keys: rank(keys, limit, |(key, slot)| (escape(key), Some(slot.0))),
-            prefixes: rank(prefixes, limit, |prefix| (escape(prefix), None)),
-            slots: rank(slots, limit, |slot| (slot.0.to_string(), Some(slot.0))),
-        }
+    }
+    HotReport {
+        seconds: longest,
+        requests_per_second: total.requests,
+        bytes_per_second: total.bytes,
+        keys: rank(keys, limit),
+        prefixes: rank(prefixes, limit),
+        slots: rank(slots, limit),
     }
 }
 
-/// Selects the hottest entries. `describe` returns the name and the slot of one.
-fn rank<K: Ord>(
-    all: HashMap<K, Rates>,
-    limit: usize,
-    describe: impl Fn(&K) -> (String, Option<u16>),
-) -> HotRanking {
+/// Selects the hottest entries.
+fn rank(all: RatesBySubject<'_>, limit: usize) -> HotRanking {
     let mut reliable: Vec<_> =
         all.into_iter().filter(|(_, rates)| rates.relative_error() <= ERROR_MAX).collect();
-    let entry = |(id, rates): &(K, Rates)| {
-        let (name, slot) = describe(id);
+    let entry = |(subject, rates): &(Subject<'_>, Rates)| {
+        let (name, slot) = match subject {
+            Subject::Key(key, slot) => (escape(key), Some(slot.0)),
+            Subject::Prefix(prefix) => (escape(prefix), None),
+            Subject::Slot(slot) => (slot.0.to_string(), Some(slot.0)),
+        };
         HotEntry {
             name,
             slot,
@@ -146,7 +107,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use super::{HotEntry, HotReport};
+    use super::{HotEntry, rank_all};
     use crate::traffic::{Period, Traffic, Window};
 
     /// Five seconds of a worker with 100,000 requests per second, most of them for unique keys.
@@ -171,7 +132,7 @@ mod tests {
 
     #[test]
     fn hot_keys_of_all_workers_are_ranked_and_chance_samples_are_not() {
-        let report = HotReport::of(&[window(1), window(2)], b':', 3);
+        let report = rank_all(&[window(1), window(2)], b':', 3);
         assert_eq!(names(&report.keys.by_requests)[..2], ["user:famous", "video"]);
         assert_eq!(names(&report.keys.by_bytes)[..2], ["video", "user:famous"]);
         assert_eq!(names(&report.prefixes.by_requests), ["cold:", "user:"]);

@@ -5,14 +5,13 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::RequestRate;
+use ringcache_monitor::admin::{AdminRequest, HotEntry, HotRanking, HotReport};
 use serde_json::{Value, json};
 
 use super::{cluster, snapshot};
 use crate::admin::members::MemberConnection;
-use crate::admin::messages::AdminRequest;
 use crate::admin::{AdminContext, Failure, hot};
 use crate::cluster::status;
-use crate::traffic::{HotEntry, HotRanking, HotReport};
 
 /// Length of each list.
 const LIMIT: usize = 10;
@@ -51,7 +50,7 @@ fn ask(context: &AdminContext, node: &str, own: Option<&str>) -> Result<HotRepor
     }
     let mut connection = MemberConnection::open(context, node, REPLY_TIME_MAX)?;
     let report = connection.ask(&AdminRequest::Hot { limit: LIMIT })?;
-    serde_json::from_value(report).map_err(|error| Failure(error.to_string()))
+    HotReport::from_json(report).map_err(|error| Failure(error.to_string()))
 }
 
 fn rate(requests: f64, bytes: f64) -> RequestRate {

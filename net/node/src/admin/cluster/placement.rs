@@ -10,11 +10,11 @@ use ringcache_cluster::{
     GroupId, Member, NodeId, Observations, PlacementCommand, PlacementError, SlotRange, Topology,
     Transfer, host,
 };
+use ringcache_monitor::admin::{MoveOptions, ProgressLine};
 use serde_json::Value;
 
 use super::move_plan::{MovePlan, bytes_of};
 use super::{change, cluster, show, snapshot};
-use crate::admin::messages::{MoveOptions, ProgressLine};
 use crate::admin::{AdminContext, Failure, ProgressSink};
 use crate::cluster::{Cluster, settings};
 

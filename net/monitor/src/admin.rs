@@ -1,12 +1,16 @@
 //! The protocol between `ringctl` and a node: JSON, one value per line.
 
+mod results;
+
 use std::path::PathBuf;
 
-use ringcache_monitor::overview::ChartQuery;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::keys::ListedKey;
+use crate::overview::ChartQuery;
+pub use results::{
+    HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation,
+};
 
 /// A command from an operator. Unknown fields are errors, so that no option is silently ignored;
 /// serde checks that only for variants with braces.
@@ -69,8 +73,7 @@ pub enum AdminRequest {
         /// Milliseconds between two reports.
         millis: u64,
     },
-    /// Returns the node's hottest keys, prefixes and slots, as a
-    /// [`HotReport`](crate::traffic::HotReport).
+    /// Returns the node's hottest keys, prefixes and slots, as a [`HotReport`].
     Hot {
         /// Maximum length of each list.
         limit: usize,
@@ -90,7 +93,7 @@ pub enum AdminRequest {
         charts: ChartQuery,
     },
     /// Sends the keys of the node or its cluster as [`AdminReply::Keys`], and returns a
-    /// [`ListingEnd`](super::keys::ListingEnd).
+    /// [`ListingEnd`].
     Keys {
         /// The start of the keys, [escaped](crate::key_text).
         #[serde(default)]
@@ -98,7 +101,7 @@ pub enum AdminRequest {
         /// Maximum number of keys.
         limit: u64,
     },
-    /// Returns a [`MissExplanation`](super::miss::MissExplanation).
+    /// Returns a [`MissExplanation`].
     ExplainMiss {
         /// The key, [escaped](crate::key_text).
         key: String,
@@ -153,6 +156,18 @@ pub enum AdminRequest {
 }
 
 impl AdminRequest {
+    /// Returns the line to send.
+    ///
+    /// Errors: a path is not UTF-8.
+    pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        line(self)
+    }
+
+    /// Parses a received line.
+    pub fn decode(line: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(line)
+    }
+
     /// Whether the request changes nothing, so that other nodes of the cluster may send it.
     pub fn is_read_only(&self) -> bool {
         matches!(
@@ -208,6 +223,24 @@ pub enum AdminReply {
         /// Why the command failed.
         reason: String,
     },
+}
+
+impl AdminReply {
+    /// Returns the line to send.
+    pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        line(self)
+    }
+
+    /// Parses a received line.
+    pub fn decode(line: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(line)
+    }
+}
+
+fn line(message: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    Ok(line)
 }
 
 /// Progress of a running command.

@@ -1,0 +1,160 @@
+//! The results of `keys`, `explain-miss` and `hot`.
+
+use ringcache_engine::{KeyHistory, Now, RecordRef, RemovalCause};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::key_text::escape;
+
+/// A live record without its value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedKey {
+    /// The key, as [`escape`] returns it.
+    pub key: String,
+    /// Length of the value.
+    pub value_bytes: usize,
+    /// Time until it expires; `None`: never.
+    pub ttl_seconds: Option<u32>,
+    /// Time since its last access.
+    pub idle_seconds: u32,
+}
+
+impl ListedKey {
+    /// Describes a record at the time `now`.
+    pub fn of(record: &RecordRef<'_>, now: Now) -> Self {
+        Self {
+            key: escape(record.key()),
+            value_bytes: record.value().len(),
+            ttl_seconds: record.expiry().left(now),
+            idle_seconds: record.idle_seconds(now.seconds),
+        }
+    }
+}
+
+/// The result of a listing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListingEnd {
+    /// Number of keys that were sent.
+    pub listed: u64,
+    /// Whether more keys match than the limit allows.
+    pub has_more: bool,
+}
+
+/// The result of `explain-miss`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissExplanation {
+    /// The key, as [`escape`] returns it.
+    pub key: String,
+    /// What is known about it.
+    #[serde(flatten)]
+    pub state: KeyState,
+    /// The key's slot, in a cluster.
+    pub slot: Option<u16>,
+    /// The node that has answered, if it is not the one that was asked.
+    pub node: Option<String>,
+    /// Time since the answering node started. It knows nothing that happened earlier.
+    pub uptime_seconds: u32,
+}
+
+impl MissExplanation {
+    /// Converts it to the result of a reply.
+    pub fn to_json(&self) -> Value {
+        json!(self)
+    }
+
+    /// Reads the result of a reply.
+    pub fn from_json(result: Value) -> serde_json::Result<Self> {
+        serde_json::from_value(result)
+    }
+}
+
+/// A [`KeyHistory`] for operators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the names are those of `KeyHistory` and `RemovalCause`")]
+pub enum KeyState {
+    Present { record: ListedKey },
+    Deleted { seconds_ago: Option<u32> },
+    Expired { seconds_ago: Option<u32> },
+    Evicted { seconds_ago: Option<u32> },
+    Flushed { seconds_ago: Option<u32> },
+    NeverSeen,
+    Unknown { remembered: usize },
+}
+
+impl KeyState {
+    /// Describes a key at the time `now`.
+    pub fn of(history: KeyHistory<'_>, now: Now) -> Self {
+        match history {
+            KeyHistory::Present(record) => Self::Present { record: ListedKey::of(&record, now) },
+            KeyHistory::Removed { cause, at } => {
+                let seconds_ago = at.map(|at| now.wall.0.saturating_sub(at.0));
+                match cause {
+                    RemovalCause::Deleted => Self::Deleted { seconds_ago },
+                    RemovalCause::Expired => Self::Expired { seconds_ago },
+                    RemovalCause::Evicted => Self::Evicted { seconds_ago },
+                    RemovalCause::Flushed => Self::Flushed { seconds_ago },
+                }
+            }
+            KeyHistory::NeverSeen => Self::NeverSeen,
+            KeyHistory::Unknown { remembered } => Self::Unknown { remembered },
+        }
+    }
+}
+
+/// The hottest keys, prefixes and slots: the result of the admin command `hot`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HotReport {
+    /// The time that the report covers.
+    pub seconds: f64,
+    /// All requests, including those of keys that are not listed.
+    pub requests_per_second: f64,
+    /// The bytes of their keys and values.
+    pub bytes_per_second: f64,
+    /// Single keys.
+    pub keys: HotRanking,
+    /// Keys by their start, up to and including the first delimiter (`-D`).
+    pub prefixes: HotRanking,
+    /// Keys by their slot.
+    pub slots: HotRanking,
+}
+
+impl HotReport {
+    /// Converts it to the result of a reply.
+    pub fn to_json(&self) -> Value {
+        json!(self)
+    }
+
+    /// Reads the result of a reply.
+    pub fn from_json(result: Value) -> serde_json::Result<Self> {
+        serde_json::from_value(result)
+    }
+}
+
+/// The hottest entries by two measures, each in descending order.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HotRanking {
+    /// By requests per second.
+    pub by_requests: Vec<HotEntry>,
+    /// By bytes per second.
+    pub by_bytes: Vec<HotEntry>,
+}
+
+/// The estimated traffic of a key, a prefix or a slot.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct HotEntry {
+    /// The key or prefix as [`escape`] returns it, or the number of the slot.
+    pub name: String,
+    /// `None` for a prefix.
+    pub slot: Option<u16>,
+    /// Reads and writes.
+    pub requests_per_second: f64,
+    /// The writes among the requests.
+    pub writes_per_second: f64,
+    /// Bytes of keys and values.
+    pub bytes_per_second: f64,
+    /// Standard error of the requests, as a fraction of them. 0 if every request was sampled.
+    pub relative_error: f64,
+    /// For a slot, if it was measured: the size of its records.
+    pub memory_bytes: Option<u64>,
+}
