@@ -8,12 +8,13 @@ use ringcache_engine::limits::SLOTS;
 use ringcache_monitor::admin::ProgressLine;
 use serde_json::Value;
 
-use super::{AdminContext, Failure, ProgressSink};
+use super::{Failure, ProgressSink};
 use crate::backup::file::Mode;
 use crate::backup::restore::{Durations, check_all, into_node, report};
 use crate::backup::take::{BackupKind, BackupRequest, BackupSource};
 use crate::backup::{BackupError, BackupProgress, take};
 use crate::limits::RESTORE_FILES_MAX;
+use crate::tasks::TaskSender;
 
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
@@ -32,7 +33,7 @@ fn reporting(phase: &str, sink: &mut ProgressSink<'_>) -> impl FnMut(BackupProgr
 }
 
 pub(super) fn take(
-    context: &AdminContext,
+    source: &BackupSource<'_>,
     sink: &mut ProgressSink<'_>,
     path: PathBuf,
     slots: Option<(u16, u16)>,
@@ -52,20 +53,11 @@ pub(super) fn take(
     };
     let request = BackupRequest { path, extent, compresses };
     let mut tell = reporting("backup", sink);
-    let node = &context.node;
-    let source = BackupSource {
-        engine: &node.engine,
-        tasks: &context.tasks,
-        backups: &node.backups,
-        clock: &node.clock,
-        logs_changes: node.config.logs_changes(),
-        replicates: node.replication.is_some(),
-    };
-    Ok(take::take(&request, &source, &mut tell)?)
+    Ok(take::take(&request, source, &mut tell)?)
 }
 
 pub(super) fn restore(
-    context: &AdminContext,
+    tasks: &TaskSender,
     sink: &mut ProgressSink<'_>,
     paths: &[PathBuf],
     salvage: bool,
@@ -80,7 +72,7 @@ pub(super) fn restore(
         tell(BackupProgress { done_bytes, total_bytes, records: 0 })
     })?;
     let check = begun.elapsed();
-    let counts = into_node(&files, &context.tasks, &mut reporting("restore", sink))?;
+    let counts = into_node(&files, tasks, &mut reporting("restore", sink))?;
     let took = Durations { check, install: begun.elapsed() - check };
     let result = report(&files, counts, took);
     tracing::info!(%result, "backup restored");

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use ringcache_cluster::{NodeId, Observations, SettingsRequest, Topology, timing};
 use ringcache_engine::KeyHash;
 use ringcache_replication::role::Role;
-use ringcache_replication::state::LinkInfo;
+use ringcache_replication::state::{LinkInfo, Replication};
 use serde_json::{Value, json};
 
-use super::{AdminContext, Failure};
+use super::Failure;
 use crate::cluster::{Cluster, ClusterStopped, settings, status};
 pub(super) use hot::hot;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
@@ -27,19 +27,19 @@ impl From<ClusterStopped> for Failure {
     }
 }
 
-/// The cluster of this node.
-///
-/// Errors: it was started without one.
-fn cluster(context: &AdminContext) -> Result<&Cluster, Failure> {
-    let missing =
-        || Failure("this node belongs to no cluster: it was started without --cluster".to_owned());
-    context.node.cluster.as_deref().ok_or_else(missing)
+/// What the commands about a cluster need.
+#[derive(Clone, Copy)]
+pub(super) struct ClusterContext<'n> {
+    pub cluster: &'n Cluster,
+    pub replication: &'n Replication,
+    /// The zero point of the times in `replication`.
+    pub began: Instant,
 }
 
 /// Describes the cluster as this node sees it.
-pub(super) fn show(context: &AdminContext) -> Result<Value, Failure> {
+pub(super) fn show(context: ClusterContext<'_>) -> Result<Value, Failure> {
     let (replicas, own) = lags(context);
-    Ok(cluster(context)?.call(move |node, now| {
+    Ok(context.cluster.call(move |node, now| {
         let mut lags = replicas;
         lags.extend(own.map(|lag| (node.id(), lag)));
         status::describe(node, &lags, now)
@@ -48,9 +48,9 @@ pub(super) fn show(context: &AdminContext) -> Result<Value, Failure> {
 
 /// How many milliseconds the replicas of this node are behind. If it is a replica itself, also how
 /// many this node is behind.
-fn lags(context: &AdminContext) -> (BTreeMap<NodeId, u64>, Option<u64>) {
-    let Some(replication) = &context.node.replication else { return Default::default() };
-    let (mut replicas, at) = (BTreeMap::new(), context.node.began.elapsed());
+fn lags(context: ClusterContext<'_>) -> (BTreeMap<NodeId, u64>, Option<u64>) {
+    let ClusterContext { replication, began, .. } = context;
+    let (mut replicas, at) = (BTreeMap::new(), began.elapsed());
     for link in replication.entries() {
         let LinkInfo::Sender { node, counters, .. } = link else { continue };
         // Each shard has a link. The slowest one counts.
@@ -64,16 +64,16 @@ fn lags(context: &AdminContext) -> (BTreeMap<NodeId, u64>, Option<u64>) {
 }
 
 /// Describes which node serves a key.
-pub(super) fn explain(context: &AdminContext, key: &str) -> Result<Value, Failure> {
+pub(super) fn explain(context: ClusterContext<'_>, key: &str) -> Result<Value, Failure> {
     let slot = KeyHash::of(key.as_bytes()).slot().0;
-    let mut result = cluster(context)?.call(move |node, now| status::explain(node, slot, now))?;
+    let mut result = context.cluster.call(move |node, now| status::explain(node, slot, now))?;
     result["key"] = key.into();
     Ok(result)
 }
 
 /// Changes a setting of the whole cluster, and waits until the change is committed.
-pub(super) fn set(context: &AdminContext, name: &str, value: &str) -> Result<Value, Failure> {
-    let topology = change(cluster(context)?, |wanted, _| {
+pub(super) fn set(context: ClusterContext<'_>, name: &str, value: &str) -> Result<Value, Failure> {
+    let topology = change(context.cluster, |wanted, _| {
         settings::set(&mut wanted.settings, name, value).map_err(Failure)?;
         settings::check(&wanted.settings).map_err(Failure)
     })?;
@@ -121,8 +121,8 @@ fn change(
 }
 
 /// Makes this node the only voter, after a majority of voters was lost for good.
-pub(super) fn recover(context: &AdminContext) -> Result<Value, Failure> {
-    let cluster = cluster(context)?;
+pub(super) fn recover(context: ClusterContext<'_>) -> Result<Value, Failure> {
+    let cluster = context.cluster;
     let epoch =
         |cluster: &Cluster| cluster.call(|node, _| node.topology().map(|topology| topology.epoch));
     let before = epoch(cluster)?;

@@ -12,8 +12,7 @@ use ringcache_engine::{Slot, SlotCursor};
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey, ListingEnd};
 use ringcache_monitor::key_text::unescape;
 
-use super::members::MemberConnection;
-use super::{AdminContext, Failure, ProgressSink};
+use super::{Failure, KeyContext, ProgressSink};
 use crate::cluster::routes::{Destination, Routes};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
 use crate::tasks::ShardContext;
@@ -23,13 +22,13 @@ use crate::tasks::ShardContext;
 ///
 /// Errors: a part of the cluster cannot be listed; the operator has disconnected.
 pub(super) fn list(
-    context: &AdminContext,
+    context: KeyContext<'_>,
     sink: &mut ProgressSink<'_>,
     prefix: &str,
     limit: u64,
     asks_others: bool,
 ) -> Result<ListingEnd, Failure> {
-    let routes = context.node.cluster.as_ref().map(|cluster| cluster.routes());
+    let routes = context.cluster.map(|cluster| cluster.routes());
     let filter = Arc::new(Filter { prefix: unescape(prefix), routes: routes.clone() });
     let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
     if routes.as_ref().is_none_or(|routes| !routes.served.is_empty()) {
@@ -49,8 +48,8 @@ pub(super) fn list(
 }
 
 /// Whether each slot had a node in `before`, and still has the same one.
-fn is_stable(context: &AdminContext, before: &Routes) -> bool {
-    let Some(cluster) = &context.node.cluster else { return true };
+fn is_stable(context: KeyContext<'_>, before: &Routes) -> bool {
+    let Some(cluster) = context.cluster else { return true };
     let after = cluster.routes();
     (0..SLOTS as u16).map(Slot).all(|slot| {
         matches!(before.destination(slot), Destination::Here | Destination::Node(_))
@@ -82,7 +81,7 @@ impl Filter {
 }
 
 struct Listing<'a, 's> {
-    context: &'a AdminContext,
+    context: KeyContext<'a>,
     sink: &'a mut ProgressSink<'s>,
     limit: u64,
     end: ListingEnd,
@@ -113,7 +112,7 @@ impl Listing<'_, '_> {
         // One more than fits, to learn whether there are more.
         let limit = (self.limit - self.end.listed).saturating_add(1);
         let request = AdminRequest::Keys { prefix: prefix.to_owned(), limit };
-        let mut connection = MemberConnection::open(self.context, address, MEMBER_SILENCE_MAX)?;
+        let mut connection = self.context.members.connect(address, MEMBER_SILENCE_MAX)?;
         let pass_on = |reply| match reply {
             AdminReply::Keys { keys } => self.send(keys),
             _ => Ok(()),

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ringcache_engine::{
-    Cut, HashRange, HashSeed, KeyHash, KeyTrace, ShardId, ShardStats, SlotCursor, SlotDigests,
+    Cut, HashRange, HashSeed, KeyHash, KeyTrace, Now, ShardId, ShardStats, SlotCursor, SlotDigests,
     SlotSet, Version,
 };
 use ringcache_replication::limits::VERIFY_LIST_RECORDS_MAX;
@@ -22,11 +23,41 @@ impl From<Stopped> for VerifyError {
     }
 }
 
+/// What the commands about replication may read of a node.
+pub trait NodeView: Send + Sync {
+    /// The counters of each shard.
+    fn shard_stats(&self) -> Vec<ShardStats>;
+    /// The present time.
+    fn now(&self) -> Now;
+    /// The present time as replication counts it.
+    fn uptime(&self) -> Duration;
+    /// Whether links use TLS.
+    fn encrypts_links(&self) -> bool;
+}
+
+impl NodeView for Node {
+    fn shard_stats(&self) -> Vec<ShardStats> {
+        (0..self.config.workers).map(|id| self.engine.stats(ShardId(id))).collect()
+    }
+
+    fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    fn uptime(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    fn encrypts_links(&self) -> bool {
+        self.config.replication.tls.is_some()
+    }
+}
+
 /// The local node in a comparison.
 #[derive(Clone)]
 pub struct LocalNode {
-    /// The state that all workers share.
-    pub node: Arc<Node>,
+    /// Its counters and clocks.
+    pub node: Arc<dyn NodeView>,
     /// The replication state.
     pub replication: Arc<Replication>,
     /// Sends tasks to the workers.
@@ -43,9 +74,7 @@ impl Side for LocalNode {
     fn position(&mut self) -> Result<NodePosition, VerifyError> {
         let node_positions =
             self.tasks.run_on_all(|context| (context.shard.latest(), context.shard.flushed()))?;
-        let stats: Vec<_> =
-            (0..self.tasks.workers()).map(|id| self.node.engine.stats(ShardId(id))).collect();
-        let now = self.node.clock.now();
+        let (stats, now) = (self.node.shard_stats(), self.node.now());
         Ok(NodePosition {
             node: self.replication.node,
             role: self.replication.role(),

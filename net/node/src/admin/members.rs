@@ -4,8 +4,7 @@
 //! cluster on one machine that has no secret, and with `--admin-socket off`. Their connections do
 //! not count towards the limit for operators.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::sync::Arc;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use ringcache_uring::sys;
 use serde_json::Value;
 
 use super::{AdminContext, Failure, NICE, Origin, refuse, serve};
+use crate::cluster::peers::Dial;
 use crate::limits::ADMIN_IDLE_SECONDS;
 use crate::peer::PeerStream;
 
@@ -23,25 +23,27 @@ pub const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
 /// Longest line of a reply.
 const REPLY_BYTES_MAX: u64 = 4 << 20;
 
-/// Connects to the replication port of another node, for a [`MemberConnection`].
-pub type DialMember = Arc<dyn Fn(&str) -> io::Result<PeerStream> + Send + Sync>;
+/// Connects to the other nodes. It is empty if this node does not replicate.
+#[derive(Clone, Default)]
+pub struct MemberDialler(pub Option<Dial>);
+
+impl MemberDialler {
+    /// Connects to the node with this address in the topology. It may then be silent for `timeout`
+    /// during a request.
+    ///
+    /// Errors: this node does not replicate; the other one cannot be reached.
+    pub fn connect(&self, address: &str, timeout: Duration) -> Result<MemberConnection, Failure> {
+        let dial = self.0.as_ref().ok_or_else(|| failure("this node knows no others"))?;
+        let stream = dial(address).map_err(failure)?;
+        stream.set_timeout(Some(timeout)).map_err(failure)?;
+        Ok(MemberConnection(BufReader::new(stream)))
+    }
+}
 
 /// A blocking connection to another node of the cluster. Drop it after an error.
 pub struct MemberConnection(BufReader<PeerStream>);
 
 impl MemberConnection {
-    /// Connects to the node with this address in the topology. It may then be silent for `timeout`
-    /// during a request.
-    ///
-    /// Errors: this node does not replicate; the other one cannot be reached.
-    pub fn open(context: &AdminContext, address: &str, timeout: Duration) -> Result<Self, Failure> {
-        let dial =
-            context.dial_member.as_ref().ok_or_else(|| failure("this node knows no others"))?;
-        let stream = dial(address).map_err(failure)?;
-        stream.set_timeout(Some(timeout)).map_err(failure)?;
-        Ok(Self(BufReader::new(stream)))
-    }
-
     /// Sends a request and waits for its result. Progress reports are skipped.
     ///
     /// Errors: the connection breaks or times out; the other node refuses the request.

@@ -1,12 +1,11 @@
 //! `ringctl explain-miss`: what the node that serves a key knows about it.
 
-use ringcache_engine::KeyHash;
 use ringcache_engine::limits::KEY_BYTES_MAX;
+use ringcache_engine::{KeyHash, Seconds};
 use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation};
 use ringcache_monitor::key_text::{escape, unescape};
 
-use super::members::MemberConnection;
-use super::{AdminContext, Failure};
+use super::{Failure, KeyContext};
 use crate::cluster::routes::Destination;
 use crate::limits::MEMBER_SILENCE_MAX;
 
@@ -14,16 +13,17 @@ use crate::limits::MEMBER_SILENCE_MAX;
 ///
 /// Errors: the key is invalid; no node serves it; its node does not answer.
 pub(super) fn explain(
-    context: &AdminContext,
+    context: KeyContext<'_>,
+    started: Seconds,
     text: &str,
     asks_others: bool,
 ) -> Result<MissExplanation, Failure> {
-    let (node, key) = (&context.node, unescape(text));
+    let key = unescape(text);
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
         return Err(Failure(format!("a key has 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
     }
     let hash = KeyHash::of(&key);
-    let routes = node.cluster.as_ref().map(|cluster| cluster.routes());
+    let routes = context.cluster.map(|cluster| cluster.routes());
     match routes.as_ref().map(|routes| routes.destination(hash.slot())) {
         None | Some(Destination::Here) => {}
         Some(Destination::Node(owner)) if asks_others => {
@@ -35,19 +35,21 @@ pub(super) fn explain(
             return Err(Failure(why.to_owned()));
         }
     }
-    let (started, slot) = (node.started, routes.map(|_| hash.slot().0));
-    Ok(context.tasks.run_on(hash.shard(node.config.workers).0, move |worker| MissExplanation {
-        key: escape(&key),
-        state: KeyState::of(worker.shard.history(&key, worker.now), worker.now),
-        slot,
-        node: None,
-        uptime_seconds: worker.now.seconds.0.saturating_sub(started.0),
+    let slot = routes.map(|_| hash.slot().0);
+    Ok(context.tasks.run_on(hash.shard(context.tasks.workers()).0, move |worker| {
+        MissExplanation {
+            key: escape(&key),
+            state: KeyState::of(worker.shard.history(&key, worker.now), worker.now),
+            slot,
+            node: None,
+            uptime_seconds: worker.now.seconds.0.saturating_sub(started.0),
+        }
     })?)
 }
 
-fn ask(context: &AdminContext, address: &str, key: &str) -> Result<MissExplanation, Failure> {
+fn ask(context: KeyContext<'_>, address: &str, key: &str) -> Result<MissExplanation, Failure> {
     let request = AdminRequest::ExplainMiss { key: key.to_owned() };
-    let result = MemberConnection::open(context, address, MEMBER_SILENCE_MAX)?.ask(&request)?;
+    let result = context.members.connect(address, MEMBER_SILENCE_MAX)?.ask(&request)?;
     let theirs = MissExplanation::from_json(result).map_err(|error| Failure(error.to_string()))?;
     Ok(MissExplanation { node: Some(address.to_owned()), ..theirs })
 }

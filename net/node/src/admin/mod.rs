@@ -9,6 +9,7 @@
 //!
 //! [`ringcache_monitor::admin`] defines these messages.
 //!
+//! - `dispatch`: passes each request to its command, with the parts of the node that it needs.
 //! - `socket_path`: the default path of the socket.
 //! - `remote`: operators on other machines.
 //! - `members`: read-only requests between the nodes of a cluster.
@@ -23,6 +24,7 @@
 
 mod backup;
 mod cluster;
+mod dispatch;
 mod hot;
 mod keys;
 pub mod local_node;
@@ -43,14 +45,15 @@ use std::time::{Duration, Instant};
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ProgressLine};
 use ringcache_uring::sys;
-use serde_json::{Value, json};
 
+use crate::cluster::Cluster;
 use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
 };
 use crate::node::Node;
 use crate::tasks::{Stopped, TaskSender};
 use crate::threads;
+use members::MemberDialler;
 use operator::Operator;
 
 /// Nice value of the threads that serve operators, so that workers run first.
@@ -67,7 +70,7 @@ impl From<Stopped> for Failure {
     }
 }
 
-/// What commands need to access the node.
+/// The whole node. Only reports get all of this; other commands get the parts that they need.
 #[derive(Clone)]
 pub struct AdminContext {
     /// State that all workers share.
@@ -78,8 +81,16 @@ pub struct AdminContext {
     pub operator: Option<Arc<Operator>>,
     /// The data of the live page and of `ringctl top`.
     pub monitor: Arc<monitor::Monitor>,
-    /// Connects to other nodes, if the node replicates.
-    pub dial_member: Option<members::DialMember>,
+    /// Connects to other nodes.
+    pub members: MemberDialler,
+}
+
+/// What commands need that look for keys in this node and its cluster.
+#[derive(Clone, Copy)]
+struct KeyContext<'n> {
+    tasks: &'n TaskSender,
+    cluster: Option<&'n Cluster>,
+    members: &'n MemberDialler,
 }
 
 /// Where an operator is connected from.
@@ -159,7 +170,7 @@ fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> i
         }
         let reply = match AdminRequest::decode(&line) {
             Ok(request) => {
-                execute(request, origin, context, &mut ProgressSink::of(input.get_mut()))
+                dispatch::execute(request, origin, context, &mut ProgressSink::of(input.get_mut()))
             }
             Err(error) => Err(Failure(format!("not a request: {error}"))),
         };
@@ -212,104 +223,4 @@ impl<'a> ProgressSink<'a> {
     fn send(&mut self, reply: &AdminReply) -> Result<(), ReceiverGone> {
         say(self.stream, reply).map_err(|_| ReceiverGone)
     }
-}
-
-/// Why this node does not accept a request from `origin`, if it does not.
-fn refusal(request: &AdminRequest, origin: Origin, is_in_cluster: bool) -> Option<&'static str> {
-    use AdminRequest::{Backup, Demote, Promote, Replicate, Restore};
-    Some(match request {
-        _ if origin == Origin::Member && !request.is_read_only() => {
-            "other nodes may only send requests that change nothing"
-        }
-        Backup { .. } | Restore { .. } if origin == Origin::Elsewhere => {
-            "backups are files on the node's machine: run ringctl there to write or restore one"
-        }
-        Restore { .. } if is_in_cluster => {
-            "a node of a cluster cannot restore a backup: it would also store records that belong to other nodes"
-        }
-        Promote { .. } | Demote { .. } | Replicate { .. } if is_in_cluster => {
-            "the cluster decides the roles of its nodes: see `ringctl cluster status`"
-        }
-        _ => return None,
-    })
-}
-
-/// Executes a request and returns its result.
-fn execute(
-    request: AdminRequest,
-    origin: Origin,
-    context: &AdminContext,
-    sink: &mut ProgressSink<'_>,
-) -> Result<Value, Failure> {
-    if let Some(reason) = refusal(&request, origin, context.node.cluster.is_some()) {
-        return Err(Failure(reason.to_owned()));
-    }
-    if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
-        // Backups and restores are long and not urgent. All other commands must respond quickly,
-        // above all on an overloaded machine.
-        sys::work_when_idle();
-    }
-    match request {
-        AdminRequest::Status {} => Ok(status::report(context)),
-        AdminRequest::Promote { force, mode } => {
-            replicating(context)?.promote(force, mode.as_deref())
-        }
-        AdminRequest::Demote { of } => replicating(context)?.demote(of.as_deref()),
-        AdminRequest::Replicate { of } => replicating(context)?.replicate(&of),
-        AdminRequest::Verify { with } => replicating(context)?.verify(with.as_deref(), sink),
-        AdminRequest::Backup { path, slots, since, compress } => {
-            backup::take(context, sink, path, slots, since, compress)
-        }
-        AdminRequest::Restore { paths, salvage } => backup::restore(context, sink, &paths, salvage),
-        AdminRequest::Watch { millis } => watch(context, sink, millis),
-        AdminRequest::Hot { limit } => {
-            Ok(hot::report(&context.node.traffic, &context.tasks, limit)?.to_json())
-        }
-        AdminRequest::Report { seconds, hot } => {
-            Ok(monitor::report(context, seconds, hot).encode().into())
-        }
-        AdminRequest::Overview { charts } => Ok(monitor::overview(context, &charts).to_json()),
-        AdminRequest::Keys { prefix, limit } => {
-            Ok(json!(keys::list(context, sink, &prefix, limit, origin != Origin::Member)?))
-        }
-        AdminRequest::ExplainMiss { key } => {
-            Ok(miss::explain(context, &key, origin != Origin::Member)?.to_json())
-        }
-        AdminRequest::ClusterStatus {} => cluster::show(context),
-        AdminRequest::ClusterExplain { key } => cluster::explain(context, &key),
-        AdminRequest::ClusterSet { name, value } => cluster::set(context, &name, &value),
-        AdminRequest::ClusterDrain { node, cancel, options } => {
-            cluster::drain(context, sink, node.as_deref(), cancel, options)
-        }
-        AdminRequest::ClusterMove { slots, node, options } => {
-            cluster::move_slots(context, sink, &slots, &node, options)
-        }
-        AdminRequest::ClusterUnpin { slots } => cluster::unpin(context, &slots),
-        AdminRequest::ClusterCancel {} => cluster::cancel(context),
-        AdminRequest::ClusterHot {} => cluster::hot(context),
-        AdminRequest::ClusterRecover {} => cluster::recover(context),
-    }
-}
-
-fn replicating(context: &AdminContext) -> Result<&Operator, Failure> {
-    context.operator.as_deref().ok_or_else(|| {
-        Failure(
-            "not a replicating node: it was started without --replication-port and --replica-of"
-                .to_owned(),
-        )
-    })
-}
-
-/// Sends the status every `millis` milliseconds until the operator disconnects or the node stops.
-fn watch(
-    context: &AdminContext,
-    sink: &mut ProgressSink<'_>,
-    millis: u64,
-) -> Result<Value, Failure> {
-    let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
-    while !context.node.stopping.load(Ordering::Relaxed) {
-        sink.send(&AdminReply::Status { status: status::report(context) })?;
-        thread::sleep(pause);
-    }
-    Ok(json!({ "stopping": true }))
 }

@@ -188,8 +188,7 @@ fn fetch(
     kept: &mut Option<MemberConnection>,
     request: &AdminRequest,
 ) -> Result<MonitorReport, String> {
-    let opened =
-        kept.take().map_or_else(|| MemberConnection::open(context, address, REPORT_TIMEOUT), Ok);
+    let opened = kept.take().map_or_else(|| context.members.connect(address, REPORT_TIMEOUT), Ok);
     let mut connection = opened.map_err(|failure| failure.0)?;
     let result = connection.ask(request).map_err(|failure| failure.0)?;
     *kept = Some(connection);

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
-use ringcache_engine::{RecordDigest, ShardId, Version};
+use ringcache_engine::{RecordDigest, Version};
 use ringcache_monitor::admin::ProgressLine;
 use ringcache_replication::counters::{SenderCounters, Totals};
 use ringcache_replication::guarantee::{AckMode, Guarantee};
@@ -125,7 +125,7 @@ impl Operator {
     pub fn status(&self) -> Value {
         let replication = &*self.here.replication;
         let histories = replication.histories().clone();
-        let at = self.here.node.began.elapsed();
+        let at = self.here.node.uptime();
         let links: Vec<Value> =
             replication.entries().iter().map(|entry| describe(entry, at)).collect();
         let state = self.state();
@@ -142,7 +142,7 @@ impl Operator {
             "port": self.port,
             "mode": replication.guarantee().ack_mode.to_string(),
             "follows": replication.sources.all().iter().map(describe_source).collect::<Vec<_>>(),
-            "tls": self.here.node.config.replication.tls.is_some(),
+            "tls": self.here.node.encrypts_links(),
             "history": histories.current.to_string(),
             "followed_history": followed,
             "former_history": histories.former.map(|former| former.history.to_string()),
@@ -286,7 +286,7 @@ fn describe_source(source: &Source) -> Value {
 
 /// The number of records of a node, and their size in bytes.
 fn held(here: &LocalNode) -> (u64, u64) {
-    let shards = (0..here.tasks.workers()).map(|id| here.node.engine.stats(ShardId(id)));
+    let shards = here.node.shard_stats().into_iter();
     shards.fold((0, 0), |(records, bytes), shard| (records + shard.items, bytes + shard.bytes))
 }
 

@@ -31,7 +31,7 @@ mod member;
 pub mod moves;
 mod node_list;
 mod own_address;
-mod peers;
+pub mod peers;
 mod roles;
 pub mod routes;
 pub mod settings;

@@ -43,6 +43,7 @@ use ringcache_uring::wakers::Wakers;
 
 use crate::admin::AdminContext;
 use crate::admin::local_node::LocalNode;
+use crate::admin::members::MemberDialler;
 use crate::admin::monitor::{self, Monitor};
 use crate::admin::operator::Operator;
 use crate::auth::Auth;
@@ -218,7 +219,7 @@ fn run(
         node: Arc::clone(node),
         tasks: tasks.clone(),
         operator: None,
-        dial_member: None,
+        members: MemberDialler::default(),
         monitor: Arc::new(Monitor::new(node)),
     };
     let mut neighbours = None;
@@ -228,7 +229,7 @@ fn run(
         let dialler = opened.dialler(tasks.workers());
         admin.operator =
             Some(Arc::new(Operator::new(here, opened.port(), dialler.for_comparisons())));
-        admin.dial_member = Some(dialler.for_members());
+        admin.members = dialler.for_members();
         neighbours = Some(dialler.for_comparisons());
         opened.start(&admin, requests.clone())?;
     }

@@ -8,27 +8,33 @@ use ringcache_cluster::RequestRate;
 use ringcache_monitor::admin::{AdminRequest, HotEntry, HotRanking, HotReport};
 use serde_json::{Value, json};
 
-use super::{cluster, snapshot};
-use crate::admin::members::MemberConnection;
-use crate::admin::{AdminContext, Failure, hot};
-use crate::cluster::status;
+use super::snapshot;
+use crate::admin::{Failure, KeyContext, hot};
+use crate::cluster::{Cluster, status};
+use crate::traffic::Traffic;
 
 /// Length of each list.
 const LIMIT: usize = 10;
 const REPLY_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Asks all primaries at the same time. Those that do not answer are named in the result.
-pub fn hot(context: &AdminContext) -> Result<Value, Failure> {
-    let cluster = cluster(context)?;
+pub(in crate::admin) fn hot(
+    cluster: &Cluster,
+    context: KeyContext<'_>,
+    traffic: &Traffic,
+) -> Result<Value, Failure> {
     let (topology, _) = snapshot(cluster)?;
     let own = status::address(&topology, cluster.call(|node, _| node.id())?);
     let nodes =
         topology.groups.iter().filter_map(|group| status::address(&topology, group.primary));
+    let report_of = move |node| match Some(node) == own {
+        true => Ok(hot::report(traffic, context.tasks, LIMIT)?),
+        false => ask(context, node),
+    };
     let (mut reports, mut errors) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
-        let start = |node| {
-            (node, thread::Builder::new().spawn_scoped(scope, move || ask(context, node, own)))
-        };
+        let start =
+            |node| (node, thread::Builder::new().spawn_scoped(scope, move || report_of(node)));
         for (node, asking) in nodes.map(start).collect::<Vec<_>>() {
             let asking = asking.map_err(|error| Failure(error.to_string()));
             match asking.and_then(|asking| asking.join().expect("a request does not panic")) {
@@ -44,11 +50,8 @@ pub fn hot(context: &AdminContext) -> Result<Value, Failure> {
     }))
 }
 
-fn ask(context: &AdminContext, node: &str, own: Option<&str>) -> Result<HotReport, Failure> {
-    if Some(node) == own {
-        return Ok(hot::report(&context.node.traffic, &context.tasks, LIMIT)?);
-    }
-    let mut connection = MemberConnection::open(context, node, REPLY_TIME_MAX)?;
+fn ask(context: KeyContext<'_>, node: &str) -> Result<HotReport, Failure> {
+    let mut connection = context.members.connect(node, REPLY_TIME_MAX)?;
     let report = connection.ask(&AdminRequest::Hot { limit: LIMIT })?;
     HotReport::from_json(report).map_err(|error| Failure(error.to_string()))
 }

@@ -14,8 +14,8 @@ use ringcache_monitor::admin::{MoveOptions, ProgressLine};
 use serde_json::Value;
 
 use super::move_plan::{MovePlan, bytes_of};
-use super::{change, cluster, show, snapshot};
-use crate::admin::{AdminContext, Failure, ProgressSink};
+use super::{ClusterContext, change, show, snapshot};
+use crate::admin::{Failure, ProgressSink};
 use crate::cluster::{Cluster, settings};
 
 /// How long a command waits for slots that do not move: a failed hand-over and its first retry.
@@ -35,13 +35,13 @@ impl From<PlacementError> for Failure {
 
 /// Moves slots to the group of a node, and waits until it has them.
 pub fn move_slots(
-    context: &AdminContext,
+    context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
     slots: &[(u16, u16)],
     node: &str,
     options: MoveOptions,
 ) -> Result<Value, Failure> {
-    let (cluster, ranges) = (cluster(context)?, ranges(slots)?);
+    let (cluster, ranges) = (context.cluster, ranges(slots)?);
     let node = find_node(&snapshot(cluster)?.0, node)?;
     let commands: Vec<_> =
         ranges.iter().map(|range| PlacementCommand::Move(*range, node)).collect();
@@ -66,13 +66,13 @@ pub fn move_slots(
 /// Moves the roles and slots of a node to others, and waits until it has none. With `cancel`, the
 /// node gets its share again.
 pub fn drain(
-    context: &AdminContext,
+    context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
     node: Option<&str>,
     cancel: bool,
     options: MoveOptions,
 ) -> Result<Value, Failure> {
-    let cluster = cluster(context)?;
+    let cluster = context.cluster;
     let node = match node {
         Some(name) => find_node(&snapshot(cluster)?.0, name)?,
         None => cluster.call(|node, _| node.id())?,
@@ -112,15 +112,15 @@ fn left_on(node: NodeId, was_up: bool, topology: &Topology) -> Result<Remaining,
 }
 
 /// Lets the leader move these slots again.
-pub fn unpin(context: &AdminContext, slots: &[(u16, u16)]) -> Result<Value, Failure> {
+pub fn unpin(context: ClusterContext<'_>, slots: &[(u16, u16)]) -> Result<Value, Failure> {
     let commands: Vec<_> = ranges(slots)?.into_iter().map(PlacementCommand::Unpin).collect();
-    change(cluster(context)?, |wanted, seen| apply(&commands, None, wanted, seen))?;
+    change(context.cluster, |wanted, seen| apply(&commands, None, wanted, seen))?;
     show(context)
 }
 
 /// Stops all moves.
-pub fn cancel(context: &AdminContext) -> Result<Value, Failure> {
-    change(cluster(context)?, |wanted, seen| Ok(PlacementCommand::Cancel.apply(wanted, seen)?))?;
+pub fn cancel(context: ClusterContext<'_>) -> Result<Value, Failure> {
+    change(context.cluster, |wanted, seen| Ok(PlacementCommand::Cancel.apply(wanted, seen)?))?;
     show(context)
 }
 

@@ -8,7 +8,7 @@ use ringcache_replication::state::Replication;
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
-use crate::admin::members::DialMember;
+use crate::admin::members::MemberDialler;
 use crate::admin::operator::DialForVerify;
 use crate::limits::VERIFY_SILENCE;
 use crate::peer::PeerStream;
@@ -54,10 +54,12 @@ impl Dialler {
         }
     }
 
-    /// Returns the function that connects to other nodes for read-only requests.
-    pub fn for_members(&self) -> DialMember {
+    /// Returns the dialler for read-only requests.
+    pub fn for_members(&self) -> MemberDialler {
         let dialler = self.clone();
-        Arc::new(move |address| Ok(dialler.dial(address, 0, Purpose::Monitoring)?.0))
+        let dial =
+            Arc::new(move |address: &str| Ok(dialler.dial(address, 0, Purpose::Monitoring)?.0));
+        MemberDialler(Some(dial))
     }
 
     /// Returns the function that connects to other nodes to compare them with this one.

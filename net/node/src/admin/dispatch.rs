@@ -1,0 +1,151 @@
+//! Passes each request to its command, with the parts of the node that this command needs.
+
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use ringcache_monitor::admin::{AdminReply, AdminRequest};
+use ringcache_uring::sys;
+use serde_json::{Value, json};
+
+use super::cluster::{self, ClusterContext};
+use super::operator::Operator;
+use super::{
+    AdminContext, Failure, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, monitor,
+    status,
+};
+use crate::backup::take::BackupSource;
+use crate::limits::ADMIN_PROGRESS_MILLIS;
+
+/// Why this node does not accept a request from `origin`, if it does not.
+fn refusal(request: &AdminRequest, origin: Origin, is_in_cluster: bool) -> Option<&'static str> {
+    use AdminRequest::{Backup, Demote, Promote, Replicate, Restore};
+    Some(match request {
+        _ if origin == Origin::Member && !request.is_read_only() => {
+            "other nodes may only send requests that change nothing"
+        }
+        Backup { .. } | Restore { .. } if origin == Origin::Elsewhere => {
+            "backups are files on the node's machine: run ringctl there to write or restore one"
+        }
+        Restore { .. } if is_in_cluster => {
+            "a node of a cluster cannot restore a backup: it would also store records that belong to other nodes"
+        }
+        Promote { .. } | Demote { .. } | Replicate { .. } if is_in_cluster => {
+            "the cluster decides the roles of its nodes: see `ringctl cluster status`"
+        }
+        _ => return None,
+    })
+}
+
+/// Executes a request and returns its result.
+pub(super) fn execute(
+    request: AdminRequest,
+    origin: Origin,
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+) -> Result<Value, Failure> {
+    if let Some(reason) = refusal(&request, origin, context.node.cluster.is_some()) {
+        return Err(Failure(reason.to_owned()));
+    }
+    if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
+        // Backups and restores are long and not urgent. All other commands must respond quickly,
+        // above all on an overloaded machine.
+        sys::work_when_idle();
+    }
+    let (node, asks_others) = (&context.node, origin != Origin::Member);
+    match request {
+        AdminRequest::Status {} => Ok(status::report(context)),
+        AdminRequest::Promote { force, mode } => {
+            context.operator()?.promote(force, mode.as_deref())
+        }
+        AdminRequest::Demote { of } => context.operator()?.demote(of.as_deref()),
+        AdminRequest::Replicate { of } => context.operator()?.replicate(&of),
+        AdminRequest::Verify { with } => context.operator()?.verify(with.as_deref(), sink),
+        AdminRequest::Backup { path, slots, since, compress } => {
+            backup::take(&context.backup_source(), sink, path, slots, since, compress)
+        }
+        AdminRequest::Restore { paths, salvage } => {
+            backup::restore(&context.tasks, sink, &paths, salvage)
+        }
+        AdminRequest::Watch { millis } => watch(context, sink, millis),
+        AdminRequest::Hot { limit } => {
+            Ok(hot::report(&node.traffic, &context.tasks, limit)?.to_json())
+        }
+        AdminRequest::Report { seconds, hot } => {
+            Ok(monitor::report(context, seconds, hot).encode().into())
+        }
+        AdminRequest::Overview { charts } => Ok(monitor::overview(context, &charts).to_json()),
+        AdminRequest::Keys { prefix, limit } => {
+            Ok(json!(keys::list(context.keys(), sink, &prefix, limit, asks_others)?))
+        }
+        AdminRequest::ExplainMiss { key } => {
+            Ok(miss::explain(context.keys(), node.started, &key, asks_others)?.to_json())
+        }
+        AdminRequest::ClusterStatus {} => cluster::show(context.cluster()?),
+        AdminRequest::ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
+        AdminRequest::ClusterSet { name, value } => cluster::set(context.cluster()?, &name, &value),
+        AdminRequest::ClusterDrain { node, cancel, options } => {
+            cluster::drain(context.cluster()?, sink, node.as_deref(), cancel, options)
+        }
+        AdminRequest::ClusterMove { slots, node, options } => {
+            cluster::move_slots(context.cluster()?, sink, &slots, &node, options)
+        }
+        AdminRequest::ClusterUnpin { slots } => cluster::unpin(context.cluster()?, &slots),
+        AdminRequest::ClusterCancel {} => cluster::cancel(context.cluster()?),
+        AdminRequest::ClusterHot {} => {
+            cluster::hot(context.cluster()?.cluster, context.keys(), &node.traffic)
+        }
+        AdminRequest::ClusterRecover {} => cluster::recover(context.cluster()?),
+    }
+}
+
+impl AdminContext {
+    fn operator(&self) -> Result<&Operator, Failure> {
+        let why =
+            "not a replicating node: it was started without --replication-port and --replica-of";
+        self.operator.as_deref().ok_or_else(|| Failure(why.to_owned()))
+    }
+
+    fn cluster(&self) -> Result<ClusterContext<'_>, Failure> {
+        let (Some(cluster), Some(replication)) = (&self.node.cluster, &self.node.replication)
+        else {
+            let why = "this node belongs to no cluster: it was started without --cluster";
+            return Err(Failure(why.to_owned()));
+        };
+        Ok(ClusterContext { cluster, replication, began: self.node.began })
+    }
+
+    fn keys(&self) -> KeyContext<'_> {
+        KeyContext {
+            tasks: &self.tasks,
+            cluster: self.node.cluster.as_deref(),
+            members: &self.members,
+        }
+    }
+
+    fn backup_source(&self) -> BackupSource<'_> {
+        let node = &self.node;
+        BackupSource {
+            engine: &node.engine,
+            tasks: &self.tasks,
+            backups: &node.backups,
+            clock: &node.clock,
+            logs_changes: node.config.logs_changes(),
+            replicates: node.replication.is_some(),
+        }
+    }
+}
+
+/// Sends the status every `millis` milliseconds until the operator disconnects or the node stops.
+fn watch(
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+    millis: u64,
+) -> Result<Value, Failure> {
+    let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
+    while !context.node.stopping.load(Ordering::Relaxed) {
+        sink.send(&AdminReply::Status { status: status::report(context) })?;
+        thread::sleep(pause);
+    }
+    Ok(json!({ "stopping": true }))
+}
