@@ -10,6 +10,7 @@
 //!   etcd, can take its place: see [`StoreRequest`].
 //! - [`plan`] computes the next record from the current one and from the reports of the nodes.
 //! - [`ClusterNode`] uses all of them and decides whether its node may answer for a slot.
+//! - [`status`], [`settings`] and [`move_plan`] present all this to operators.
 //!
 //! `docs/cluster.md` explains the protocol. Comments refer to its sections.
 #![forbid(unsafe_code)]
@@ -19,12 +20,15 @@ mod encoding;
 mod heartbeat;
 mod ids;
 mod lease;
+pub mod move_plan;
 mod node;
 mod observations;
 mod ownership;
 mod plan;
 mod random;
 mod register;
+pub mod settings;
+pub mod status;
 mod store;
 pub mod timing;
 mod topology;

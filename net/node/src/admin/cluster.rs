@@ -1,20 +1,21 @@
 //! The commands of `ringctl cluster`.
 
 mod hot;
-mod move_plan;
 mod placement;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use ringcache_cluster::{NodeId, Observations, SettingsRequest, Topology, timing};
+use ringcache_cluster::{
+    NodeId, Observations, SettingsRequest, Topology, settings, status, timing,
+};
 use ringcache_engine::KeyHash;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::{LinkInfo, Replication};
 use serde_json::{Value, json};
 
 use super::Failure;
-use crate::cluster::{Cluster, ClusterStopped, settings, status};
+use crate::cluster::{Cluster, ClusterStopped};
 pub(super) use hot::hot;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
 

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringcache_cluster::{ClusterId, ClusterNode, Effect, StoreRequest, Time, Topology, VoterWrite};
+use ringcache_cluster::{
+    ClusterId, ClusterNode, Effect, StoreRequest, Time, Topology, VoterWrite, status,
+};
 use ringcache_uring::sys;
 
 use super::latest::Latest;
@@ -12,7 +14,7 @@ use super::node_list::{self, IpAddresses};
 use super::peers::Peers;
 use super::roles::{Assignment, NumberedAssignment};
 use super::routes::Routes;
-use super::{Cluster, ClusterError, Event, status};
+use super::{Cluster, ClusterError, Event};
 use crate::channel::{Receiver, RecvTimeoutError};
 use crate::tasks::TaskSender;
 use ringcache_replication::guarantee::{AckMode, Guarantee};

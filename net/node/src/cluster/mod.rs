@@ -18,7 +18,6 @@
 //! - `load`: measures how busy the node and its slots are.
 //! - `routes`: which node serves which slot, for workers.
 //! - `node_list`: the list of nodes for clients.
-//! - `settings`, `status`: what operators can change and see.
 //! - `latest`: passes the newest value to another thread.
 //!
 //! No worker waits for any of these threads.
@@ -34,8 +33,6 @@ mod own_address;
 pub mod peers;
 mod roles;
 pub mod routes;
-pub mod settings;
-pub mod status;
 mod voter_disk;
 
 use std::io;

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ringcache_cluster::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
-use ringcache_cluster::{Address, Settings, host};
+use ringcache_cluster::{Address, Settings, host, settings};
 use ringcache_replication::history::OnNewHistory;
 
 use super::flags::Flags;
 use super::replication::is_address;
 use super::{Config, ConfigError, Listen, failure, usage};
-use crate::cluster::{ClusterOptions, EtcdCredentials, EtcdOptions, settings};
+use crate::cluster::{ClusterOptions, EtcdCredentials, EtcdOptions};
 
 /// Parent of the default `--cluster-dir`.
 const STATE_DIRECTORY: &str = "/var/lib/ringcache";

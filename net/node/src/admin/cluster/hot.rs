@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::thread;
 use std::time::Duration;
 
-use ringcache_cluster::RequestRate;
+use ringcache_cluster::{RequestRate, status};
 use ringcache_monitor::admin::{AdminRequest, HotEntry, HotRanking, HotReport};
 use serde_json::{Value, json};
 
 use super::snapshot;
 use crate::admin::{Failure, KeyContext, hot};
-use crate::cluster::{Cluster, status};
+use crate::cluster::Cluster;
 use crate::traffic::Traffic;
 
 /// Length of each list.

@@ -6,17 +6,17 @@
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::SLOTS;
+use ringcache_cluster::move_plan::{MovePlan, bytes_of};
 use ringcache_cluster::{
     GroupId, Member, NodeId, Observations, PlacementCommand, PlacementError, SlotRange, Topology,
-    Transfer, host,
+    Transfer, host, settings,
 };
 use ringcache_monitor::admin::{MoveOptions, ProgressLine};
 use serde_json::Value;
 
-use super::move_plan::{MovePlan, bytes_of};
 use super::{ClusterContext, change, show, snapshot};
 use crate::admin::{Failure, ProgressSink};
-use crate::cluster::{Cluster, settings};
+use crate::cluster::Cluster;
 
 /// How long a command waits for slots that do not move: a failed hand-over and its first retry.
 const MOVE_PAUSE_MAX: Duration = Duration::from_secs(90);

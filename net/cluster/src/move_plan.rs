@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use ringcache_cluster::{
-    GroupId, MoveReason, NodeLoad, Observations, SlotRange, Topology, Transfer, forecast,
-};
 use serde_json::{Value, json};
 
-use crate::cluster::status;
+use crate::status;
+use crate::{GroupId, MoveReason, NodeLoad, Observations, SlotRange, Topology, Transfer, forecast};
 
 /// Megabytes per second that are assumed without `move-rate`: a network of 1 Gbit/s.
 const ASSUMED_RATE: u64 = 100;
@@ -16,7 +14,7 @@ const ASSUMED_RATE: u64 = 100;
 const FULL_PERCENT: u64 = 85;
 
 /// The hand-overs that a topology will cause.
-pub(super) struct MovePlan<'a> {
+pub struct MovePlan<'a> {
     topology: &'a Topology,
     seen: &'a Observations,
     moves: Vec<PlannedMove>,
@@ -33,6 +31,7 @@ struct PlannedMove {
 }
 
 impl<'a> MovePlan<'a> {
+    /// Predicts them, assuming that no node fails or joins.
     pub fn of(topology: &'a Topology, seen: &'a Observations) -> Self {
         let mut plan = Self { topology, seen, moves: vec![], roles: vec![] };
         for transfer in forecast(topology, seen) {
@@ -106,12 +105,7 @@ impl<'a> MovePlan<'a> {
 }
 
 /// The estimated size of the records in `slots` slots of a group.
-pub(super) fn bytes_of(
-    topology: &Topology,
-    seen: &Observations,
-    group: GroupId,
-    slots: u16,
-) -> u64 {
+pub fn bytes_of(topology: &Topology, seen: &Observations, group: GroupId, slots: u16) -> u64 {
     let all =
         topology.group(group).map_or(0, |group| seen.activity(group.primary).load.record_bytes);
     (all / u64::from(topology.slots.count(Some(group)).max(slots).max(1))) * u64::from(slots)

@@ -1,9 +1,10 @@
 //! The settings of a cluster as text: on the command line, in `ringctl cluster set` and in its
 //! status.
 
-use ringcache_cluster::limits::NODES_MAX;
-use ringcache_cluster::{Balancing, Settings, WithoutMajority};
 use serde_json::{Value, json};
+
+use crate::limits::NODES_MAX;
+use crate::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change, by the names of their flags.
 pub const NAMES: [&str; 6] =
@@ -84,7 +85,7 @@ pub fn describe(settings: &Settings) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use ringcache_cluster::Settings;
+    use crate::Settings;
 
     use super::{NAMES, check, describe, set};
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use ringcache_cluster::limits::NODES_MAX;
-use ringcache_cluster::{
+use serde_json::{Value, json};
+
+use crate::limits::NODES_MAX;
+use crate::settings;
+use crate::{
     ClusterNode, ControlPlane, Group, Handover, Member, MoveReason, NodeId, NodeLoad, SlotRange,
     Time, Topology, Transfer,
 };
-use serde_json::{Value, json};
-
-use super::settings;
 
 /// Describes the cluster, or what a node without one waits for. `lags` has the replication lag of
 /// the nodes for which it is known, in milliseconds.
@@ -51,7 +51,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
 }
 
 /// Why the cluster does not accept this node as a member, and what to do about it.
-pub(super) fn rejection(node: &ClusterNode) -> Option<String> {
+pub fn rejection(node: &ClusterNode) -> Option<String> {
     let topology = node.topology()?;
     (topology.nodes.len() >= NODES_MAX && topology.node(node.id()).is_none()).then(|| {
         format!(
