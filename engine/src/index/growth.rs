@@ -177,11 +177,9 @@ impl Index {
         let (older_number, older) = shared.older(table);
         let to = (from + homes).min(older.buckets).min(self.granted);
         for home in from..to {
-            (0..BUCKET_PLACES)
-                .filter_map(|place| older.bucket(home).location(place))
-                .for_each(&prefetch);
-        }
-        for home in from..to {
+            // The first bucket that this move does not read.
+            let ahead = older.bucket(home + PROBE_BUCKETS);
+            (0..BUCKET_PLACES).filter_map(|place| ahead.location(place)).for_each(&prefetch);
             if !self.move_home(shared, home, keeps_all, &read, &mut lost) {
                 return Growth::Blocked;
             }

@@ -35,11 +35,16 @@ impl Owner {
         }
         let arena = &shared.arena;
         let mut lost = Vec::new();
-        let expect = |location: Location| arena.prefetch(location.offset());
+        let prefetch = |location: Location| {
+            // The key often continues in the next cache line.
+            arena.prefetch(location.offset());
+            arena.prefetch(location.offset() + 63);
+        };
         let read = |location| RecordView::at(arena, location).hash();
         let keeps_all = !shared.options.evictions;
-        let growth =
-            self.index.grow(&part.index, homes, keeps_all, expect, read, |entry| lost.push(entry));
+        let growth = self
+            .index
+            .grow(&part.index, homes, keeps_all, prefetch, read, |entry| lost.push(entry));
         for entry in lost {
             if read(entry.location).tag() != entry.tag {
                 self.lose_unreadable(shared, &entry);
