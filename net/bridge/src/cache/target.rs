@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 
 use super::{CacheConfig, CacheConnection, MARKER_PREFIX, conditional, dumped_key, markers};
 use crate::change::{Action, BATCH_CHANGES_MAX, Change, Condition};
@@ -11,11 +12,16 @@ use crate::error::{Error, Result};
 use crate::pipeline::{Outcome, PipelineContext, Target};
 
 const REMEMBER_DELETES_SECONDS: u32 = 600;
+/// Large batches are divided among this number of connections, so that several workers parse them.
+const CONNECTIONS_MAX: usize = 4;
+const CHANGES_PER_CONNECTION: usize = BATCH_CHANGES_MAX / CONNECTIONS_MAX;
 
 pub(super) struct CacheTarget {
     pipeline: String,
     config: CacheConfig,
     connection: CacheConnection,
+    /// Further connections to the same server, once a large batch has needed them.
+    extra: Vec<CacheConnection>,
 }
 
 #[async_trait(?Send)]
@@ -44,7 +50,12 @@ impl Target for CacheTarget {
 impl CacheTarget {
     pub(super) async fn open(config: &CacheConfig, cx: &PipelineContext) -> Result<Self> {
         let connection = config.connect().await?;
-        Ok(Self { pipeline: cx.name.clone(), config: config.clone(), connection })
+        Ok(Self {
+            pipeline: cx.name.clone(),
+            config: config.clone(),
+            connection,
+            extra: Vec::new(),
+        })
     }
 
     async fn apply(&mut self, mut changes: Vec<&Change>, outcome: &mut Outcome) -> Result<()> {
@@ -58,13 +69,41 @@ impl CacheTarget {
             deleted.push(changes.swap_remove(at));
         }
         outcome.superseded += deleted.len() as u64;
-        conditional::apply(connection, changes.iter().copied(), outcome).await?;
+        self.apply_in_parallel(&changes, outcome).await?;
+        let connection = &mut self.connection;
         let overtaken = markers::find_deleted(connection, &changes).await?;
         deleted.extend(overtaken.into_iter().map(|at| changes[at]));
         // This includes the values that were withheld: an interrupted attempt may have stored them.
         let undo = |change: &Change| Change { action: Action::Delete, ..change.clone() };
         let deletes: Vec<_> = deleted.into_iter().map(undo).collect();
         conditional::apply(connection, &deletes, &mut Outcome::default()).await
+    }
+
+    async fn apply_in_parallel(
+        &mut self,
+        changes: &[&Change],
+        outcome: &mut Outcome,
+    ) -> Result<()> {
+        let parts =
+            changes.chunks(changes.len().div_ceil(CONNECTIONS_MAX).max(CHANGES_PER_CONNECTION));
+        while self.extra.len() + 1 < parts.len() {
+            self.extra.push(CacheConnection::open(&self.config, self.connection.address()).await?);
+        }
+        let connections = std::iter::once(&mut self.connection).chain(&mut self.extra);
+        let writes = connections.zip(parts).map(|(connection, part)| async move {
+            let mut outcome = Outcome::default();
+            conditional::apply(connection, part.iter().copied(), &mut outcome)
+                .await
+                .map(|()| outcome)
+        });
+        // Also awaits all of them after a failure, so that no command is in flight during a retry.
+        for part in join_all(writes).await {
+            let Outcome { rejected, superseded, conflicts } = part?;
+            outcome.rejected.extend(rejected);
+            outcome.superseded += superseded;
+            outcome.conflicts.extend(conflicts);
+        }
+        Ok(())
     }
 
     /// Cost: lists all keys of the cache.
