@@ -8,7 +8,7 @@ mod link_info;
 pub mod sources;
 pub mod watermarks;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub struct ReplicationOptions {
     /// Compress batches of records.
     pub compress: bool,
     /// `--link-via`: the address of the tunnel for links to a node, by the address of that node.
-    pub tunnels: BTreeMap<String, String>,
+    pub tunnels: HashMap<String, String>,
     /// What a replica does if its primary restarted empty.
     pub on_new_history: OnNewHistory,
     /// 0 to 63. It is part of each version that this node assigns.
@@ -75,7 +75,7 @@ impl Default for ReplicationOptions {
             timeout: Duration::from_millis(5000),
             window_bytes: 4 << 20,
             compress: false,
-            tunnels: BTreeMap::new(),
+            tunnels: HashMap::new(),
             on_new_history: OnNewHistory::default(),
             node_number: 0,
             is_in_cluster: false,

@@ -10,7 +10,7 @@
 //! somebody watches. With `--http` it otherwise does so every 3 seconds, so that it has the
 //! history of a node that fails. Workers use none of these locks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -57,8 +57,8 @@ struct MonitorState {
     reports: CollectedReports,
     watched_at: Option<Instant>,
     /// The addresses of all other nodes that are up.
-    others: BTreeSet<String>,
-    collectors: BTreeMap<String, Thread>,
+    others: HashSet<String>,
+    collectors: HashMap<String, Thread>,
 }
 
 impl MonitorState {
@@ -84,8 +84,8 @@ impl Monitor {
             recorder: NodeRecorder::new(readings::read_node(node), epoch.1.as_millis() as u64),
             reports: CollectedReports::default(),
             watched_at: None,
-            others: BTreeSet::new(),
-            collectors: BTreeMap::new(),
+            others: HashSet::new(),
+            collectors: HashMap::new(),
         };
         Self { name, epoch, state: Mutex::new(state), hot: Mutex::default() }
     }

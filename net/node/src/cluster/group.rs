@@ -3,7 +3,7 @@
 //!
 //! This has a separate thread, because it waits for workers. It looks every `POLL_INTERVAL`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
@@ -29,13 +29,13 @@ const CANDIDATE_LAG_MAX: Duration = Duration::from_millis(100);
 pub struct GroupKeeper {
     context: MoveContext,
     /// When each in-sync replica last had all recent writes.
-    followed_at: BTreeMap<NodeId, Time>,
+    followed_at: HashMap<NodeId, Time>,
     /// Replicas that writes already wait for, and what they must have to be in sync.
-    candidates: BTreeMap<NodeId, Vec<Version>>,
+    candidates: HashMap<NodeId, Vec<Version>>,
 }
 
 /// How far other nodes have followed this one: its replicas, and a primary that receives slots.
-pub(super) struct Followers(BTreeMap<(NodeId, u16), Follower>);
+pub(super) struct Followers(HashMap<(NodeId, u16), Follower>);
 
 struct Follower {
     position: Version,
@@ -68,7 +68,7 @@ impl Followers {
 
     /// The lowest round-trip time of all links to a node; zero if none is known.
     pub fn round_trip(&self, node: NodeId) -> Duration {
-        let links = self.0.range((node, 0)..=(node, u16::MAX));
+        let links = self.0.iter().filter(|((other, _), _)| *other == node);
         let lowest = links.map(|(_, follower)| follower.round_trip_us).min();
         Duration::from_micros(lowest.filter(|micros| *micros != u64::MAX).unwrap_or(0))
     }
@@ -85,7 +85,7 @@ impl Followers {
 impl GroupKeeper {
     /// Creates the state of a node that has no group yet.
     pub fn new(context: MoveContext) -> Self {
-        Self { context, followed_at: BTreeMap::new(), candidates: BTreeMap::new() }
+        Self { context, followed_at: HashMap::new(), candidates: HashMap::new() }
     }
 
     /// Runs until the node stops.
@@ -168,7 +168,7 @@ impl GroupKeeper {
     /// Changes for which replicas writes wait although they are not in sync. A new one must then
     /// get every earlier write.
     fn set_candidates(&mut self, replicas: BTreeSet<NodeId>) -> Result<(), ClusterStopped> {
-        if self.candidates.keys().eq(&replicas) {
+        if replicas == self.candidates.keys().copied().collect() {
             return Ok(());
         }
         self.candidates.retain(|replica, _| replicas.contains(replica));

@@ -1,6 +1,6 @@
 //! The cluster thread: runs a [`ClusterNode`] with the real clock and carries out its effects.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) struct Outboxes {
     pub writes: Arc<Latest<VoterWrite>>,
     pub requests: Arc<Latest<StoreRequest>>,
     pub assignments: Arc<Latest<NumberedAssignment>>,
-    pub host_names: Arc<Latest<BTreeSet<String>>>,
+    pub host_names: Arc<Latest<HashSet<String>>>,
 }
 
 /// The state of the cluster thread.

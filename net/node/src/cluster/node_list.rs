@@ -1,21 +1,21 @@
 //! The list of nodes for clients that divide the keys themselves: `config get cluster`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, ToSocketAddrs};
 
 use ringcache_cluster::{Address, Topology, host};
 
 /// The IP addresses of hosts whose names were looked up.
-pub type IpAddresses = BTreeMap<String, IpAddr>;
+pub type IpAddresses = HashMap<String, IpAddr>;
 
 /// The names of hosts that clients may connect to.
-pub fn host_names(topology: &Topology) -> BTreeSet<String> {
+pub fn host_names(topology: &Topology) -> HashSet<String> {
     let hosts = topology.nodes.iter().map(|node| bare_host(&node.address));
     hosts.filter(|host| host.parse::<IpAddr>().is_err()).map(str::to_owned).collect()
 }
 
 /// Looks up the addresses of hosts. May block for seconds.
-pub fn look_up(names: BTreeSet<String>) -> IpAddresses {
+pub fn look_up(names: HashSet<String>) -> IpAddresses {
     let address = |name: &str| (name, 0).to_socket_addrs().ok()?.next().map(|address| address.ip());
     names.into_iter().filter_map(|name| address(&name).map(|address| (name, address))).collect()
 }

@@ -1,6 +1,6 @@
 //! Flags for replication: roles, acknowledgement modes and links.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -195,7 +195,7 @@ fn tls_files(flags: &Flags) -> Result<Option<TlsFiles>, ConfigError> {
 }
 
 /// Reads all `--link-via` flags.
-fn tunnels(flags: &Flags) -> Result<BTreeMap<String, String>, ConfigError> {
+fn tunnels(flags: &Flags) -> Result<HashMap<String, String>, ConfigError> {
     let read = |text: &str| match text.split_once('=') {
         Some((node, tunnel)) if is_address(node) && is_address(tunnel) => {
             Ok((node.to_owned(), tunnel.to_owned()))

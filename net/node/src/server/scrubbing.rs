@@ -11,7 +11,7 @@
 //!
 //! docs/decisions/0021-scrubber.md explains the design.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -177,7 +177,7 @@ impl Scrubber {
     /// replicas.
     fn ask_for(&self, traces: &[KeyTrace]) -> Result<(), VerifyError> {
         let entries = self.node.replication.iter().flat_map(|replication| replication.entries());
-        let sources: BTreeMap<u128, String> = entries
+        let sources: HashMap<u128, String> = entries
             .filter_map(|entry| match entry {
                 LinkInfo::Receiver { node, address, .. } => Some((node, address)),
                 LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
