@@ -36,10 +36,7 @@ use crate::version::Version;
 
 pub use content::RecordContent;
 pub use dated::{date_head, date_records};
-pub(crate) use dead::{
-    MARK_OF_THE_DEAD, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_EVICTED, TOKEN_EXPIRED,
-    token_after_expiry, tombstone_cause,
-};
+pub(crate) use dead::*;
 pub(crate) use draft::{Draft, ReceivedRun, Shape};
 pub use head::RecordHead;
 pub(crate) use received::{Received, parse, parse_verified};

@@ -151,9 +151,9 @@ pub struct Delete {
     pub clear: bool,
     /// Meta `F`: the new client flags, with `clear`.
     pub flags: u32,
-    /// The client asked for a store, which was refused. The log then shows
-    /// [`RecordContent::Discarded`](crate::RecordContent::Discarded) instead of a delete.
-    pub after_failed_store: bool,
+    /// No client asked for it: a store was refused, or the record is corrupted. The log then
+    /// shows [`RecordContent::Discarded`](crate::RecordContent::Discarded) instead of a delete.
+    pub is_discard: bool,
 }
 
 /// Parameters of arithmetic on a decimal value.

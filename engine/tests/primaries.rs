@@ -266,7 +266,7 @@ fn a_failed_conditional_delete_is_not_logged() {
     );
 }
 
-/// A database that follows the log must not take this for a client's delete.
+/// A database that follows the log must not take this for a client's delete, nor miss a real one.
 #[test]
 fn a_set_without_memory_is_logged_as_discarded() {
     let mut node = Node::open(&EngineOptions {
@@ -281,9 +281,15 @@ fn a_set_without_memory_is_logged_as_discarded() {
     assert!((0..20).any(|key| node.apply(&[key], set(value.len())).status == Status::NoMemory));
     let mut cursor = LogCursor::new(Version::ZERO);
     read_log(&mut node, &mut cursor);
-    assert_eq!(node.apply(b"k", set(value.len())).status, Status::NoMemory);
-    let logged = read_log(&mut node, &mut cursor);
-    assert_eq!(RecordContent::read(&logged).unwrap().1, RecordContent::Discarded);
+    for (op, status, content) in [
+        (set(value.len()), Status::NoMemory, RecordContent::Discarded),
+        (Op::Delete(Delete::default()), Status::NotFound, RecordContent::Deleted),
+        (set(value.len()), Status::NoMemory, RecordContent::Deleted),
+    ] {
+        assert_eq!(node.apply(b"k", op).status, status);
+        let logged = read_log(&mut node, &mut cursor);
+        assert_eq!(RecordContent::read(&logged).unwrap().1, content);
+    }
 }
 
 /// Otherwise two nodes would return the same touch to each other endlessly.

@@ -1,7 +1,9 @@
 //! The operation delete, and its meta variants that keep a stale or emptied record.
 
 use crate::index::Place;
-use crate::record::{Draft, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_STALE};
+use crate::record::{
+    Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_STALE, tombstone_cause,
+};
 use crate::shard::{Owner, RemovalCause};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
@@ -15,13 +17,12 @@ impl Owner {
         delete: &Delete,
         now: Now,
     ) -> Outcome {
-        let token = if delete.after_failed_store { TOKEN_DISCARDED } else { TOKEN_DELETED };
+        let token = if delete.is_discard { TOKEN_DISCARDED } else { TOKEN_DELETED };
         let Some(place) = self.find_live(shared, write, now) else {
             // The key may have been evicted here and still exist on followers. With a compare it is
             // unknown whether their record is meant.
-            let is_absent =
-                self.exchanged.is_some() || self.find(shared, write.hash, write.key).is_none();
-            if is_absent && delete.compare.is_none() {
+            let is_logged = self.exchanged.is_none() && self.is_deleted(shared, write);
+            if !is_logged && delete.compare.is_none() {
                 self.remove(shared, write, token, now);
             }
             return Outcome::bare(Status::NotFound);
@@ -50,6 +51,9 @@ impl Owner {
         if !shared.options.log_changes {
             return self.take_key_out(shared, write, now);
         }
+        // A follower may not have seen a client's delete yet.
+        let hides_delete = token != TOKEN_DELETED && self.is_deleted(shared, write);
+        let token = if hides_delete { TOKEN_DELETED } else { token };
         let version = self.clock.next(now.unix_millis);
         let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };
         let bytes = tombstone.shape().total();
@@ -64,6 +68,14 @@ impl Owner {
             self.take_key_out(shared, write, now);
             self.forget(tombstone.version);
         }
+    }
+
+    /// Whether the key has the tombstone of a client's delete.
+    fn is_deleted(&self, shared: &Shared, write: &Write<'_>) -> bool {
+        self.find(shared, write.hash, write.key).is_some_and(|place| {
+            let view = RecordView::at(&shared.arena, place.location);
+            view.kind() == RecordKind::Tombstone && tombstone_cause(view.token()) == TOKEN_DELETED
+        })
     }
 
     fn take_key_out(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {

@@ -164,7 +164,7 @@ impl Scrubber {
             let step = move |context: &mut ShardContext<'_>| {
                 // A client may have written the key again.
                 if matches!(context.reader.get(hash, &key, context.now), Lookup::Miss(_)) {
-                    let op = Op::Delete(Delete::default());
+                    let op = Op::Delete(Delete { is_discard: true, ..Delete::default() });
                     context.shard.apply(&Write { hash, key: &key, op }, context.now);
                 }
             };

@@ -298,7 +298,7 @@ fn store(
     // Another worker may flush the node at any time. If a flush has started, it is unknown whether
     // it came before this value.
     if outcome.status == Status::Stored && context.written.is_all() {
-        let delete = Delete { compare: Some(outcome.cas), ..Delete::default() };
+        let delete = Delete { compare: Some(outcome.cas), is_discard: true, ..Delete::default() };
         context.shard.apply(&Write { hash, key, op: Op::Delete(delete) }, context.now);
     }
     outcome.status != Status::TryAgain

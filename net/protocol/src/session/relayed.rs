@@ -77,8 +77,8 @@ impl RelayedCommand {
     }
 }
 
-/// Executes a binary command of another node. Returns `None` for a line of the text protocol, which
-/// the session executes. Other commands than [`Forwarder`](crate::forward::Forwarder) gets are
+/// Executes a binary command or a [`DISCARD`] of another node. Returns `None` for a line of the
+/// text protocol, which the session executes. Commands that nodes do not forward are
 /// refused: a dump, for example, would need a separate connection.
 pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) -> Option<Flow> {
     if let Some(key) = rest.strip_prefix(DISCARD)

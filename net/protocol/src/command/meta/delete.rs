@@ -59,7 +59,7 @@ fn delete_of(flags: &Flags<'_>, read_context: ReadContext<'_>) -> Delete {
         expiry: flags.touch.map(|exptime| expiry(exptime, read_context.now)),
         clear: flags.has(b'x'),
         flags: flags.client_flags,
-        after_failed_store: false,
+        is_discard: false,
     }
 }
 

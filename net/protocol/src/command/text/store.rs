@@ -198,7 +198,7 @@ pub fn remove(context: &mut CommandContext<'_, '_, '_>, hash: KeyHash, key: &[u8
     if context.is_elsewhere(hash) {
         return context.forward_removal(hash, key);
     }
-    let delete = Delete { after_failed_store: true, ..Delete::default() };
+    let delete = Delete { is_discard: true, ..Delete::default() };
     let write = Write { hash, key, op: Op::Delete(delete) };
     !matches!(
         context.send(&write, ReplyTemplate { verb: Verb::Unasked, silent: true }, &[]),
