@@ -77,8 +77,8 @@ impl FilledEngine {
     /// of hits.
     pub fn get_batch(&self, keys: &[[u8; 14]; BATCH]) -> usize {
         let hashes = keys.map(|key| KeyHash::of(&key));
-        let approaches = hashes.map(|hash| (self.reader.prefetch_bucket(hash), hash));
-        let candidates = approaches.map(|(approach, hash)| self.reader.probe(approach, hash));
+        let buckets = hashes.map(|hash| (self.reader.prefetch_bucket(hash), hash));
+        let candidates = buckets.map(|(bucket, hash)| self.reader.probe(bucket, hash));
         candidates.iter().for_each(|candidate| self.reader.prefetch_record(*candidate));
         let found = candidates.into_iter().zip(hashes).zip(keys);
         found

@@ -112,7 +112,7 @@ impl FromStr for Mix {
 
 fn unknown_name(name: &str) -> String {
     let known: Vec<&str> = NAMES.iter().map(|(known, _)| *known).collect();
-    format!("{name} is none of {}", known.join(", "))
+    format!("unknown name {name}: expected one of {}", known.join(", "))
 }
 
 const fn named(operation: Operation, protocol: Option<Protocol>) -> Choice {

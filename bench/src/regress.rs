@@ -179,7 +179,7 @@ fn complaint(compared: &Comparison, row: &ComparedRow) -> String {
         figure(row.measured),
         percent(row.change()),
         figure(row.baseline),
-        percent(compared.tolerance.expect("what is worse was compared"))
+        percent(compared.tolerance.expect("a regression has a tolerance"))
     )
 }
 

@@ -120,7 +120,7 @@ fn weighted<'a, T>(alternatives: &'a [(T, u32)], random: &mut Random) -> &'a T {
         }
         left -= weight;
     }
-    unreachable!("what is drawn is below the sum of the weights")
+    unreachable!("the random number is below the sum of the weights")
 }
 
 /// Parses `number key value requests/s exponent operations ttls`. Returns `None` if a field is

@@ -129,7 +129,7 @@ fn invalid_options_give_no_result() {
         (["--rate", "-5"], "rate"),
         (["--rate", "1e30"], "rate"),
         (["--mix", "get=0"], "zero"),
-        (["--mix", "fetch=1"], "none of get, set"),
+        (["--mix", "fetch=1"], "one of get, set"),
         (["--key-distribution", "zipf:-1"], "exponent"),
         (["--value-bytes", "log-normal:0"], "mean"),
         (["--value-bytes", "cluster:5"], "cluster 5"),

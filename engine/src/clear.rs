@@ -48,7 +48,7 @@ impl Shard {
     /// write to these slots meanwhile.
     pub fn clear_slots(&mut self, cursor: &mut ClearCursor) -> bool {
         let belongs = cursor.part.filter();
-        self.take_out(&mut cursor.keys, |view| belongs(view.key()));
+        self.remove_matching(&mut cursor.keys, |view| belongs(view.key()));
         let is_done = cursor.keys.is_done();
         if is_done {
             self.owner.note_cleared(cursor.slots, cursor.part, cursor.version);

@@ -101,7 +101,7 @@ impl Shard {
             cursor.0 = SlotCursor::ended();
         }
         let belongs = part.filter();
-        self.take_out(&mut cursor.0, |view| view.mark() != mark.0 && belongs(view.key()));
+        self.remove_matching(&mut cursor.0, |view| view.mark() != mark.0 && belongs(view.key()));
         let owner = &mut self.owner;
         if cursor.0.is_done() && part.shards == 1 {
             owner.marks = Marks::only(mark);
@@ -115,7 +115,7 @@ impl Shard {
 
     /// Removes the records that `is_unwanted` accepts, without telling followers of the log. Each
     /// call removes up to 256 keys, or scans up to 4,096 buckets.
-    pub(crate) fn take_out(
+    pub(crate) fn remove_matching(
         &mut self,
         cursor: &mut SlotCursor,
         is_unwanted: impl Fn(RecordView<'_>) -> bool,

@@ -1,7 +1,7 @@
 //! The marks by which a shard recognises the records of a full copy (`copy.rs`).
 
 use crate::hash::{HashSeed, KeyHasher, ShardId};
-use crate::record::MARK_OF_THE_DEAD;
+use crate::record::DEAD_MARK;
 
 /// Identifies the records of one full copy. Each attempt uses the next mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ impl CopyMark {
 
     /// The mark for the next attempt. After 254 marks the first one is used again.
     pub fn next(self) -> Self {
-        if self.0 + 1 == MARK_OF_THE_DEAD { Self::FIRST } else { Self(self.0 + 1) }
+        if self.0 + 1 == DEAD_MARK { Self::FIRST } else { Self(self.0 + 1) }
     }
 }
 

@@ -114,16 +114,16 @@ impl Reader {
     /// Prefetches the index bucket of `hash`.
     #[inline]
     pub fn prefetch_bucket(&self, hash: KeyHash) -> PrefetchedBucket<'_> {
-        PrefetchedBucket { home: self.shard(hash).index.approach(hash) }
+        PrefetchedBucket { home: self.shard(hash).index.prefetch_home(hash) }
     }
 
     /// Searches the bucket and prefetches the start of the record. Call this some time after
     /// [`Reader::prefetch_bucket`], when the bucket is in the cache.
     #[inline]
-    pub fn probe<'r>(&'r self, approach: PrefetchedBucket<'r>, hash: KeyHash) -> Candidate<'r> {
+    pub fn probe<'r>(&'r self, bucket: PrefetchedBucket<'r>, hash: KeyHash) -> Candidate<'r> {
         // A hit in the home bucket is valid even if the index has grown since. Only a miss needs
         // the full search.
-        let location = approach.home.find(hash).or_else(|| self.shard(hash).index.find(hash, Some));
+        let location = bucket.home.find(hash).or_else(|| self.shard(hash).index.find(hash, Some));
         if let Some(location) = location {
             self.shared.arena.prefetch(location.offset());
             self.shared.arena.prefetch(location.offset() + LINE_BYTES);

@@ -26,7 +26,7 @@ use crate::shard::Shard;
 use crate::shared::EngineOptions;
 use crate::time::Now;
 
-use load::adopt;
+use load::load;
 
 /// A file for the memory of a node. No other process may use it.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Engine {
             None => StartOutcome::Empty,
             Some(Err(refusal)) => StartOutcome::Refused(refusal),
             Some(Ok(metadata)) => {
-                match adopt(options, slab_bytes, readers_max, &memory, &metadata, now) {
+                match load(options, slab_bytes, readers_max, &memory, &metadata, now) {
                     Ok((engine, shards, adopted)) => {
                         engine.shared.shards[0]
                             .counters

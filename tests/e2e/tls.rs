@@ -380,7 +380,7 @@ fn invalid_configurations_are_refused() {
         .write("garbage", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
     let foreign = file(&other, "key.pem");
     for (options, reason) in [
-        ("modern".to_owned(), "Error loading the certificate chain: no file is given"),
+        ("modern".to_owned(), "Error loading the certificate chain: no file specified"),
         (format!("ssl_chain_cert=/no/such/file,ssl_key={key}"), "/no/such/file"),
         (format!("ssl_chain_cert={key},ssl_key={key}"), "there is no certificate in it"),
         (format!("ssl_chain_cert={garbage},ssl_key={key}"), "Error validating the certificate"),

@@ -93,17 +93,17 @@ impl IndexShared {
 
     /// Prefetches the home of `hash`.
     #[inline]
-    pub(crate) fn approach(&self, hash: KeyHash) -> Home<'_> {
+    pub(crate) fn prefetch_home(&self, hash: KeyHash) -> Home<'_> {
         let (_, table) = self.current();
         let line = table.line(hash.order().bucket(table.buckets));
         prefetch(std::ptr::from_ref(line));
         Home(Bucket(line))
     }
 
-    /// Like [`IndexShared::approach`], for callers that don't need the bucket.
+    /// Like [`IndexShared::prefetch_home`], for callers that don't need the bucket.
     #[inline]
     pub(crate) fn prefetch(&self, hash: KeyHash) {
-        let _ = self.approach(hash);
+        let _ = self.prefetch_home(hash);
     }
 
     /// The queue from which a key with this hash was recently evicted. May miss a key while the

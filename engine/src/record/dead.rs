@@ -4,7 +4,7 @@
 use super::{RecordKind, RecordView};
 
 /// Mark of a dead record. It replaces the mark of a full copy, which only live records need.
-pub(crate) const MARK_OF_THE_DEAD: u8 = u8::MAX;
+pub(crate) const DEAD_MARK: u8 = u8::MAX;
 
 /// On a tombstone: the record was evicted, not deleted. On a value, the same bit is the win token.
 pub(crate) const TOKEN_EVICTED: u8 = super::TOKEN_TAKEN;
@@ -29,12 +29,12 @@ impl RecordView<'_> {
     /// Marks a record that no bucket refers to any more. Must be called only by the owner.
     #[inline]
     pub(crate) fn set_dead(self) {
-        self.set_mark(MARK_OF_THE_DEAD);
+        self.set_mark(DEAD_MARK);
     }
 
     /// Whether the record has been removed from the index.
     #[inline]
     pub(crate) fn is_dead(self) -> bool {
-        self.mark() == MARK_OF_THE_DEAD
+        self.mark() == DEAD_MARK
     }
 }

@@ -156,7 +156,7 @@ impl Owner {
         let place = self
             .index
             .find(&self.part(shared).index, view.hash(), |other| other == victim.location);
-        let Some(place) = place else { return self.lose_unreadable(shared, &victim) };
+        let Some(place) = place else { return self.forget_unreadable(shared, &victim) };
         self.note_eviction(shared, view.hash(), victim.location, now);
         self.remove_key(shared, place);
     }

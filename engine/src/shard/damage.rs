@@ -182,12 +182,12 @@ impl Owner {
         let found = self.plausible_record(shared, entry.location).and_then(|view| {
             Some((view, self.index.find(index, view.hash(), |other| other == entry.location)?))
         });
-        let Some((view, place)) = found else { return self.lose_unreadable(shared, entry) };
+        let Some((view, place)) = found else { return self.forget_unreadable(shared, entry) };
         if !view.is_intact() {
             let lost =
                 LostRecord { key: Some(view.key().into()), trace: KeyTrace::of(view.hash()) };
             self.drop_record(shared, place);
-            return self.lose_damaged(shared, entry.location, lost);
+            return self.forget_damaged(shared, entry.location, lost);
         }
         if matches!(
             state(view, self.flushed(shared), now),
@@ -203,17 +203,17 @@ impl Owner {
     }
 
     /// Removes an index entry whose record has a corrupted key.
-    pub(super) fn lose_unreadable(&mut self, shared: &Shared, entry: &IndexEntry) {
+    pub(super) fn forget_unreadable(&mut self, shared: &Shared, entry: &IndexEntry) {
         let index = &self.part(shared).index;
         let trace = self.index.trace(index, entry);
         self.index.remove_entry(index, entry);
         self.mark_dead(shared, entry.location);
         // Followers with an older record of that key would not learn of the loss otherwise.
         self.invalidate_positions();
-        self.lose_damaged(shared, entry.location, LostRecord { key: None, trace });
+        self.forget_damaged(shared, entry.location, LostRecord { key: None, trace });
     }
 
-    fn lose_damaged(&mut self, shared: &Shared, location: Location, lost: LostRecord) {
+    fn forget_damaged(&mut self, shared: &Shared, location: Location, lost: LostRecord) {
         self.part(shared).counters.damaged.add(1);
         if self.damage.found.len() >= DAMAGED_MAX {
             // This loss will not be reported, so followers would not learn of it.

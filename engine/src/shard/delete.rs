@@ -49,7 +49,7 @@ impl Owner {
     /// anyway. `token` has the cause.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
-            return self.take_key_out(shared, write, now);
+            return self.remove_if_present(shared, write, now);
         }
         // A follower may not have seen a client's delete yet.
         let hides_delete = token != TOKEN_DELETED && self.is_deleted(shared, write);
@@ -59,13 +59,13 @@ impl Owner {
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         if !has_room {
-            self.take_key_out(shared, write, now);
+            self.remove_if_present(shared, write, now);
             has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         }
         // The open slab may have space although there is no memory for another one.
         let may_fit = has_room || shared.options.evictions;
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
-            self.take_key_out(shared, write, now);
+            self.remove_if_present(shared, write, now);
             self.forget(tombstone.version);
         }
     }
@@ -78,7 +78,7 @@ impl Owner {
         })
     }
 
-    fn take_key_out(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
+    fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
         if let Some(place) = self.find(shared, write.hash, write.key) {
             self.removals.push(write.hash, RemovalCause::Deleted, now.wall);
             self.remove_key(shared, place);

@@ -47,7 +47,7 @@ impl Owner {
             .grow(&part.index, homes, keeps_all, prefetch, read, |entry| lost.push(entry));
         for entry in lost {
             if read(entry.location).tag() != entry.tag {
-                self.lose_unreadable(shared, &entry);
+                self.forget_unreadable(shared, &entry);
                 continue;
             }
             self.note_eviction(shared, read(entry.location), entry.location, now);

@@ -43,7 +43,7 @@ struct LoadedRecord {
 impl Shard {
     /// Loads the slabs in the metadata in place. After an error the shard must not be used. Costs a
     /// pass over all bytes and an index insertion per live record.
-    pub(crate) fn adopt(&mut self, saved: &ShardMetadata, now: Now) -> Result<Loaded, LoadRefusal> {
+    pub(crate) fn load(&mut self, saved: &ShardMetadata, now: Now) -> Result<Loaded, LoadRefusal> {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.clock.observe(saved.position.max(saved.flushed));
         owner.raise_flushed(shared, saved.flushed);

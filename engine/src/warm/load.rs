@@ -24,7 +24,7 @@ const STRIDE_BYTES: u64 = 16 << 20;
 const STRIDES_MIN: u64 = 32;
 
 /// Creates an engine from a memory file. After an error the file must be emptied.
-pub(super) fn adopt(
+pub(super) fn load(
     options: &EngineOptions,
     slab_bytes: u64,
     readers_max: u16,
@@ -76,8 +76,7 @@ fn adopt_in_place(
     let contents = Contents { free, slab_bytes_used: metadata.slab_bytes_used(), keys };
     let built = build(options, slab_bytes, readers_max, arena, contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?;
-    let adopted =
-        for_each(&mut shards, |number, shard| shard.adopt(&metadata.shards[number], now))?;
+    let adopted = for_each(&mut shards, |number, shard| shard.load(&metadata.shards[number], now))?;
     Ok((engine, shards, adopted))
 }
 

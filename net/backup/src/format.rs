@@ -231,7 +231,7 @@ impl BlockHead {
 
 /// Totals over a set of records, independent of their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct BackupTotals {
     /// Number of records.
     pub records: u64,
     /// Total size of the records.
@@ -240,7 +240,7 @@ pub struct Tally {
     pub digest: u64,
 }
 
-impl Tally {
+impl BackupTotals {
     /// Adds one record.
     #[inline]
     pub fn count(&mut self, version: Version, crc: u32, bytes: usize) {
@@ -256,7 +256,7 @@ impl Tally {
     }
 
     /// Adds the totals of another set.
-    pub fn add(&mut self, other: &Tally) {
+    pub fn add(&mut self, other: &BackupTotals) {
         self.records += other.records;
         self.bytes += other.bytes;
         self.digest = self.digest.wrapping_add(other.digest);
@@ -276,7 +276,7 @@ fn mix(word: u64) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closing {
     /// Totals over all records in the file.
-    pub tally: Tally,
+    pub totals: BackupTotals,
     /// When the backup was finished, in Unix milliseconds.
     pub unix_millis: u64,
     /// For each shard, the position up to which this file, together with those that it continues,
@@ -287,7 +287,7 @@ pub struct Closing {
 impl Closing {
     /// Encodes the payload of the closing block.
     pub fn encode(&self) -> Vec<u8> {
-        let Tally { records, bytes, digest } = self.tally;
+        let BackupTotals { records, bytes, digest } = self.totals;
         let words = [records, bytes, digest, self.unix_millis];
         let positions = self.positions.iter().map(|version| version.0);
         words.into_iter().chain(positions).flat_map(u64::to_le_bytes).collect()
@@ -297,13 +297,13 @@ impl Closing {
     pub fn decode(payload: &[u8], shards: usize) -> Option<Self> {
         let payload =
             Some(payload).filter(|payload| payload.len() == CLOSING_FIXED_BYTES + shards * 8)?;
-        let tally = Tally {
+        let totals = BackupTotals {
             records: u64_at(payload, 0),
             bytes: u64_at(payload, 8),
             digest: u64_at(payload, 16),
         };
         let positions = versions(&payload[CLOSING_FIXED_BYTES..]);
-        Some(Self { tally, unix_millis: u64_at(payload, 24), positions })
+        Some(Self { totals, unix_millis: u64_at(payload, 24), positions })
     }
 }
 
@@ -383,13 +383,13 @@ mod tests {
 
     #[test]
     fn a_tally_does_not_depend_on_order() {
-        let (mut forth, mut back) = (Tally::default(), Tally::default());
+        let (mut forth, mut back) = (BackupTotals::default(), BackupTotals::default());
         (0..100).for_each(|n| forth.count(Version(n), n as u32 * 7, 8));
         (0..100).rev().for_each(|n| back.count(Version(n), n as u32 * 7, 8));
         assert_eq!(forth, back);
         back.count(Version(5), 35, 8);
         assert_ne!(forth.digest, back.digest);
-        let closing = Closing { tally: forth, unix_millis: 9, positions: vec![Version(1)] };
+        let closing = Closing { totals: forth, unix_millis: 9, positions: vec![Version(1)] };
         assert_eq!(Closing::decode(&closing.encode(), 1), Some(closing.clone()));
         assert_eq!(Closing::decode(&closing.encode(), 2), None);
     }

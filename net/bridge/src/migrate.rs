@@ -163,18 +163,18 @@ impl Migration<'_> {
         cx.progress.update(|counts| counts.is_incomplete = true);
         let mut session = Session::open(self, follows).await?;
         cx.progress.update(|counts| counts.is_up = true);
-        let tally = session.copy_all().await?;
-        tracing::info!("{name}: {}: {tally}", if options.verify { "compared" } else { "copied" });
+        let totals = session.copy_all().await?;
+        tracing::info!("{name}: {}: {totals}", if options.verify { "compared" } else { "copied" });
         if !follows {
-            return Ok(if options.verify { tally.differences() } else { 0 });
+            return Ok(if options.verify { totals.differences() } else { 0 });
         }
         backoff.reset(cx);
         cx.progress.update(|counts| counts.is_incomplete = false);
         tracing::info!("{name}: following changes; ready to switch over");
         loop {
             let is_last = session.follow().await?;
-            let tally = session.check().await?;
-            tracing::info!("{name}: checked: {tally}");
+            let totals = session.check().await?;
+            tracing::info!("{name}: checked: {totals}");
             if is_last {
                 return Ok(0);
             }

@@ -45,7 +45,7 @@ pub struct Node {
     /// Set by signals, which the `shutdown` command also sends; every worker then drains and stops.
     pub stopping: AtomicBool,
     /// Set with `stopping` by SIGUSR1: keep the memory file of `-e` for the next start.
-    pub keeping: AtomicBool,
+    pub saves_memory: AtomicBool,
     /// Set by the watchdog while a worker has not finished its turn for 10 seconds.
     pub has_blocked_worker: AtomicBool,
     /// Workers that have not sent their last reply. Decreases once the node stops.
@@ -89,7 +89,7 @@ impl Node {
             workers: (0..config.workers).map(|_| WorkerStats::default()).collect(),
             verbosity: AtomicU8::new(config.process.verbosity),
             stopping: AtomicBool::new(false),
-            keeping: AtomicBool::new(false),
+            saves_memory: AtomicBool::new(false),
             has_blocked_worker: AtomicBool::new(false),
             draining: AtomicU16::new(config.workers),
             auth: Arc::new(Auth::new(config.auth_file.as_deref(), config.sasl_file.as_deref())),

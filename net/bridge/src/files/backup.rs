@@ -4,7 +4,7 @@ use std::io::{self, Cursor, Read};
 
 use bytes::Bytes;
 use ringcache_backup::format::{
-    BackupFileKind, BackupHeader, BlockHead, BlockKind, Closing, HEAD_BYTES, Tally,
+    BackupFileKind, BackupHeader, BackupTotals, BlockHead, BlockKind, Closing, HEAD_BYTES,
 };
 use ringcache_backup::{Damage, FileFault};
 use ringcache_engine::{Now, RecordContent, RecordHead};
@@ -18,20 +18,20 @@ const START_BYTES: usize = 64 << 10;
 
 /// Checks all checksums, and that no block is missing.
 pub(super) fn check(input: impl Read) -> Result<(), FileFault> {
-    let (mut blocks, mut tally) = (Blocks::open(input)?, Tally::default());
+    let (mut blocks, mut totals) = (Blocks::open(input)?, BackupTotals::default());
     loop {
         let (at, (kind, payload)) = (blocks.offset, blocks.next()?);
         if kind == BlockKind::Closing {
             let closing = Closing::decode(&payload, blocks.header.since.len());
             return closing
-                .filter(|stated| stated.tally == tally)
+                .filter(|stated| stated.totals == totals)
                 .map(drop)
                 .ok_or(Damage::Sums.at(at));
         }
         let mut rest = &payload[..];
         while !rest.is_empty() {
             let head = RecordHead::verify(rest).map_err(|error| Damage::Record(error).at(at))?;
-            tally.count_head(&head);
+            totals.count_head(&head);
             rest = &rest[head.total..];
         }
     }

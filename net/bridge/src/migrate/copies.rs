@@ -179,7 +179,7 @@ fn is_same(one: &Action, other: &Action) -> bool {
 
 /// The number of keys with each finding.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct KeyTotals {
     equal: u64,
     missing: u64,
     outdated: u64,
@@ -188,7 +188,7 @@ pub(super) struct Tally {
     skipped: u64,
 }
 
-impl Tally {
+impl KeyTotals {
     pub fn count(&mut self, finding: Finding) {
         match finding {
             Finding::Absent => {}
@@ -206,7 +206,7 @@ impl Tally {
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for KeyTotals {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { equal, missing, outdated, deleted, foreign, skipped } = self;
         write!(

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::changed_keys::ChangedKeys;
-use super::copies::{Comparison, Copies, Finding, Tally};
+use super::copies::{Comparison, Copies, Finding, KeyTotals};
 use super::key_dump::KeyDump;
 use super::memcached::Memcached;
 use super::old_server::{KeyList, OldServer, PAGE_KEYS};
@@ -63,40 +63,40 @@ impl<'m> Session<'m> {
     }
 
     /// Compares the copies that exist, and then all keys of the old server.
-    pub async fn copy_all(&mut self) -> Result<Tally> {
-        let mut tally = Tally::default();
-        tally.deleted = self.check_copies().await?.deleted;
-        self.pass(self.old.keys(), Scope::All, &mut tally).await?;
-        Ok(tally)
+    pub async fn copy_all(&mut self) -> Result<KeyTotals> {
+        let mut totals = KeyTotals::default();
+        totals.deleted = self.check_copies().await?.deleted;
+        self.pass(self.old.keys(), Scope::All, &mut totals).await?;
+        Ok(totals)
     }
 
     /// Finds the changes that the old server has not reported. Copies that were deleted or evicted
     /// in the new cache are restored only if reports were lost.
-    pub async fn check(&mut self) -> Result<Tally> {
+    pub async fn check(&mut self) -> Result<KeyTotals> {
         let timeout = self.migration.cx.timeout;
         let has_dropped = within(timeout, "the old server", self.old.has_dropped_reports()).await?;
         let has_gap = self.changed.take_gap() || has_dropped;
-        let tally = if has_gap { self.copy_all().await? } else { self.check_copies().await? };
+        let totals = if has_gap { self.copy_all().await? } else { self.check_copies().await? };
         self.copy_changed().await?;
-        Ok(tally)
+        Ok(totals)
     }
 
     /// Starts again if a failover or a move may have hidden copies.
-    async fn check_copies(&mut self) -> Result<Tally> {
+    async fn check_copies(&mut self) -> Result<KeyTotals> {
         let Migration { to, cx, .. } = self.migration;
-        let mut tally = Tally::default();
+        let mut totals = KeyTotals::default();
         let mut listed = None;
         loop {
             let primaries =
                 within(cx.timeout, "the new cache", self.copies.connection.primaries()).await?;
             if listed.as_ref() == Some(&primaries) {
-                return Ok(tally);
+                return Ok(totals);
             }
             for node in &listed.insert(primaries).addresses {
                 self.pass(
                     Box::new(KeyDump::start(to, node, cx.timeout)),
                     Scope::Copies,
-                    &mut tally,
+                    &mut totals,
                 )
                 .await?;
             }
@@ -107,7 +107,7 @@ impl<'m> Session<'m> {
         &mut self,
         mut list: Box<dyn KeyList>,
         scope: Scope,
-        tally: &mut Tally,
+        totals: &mut KeyTotals,
     ) -> Result<()> {
         let Migration { options, cx, .. } = self.migration;
         while let Some(mut keys) = self.follow_until(list.next_page()).await?? {
@@ -118,9 +118,9 @@ impl<'m> Session<'m> {
                 |rate: std::num::NonZeroU32| Duration::from_secs(keys.len() as u64) / rate.get();
             let next_at = options.rate.map(|rate| Instant::now() + share(rate));
             if options.verify {
-                self.verify(keys, tally).await?;
+                self.verify(keys, totals).await?;
             } else {
-                self.copy(keys, tally).await?;
+                self.copy(keys, totals).await?;
             }
             if let Some(next_at) = next_at {
                 self.follow_until(sleep_until(next_at)).await?;
@@ -171,22 +171,22 @@ impl<'m> Session<'m> {
     }
 
     async fn copy_next_changed(&mut self) -> Result<()> {
-        self.copy(self.changed.take(PAGE_KEYS)?, &mut Tally::default()).await
+        self.copy(self.changed.take(PAGE_KEYS)?, &mut KeyTotals::default()).await
     }
 
-    async fn copy(&mut self, keys: Vec<Bytes>, tally: &mut Tally) -> Result<()> {
+    async fn copy(&mut self, keys: Vec<Bytes>, totals: &mut KeyTotals) -> Result<()> {
         let mut comparisons = self.compare(keys).await?;
         let timeout = self.migration.cx.timeout;
         within(timeout, "the new cache", self.copies.correct(&mut comparisons)).await?;
-        self.count(&comparisons, tally);
+        self.count(&comparisons, totals);
         Ok(())
     }
 
-    async fn verify(&mut self, keys: Vec<Bytes>, tally: &mut Tally) -> Result<()> {
+    async fn verify(&mut self, keys: Vec<Bytes>, totals: &mut KeyTotals) -> Result<()> {
         let mut comparisons = self.compare(keys).await?;
         for millis in RECHECK_MILLIS {
             let differs = |comparison: &mut Comparison| comparison.finding.is_difference();
-            if tally.differences() > RECHECKED_DIFFERENCES_MAX
+            if totals.differences() > RECHECKED_DIFFERENCES_MAX
                 || !comparisons.iter_mut().any(differs)
             {
                 break;
@@ -195,7 +195,7 @@ impl<'m> Session<'m> {
             let keys = comparisons.extract_if(.., differs).map(|differing| differing.key).collect();
             comparisons.extend(self.compare(keys).await?);
         }
-        self.count(&comparisons, tally);
+        self.count(&comparisons, totals);
         Ok(())
     }
 
@@ -207,9 +207,9 @@ impl<'m> Session<'m> {
         within(cx.timeout, "the new cache", self.copies.compare(&keys, originals)).await
     }
 
-    fn count(&mut self, comparisons: &[Comparison], tally: &mut Tally) {
+    fn count(&mut self, comparisons: &[Comparison], totals: &mut KeyTotals) {
         for Comparison { key, finding, .. } in comparisons {
-            tally.count(*finding);
+            totals.count(*finding);
             self.log(key, *finding);
         }
         let count = |has: fn(Finding) -> bool| {

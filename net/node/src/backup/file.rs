@@ -16,7 +16,9 @@ use memchr::memmem;
 use memmap2::{Advice, Mmap};
 use ringcache_engine::{Expiry, RecordError, RecordHead, RecordKind, Version};
 
-use super::format::{BLOCK_MAGIC, BackupHeader, BlockHead, BlockKind, Closing, HEAD_BYTES, Tally};
+use super::format::{
+    BLOCK_MAGIC, BackupHeader, BackupTotals, BlockHead, BlockKind, Closing, HEAD_BYTES,
+};
 use super::{BackupError, Damage, FileFault};
 use crate::limits::{BACKUP_CHECK_THREADS_MAX, BACKUP_LOSSES_SHOWN_MAX};
 
@@ -45,7 +47,7 @@ pub struct Checked {
     /// The blocks of records, in file order.
     pub blocks: Vec<Block>,
     /// Totals over all records in `blocks`.
-    pub tally: Tally,
+    pub totals: BackupTotals,
     /// The closing block. It can only be missing in salvage mode.
     pub closing: Option<Closing>,
     /// The Unix time of the delayed flush that was pending at the end of an incremental backup.
@@ -186,12 +188,12 @@ impl Backup {
         if !is_whole {
             return Err(BackupError::Gone);
         }
-        let mut tally = Tally::default();
+        let mut totals = BackupTotals::default();
         let (mut intact, mut flush) = (Vec::with_capacity(blocks.len()), LastFlush::default());
         for (block, verdict) in blocks.into_iter().zip(verdicts) {
             match verdict {
                 Ok((counted, last_flush)) => {
-                    tally.add(&counted);
+                    totals.add(&counted);
                     flush = flush.max(last_flush);
                     intact.push(block);
                 }
@@ -204,7 +206,7 @@ impl Backup {
         });
         let sums = match &closing {
             None => Some(Damage::Short.at(backup.bytes())),
-            Some((block, closing)) if closing.tally != tally => {
+            Some((block, closing)) if closing.totals != totals => {
                 Some(Damage::Sums.at(block.at as u64))
             }
             Some(_) => None,
@@ -215,7 +217,7 @@ impl Backup {
             _ => {}
         }
         let (closing, flush) = (closing.map(|(_, closing)| closing), flush.pending());
-        Ok(Checked { backup, blocks: intact, tally, closing, flush, losses })
+        Ok(Checked { backup, blocks: intact, totals, closing, flush, losses })
     }
 
     /// Follows the block heads through the file. Returns the blocks of records and the closing
@@ -333,7 +335,7 @@ fn check_payloads(
 }
 
 /// The result of checking a block: the totals of its records, and its last flush.
-type Verdict = Result<(Tally, LastFlush), FileFault>;
+type Verdict = Result<(BackupTotals, LastFlush), FileFault>;
 
 /// The version and expiry of the last flush in a backup. The expiry is [`Expiry::NEVER`] if the
 /// flush was executed.
@@ -362,7 +364,7 @@ fn check_block(backup: &Backup, block: &Block) -> Verdict {
     backup.verify(block)?;
     let records = backup.records(block)?;
     let mut rest = &*records;
-    let (mut tally, mut flush) = (Tally::default(), LastFlush::default());
+    let (mut totals, mut flush) = (BackupTotals::default(), LastFlush::default());
     while !rest.is_empty() {
         let refused = |error| Damage::Record(error).at(at);
         let head = RecordHead::read(rest).map_err(refused)?;
@@ -372,13 +374,13 @@ fn check_block(backup: &Backup, block: &Block) -> Verdict {
         if head.kind == RecordKind::Flush {
             flush = flush.max(LastFlush(head.version, head.expiry));
         }
-        tally.count_head(&head);
+        totals.count_head(&head);
         rest = &rest[head.total..];
     }
-    if tally.records != u64::from(block.head.records) {
+    if totals.records != u64::from(block.head.records) {
         return Err(
-            Damage::Count { found: tally.records as u32, stated: block.head.records }.at(at)
+            Damage::Count { found: totals.records as u32, stated: block.head.records }.at(at)
         );
     }
-    Ok((tally, flush))
+    Ok((totals, flush))
 }

@@ -93,7 +93,7 @@ pub fn check_all(
 
 /// Returns the total size of the records in all files.
 pub fn record_bytes(files: &[Checked]) -> u64 {
-    files.iter().map(|file| file.tally.bytes).sum()
+    files.iter().map(|file| file.totals.bytes).sum()
 }
 
 /// Estimates how many keys each of `shards` shards receives from the files.
@@ -119,7 +119,7 @@ pub fn report(files: &[Checked], counts: Counts, took: Durations) -> Value {
     let lost: Vec<&String> = files.iter().flat_map(|file| &file.losses.shown).collect();
     json!({
         "files": files.iter().map(|file| file.backup.path().display().to_string()).collect::<Vec<_>>(),
-        "records": files.iter().map(|file| file.tally.records).sum::<u64>(),
+        "records": files.iter().map(|file| file.totals.records).sum::<u64>(),
         "record_bytes": bytes,
         "applied": counts.applied,
         "older": counts.older,

@@ -117,10 +117,10 @@ fn report(
         "path": request.path,
         "kind": kind,
         "identity": format!("{:016x}", header.identity),
-        "records": written.tally.records,
-        "record_bytes": written.tally.bytes,
+        "records": written.totals.records,
+        "record_bytes": written.totals.bytes,
         "file_bytes": written.file_bytes,
-        "digest": format!("{:016x}", written.tally.digest),
+        "digest": format!("{:016x}", written.totals.digest),
         "seconds": seconds,
         "bytes_per_second": (written.file_bytes as f64 / seconds) as u64,
     })
@@ -340,9 +340,9 @@ impl Taking<'_> {
             }
             return Err(BackupError::at(self.path)(fault));
         }
-        let (tally, total_bytes) = (self.writer.tally(), self.total_bytes);
+        let (totals, total_bytes) = (self.writer.totals(), self.total_bytes);
         let progress =
-            BackupProgress { done_bytes: tally.bytes, total_bytes, records: tally.records };
+            BackupProgress { done_bytes: totals.bytes, total_bytes, records: totals.records };
         if (self.tell)(progress) { Ok(()) } else { Err(BackupError::Gone) }
     }
 

@@ -11,7 +11,8 @@ use std::path::Path;
 use ringcache_engine::{RecordHead, Version};
 
 use super::format::{
-    BACKUP_LZ4_BYTES_MAX, BackupHeader, BlockHead, BlockKind, Closing, Codec, HEAD_BYTES, Tally,
+    BACKUP_LZ4_BYTES_MAX, BackupHeader, BackupTotals, BlockHead, BlockKind, Closing, Codec,
+    HEAD_BYTES,
 };
 use super::{Damage, FileFault};
 use crate::files::Replacement;
@@ -26,7 +27,7 @@ pub struct Writer {
     file: Replacement,
     header: BackupHeader,
     blocks: u32,
-    tally: Tally,
+    totals: BackupTotals,
     bytes: u64,
     unsynced_bytes: u64,
     compressor: Option<Compressor>,
@@ -36,7 +37,7 @@ pub struct Writer {
 #[derive(Clone, Copy, Debug)]
 pub struct BackupSummary {
     /// Totals over all records.
-    pub tally: Tally,
+    pub totals: BackupTotals,
     /// Size of the file in bytes.
     pub file_bytes: u64,
 }
@@ -61,7 +62,7 @@ impl Writer {
             file,
             header,
             blocks: 0,
-            tally: Tally::default(),
+            totals: BackupTotals::default(),
             bytes: 0,
             unsynced_bytes: 0,
             compressor: compresses.then(Compressor::default),
@@ -72,8 +73,8 @@ impl Writer {
     }
 
     /// Returns the totals of the records written so far.
-    pub fn tally(&self) -> Tally {
-        self.tally
+    pub fn totals(&self) -> BackupTotals {
+        self.totals
     }
 
     /// Writes a block of complete records of `shard`. `records` must not be empty.
@@ -81,17 +82,17 @@ impl Writer {
     /// Errors: a record does not match its checksum, which means that memory was corrupted; a
     /// system call failed.
     pub fn records(&mut self, shard: u16, records: &[u8]) -> Result<(), FileFault> {
-        let before = self.tally.records;
+        let before = self.totals.records;
         let mut rest = records;
         while !rest.is_empty() {
             let head = RecordHead::verify(rest).map_err(|error| match RecordHead::read(rest) {
                 Ok(head) => FileFault::Memory { key: head.key.into() },
                 Err(_) => Damage::Record(error).at(self.bytes),
             })?;
-            self.tally.count_head(&head);
+            self.totals.count_head(&head);
             rest = &rest[head.total..];
         }
-        let count = (self.tally.records - before) as u32;
+        let count = (self.totals.records - before) as u32;
         let mut compressor = self.compressor.take();
         let stored = compressor
             .as_mut()
@@ -120,7 +121,7 @@ impl Writer {
         let version = head.get(..8).and_then(|word| word.try_into().ok()).map(u64::from_le_bytes);
         let (version, crc) = version.zip(word(20)).expect("a record has a whole header");
         let bytes = parts.iter().map(|part| part.len()).sum::<usize>();
-        self.tally.count(Version(version), crc, bytes);
+        self.totals.count(Version(version), crc, bytes);
         self.block(BlockKind::Records, Codec::None, shard, 1, parts, bytes)
     }
 
@@ -130,10 +131,10 @@ impl Writer {
         positions: Vec<Version>,
         unix_millis: u64,
     ) -> Result<BackupSummary, FileFault> {
-        let payload = Closing { tally: self.tally, unix_millis, positions }.encode();
+        let payload = Closing { totals: self.totals, unix_millis, positions }.encode();
         self.block(BlockKind::Closing, Codec::None, 0, 0, &[&payload], payload.len())?;
         self.file.commit()?;
-        Ok(BackupSummary { tally: self.tally, file_bytes: self.bytes })
+        Ok(BackupSummary { totals: self.totals, file_bytes: self.bytes })
     }
 
     fn block(

@@ -61,7 +61,7 @@ use moves::{MoveContext, SlotMover};
 use node_list::IpAddresses;
 use peers::{Dial, Peers};
 use roles::RoleKeeper;
-use routes::{Owner, Routes};
+use routes::{Routes, SlotOwner};
 use voter_disk::VoterDisk;
 pub use voter_disk::VoterDiskError;
 
@@ -171,7 +171,7 @@ pub struct Cluster {
 }
 
 /// Connects a worker to a node that serves slots, for forwarded commands.
-pub type DialForwarding = Box<dyn Fn(u16, &Owner) + Send + Sync>;
+pub type DialForwarding = Box<dyn Fn(u16, &SlotOwner) + Send + Sync>;
 
 impl Cluster {
     fn new(address: Address, events: SyncSender<Event>) -> Self {
@@ -240,7 +240,7 @@ impl Cluster {
 
     /// Starts to connect a worker to a node. The worker gets the connection, or learns that there
     /// is none.
-    pub fn dial(&self, worker: u16, owner: &Owner) {
+    pub fn dial(&self, worker: u16, owner: &SlotOwner) {
         if let Some(dial) = self.dial.get() {
             dial(worker, owner);
         }

@@ -21,7 +21,7 @@ pub struct Routes {
     /// Whether these are all slots of its group: no hand-over has fenced any.
     pub is_whole: bool,
     /// Other nodes that serve slots.
-    pub owners: Vec<Owner>,
+    pub owners: Vec<SlotOwner>,
     /// All nodes that are up.
     pub live: Vec<NodeId>,
     /// One slot of each group that owns any, whether or not a node serves it at the moment.
@@ -34,7 +34,7 @@ pub struct Routes {
 
 /// Another node that serves slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Owner {
+pub struct SlotOwner {
     /// The process.
     pub node: NodeId,
     /// Its replication port.
@@ -47,7 +47,7 @@ pub enum Destination<'r> {
     /// On this node.
     Here,
     /// On another node.
-    Node(&'r Owner),
+    Node(&'r SlotOwner),
     /// Nowhere at the moment: a node is about to take over.
     Unknown,
     /// Nowhere for some seconds: the node has failed and has no replica.
@@ -90,7 +90,7 @@ impl Routes {
             let destination = match primary {
                 Some(node) if node.id == me => HERE,
                 Some(node) if node.is_up => {
-                    routes.add(Owner { node: node.id, address: node.address.clone() })
+                    routes.add(SlotOwner { node: node.id, address: node.address.clone() })
                 }
                 _ if can_recover => UNKNOWN,
                 _ => LOST,
@@ -108,7 +108,7 @@ impl Routes {
         routes
     }
 
-    fn add(&mut self, owner: Owner) -> u8 {
+    fn add(&mut self, owner: SlotOwner) -> u8 {
         let known = self.owners.iter().position(|known| *known == owner);
         let place = known.unwrap_or_else(|| {
             self.owners.push(owner);

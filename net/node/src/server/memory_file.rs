@@ -134,7 +134,7 @@ impl Claim {
 impl Keeper {
     /// Saves the records for the next start. On failure it logs an error, and the next start is
     /// empty.
-    pub(super) fn keep(&self, node: &Node, shards: Vec<Shard>) {
+    pub(super) fn save(&self, node: &Node, shards: Vec<Shard>) {
         let now = node.clock.now();
         let node_state =
             [node.clock.save(), saved_state::to_bytes(saved_state::of(node, &shards))].concat();

@@ -251,9 +251,9 @@ fn run(
     drop(place);
     drop(socket_file);
     if let Some(keeper) = &keeper
-        && node.keeping.load(Ordering::SeqCst)
+        && node.saves_memory.load(Ordering::SeqCst)
     {
-        keeper.keep(node, shards);
+        keeper.save(node, shards);
     }
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.

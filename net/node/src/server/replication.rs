@@ -32,7 +32,7 @@ use super::ServeError;
 use super::addresses::Group;
 use super::error::start_thread;
 use crate::admin::AdminContext;
-use crate::cluster::routes::Owner;
+use crate::cluster::routes::SlotOwner;
 use crate::cluster::{self, Cluster};
 use crate::config::{Config, Listen};
 use crate::files;
@@ -253,7 +253,7 @@ impl OpenedReplication {
             let dial =
                 move |address: &str| Ok(context.dialler.dial(address, 0, Purpose::Cluster)?.0);
             let dial_forwarding =
-                move |worker, owner: &Owner| workers.dial_forwarding(worker, owner);
+                move |worker, owner: &SlotOwner| workers.dial_forwarding(worker, owner);
             cluster.start(Arc::new(dial), Box::new(dial_forwarding), moves)?;
         }
         start_thread("replication", move || {

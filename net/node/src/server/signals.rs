@@ -21,7 +21,7 @@ pub(super) fn start(node: Arc<Node>, wakers: Arc<Wakers>) {
                         cluster.retire();
                     }
                     if signal == Signal::StopAndKeep {
-                        node.keeping.store(true, Ordering::SeqCst);
+                        node.saves_memory.store(true, Ordering::SeqCst);
                     }
                     node.stopping.store(true, Ordering::SeqCst);
                     wakers.wake_all();

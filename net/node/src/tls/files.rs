@@ -18,7 +18,7 @@ use crate::limits::TLS_FILE_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 pub enum TlsFileError {
     /// The option that names the file is not given.
-    #[error("no file is given")]
+    #[error("no file specified")]
     Missing,
     /// The file could not be opened or read.
     #[error("{} : {source}", path.display())]

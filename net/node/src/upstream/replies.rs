@@ -73,13 +73,12 @@ pub enum UpstreamReply<'a> {
     },
 }
 
-/// The received bytes are not a valid reply. The text completes the sentence "the upstream's answer
-/// is ...".
+/// The received bytes are not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the upstream's answer is {0}")]
+#[error("invalid reply from the upstream: {0}")]
 pub struct InvalidReply(pub &'static str);
 
-const ANOTHER_KEY: InvalidReply = InvalidReply("about another key");
+const ANOTHER_KEY: InvalidReply = InvalidReply("wrong key");
 
 /// Parses replies from a stream of bytes. Buffers at most one incomplete value in addition to the
 /// bytes just received.
@@ -146,7 +145,7 @@ impl ReplyReader {
         let waiting = &self.kept[self.done..];
         let Some(end) = memchr::memchr(b'\n', waiting) else {
             let is_long = waiting.len() > WARM_LINE_BYTES_MAX;
-            return if is_long { Err(InvalidReply("longer than a line may be")) } else { Ok(None) };
+            return if is_long { Err(InvalidReply("line too long")) } else { Ok(None) };
         };
         let line = waiting[..end].strip_suffix(b"\r").unwrap_or(&waiting[..end]);
         let head = match self.dialect {
@@ -159,7 +158,7 @@ impl ReplyReader {
             return Ok(Some(UpstreamReply::Miss));
         };
         if bytes > ITEM_BYTES_MAX {
-            return Err(InvalidReply("larger than any value"));
+            return Err(InvalidReply("value too large"));
         }
         let after: &[u8] = match self.dialect {
             Dialect::Meta => b"\r\n",
@@ -177,7 +176,7 @@ impl ReplyReader {
             return Ok(None);
         }
         if &waiting[to..whole] != after {
-            return Err(InvalidReply("not as long as it says"));
+            return Err(InvalidReply("length mismatch"));
         }
         let at = self.done;
         self.done_before = at;
@@ -323,10 +322,7 @@ mod tests {
             b"VA 3 f0 t-1 kYmFy b\r\nbar\r\n",
             b"EN kfoo b\r\n",
         ] {
-            assert_eq!(
-                read(Dialect::Meta, bytes, &["foo"]),
-                Err(InvalidReply("about another key"))
-            );
+            assert_eq!(read(Dialect::Meta, bytes, &["foo"]), Err(InvalidReply("wrong key")));
         }
     }
 
@@ -348,11 +344,11 @@ mod tests {
     #[test]
     fn replies_with_another_key_or_format_are_invalid() {
         for (bytes, wrong) in [
-            (&b"VA 1 f0 t9 kb\r\nx\r\n"[..], "about another key"),
-            (b"VA 1 f0 t9\r\nx\r\n", "about another key"),
-            (b"EN kb\r\n", "about another key"),
-            (b"VA 1 f0 t9 ka\r\nxyz\r\n", "not as long as it says"),
-            (b"VA 4000000000 f0 t9 ka\r\n", "larger than any value"),
+            (&b"VA 1 f0 t9 kb\r\nx\r\n"[..], "wrong key"),
+            (b"VA 1 f0 t9\r\nx\r\n", "wrong key"),
+            (b"EN kb\r\n", "wrong key"),
+            (b"VA 1 f0 t9 ka\r\nxyz\r\n", "length mismatch"),
+            (b"VA 4000000000 f0 t9 ka\r\n", "value too large"),
             (b"VA -1 f0 t9 ka\r\n", "a VA without a length"),
             (b"VA 1 t9 ka\r\nx\r\n", "a VA without client flags"),
             (b"VA 1 f0 ka\r\nx\r\n", "a VA without a time to live"),
@@ -361,11 +357,8 @@ mod tests {
         ] {
             assert_eq!(read(Dialect::Meta, bytes, &["a"]), Err(InvalidReply(wrong)));
         }
-        assert_eq!(
-            read(Dialect::Meta, &[b'x'; 3000], &["a"]),
-            Err(InvalidReply("longer than a line may be"))
-        );
+        assert_eq!(read(Dialect::Meta, &[b'x'; 3000], &["a"]), Err(InvalidReply("line too long")));
         let other = read(Dialect::Classic, b"VALUE b 0 1\r\nx\r\nEND\r\n", &["a"]);
-        assert_eq!(other, Err(InvalidReply("about another key")));
+        assert_eq!(other, Err(InvalidReply("wrong key")));
     }
 }

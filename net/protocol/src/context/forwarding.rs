@@ -34,8 +34,8 @@ impl CommandContext<'_, '_, '_> {
     }
 
     /// Forwards a command for one key, in pieces. `form` has [`Verb::Forwarded`], `kept` is the
-    /// encoded [`RequestTag`](frame::RequestTag) of a binary command. Returns false if the command
-    /// has to wait; nothing has been sent then.
+    /// encoded [`RequestTag`](crate::wire::frame::RequestTag) of a binary command. Returns false
+    /// if the command has to wait; nothing has been sent then.
     pub fn forward(
         &mut self,
         hash: KeyHash,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use ringcache_replication::wire::greeting::Purpose;
 
 use super::{ThreadContext, start_thread};
-use crate::cluster::routes::Owner;
+use crate::cluster::routes::SlotOwner;
 use crate::peer::PeerStream;
 use crate::worker::message::{ForwardEnd, NewForwardLink, WorkerRequest};
 
@@ -14,7 +14,7 @@ static NEXT_WORKER: AtomicU16 = AtomicU16::new(0);
 
 impl ThreadContext {
     /// Connects a worker to a node that serves slots. Does not wait for the connection.
-    pub(super) fn dial_forwarding(&self, worker: u16, owner: &Owner) {
+    pub(super) fn dial_forwarding(&self, worker: u16, owner: &SlotOwner) {
         let (context, owner, node) = (self.clone(), owner.clone(), owner.node);
         let run = move || match context.dialler.dial(&owner.address, 0, Purpose::Forwarding) {
             Ok((stream, _)) => {
