@@ -16,6 +16,7 @@ use crate::rows::Row;
 use crate::tls::TlsConfig;
 
 pub(crate) const CHECK_LOGIN: &str = "check the user, password and database in `url`";
+pub(crate) const MATCH_SCHEMA: &str = "adapt the configuration or the table";
 pub(crate) const GRANT_RIGHT: &str = "GRANT this right to the user in `url`";
 
 /// How to reach a database.

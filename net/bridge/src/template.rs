@@ -1,7 +1,14 @@
 //! Templates for keys and values, such as `user:{id}`.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::json;
+
+/// The members of a JSON object as they were written, so that no number is rounded.
+pub(crate) type JsonObject<'t> = BTreeMap<String, &'t RawValue>;
 
 /// Text with `{field}` placeholders. `{{` and `}}` are literal braces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -77,14 +84,15 @@ impl Template {
     /// Takes the fields from a JSON object. `{a.b}` is the member `b` of the member `a`.
     ///
     /// Errors: a field is missing or null.
-    pub(crate) fn render_json(&self, object: &Value) -> Result<Vec<u8>, String> {
+    pub(crate) fn render_json(&self, object: &JsonObject<'_>) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
         self.render(&mut out, |_, name, out| {
-            let nested = || name.split('.').try_fold(object, |value, member| value.get(member));
-            match object.get(name).or_else(nested) {
-                None | Some(Value::Null) => return Err(format!("`{name}` is missing or null")),
-                Some(Value::String(text)) => out.extend_from_slice(text.as_bytes()),
-                Some(other) => out.extend_from_slice(other.to_string().as_bytes()),
+            match find_member(object, name).map(RawValue::get) {
+                None | Some("null") => return Err(format!("`{name}` is missing or null")),
+                Some(text) if text.starts_with('"') => {
+                    out.extend(json::parse::<String>(text.as_bytes())?.bytes())
+                }
+                Some(other) => out.extend_from_slice(other.as_bytes()),
             }
             Ok(())
         })?;
@@ -92,18 +100,31 @@ impl Template {
     }
 }
 
+fn find_member<'t>(object: &JsonObject<'t>, path: &str) -> Option<&'t RawValue> {
+    object.get(path).copied().or_else(|| {
+        let (outer, rest) = path.split_once('.')?;
+        find_member(&serde_json::from_str(object.get(outer)?.get()).ok()?, rest)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn render(template: &str) -> Result<Vec<u8>, String> {
-        let object = serde_json::json!({"id": 7, "a": {"b": "ü"}, "none": null});
+        let text = r#"{"id": 7, "a": {"b":"ü"}, "none": null, "sum": 12345678901234567890.10}"#;
+        let object = json::parse(text.as_bytes())?;
         Template::try_from(template.to_owned())?.render_json(&object)
     }
 
     #[test]
     fn fields_and_braces_are_replaced() {
         assert_eq!(render("é{{{id}}}:{a.b}{a}").unwrap(), r#"é{7}:ü{"b":"ü"}"#.as_bytes());
+    }
+
+    #[test]
+    fn numbers_keep_all_digits() {
+        assert_eq!(render("{sum}").unwrap(), b"12345678901234567890.10");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Decodes JSON lines, CSV and the output of `lru_crawler mgdump`.
 
-use std::io::{BufRead, Read};
+use std::io::{self, BufRead, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use crate::json::{self, ChangeFields};
 use crate::rows::{CellKind, Row, RowFormat, RowMapper};
 
 const LINE_BYTES_MAX: u64 = 256 << 20;
+const BYTE_ORDER_MARK: &str = "\u{feff}";
 const TOO_LONG: &str = "the line is longer than 256 MiB";
 /// The values of this number of keys are fetched together.
 const FETCHED_KEYS_MAX: usize = 128;
@@ -48,6 +49,7 @@ impl<R: BufRead> Lines<R> {
     fn text(&self) -> Result<&[u8], &'static str> {
         let is_complete = (self.line.len() as u64) < LINE_BYTES_MAX;
         let line = self.line.strip_suffix(b"\n").unwrap_or(&self.line);
+        let line = line.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(line);
         is_complete.then_some(line.strip_suffix(b"\r").unwrap_or(line)).ok_or(TOO_LONG)
     }
 }
@@ -78,11 +80,25 @@ fn map_object(format: &RowFormat, line: &[u8]) -> Result<Change, String> {
     Ok(Change::new(format.key.render_json(&object)?, set, Condition::Always))
 }
 
+/// Notes whether a read has reached the end.
+struct WatchedInput<R> {
+    input: R,
+    has_ended: bool,
+}
+
+impl<R: Read> Read for WatchedInput<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.input.read(buffer).inspect(|bytes| self.has_ended = *bytes == 0)
+    }
+}
+
 pub(super) async fn read_csv(
     input: impl BufRead,
     rows: Option<&RowFormat>,
     mut sink: FileSink<'_>,
 ) -> Result<()> {
+    // With a final line end, only a row with an open quote needs to read to the end.
+    let input = WatchedInput { input: input.chain(&b"\n"[..]), has_ended: false };
     let mut reader =
         csv::ReaderBuilder::new().flexible(true).from_reader(input.take(LINE_BYTES_MAX));
     let header = reader.headers().or_stop("cannot read the header")?.clone();
@@ -97,6 +113,9 @@ pub(super) async fn read_csv(
         }
         if !has_record {
             return Ok(());
+        }
+        if reader.get_ref().get_ref().has_ended {
+            return Err(Error::fatal(format!("row {number}: a closing quote is missing")));
         }
         reader.get_mut().set_limit(LINE_BYTES_MAX);
         let decode = || match &mut mapper {

@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::rows::{CellKind, Row};
-use crate::sql::{CHECK_LOGIN, GRANT_RIGHT};
+use crate::sql::{CHECK_LOGIN, GRANT_RIGHT, MATCH_SCHEMA};
 
 /// The identifier of a table or type.
 pub(super) type Oid = u32;
@@ -150,7 +150,7 @@ impl From<ServerError> for Error {
             _ if error.routine == "RevalidateCachedQuery" => Self::transient(message),
             ("28" | "3D", _) => Self::fatal(CHECK_LOGIN).about(message),
             (_, "42501") => Self::fatal(GRANT_RIGHT).about(message),
-            (_, "42703" | "42P01") => Self::fatal("adapt the configuration").about(message),
+            (_, "42703" | "42P01") => Self::fatal(MATCH_SCHEMA).about(message),
             _ => Self::fatal(message),
         }
     }

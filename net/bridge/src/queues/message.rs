@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::json::{self, CAUSES_OF_DROPS, ChangeFields};
@@ -114,7 +113,7 @@ impl RecordRule {
     }
 
     fn apply(&self, body: &[u8]) -> Result<Change, String> {
-        let object: Value = json::parse(body)?;
+        let object = json::parse(body)?;
         let render = |template: &Option<Template>| {
             template.as_ref().map(|template| template.render_json(&object)).transpose()
         };

@@ -71,8 +71,10 @@ impl LoadConfig {
         let Some(row) = extremes.first().filter(|row| row.get(0).is_some()) else {
             return Ok(Vec::new());
         };
-        let parse = |at| row.text(at).parse().or_stop("`split_by` must be a 64-bit integer column");
-        Ok(divide(parse(0)?, parse(1)?, prefetch::threads(self.parallel)))
+        let parse = |at| row.text(at).parse().or_stop("`split_by` must be an integer column");
+        // The first and the last range are open, so they include all larger numbers.
+        let clamp = |number: i128| number.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+        Ok(divide(clamp(parse(0)?), clamp(parse(1)?), prefetch::threads(self.parallel)))
     }
 
     /// Queries that together return every row once, even if it was inserted after the planning.

@@ -7,7 +7,7 @@ use mysql_async::{
     ClientIdentity, Column, Conn, DriverError, IoError, Opts, OptsBuilder, SslOpts, Value,
 };
 
-use super::{CHECK_LOGIN, Database, DatabaseConfig, GRANT_RIGHT, RowSink, Verdict};
+use super::{CHECK_LOGIN, Database, DatabaseConfig, GRANT_RIGHT, MATCH_SCHEMA, RowSink, Verdict};
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::{CellKind, Row};
 use crate::tls::{KEEPALIVE, TlsConfig};
@@ -124,6 +124,7 @@ impl From<mysql_async::Error> for Error {
             Server(error) => match (error.code, error.state.get(..2)) {
                 (1044 | 1045 | 1049 | 1698, _) => Self::fatal(CHECK_LOGIN).about(error.message),
                 (1142 | 1143, _) => Self::fatal(GRANT_RIGHT).about(error.message),
+                (1054 | 1146, _) => Self::fatal(MATCH_SCHEMA).about(error.message),
                 (code, _) if TRANSIENT_CODES.contains(&code) => Self::transient(error.message),
                 (_, Some("08" | "40" | "70")) => Self::transient(error.message),
                 _ => Self::fatal(error.message),

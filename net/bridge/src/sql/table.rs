@@ -136,6 +136,10 @@ impl Target for TableTarget {
     async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
         let expired = changes.iter().filter(|change| change.cause == Some("expired")).count();
         self.cx.progress.update(|counts| counts.expired += expired as u64);
+        if changes.iter().any(|change| change.action == Action::Clear) {
+            let name = &self.cx.name;
+            tracing::warn!("{name}: the cache was flushed: the table may lack its last changes");
+        }
         let changes: Vec<_> = changes.iter().filter(|change| concerns_the_table(change)).collect();
         let mut outcome = Outcome::default();
         // A refused transaction is halved until the changes with bad data are alone.

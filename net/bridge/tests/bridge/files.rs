@@ -47,7 +47,7 @@ fn templates_map_the_files_of_a_folder() {
     let node = Node::start(&folder, &[]);
     fs::create_dir(folder.path().join("in")).unwrap();
     folder.write("in/a.csv", b"id,name\n1,\"A, B\"\n10\n11,\xff\n3,other\n");
-    folder.write("in/b.jsonl", b"{\"id\": 2}\n\n{\"id\":\"\xff\"}\n{}\n");
+    folder.write("in/b.jsonl", b"\xef\xbb\xbf{\"id\": 2}\n\n{\"id\":\"\xff\"}\n{}\n");
     let settings = "path = 'in', key = 'u:{id}', flags = 5, prefixes = ['u:1', 'u:2']";
     let log = Bridge::start(&folder, &(import(settings, &node.as_target()) + "on_error = 'skip'"))
         .succeeds();
@@ -96,6 +96,19 @@ fn a_truncated_gzip_file_is_an_error() {
     folder.write("b.jsonl.gz", &bytes[..bytes.len() - 20]);
     Bridge::start(&folder, &convert("b.jsonl.gz", "c.csv")).fails_with("b.jsonl.gz: cannot read");
     assert!(!folder.path().join("c.csv").exists());
+}
+
+#[test]
+fn an_open_quote_does_not_swallow_the_remaining_rows() {
+    let folder = Folder::new();
+    for end in ["", "\r", "\n", "\r\n"] {
+        folder.write("a.csv", format!("key,value\n1,\"a\"{end}"));
+        assert!(
+            Bridge::start(&folder, &convert("a.csv", "b.csv")).succeeds().contains(": 1 change")
+        );
+    }
+    folder.write("a.csv", "key,value\n1,\"a\n2,b\n");
+    Bridge::start(&folder, &convert("a.csv", "b.csv")).fails_with("row 2: a closing quote");
 }
 
 #[test]
