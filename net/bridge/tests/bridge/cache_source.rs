@@ -85,7 +85,7 @@ fn a_failed_set_is_not_reported_as_deleted() {
     let nodes = Node::cluster(&folder, &["-I", "512k"]);
     let _bridge = Bridge::start(&folder, &to_file(&nodes[0].as_source(SECRET)));
     let mut client = nodes[0].client();
-    for key in (0..24).map(|key| key.to_string()) {
+    for key in (0..24).map(|key| format!("k{key}")) {
         client.set(&key, "old");
         let reply = client.ask(&format!("set {key} 0 0 600000\r\n{}", "x".repeat(600_000)));
         assert_eq!(reply, "SERVER_ERROR object too large for cache");

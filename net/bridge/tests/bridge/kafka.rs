@@ -192,7 +192,9 @@ fn kills_lose_nothing_with_a_real_broker() {
     let variables = ["RINGCACHE_KAFKA", "RINGCACHE_KAFKA_FAULT"];
     let [broker, fault] = variables.map(|name| std::env::var(name).expect(name));
     let to = settings(&broker, ", format = 'value'");
-    mirror::run(&to, &format!("{to}{GROUP}"), &mut || {
+    // The session outlasts a restart of the broker.
+    let from = format!("{to}, group = 'g', properties = {{ 'session.timeout.ms' = '30000' }}");
+    mirror::run(&to, &from, &mut || {
         assert!(std::process::Command::new("sh").args(["-c", &fault]).status().unwrap().success());
     });
 }
