@@ -225,7 +225,7 @@ pub fn compare(
         (None, None) => return Err(VerifyError::Unrelated),
     };
     let mut comparison =
-        Comparison { here, there, is_primary_here, report: Report::default(), tell, meeting: None };
+        Comparison { here, there, is_primary_here, report: Report::default(), tell };
     comparison.run()?;
     Ok(comparison.report)
 }
@@ -243,8 +243,6 @@ struct Comparison<'a> {
     is_primary_here: bool,
     report: Report,
     tell: Tell<'a>,
-    /// The states of both nodes when they last met.
-    meeting: Option<[NodePosition; 2]>,
 }
 
 impl Comparison<'_> {
@@ -310,9 +308,7 @@ impl Comparison<'_> {
                 let [primary_now, replica] = now;
                 let [mut primary, _] = before;
                 (primary.seconds, primary.wall) = (primary_now.seconds, primary_now.wall);
-                let met = [primary, replica];
-                self.meeting = Some(met.clone());
-                return Ok(met);
+                return Ok([primary, replica]);
             };
             if Instant::now() > deadline {
                 let lack = format!(
@@ -362,13 +358,7 @@ impl Comparison<'_> {
         &mut self,
         suspects: &HashMap<KeyHash, Suspect>,
     ) -> Result<HashMap<KeyHash, Suspect>, VerifyError> {
-        let [primary, replica] = self.meet()?;
-        let facts = NodeFacts {
-            clocks: [primary.clocks(), replica.clocks()],
-            flushed: primary.flushed.max(replica.flushed),
-            primary_has_lost: primary.lost > 0,
-            replica_has_lost: replica.lost > 0,
-        };
+        self.meet()?;
         let hashes: Vec<KeyHash> = suspects.keys().copied().collect();
         let Self { here, there, is_primary_here, tell, .. } = self;
         let lists = both(
@@ -376,6 +366,8 @@ impl Comparison<'_> {
             || here.look(&hashes, &mut **tell),
             || there.look(&hashes, &mut |_| Ok(())),
         )?;
+        // After the reads, so that it explains everything that they have seen.
+        let facts = self.facts()?;
         let mut looks: HashMap<KeyHash, KeyStates> = HashMap::with_capacity(hashes.len());
         for (place, list) in lists.iter().enumerate() {
             list.iter()
@@ -398,6 +390,16 @@ impl Comparison<'_> {
             }
         }
         Ok(unclear)
+    }
+
+    fn facts(&mut self) -> Result<NodeFacts, VerifyError> {
+        let [primary, replica] = self.node_positions()?;
+        Ok(NodeFacts {
+            clocks: [primary.clocks(), replica.clocks()],
+            flushed: primary.flushed.max(replica.flushed),
+            primary_has_lost: primary.lost > 0,
+            replica_has_lost: replica.lost > 0,
+        })
     }
 
     /// Compares the last flushes. A flush affects all keys, also in future, so it counts as a

@@ -187,6 +187,11 @@ fn of_what_stays(seen: &KeyStates, facts: &NodeFacts) -> Verdict {
     let is_ending = |place: usize| live[place].is_some_and(|record| facts.is_ending(place, record));
     match live {
         [Some(_), None] | [None, Some(_)] if is_ending(0) || is_ending(1) => Verdict::Expired,
+        // The nodes are read at different moments. One of them may have been read before the write
+        // the first time, and after the flush the second time.
+        [Some(record), None] | [None, Some(record)] if record.version <= facts.flushed => {
+            Verdict::Again
+        }
         [Some(primary), None] => match seen.replica {
             Some(tombstone) if tombstone.version > primary.version => {
                 Verdict::Differs(Difference::Newer)
@@ -282,6 +287,12 @@ mod tests {
         ] {
             assert_eq!(stays(primary, replica), Verdict::Differs(fault), "{primary:?} {replica:?}");
         }
+    }
+
+    #[test]
+    fn a_flush_between_the_reads_of_both_nodes_is_no_difference() {
+        assert_eq!(stays(None, record(2)), Verdict::Again);
+        assert_eq!(stays(record(2), None), Verdict::Again);
     }
 
     #[test]
