@@ -15,7 +15,8 @@ const SIGABRT: i32 = 6;
 
 /// No request can cause a panic of a worker, so the test changes the worker's memory from outside.
 /// It sets the number of live records in a slab to zero, and then deletes a record of that slab.
-/// The build determines which assertion fails first.
+/// The build determines which assertion fails first. Periodic work may notice the change
+/// earlier, so the process can end at any moment after it.
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions")]
 fn a_panic_in_one_worker_ends_the_process() {
@@ -31,7 +32,7 @@ fn a_panic_in_one_worker_ends_the_process() {
         connection.send(format!("set {key} 0 0 {VALUE_BYTES}\r\n{value}\r\n"));
         assert_eq!(connection.receive_line(), "STORED");
         assert!(forget_record(server.pid()) > 0, "the slab's metadata is in memory");
-        connection.send(format!("delete {key}\r\n"));
+        let _ = connection.try_send(format!("delete {key}\r\n"));
         assert_eq!(server.wait().signal(), Some(SIGABRT), "{}", server.stderr());
         assert!(server.stderr().contains("panicked at"), "{}", server.stderr());
     }
@@ -54,8 +55,7 @@ fn forget_record(pid: u32) -> usize {
             let nearby =
                 count.saturating_sub(DISTANCE_MAX)..(count + DISTANCE_MAX).min(bytes.len());
             for at in nearby.step_by(4).filter(|at| bytes[*at..*at + 4] == 1u32.to_le_bytes()) {
-                memory.write_all_at(&[0; 4], start + at as u64).expect("the address was readable");
-                changed += 1;
+                changed += usize::from(memory.write_all_at(&[0; 4], start + at as u64).is_ok());
             }
         }
     }
