@@ -2,7 +2,7 @@
 //! no records would be lost, no decision is needed.
 
 use crate::interference::Proxy;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_complete_copy, await_equal, await_that, write_some};
 use crate::server::Directory;
 
 /// A primary with a fixed address, and a replica that has all its records.
@@ -18,7 +18,7 @@ impl Pair {
         write_some(&mut primary.connect(), 0, 500);
         let proxy = Proxy::start(primary.port());
         let replica = Node::replica_of(proxy.port(), flags);
-        await_equal(&primary, &replica);
+        await_complete_copy(&primary, &replica);
         Self { primary, proxy, replica }
     }
 

@@ -106,6 +106,14 @@ pub fn await_equal(one: &Node, other: &Node) {
     await_that("both nodes have the same records", || one.records() == other.records());
 }
 
+/// Like [`await_equal`], and also waits for the message that ends each shard's full copy.
+pub fn await_complete_copy(primary: &Node, replica: &Node) {
+    await_equal(primary, replica);
+    await_that("the copy is complete", || {
+        replica.status()["replication"]["position"].as_str().is_some_and(|position| position != "0")
+    });
+}
+
 /// Writes, deletes, touches and increments keys, some of them repeatedly.
 pub fn write_some(connection: &mut Connection, from: usize, count: usize) {
     let mut batch = String::new();

@@ -2,7 +2,7 @@
 //! needs a full copy, and no record is lost.
 
 use crate::interference::Proxy;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_complete_copy, await_equal, await_that, write_some};
 use crate::server::Directory;
 
 /// A node with a memory file and a fixed address.
@@ -63,7 +63,7 @@ fn nodes_restarted_with_their_memory_resume_replication() {
     write_some(&mut primary.node.connect(), 0, 2_000);
     let source = primary.address();
     let mut replica = PersistentNode::start(&["--replica-of", &source]);
-    await_equal(&primary.node, &replica.node);
+    await_complete_copy(&primary.node, &replica.node);
 
     write_some(&mut primary.node.connect(), 2_000, 3_000);
     primary.begin_again(&[], || ());
@@ -108,7 +108,7 @@ fn a_replica_with_its_memory_does_not_copy_an_empty_primary() {
     let proxy = Proxy::start(primary.port());
     let source = format!("127.0.0.1:{}", proxy.port());
     let mut replica = PersistentNode::start(&["--replica-of", &source]);
-    await_equal(&primary, &replica.node);
+    await_complete_copy(&primary, &replica.node);
     let before = replica.node.records();
     drop(primary);
     let empty = Node::primary(&[]);
