@@ -66,8 +66,7 @@ async function showsAFailover(page) {
 
 async function showsAMove(page) {
   await cluster.ringctl("set", "move-rate", "1");
-  // On a busy machine, most of the move can be over when both nodes are ready.
-  const started = cluster.start([founders, founders + 1]);
+  await cluster.start([founders, founders + 1]);
   const isMoving = async () => /^ringcache_cluster_moves [1-9]/m.test(await (await fetch(`${cluster.url(0)}metrics`)).text());
   const [beganAt, seenAt] = await Promise.all([until("a move", isMoving).then(Date.now), timeOf(page, "moves", "Moving")]);
   console.log(`move: visible ${seenAt - beganAt} ms after it began`);
@@ -77,7 +76,6 @@ async function showsAMove(page) {
   await isAccessible(page, "light");
   await cluster.ringctl("set", "move-rate", "0");
   await see(page, "#events", "slots moved from");
-  await started;
 }
 
 async function isAccessible(page, colorScheme) {
