@@ -246,10 +246,11 @@ impl Roles {
         self.sources.iter().map(Source::state).collect()
     }
 
-    /// The replication state for the next start, after all links were closed. If a link is still
-    /// open, this is the default state, because the exact one is unknown.
+    /// The replication state for the next start, after the workers have ended. If a link may have
+    /// delivered records and is still open, this is the default state, because the exact one is
+    /// unknown. A link that reached its worker too late is never closed, but has changed nothing.
     pub fn final_state(&self) -> ReplicationState {
-        if self.sources.iter().any(Source::has_links) {
+        if self.sources.iter().any(Source::has_accepted_links) {
             ReplicationState::default()
         } else {
             self.state()
@@ -415,5 +416,31 @@ impl Roles {
         }
         self.actions.push_back(RoleAction::SetHistories(self.histories.clone()));
         self.actions.push_back(RoleAction::SetRole(role));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Without its state, a restarted replica would copy even an empty primary.
+    #[test]
+    fn a_link_that_opens_during_the_shutdown_does_not_erase_the_state() {
+        let (history, at) = (HistoryId(7), Duration::ZERO);
+        let state = ReplicationState::of_own(history, [Version(1 << 60)]);
+        let histories =
+            Histories { current: HistoryId(9), former: Some(state.clone()), began_empty: false };
+        let mut roles =
+            Roles::new(Role::Replica, histories, vec!["a:1".into()], OnNewHistory::Keep, || 1);
+        let Some(RoleAction::Dial { source, shard, .. }) = roles.poll(at) else {
+            panic!("no dial")
+        };
+        roles.handle(RoleEvent::Dialled { source, shard, result: Ok(1) }, at);
+        assert_eq!(roles.final_state(), state);
+        roles.handle(
+            RoleEvent::Welcomed { source, shard, history, copies: false, seed: state.seed },
+            at,
+        );
+        assert_eq!(roles.final_state(), ReplicationState::default());
     }
 }

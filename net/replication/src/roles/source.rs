@@ -78,6 +78,10 @@ impl Source {
         self.links.iter().any(|link| link.stage == Stage::Up)
     }
 
+    pub fn has_accepted_links(&self) -> bool {
+        self.links.iter().any(LinkState::is_connected)
+    }
+
     /// Returns the first shard that is due, and marks its link as being dialled.
     pub fn next_to_dial(&mut self, at: Duration) -> Option<u16> {
         let is_due = |link: &LinkState| matches!(link.stage, Stage::Due(due) if due <= at);
