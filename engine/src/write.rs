@@ -151,7 +151,7 @@ pub struct Delete {
     pub clear: bool,
     /// Meta `F`: the new client flags, with `clear`.
     pub flags: u32,
-    /// No client asked for it: a store was refused, or the record is corrupted. The log then
+    /// Set if the cause is a refused store or a corrupted record. The log then
     /// shows [`RecordContent::Discarded`](crate::RecordContent::Discarded) instead of a delete.
     pub is_discard: bool,
 }

@@ -266,7 +266,7 @@ fn a_failed_conditional_delete_is_not_logged() {
     );
 }
 
-/// A database that follows the log must not take this for a client's delete, nor miss a real one.
+/// A database that follows the log must be able to tell a failed set from a delete.
 #[test]
 fn a_set_without_memory_is_logged_as_discarded() {
     let mut node = Node::open(&EngineOptions {

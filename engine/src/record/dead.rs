@@ -15,7 +15,7 @@ pub(crate) const TOKEN_DISCARDED: u8 = TOKEN_EVICTED | TOKEN_EXPIRED;
 /// On a tombstone, neither bit: a client has deleted the key.
 pub(crate) const TOKEN_DELETED: u8 = 0;
 
-/// Which of the four causes above the token of a tombstone has.
+/// Returns the cause in a tombstone's token: one of the four constants above.
 pub(crate) fn tombstone_cause(token: u8) -> u8 {
     token & (TOKEN_EVICTED | TOKEN_EXPIRED)
 }

@@ -31,7 +31,7 @@ struct PlannedMove {
 }
 
 impl<'a> MovePlan<'a> {
-    /// Predicts them, assuming that no node fails or joins.
+    /// Predicts the hand-overs, assuming that no node fails or joins.
     pub fn of(topology: &'a Topology, seen: &'a Observations) -> Self {
         let mut plan = Self { topology, seen, moves: vec![], roles: vec![] };
         for transfer in forecast(topology, seen) {

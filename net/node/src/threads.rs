@@ -1,4 +1,4 @@
-//! Starts the threads that nobody joins.
+//! Starts detached threads.
 
 use std::io;
 use std::thread::{self, Thread};

@@ -366,7 +366,7 @@ impl Comparison<'_> {
             || here.look(&hashes, &mut **tell),
             || there.look(&hashes, &mut |_| Ok(())),
         )?;
-        // After the reads, so that it explains everything that they have seen.
+        // Fetched after the keys, so that it includes flushes and evictions during those reads.
         let facts = self.facts()?;
         let mut looks: HashMap<KeyHash, KeyStates> = HashMap::with_capacity(hashes.len());
         for (place, list) in lists.iter().enumerate() {

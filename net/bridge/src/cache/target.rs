@@ -96,7 +96,7 @@ impl CacheTarget {
                 .await
                 .map(|()| outcome)
         });
-        // Also awaits all of them after a failure, so that no command is in flight during a retry.
+        // Awaits every write even if one fails, so that no command is in flight during a retry.
         for part in join_all(writes).await {
             let Outcome { rejected, superseded, conflicts } = part?;
             outcome.rejected.extend(rejected);

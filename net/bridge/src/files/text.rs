@@ -97,7 +97,7 @@ pub(super) async fn read_csv(
     rows: Option<&RowFormat>,
     mut sink: FileSink<'_>,
 ) -> Result<()> {
-    // With a final line end, only a row with an open quote needs to read to the end.
+    // The added newline completes the last row. So a row that reaches EOF has an open quote.
     let input = WatchedInput { input: input.chain(&b"\n"[..]), has_ended: false };
     let mut reader =
         csv::ReaderBuilder::new().flexible(true).from_reader(input.take(LINE_BYTES_MAX));

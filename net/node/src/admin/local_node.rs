@@ -29,7 +29,7 @@ pub trait NodeView: Send + Sync {
     fn shard_stats(&self) -> Vec<ShardStats>;
     /// The present time.
     fn now(&self) -> Now;
-    /// The present time as replication counts it.
+    /// Time since the node started, which replication uses as its clock.
     fn uptime(&self) -> Duration;
     /// Whether links use TLS.
     fn encrypts_links(&self) -> bool;

@@ -85,7 +85,7 @@ pub struct AdminContext {
     pub members: MemberDialler,
 }
 
-/// What commands need that look for keys in this node and its cluster.
+/// The context of commands that search this node and its cluster for keys.
 #[derive(Clone, Copy)]
 struct KeyContext<'n> {
     tasks: &'n TaskSender,
