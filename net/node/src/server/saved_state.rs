@@ -21,8 +21,9 @@ use ringcache_replication::wire::message::FollowRequest;
 
 use crate::node::Node;
 
-/// How long to wait for the replication thread to return its state.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for the replication thread to return its state. That thread may have a low
+/// priority, and without its state the next start needs a full copy.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
