@@ -2,6 +2,7 @@
 //! after the loss of a primary.
 
 use crate::admin::text;
+use crate::cluster::Nodes;
 use crate::replication::{Node, await_equal, await_that, write_some};
 
 const TOO_FEW: &str = "SERVER_ERROR not enough replicas are connected: nothing was written";
@@ -130,4 +131,20 @@ fn a_replica_that_is_shut_down_delays_no_write() {
     assert!(first.node.server.wait().success());
     assert_eq!(primary.ask("set last 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &second);
+}
+
+/// Goal: on a busy machine, heartbeats and changes of role do not wait for other processes.
+#[test]
+fn threads_that_detect_failures_keep_their_priority() {
+    let nodes = Nodes::formed(2, &[]);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", nodes.node(0).server.pid()));
+    let stats: Vec<String> = (threads.expect("the node is running").flatten())
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
+        .collect();
+    // The nice value is field 19: see proc_pid_stat(5).
+    let nice = |name| stats.iter().find(|stat| stat.contains(name))?.split(' ').nth(18);
+    let normal = nice("(cluster)").expect("the node has a cluster thread");
+    for name in ["(greeting)", "(to-member)", "(replication)", "(roles)"] {
+        assert_eq!(nice(name), Some(normal), "{name}");
+    }
 }

@@ -257,13 +257,21 @@ impl OpenedReplication {
             cluster.start(Arc::new(dial), Box::new(dial_forwarding), moves)?;
         }
         start_thread("replication", move || {
-            sys::yield_processor(NICE);
+            context.lower_priority();
             context.coordinate(&received);
         })
     }
 }
 
 impl ThreadContext {
+    /// Lowers the priority of this thread and of those that it starts, except in a cluster. There
+    /// they handle heartbeats and failovers, and a delay makes a healthy node count as down.
+    fn lower_priority(&self) {
+        if self.node.cluster.is_none() {
+            sys::yield_processor(NICE);
+        }
+    }
+
     /// Carries out the actions that [`Roles`] decides on and reports their results to it.
     fn coordinate(&self, received: &mpsc::Receiver<RoleRequest>) {
         let sources = self.replication.options.sources();

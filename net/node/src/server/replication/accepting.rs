@@ -34,7 +34,7 @@ pub(super) struct Refusals {
 impl ThreadContext {
     /// Accepts connections of other nodes until the process ends.
     pub(super) fn accept(&self, listener: &TcpListener) {
-        sys::yield_processor(NICE);
+        self.lower_priority();
         for stream in listener.incoming() {
             let stream = match stream {
                 Ok(stream) => stream,
@@ -103,6 +103,7 @@ impl ThreadContext {
 
     /// Answers the requests of a node that compares its records with those of this one.
     fn be_compared(&self, stream: PeerStream, address: &str) {
+        sys::yield_processor(NICE);
         let (node, replication) = (Arc::clone(&self.node), Arc::clone(&self.replication));
         let mut here = LocalNode::new(node, replication, self.tasks.clone());
         let is_welcome = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
@@ -123,6 +124,7 @@ impl ThreadContext {
 
     /// Answers the commands of an operator on another machine.
     fn be_asked(&self, stream: PeerStream, address: &str) {
+        sys::yield_processor(NICE);
         tracing::info!(operator = address, "an operator has connected");
         remote::answer(stream, &self.admin, &self.operators);
     }
