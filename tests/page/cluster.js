@@ -56,7 +56,7 @@ class Cluster {
         "--replicas": 1, "--replication-secret": `${this.folder}/secret`,
         "--cluster-dir": `${this.folder}/${at}`, "--admin-socket": `${this.folder}/${at}.socket`,
       };
-      this.processes[at] = spawn(this.ringcached, Object.entries(flags).flat(), { stdio: "ignore" });
+      this.processes[at] = spawn(this.ringcached, Object.entries(flags).flat(), { stdio: ["ignore", "ignore", "inherit"] });
     }
     for (const at of numbers) await until(`node ${at} is ready`, async () => (await fetch(`${this.url(at)}readyz`)).ok);
   }

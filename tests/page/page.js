@@ -64,14 +64,26 @@ async function showsAFailover(page) {
   await see(page, "#health", "Healthy");
 }
 
+/** On a busy machine the page can miss a whole move, so this starts new ones until `signal` aborts. */
+async function repeatMoves(signal) {
+  await sleep(20000);
+  for (let turn = 0; !signal.aborted; turn++) {
+    const { groups } = await cluster.ringctl("status");
+    await cluster.ringctl("move", "0-16383", groups[turn % 2].primary).catch(() => sleep(1000));
+  }
+}
+
 async function showsAMove(page) {
   await cluster.ringctl("set", "move-rate", "1");
   await cluster.start([founders, founders + 1]);
+  const repeating = new AbortController();
+  repeatMoves(repeating.signal);
   const isMoving = async () => /^ringcache_cluster_moves [1-9]/m.test(await (await fetch(`${cluster.url(0)}metrics`)).text());
   const [beganAt, seenAt] = await Promise.all([until("a move", isMoving).then(Date.now), timeOf(page, "moves", "Moving")]);
   console.log(`move: visible ${seenAt - beganAt} ms after it began`);
   await page.emulateMedia({ colorScheme: "light" });
   await see(page, "#moves", /iB\/s · \d+ s left/);
+  repeating.abort();
   await screenshot(page, "page");
   await isAccessible(page, "light");
   await cluster.ringctl("set", "move-rate", "0");
