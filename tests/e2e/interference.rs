@@ -91,6 +91,8 @@ impl Proxy {
 fn forward(from: &TcpStream, to: &TcpStream, state: &Arc<State>) {
     let [mut from, mut to] =
         [from, to].map(|stream| stream.try_clone().expect("a socket can be duplicated"));
+    // Otherwise Nagle's algorithm delays heartbeats. Fails only if the connection is closed.
+    let _ = to.set_nodelay(true);
     let state = Arc::clone(state);
     thread::spawn(move || {
         let mut buffer = [0; 16 * 1024];
