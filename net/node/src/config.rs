@@ -24,13 +24,13 @@ use ringcache_engine::limits::{ITEM_BYTES_MAX, SHARDS_MAX};
 use ringcache_protocol::options::{Binding, SessionOptions};
 use ringcache_protocol::tuning::Tuning;
 
+use crate::certificates::options::TlsOptions;
 use crate::cluster::ClusterOptions;
 use crate::limits::{
     ITEM_BYTES_MIN, MEMORY_BYTES_MAX, SPIN_US_MAX, WORKER_MEMORY_BYTES_MIN, WORKERS_ADVISED_MAX,
     WORKERS_DEFAULT,
 };
 use crate::machine;
-use crate::tls::options::TlsOptions;
 use crate::upstream::UpstreamOptions;
 pub use error::ConfigError;
 use error::{failure, usage};

@@ -11,7 +11,8 @@
 //! files socket_file                     files that other processes may use too
 //! clock allowance counters mesh tasks   what workers share with each other and with other threads
 //! traffic                               sampled requests: the load of slots, and hot keys
-//! auth tls peer                         who may connect, and encryption
+//! backup_state clients routes           state that workers read
+//! auth tls certificates peer            who may connect, and encryption
 //! cluster forwarding upstream           other nodes, and the server of `--warm-from`
 //! config                                the command line, as the options of the modules above
 //! node                                  the state that all workers share
@@ -30,7 +31,10 @@ pub mod admin;
 pub mod allowance;
 pub mod auth;
 pub mod backup;
+pub mod backup_state;
+pub mod certificates;
 pub mod channel;
+pub mod clients;
 pub mod clock;
 pub mod cluster;
 pub mod config;
@@ -49,6 +53,7 @@ mod node_control;
 pub mod peer;
 mod readings;
 pub mod retry;
+pub mod routes;
 pub mod server;
 pub mod socket_file;
 pub mod stats;

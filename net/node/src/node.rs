@@ -12,20 +12,18 @@ use ringcache_replication::state::Replication;
 
 use crate::allowance::Allowances;
 use crate::auth::Auth;
+use crate::backup_state::Backups;
+use crate::certificates::Tls;
+use crate::clients::Clients;
 use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::counters::{Baseline, WorkerStats};
 use crate::machine;
-use crate::tls::state::Tls;
 use crate::traffic::Traffic;
 use crate::upstream::UpstreamState;
-use backups::Backups;
-use clients::Clients;
 use reload::Reload;
 
-pub mod backups;
-pub mod clients;
 pub mod reload;
 
 /// The shared state of a node. There is one per process, in an `Arc`.

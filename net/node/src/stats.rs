@@ -20,10 +20,10 @@ use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::sys;
 
+use crate::certificates::TlsCounts;
 use crate::config::Config;
 use crate::counters::{Baseline, CounterSums};
 use crate::node::Node;
-use crate::tls::state::TlsCounts;
 pub use replication::lag_millis;
 
 /// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command line;

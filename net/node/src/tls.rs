@@ -10,11 +10,6 @@
 //! accepting end; nodes use both. Records are decrypted in place, and only an incomplete one is
 //! buffered. rustls implements the protocol and makes two small allocations for each received and
 //! each sent record.
-//!
-//! - `handshake`: how a channel begins.
-//! - `options`: the settings of `-Z` and `-o ssl_*`.
-//! - `state`: the certificates for clients, and the counters.
-//! - `files`, `certificate` and `ciphers`: what certificates are loaded from.
 
 use std::mem;
 use std::sync::Arc;
@@ -31,16 +26,10 @@ use rustls::{ClientConfig, ProtocolVersion, ServerConfig};
 use crate::limits::{
     TLS_KEPT_BYTES_MAX, TLS_RECORD_BYTES, TLS_RECORD_FRAME_BYTES, TLS_RECORDS_MAX,
 };
-use certificate::explain;
 use ends::TlsEnd;
 
-pub mod certificate;
-mod ciphers;
 pub mod ends;
-pub mod files;
 pub mod handshake;
-pub mod options;
-pub mod state;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -330,4 +319,16 @@ fn encrypt<D>(
     };
     into.truncate(at + written.map_err(|_| ChannelError::NoKeys)?);
     Ok(())
+}
+
+/// Describes why a verification failed and, if known, how to solve the problem.
+pub fn explain(error: &rustls::Error) -> String {
+    let text = error.to_string();
+    // The reasons that webpki reports are not part of rustls' API.
+    if text.contains("UnsupportedCertVersion") {
+        let advice = "sign it again with `openssl x509 -req -extfile FILE`, where FILE has the line \
+                      `basicConstraints=CA:FALSE`";
+        return format!("the certificate has version 1, and version 3 is needed: {advice}");
+    }
+    text
 }

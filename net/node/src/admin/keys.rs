@@ -13,8 +13,8 @@ use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey, ListingEnd};
 use ringcache_monitor::key_text::unescape;
 
 use super::{Failure, KeyContext, ProgressSink};
-use crate::cluster::routes::{Destination, Routes};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
+use crate::routes::{Destination, Routes};
 use crate::tasks::ShardContext;
 
 /// Sends up to `limit` keys that start with `prefix`. In a cluster, these are the keys that this

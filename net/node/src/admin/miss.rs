@@ -6,8 +6,8 @@ use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation};
 use ringcache_monitor::key_text::{escape, unescape};
 
 use super::{Failure, KeyContext};
-use crate::cluster::routes::Destination;
 use crate::limits::MEMBER_SILENCE_MAX;
+use crate::routes::Destination;
 
 /// Explains a key of this node, or with `asks_others` of any node of its cluster.
 ///

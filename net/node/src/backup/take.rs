@@ -23,10 +23,10 @@ use super::file::{Backup, Mode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
 use super::writer::Writer;
 use super::{BackupError, BackupProgress, FileFault};
+use crate::backup_state::Backups;
 use crate::clock::Clock;
 use crate::identity;
 use crate::limits::BACKUP_STEP_BYTES;
-use crate::node::backups::Backups;
 use crate::tasks::{Pending, ShardContext, TaskSender};
 
 /// The parts of a node that a backup needs.

@@ -16,7 +16,6 @@
 //! - `group`: decides which replicas are in sync, and prepares hand-overs of the role.
 //! - `moves`: receives slots from other nodes, and hands them over.
 //! - `load`: measures how busy the node and its slots are.
-//! - `routes`: which node serves which slot, for workers.
 //! - `node_list`: the list of nodes for clients.
 //! - `latest`: passes the newest value to another thread.
 //!
@@ -32,7 +31,6 @@ mod node_list;
 mod own_address;
 pub mod peers;
 mod roles;
-pub mod routes;
 mod voter_disk;
 
 use std::io;
@@ -51,6 +49,7 @@ use ringcache_uring::sys;
 use crate::channel::{self, SyncSender, TrySendError};
 use crate::identity::random_word;
 use crate::peer::PeerStream;
+use crate::routes::{Routes, SlotOwner};
 use crate::tasks;
 use crate::threads;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
@@ -61,7 +60,6 @@ use moves::{MoveContext, SlotMover};
 use node_list::IpAddresses;
 use peers::{Dial, Peers};
 use roles::RoleKeeper;
-use routes::{Routes, SlotOwner};
 use voter_disk::VoterDisk;
 pub use voter_disk::VoterDiskError;
 

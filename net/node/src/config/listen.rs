@@ -4,8 +4,8 @@
 
 use super::flags::Flags;
 use super::{Binding, Config, ConfigError, EXIT_USAGE, number, usage};
+use crate::certificates::options::Encryption;
 use crate::limits::UDP_LIMIT_KIB_MAX;
-use crate::tls::options::Encryption;
 
 /// One address to listen on (`-l`).
 #[derive(Clone, Debug, PartialEq, Eq)]

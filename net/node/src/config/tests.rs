@@ -6,8 +6,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
 use crate::machine;
-use crate::tls::options::{KeyFormat, TlsOptions, Verify};
 
 use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode, Terms};
 

@@ -3,8 +3,8 @@
 
 use super::flags::Flags;
 use super::{Config, ConfigError, EXIT_SYSTEM, usage};
+use crate::certificates::options::{Encryption, KeyFormat, TlsOptions, Verify};
 use crate::limits::TLS_SEND_KIBIBYTES_MAX;
-use crate::tls::options::{Encryption, KeyFormat, TlsOptions, Verify};
 
 impl Config {
     /// Reads `-Z` and checks the flags that depend on it. Certificates are loaded when the server

@@ -14,10 +14,10 @@ use ringcache_engine::{Slot, Version};
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
 use ringcache_protocol::node_control::SessionId;
 
-use crate::cluster::routes::{Destination, Routes};
 use crate::limits::{
     FORWARD_BYTES_MAX, FORWARD_REQUESTS_MAX, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX,
 };
+use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 
 /// Memory that the place of a finished command keeps for the next one.

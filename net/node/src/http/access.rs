@@ -10,11 +10,11 @@ use ringcache_engine::OncePerSecond;
 use ringcache_http::{HttpRequest, HttpResponse, StatusCode, header};
 use subtle::ConstantTimeEq;
 
+use crate::certificates::options::{Encryption, Verify};
 use crate::config::Config;
 use crate::machine;
 use crate::node::Node;
 use crate::peer::credentials::{Credentials, CredentialsError};
-use crate::tls::options::{Encryption, Verify};
 
 /// What a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,11 +9,11 @@ use rustls::crypto::ring;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig, version};
 
+use crate::certificates::files::{TlsFileError, read_authorities, read_chain, read_key};
+use crate::certificates::options::KeyFormat;
 use crate::files;
 use crate::limits::LINK_SECRET_BYTES_MAX;
-use crate::tls::certificate::explain;
-use crate::tls::files::{TlsFileError, read_authorities, read_chain, read_key};
-use crate::tls::options::KeyFormat;
+use crate::tls::explain;
 
 /// The PEM files with the certificates for connections between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,10 +9,10 @@ use ringcache_uring::driver::UnsupportedMachine;
 use super::memory_file::MemoryFileError;
 use crate::auth::UserFileError;
 use crate::backup::BackupError;
+use crate::certificates::TlsError;
 use crate::cluster::ClusterError;
 use crate::peer::credentials::CredentialsError;
 use crate::threads;
-use crate::tls::state::TlsError;
 
 /// Why a node did not start or had to stop.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! `stats conns`: all connections and listeners.
 
 use super::Lines;
-use crate::node::clients::ClientLine;
+use crate::clients::ClientLine;
 
 /// Writes several lines for each connection and listener, prefixed with its file descriptor.
 pub(super) fn write(connections: &[ClientLine], lines: &mut Lines<'_>) {

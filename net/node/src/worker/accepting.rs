@@ -11,11 +11,11 @@ use ringcache_uring::sys;
 use super::Worker;
 use super::handshakes::HandshakeQueue;
 use super::message::WorkerMessage;
+use crate::certificates::options::Encryption;
+use crate::clients::Clients;
 use crate::config::{ClientOptions, Terms};
 use crate::counters::Counters;
 use crate::limits::ACCEPTS_PER_TURN;
-use crate::node::clients::Clients;
-use crate::tls::options::Encryption;
 
 /// The reply to a client over the connection limit.
 const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";

@@ -12,12 +12,12 @@ use super::latency::Timing;
 use super::memory::ConnectionMemory;
 use super::table::Table;
 use super::tls::Sealed;
+use crate::clients::ClientInfo;
 use crate::config::Terms;
 use crate::limits::{
     FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
     UPLOAD_DIRECT_BYTES_MIN,
 };
-use crate::node::clients::ClientInfo;
 
 /// One client connection. It holds no buffers while it is idle.
 pub struct Connection {
@@ -264,11 +264,11 @@ mod tests {
     use std::net::TcpListener;
 
     use super::{Connection, Connections, Phase};
+    use crate::clients::Clients;
     use crate::config::Terms;
     use crate::limits::{
         FAST_RECEIVE_BYTES, FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX,
     };
-    use crate::node::clients::Clients;
 
     /// Goal: no connection depends on a completion that the worker does not wait for.
     #[test]

@@ -21,13 +21,13 @@ use super::peer_connection::PeerConnection;
 use super::table::Table;
 use super::{Local, Worker};
 use crate::cluster::Cluster;
-use crate::cluster::routes::{Destination, Routes};
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
 use crate::forwarding::proxy::{CompleteCommand, Proxy, SendableCommand};
 use crate::limits::{
     FLUSH_AHEAD_MILLIS, FORWARD_INPUT_BYTES_MAX, FORWARD_OUTPUT_BYTES_MAX, FORWARD_REDIAL_PAUSE,
     FORWARD_RELAYS_MAX,
 };
+use crate::routes::{Destination, Routes};
 use crate::worker::message::{ForwardEnd, NewForwardLink};
 use relays::{Origin, Relays};
 

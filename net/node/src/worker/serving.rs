@@ -14,9 +14,9 @@ use ringcache_uring::driver::Received;
 use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use super::fairness::{Backlog, count_work};
+use crate::clients::ClientState;
 use crate::config::Terms;
 use crate::limits::{HELD_BYTES_MAX, RESUME_WORK_MIN};
-use crate::node::clients::ClientState;
 
 impl Worker {
     /// Opens a new connection, which is already counted in the list of clients.

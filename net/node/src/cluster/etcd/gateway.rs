@@ -17,9 +17,9 @@ use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 
+use crate::certificates::files::{TlsFileError, read_chain};
 use crate::files;
 use crate::limits::TLS_FILE_BYTES_MAX;
-use crate::tls::files::{TlsFileError, read_chain};
 
 /// Longest time of one request. A lease lasts for 500 ms, and another member of etcd must be able
 /// to renew it.

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use ringcache_replication::wire::greeting::Purpose;
 
 use super::{ThreadContext, start_thread};
-use crate::cluster::routes::SlotOwner;
 use crate::peer::PeerStream;
+use crate::routes::SlotOwner;
 use crate::worker::message::{ForwardEnd, NewForwardLink, WorkerRequest};
 
 /// Counts the connections from other nodes, to distribute them over the workers.

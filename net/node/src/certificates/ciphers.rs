@@ -7,7 +7,7 @@
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-use super::state::TlsError;
+use super::TlsError;
 
 /// A cipher suite of TLS 1.2 and the OpenSSL keywords that match it.
 struct Words(CipherSuite, &'static [&'static str]);

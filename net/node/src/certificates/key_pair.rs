@@ -54,15 +54,3 @@ fn contains_key(joined: &CertifiedKey) -> bool {
     key.zip(joined.cert.first())
         .is_some_and(|(key, certificate)| memmem::find(certificate, &key).is_some())
 }
-
-/// Describes why a verification failed and, if known, how to solve the problem.
-pub fn explain(error: &Error) -> String {
-    let text = error.to_string();
-    // The reasons that webpki reports are not part of rustls' API.
-    if text.contains("UnsupportedCertVersion") {
-        let advice = "sign it again with `openssl x509 -req -extfile FILE`, where FILE has the line \
-                      `basicConstraints=CA:FALSE`";
-        return format!("the certificate has version 1, and version 3 is needed: {advice}");
-    }
-    text
-}

@@ -16,10 +16,14 @@ use rustls::server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier}
 use rustls::sign::SingleCertAndKey;
 use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 
-use super::certificate::{self, Unusable};
-use super::ciphers;
-use super::files::{self, TlsFileError};
-use super::options::{Encryption, TlsOptions, Verify};
+use files::TlsFileError;
+use key_pair::Unusable;
+use options::{Encryption, TlsOptions, Verify};
+
+mod ciphers;
+pub mod files;
+pub mod key_pair;
+pub mod options;
 
 /// Why certificates could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -216,7 +220,7 @@ impl Loaded {
     fn read(options: &TlsOptions, has_mutual: bool) -> Result<Self, TlsError> {
         let provider = Arc::new(ciphers::provider(options.ciphers.as_deref())?);
         let chain = read_chain(options)?;
-        let certificate = certificate::join(chain, read_key(options)?, &provider)?;
+        let certificate = key_pair::join(chain, read_key(options)?, &provider)?;
         let authorities = options.authorities.as_deref().map(files::read_authorities).transpose();
         let authorities = authorities.map_err(TlsError::Authorities)?;
         let verifier = |is_needed| verifier(authorities.as_ref(), &provider, is_needed);
