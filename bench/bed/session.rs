@@ -59,7 +59,7 @@ impl LoneSession {
         let config = Config { workers: 1, ..Config::default() };
         let node = Node::new(config, engine, now.seconds);
         // The sampling interval of a busy worker.
-        let mut sampler = node.traffic.sampler(0);
+        let mut sampler = node.shared.traffic.sampler(0);
         (0..1_000_000).for_each(|_| sampler.count(b"key", VALUE_BYTES, false));
         sampler.end_period();
         let mut lone = LoneSession {
@@ -86,9 +86,9 @@ impl LoneSession {
             gate: None,
             upstream: None,
             cluster: None,
-            shared: &self.node.sessions,
+            shared: &self.node.shared.sessions,
             node: &self.node,
-            counters: &self.node.workers[0].commands,
+            counters: &self.node.shared.workers[0].commands,
             sampler: &self.sampler,
             now: self.now,
             session_id: SessionId(0),
@@ -112,7 +112,7 @@ impl LoneSession {
         let read_context = ReadContext {
             reader: &self.reader,
             now: self.now,
-            counters: &self.node.workers[0].commands,
+            counters: &self.node.shared.workers[0].commands,
             sampler: &self.sampler,
             cas: true,
             observer: None,

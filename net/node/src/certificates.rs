@@ -16,9 +16,10 @@ use rustls::server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier}
 use rustls::sign::SingleCertAndKey;
 use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 
+use crate::options::Encryption;
 use files::TlsFileError;
 use key_pair::Unusable;
-use options::{Encryption, TlsOptions, Verify};
+use options::{TlsOptions, Verify};
 
 mod ciphers;
 pub mod files;
@@ -74,14 +75,10 @@ pub struct Tls {
     pub new_sessions: AtomicU64,
     /// Failed handshakes.
     pub handshake_errors: AtomicU64,
-    /// Connections that failed after their handshake.
-    pub proto_errors: AtomicU64,
     /// Handshakes in progress.
     pub handshakes: AtomicU64,
     /// Limits log lines about failed handshakes.
     pub failed: OncePerSecond,
-    /// Limits log lines about connections that failed after their handshake.
-    pub broken: OncePerSecond,
     /// Limits log lines about TLS on ports without encryption.
     pub misdirected: OncePerSecond,
 }
@@ -93,8 +90,6 @@ pub struct TlsCounts {
     pub new_sessions: u64,
     /// Failed handshakes.
     pub handshake_errors: u64,
-    /// Connections that failed after their handshake.
-    pub proto_errors: u64,
     /// Handshakes in progress.
     pub handshakes: u64,
     /// Seconds since the certificates were loaded.
@@ -128,10 +123,8 @@ impl Tls {
             loads: AtomicU64::new(0),
             new_sessions: AtomicU64::new(0),
             handshake_errors: AtomicU64::new(0),
-            proto_errors: AtomicU64::new(0),
             handshakes: AtomicU64::new(0),
             failed: OncePerSecond::default(),
-            broken: OncePerSecond::default(),
             misdirected: OncePerSecond::default(),
         }
     }
@@ -183,18 +176,12 @@ impl Tls {
         }
     }
 
-    /// Returns how many bytes are encrypted for one send.
-    pub fn send_bytes(&self) -> usize {
-        self.options.send_bytes
-    }
-
     /// Returns the counters for `stats`.
     pub fn counts(&self) -> TlsCounts {
         let count = |count: &AtomicU64| count.load(Ordering::Relaxed);
         TlsCounts {
             new_sessions: count(&self.new_sessions),
             handshake_errors: count(&self.handshake_errors),
-            proto_errors: count(&self.proto_errors),
             handshakes: count(&self.handshakes),
             seconds_since_refresh: (monotonic_seconds() as u32)
                 .saturating_sub(self.refreshed_seconds.load(Ordering::Relaxed)),
@@ -210,7 +197,7 @@ impl Tls {
 
     /// Resets the counters.
     pub fn reset(&self) {
-        for count in [&self.new_sessions, &self.handshake_errors, &self.proto_errors] {
+        for count in [&self.new_sessions, &self.handshake_errors] {
             count.store(0, Ordering::Relaxed);
         }
     }

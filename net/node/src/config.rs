@@ -31,18 +31,17 @@ use crate::limits::{
     WORKERS_DEFAULT,
 };
 use crate::machine;
+use crate::options::{ClientOptions, WorkerOptions};
 use crate::upstream::UpstreamOptions;
 pub use error::ConfigError;
 use error::{failure, usage};
 use flags::Flags;
 pub use flags::command as command_line;
 pub use http::HttpOptions;
-pub use listen::{Listen, Terms};
+pub use listen::Listen;
 pub use operator::{AdminSocket, ServiceManager};
 pub use options::help as extended_help;
-pub use parts::{
-    ClientOptions, MemoryOptions, ProcessOptions, ReportedOptions, RestoreOptions, SocketOptions,
-};
+pub use parts::{MemoryOptions, ProcessOptions, ReportedOptions, RestoreOptions, SocketOptions};
 pub use replication::ReplicationConfig;
 
 /// Exit code for most invalid values, as in memcached.
@@ -137,6 +136,16 @@ pub enum StartMode {
 }
 
 impl Config {
+    /// Returns the options that workers need.
+    pub fn worker_options(&self) -> WorkerOptions {
+        WorkerOptions {
+            clients: self.clients,
+            udp_port: self.sockets.udp_port,
+            tls_send_bytes: self.tls.send_bytes,
+            upstream_timeout: self.upstream.timeout,
+        }
+    }
+
     /// Parses a command line, program name first, and reads the environment through `env`.
     ///
     /// Errors have memcached's text and exit code where it has one. Unlike memcached, a value that

@@ -57,6 +57,8 @@ counters! {
     bytes_read,
     bytes_written,
     idle_kicks,
+    /// TLS connections that failed after their handshake.
+    ssl_proto_errors,
     /// Connections closed because they held memory that others needed.
     silent_kicks,
     /// Memory that connections use now: buffers, and values that are being sent; and the number of

@@ -42,11 +42,11 @@ pub fn check_alive(node: &Node) -> Result<(), Unready> {
 /// cluster, this waits for the cluster thread.
 pub fn check_ready(node: &Node) -> Result<(), Unready> {
     check_alive(node)?;
-    require(!node.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
-    match (&node.cluster, &node.replication) {
+    require(!node.shared.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
+    match (&node.cluster, &node.shared.replication) {
         (Some(cluster), _) => check_member(cluster),
         (None, Some(replication)) => {
-            require(has_caught_up(replication, node.began.elapsed()), Unready::NotInSync)
+            require(has_caught_up(replication, node.shared.began.elapsed()), Unready::NotInSync)
         }
         (None, None) => Ok(()),
     }
@@ -72,7 +72,7 @@ fn check_member(cluster: &Cluster) -> Result<(), Unready> {
     let topology = topology.ok_or(Unready::NotJoined)?;
     require(!topology.is_drained(id), Unready::Leaving)?;
     check_role(&topology, id)?;
-    require(topology.led_by(id).is_none() || cluster.has_lease(), Unready::NoLease)
+    require(topology.led_by(id).is_none() || cluster.routing.has_lease(), Unready::NoLease)
 }
 
 fn check_role(topology: &Topology, id: NodeId) -> Result<(), Unready> {

@@ -11,11 +11,11 @@
 //! files socket_file                     files that other processes may use too
 //! clock allowance counters mesh tasks   what workers share with each other and with other threads
 //! traffic                               sampled requests: the load of slots, and hot keys
-//! backup_state clients routes           state that workers read
+//! options backup_state clients routes routing           state that workers read
 //! auth tls certificates peer            who may connect, and encryption
 //! cluster forwarding upstream           other nodes, and the server of `--warm-from`
 //! config                                the command line, as the options of the modules above
-//! node                                  the state that all workers share
+//! shared node                           the state that all workers share
 //! stats health readings node_control    what clients can see and change of a node
 //! backup                                backup files of a running node
 //! worker                                the loop that serves connections
@@ -50,11 +50,14 @@ pub mod machine;
 pub mod mesh;
 pub mod node;
 mod node_control;
+pub mod options;
 pub mod peer;
 mod readings;
 pub mod retry;
 pub mod routes;
+pub mod routing;
 pub mod server;
+pub mod shared;
 pub mod socket_file;
 pub mod stats;
 pub mod tasks;

@@ -25,11 +25,11 @@ impl NodeControl for Node {
     }
 
     fn memory_limit(&self) -> u64 {
-        self.engine.memory_limit()
+        self.shared.engine.memory_limit()
     }
 
     fn set_memory_limit(&self, bytes: u64) -> bool {
-        bytes <= self.memory_bytes_max && self.engine.set_memory_limit(bytes)
+        bytes <= self.memory_bytes_max && self.shared.engine.set_memory_limit(bytes)
     }
 
     fn reload_certificates(&self, worker: u16, session_id: SessionId) -> DelayedReply {
@@ -38,10 +38,10 @@ impl NodeControl for Node {
 
     fn change_clock(&self, change: ClockChange) {
         match change {
-            ClockChange::Stop => self.clock.stop(),
-            ClockChange::Restart => self.clock.resume_clock(),
-            ClockChange::Move(seconds) => self.clock.move_by(seconds),
-            ClockChange::SetSystemForward(seconds) => self.clock.set_system_forward(seconds),
+            ClockChange::Stop => self.shared.clock.stop(),
+            ClockChange::Restart => self.shared.clock.resume_clock(),
+            ClockChange::Move(seconds) => self.shared.clock.move_by(seconds),
+            ClockChange::SetSystemForward(seconds) => self.shared.clock.set_system_forward(seconds),
         }
     }
 
@@ -70,6 +70,6 @@ impl NodeControl for Node {
     }
 
     fn socket(&self, worker: u16, session_id: SessionId) -> i32 {
-        self.clients.socket(worker, ConnectionId::from_bits(session_id.0))
+        self.shared.clients.socket(worker, ConnectionId::from_bits(session_id.0))
     }
 }

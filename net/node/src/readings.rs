@@ -17,7 +17,7 @@ use crate::stats;
 /// Reads the counters. `stats reset` does not affect them. Readiness is left to the caller, because
 /// its check needs the cluster thread.
 pub fn read_node(node: &Node) -> NodeReading {
-    let Baseline { counters, records } = Baseline::take(&node.workers, &node.engine);
+    let Baseline { counters, records } = Baseline::take(&node.shared.workers, &node.shared.engine);
     let (commands, (user, system)) = (&counters.commands, sys::cpu_times());
     let deletes = commands.delete_hits + commands.delete_misses;
     let arithmetic =
@@ -36,17 +36,18 @@ pub fn read_node(node: &Node) -> NodeReading {
         rejected_connections: counters.rejected_connections,
         damaged_records: records.damaged,
         cpu_micros: (user + system).as_micros() as u64,
-        memory_bytes: node.engine.memory_used(),
-        limit_bytes: node.engine.memory_limit(),
+        memory_bytes: node.shared.engine.memory_used(),
+        limit_bytes: node.shared.engine.memory_limit(),
         lag_millis: node
+            .shared
             .replication
             .as_ref()
-            .map_or(0, |links| stats::lag_millis(links, node.began.elapsed())),
-        latency: LatencySums::of(node.workers.iter().flat_map(|worker| &worker.latency)),
+            .map_or(0, |links| stats::lag_millis(links, node.shared.began.elapsed())),
+        latency: LatencySums::of(node.shared.workers.iter().flat_map(|worker| &worker.latency)),
         facts: NodeSummary {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             role: role(node),
-            uptime_seconds: node.began.elapsed().as_secs(),
+            uptime_seconds: node.shared.began.elapsed().as_secs(),
             workers: node.config.workers,
             connections: counters.curr_connections,
             records: records.items,
@@ -57,7 +58,7 @@ pub fn read_node(node: &Node) -> NodeReading {
 
 /// The node's role in replication. In a cluster it is a spare unless the topology says otherwise.
 pub fn role(node: &Node) -> ShownRole {
-    match node.replication.as_ref().map(|replication| replication.role()) {
+    match node.shared.replication.as_ref().map(|replication| replication.role()) {
         _ if node.cluster.is_some() => ShownRole::Spare,
         None => ShownRole::Standalone,
         Some(Role::Primary) => ShownRole::Primary,

@@ -39,7 +39,7 @@ pub fn report(node: &Node, now: Now, what: &[u8], out: &mut Vec<u8>) -> bool {
         b"items" => classes::write_items,
         b"slabs" => classes::write_slabs,
         b"conns" => {
-            conns::write(&node.clients.lines(now.seconds.0), &mut Lines { out });
+            conns::write(&node.shared.clients.lines(now.seconds.0), &mut Lines { out });
             out.extend_from_slice(b"END\r\n");
             return true;
         }
@@ -57,7 +57,7 @@ pub fn report(node: &Node, now: Now, what: &[u8], out: &mut Vec<u8>) -> bool {
 
 /// Sets the counters to zero: stores their sums as the baseline of later reports.
 pub fn reset(node: &Node) {
-    let latest = Baseline::take(&node.workers, &node.engine);
+    let latest = Baseline::take(&node.shared.workers, &node.shared.engine);
     *node.baseline.lock().expect("no thread panics while it holds the lock") = latest;
     node.tls.reset();
 }
@@ -89,24 +89,24 @@ impl<'n> Snapshot<'n> {
         let baseline =
             node.baseline.lock().expect("no thread panics while it holds the lock").clone();
         let Baseline { counters, records } =
-            Baseline::take(&node.workers, &node.engine).since(&baseline);
-        let tuning = node.sessions.tuning().clone();
+            Baseline::take(&node.shared.workers, &node.shared.engine).since(&baseline);
+        let tuning = node.shared.sessions.tuning().clone();
         let (cpu_user, cpu_system) = sys::cpu_times();
         Self {
             config: &node.config,
             counters,
             records,
-            memory_limit: node.engine.memory_limit(),
+            memory_limit: node.shared.engine.memory_limit(),
             verbosity: node.verbosity.load(Ordering::Relaxed),
             tuning,
-            crawl_running: node.sessions.crawls.is_running(),
-            crawl_starts: node.sessions.crawls.starts(),
-            counts_prefixes: node.sessions.observers.counts_prefixes(),
-            watch: node.sessions.observers.watch_counts(),
+            crawl_running: node.shared.sessions.crawls.is_running(),
+            crawl_starts: node.shared.sessions.crawls.starts(),
+            counts_prefixes: node.shared.sessions.observers.counts_prefixes(),
+            watch: node.shared.sessions.observers.watch_counts(),
             tls: node.tls.counts(),
-            warm_open: node.sessions.fetchable.as_ref().map(FetchableShards::count),
+            warm_open: node.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
             unix_seconds: now.wall.0,
-            uptime_seconds: now.seconds.0.saturating_sub(node.started.0),
+            uptime_seconds: now.seconds.0.saturating_sub(node.shared.started.0),
             cpu_user,
             cpu_system,
         }

@@ -35,6 +35,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{KeyHash, Reader, Shard, ShardId};
+use ringcache_protocol::node_control::NodeControl;
 use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::wire::peek;
 use ringcache_uring::driver::{Completion, Driver, Received, UnsupportedMachine};
@@ -42,7 +43,7 @@ use ringcache_uring::wakers::Wakers;
 
 use crate::limits::MESH_QUEUE_MESSAGES;
 use crate::mesh::Message;
-use crate::node::Node;
+use crate::shared::WorkerShared;
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
 use connections::{Connections, SpareOutputs};
@@ -70,7 +71,9 @@ const RECORD_PREFETCH_DISTANCE: usize = 4;
 /// The parts of a worker that the starting thread creates; the worker's own thread adds the ring.
 pub struct WorkerInit {
     /// State that all workers share.
-    pub node: Arc<Node>,
+    pub shared: Arc<WorkerShared>,
+    /// Executes the commands that concern the whole node, such as `stats` and `shutdown`.
+    pub control: Arc<dyn NodeControl + Send + Sync>,
     /// The worker's shard. The worker has the same number.
     pub shard: Shard,
     /// Reads all shards.
@@ -149,12 +152,13 @@ impl Worker {
         let number = init.shard.id().0;
         let Prepared { driver, datagrams } = prepared;
         init.wakers.open(number, driver.ring());
-        let options = init.node.config.clients;
+        let options = init.shared.options.clients;
         let spin = Spin::new(Duration::from_micros(u64::from(options.spin_us)));
-        let upstream = WorkerUpstream::of(&init.node);
+        let upstream = WorkerUpstream::of(&init.shared);
         let links =
-            init.node.replication.clone().map(|replication| Box::new(Links::new(replication)));
-        let local = Local::new(number, init.node, init.shard, init.reader, init.mesh.outbox);
+            init.shared.replication.clone().map(|replication| Box::new(Links::new(replication)));
+        let local =
+            Local::new(init.shared, init.control, init.shard, init.reader, init.mesh.outbox);
         let now = local.now;
         Self {
             acceptor: (!init.listeners.is_empty())
@@ -191,10 +195,10 @@ impl Worker {
     }
 
     fn turn(&mut self) {
-        self.local.now = self.local.node.clock.now();
+        self.local.now = self.local.shared.clock.now();
         self.local.counters().turns.add(1);
         if self.links.is_some() || self.upstream.is_some() {
-            self.local.at = self.local.node.began.elapsed();
+            self.local.at = self.local.shared.began.elapsed();
         }
         self.driver.take(&mut self.completions, &self.wakers);
         if let Some(cluster) = &mut self.local.cluster
@@ -326,17 +330,17 @@ impl Worker {
 
     /// Starts a requested shutdown. Once per second, publishes samples and closes idle connections.
     fn run_periodic(&mut self) {
-        if self.local.node.stopping.load(Ordering::Relaxed) && self.shutdown.is_none() {
+        if self.local.shared.stopping.load(Ordering::Relaxed) && self.shutdown.is_none() {
             self.start_shutdown();
         }
         let seconds = self.local.now.seconds.0;
         if std::mem::replace(&mut self.ran_periodic, seconds) == seconds {
             return;
         }
-        self.local.traffic.publish(&self.local.node.traffic, self.local.number);
+        self.local.traffic.publish(&self.local.shared.traffic, self.local.number);
         self.poll_datagrams();
         self.latency.adapt();
-        let limit = self.local.node.config.clients.idle_timeout_seconds;
+        let limit = self.local.shared.options.clients.idle_timeout_seconds;
         if limit == 0 {
             return;
         }

@@ -31,7 +31,7 @@ fuzz_target!(|data: &[u8]| {
     let mut world = World::new(3, config);
     world.node.auth.replace(users);
     world.play(data, 1 + usize::from(choice >> 1));
-    let counters = &world.node.workers[0].commands;
+    let counters = &world.node.shared.workers[0].commands;
     let done = [
         &counters.cmd_get,
         &counters.cmd_set,

@@ -194,10 +194,10 @@ impl World {
             gate: None,
             upstream: None,
             cluster: None,
-            shared: &self.node.sessions,
+            shared: &self.node.shared.sessions,
             node: &self.node,
-            counters: &self.node.workers[0].commands,
-            sampler: &self.node.traffic.sampler(0),
+            counters: &self.node.shared.workers[0].commands,
+            sampler: &self.node.shared.traffic.sampler(0),
             now: NOW,
             session_id: SessionId(0),
         });

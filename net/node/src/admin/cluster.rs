@@ -138,7 +138,7 @@ fn await_some<T>(
     mut look: impl FnMut() -> Result<Option<T>, Failure>,
 ) -> Result<T, Failure> {
     let deadline = Instant::now() + CHANGE_TIME_MAX;
-    let mut version = cluster.await_change(0, Duration::ZERO);
+    let mut version = cluster.routing.await_change(0, Duration::ZERO);
     loop {
         if let Some(value) = look()? {
             return Ok(value);
@@ -148,6 +148,6 @@ fn await_some<T>(
                 "the cluster has not agreed on the change in time: see `ringctl cluster status`";
             return Err(Failure(why.to_owned()));
         };
-        version = cluster.await_change(version, left);
+        version = cluster.routing.await_change(version, left);
     }
 }

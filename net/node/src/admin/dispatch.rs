@@ -69,7 +69,7 @@ pub(super) fn execute(
         }
         AdminRequest::Watch { millis } => watch(context, sink, millis),
         AdminRequest::Hot { limit } => {
-            Ok(hot::report(&node.traffic, &context.tasks, limit)?.to_json())
+            Ok(hot::report(&node.shared.traffic, &context.tasks, limit)?.to_json())
         }
         AdminRequest::Report { seconds, hot } => {
             Ok(monitor::report(context, seconds, hot).encode().into())
@@ -79,7 +79,7 @@ pub(super) fn execute(
             Ok(json!(keys::list(context.keys(), sink, &prefix, limit, asks_others)?))
         }
         AdminRequest::ExplainMiss { key } => {
-            Ok(miss::explain(context.keys(), node.started, &key, asks_others)?.to_json())
+            Ok(miss::explain(context.keys(), node.shared.started, &key, asks_others)?.to_json())
         }
         AdminRequest::ClusterStatus {} => cluster::show(context.cluster()?),
         AdminRequest::ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
@@ -93,7 +93,7 @@ pub(super) fn execute(
         AdminRequest::ClusterUnpin { slots } => cluster::unpin(context.cluster()?, &slots),
         AdminRequest::ClusterCancel {} => cluster::cancel(context.cluster()?),
         AdminRequest::ClusterHot {} => {
-            cluster::hot(context.cluster()?.cluster, context.keys(), &node.traffic)
+            cluster::hot(context.cluster()?.cluster, context.keys(), &node.shared.traffic)
         }
         AdminRequest::ClusterRecover {} => cluster::recover(context.cluster()?),
     }
@@ -107,12 +107,13 @@ impl AdminContext {
     }
 
     fn cluster(&self) -> Result<ClusterContext<'_>, Failure> {
-        let (Some(cluster), Some(replication)) = (&self.node.cluster, &self.node.replication)
+        let (Some(cluster), Some(replication)) =
+            (&self.node.cluster, &self.node.shared.replication)
         else {
             let why = "this node belongs to no cluster: it was started without --cluster";
             return Err(Failure(why.to_owned()));
         };
-        Ok(ClusterContext { cluster, replication, began: self.node.began })
+        Ok(ClusterContext { cluster, replication, began: self.node.shared.began })
     }
 
     fn keys(&self) -> KeyContext<'_> {
@@ -126,12 +127,12 @@ impl AdminContext {
     fn backup_source(&self) -> BackupSource<'_> {
         let node = &self.node;
         BackupSource {
-            engine: &node.engine,
+            engine: &node.shared.engine,
             tasks: &self.tasks,
-            backups: &node.backups,
-            clock: &node.clock,
+            backups: &node.shared.backups,
+            clock: &node.shared.clock,
             logs_changes: node.config.logs_changes(),
-            replicates: node.replication.is_some(),
+            replicates: node.shared.replication.is_some(),
         }
     }
 }
@@ -143,7 +144,7 @@ fn watch(
     millis: u64,
 ) -> Result<Value, Failure> {
     let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
-    while !context.node.stopping.load(Ordering::Relaxed) {
+    while !context.node.shared.stopping.load(Ordering::Relaxed) {
         sink.send(&AdminReply::Status { status: status::report(context) })?;
         thread::sleep(pause);
     }

@@ -28,7 +28,7 @@ pub(super) fn list(
     limit: u64,
     asks_others: bool,
 ) -> Result<ListingEnd, Failure> {
-    let routes = context.cluster.map(|cluster| cluster.routes());
+    let routes = context.cluster.map(|cluster| cluster.routing.routes());
     let filter = Arc::new(Filter { prefix: unescape(prefix), routes: routes.clone() });
     let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
     if routes.as_ref().is_none_or(|routes| !routes.served.is_empty()) {
@@ -50,7 +50,7 @@ pub(super) fn list(
 /// Whether each slot had a node in `before`, and still has the same one.
 fn is_stable(context: KeyContext<'_>, before: &Routes) -> bool {
     let Some(cluster) = context.cluster else { return true };
-    let after = cluster.routes();
+    let after = cluster.routing.routes();
     (0..SLOTS as u16).map(Slot).all(|slot| {
         matches!(before.destination(slot), Destination::Here | Destination::Node(_))
             && before.destination(slot) == after.destination(slot)

@@ -37,15 +37,15 @@ pub trait NodeView: Send + Sync {
 
 impl NodeView for Node {
     fn shard_stats(&self) -> Vec<ShardStats> {
-        (0..self.config.workers).map(|id| self.engine.stats(ShardId(id))).collect()
+        (0..self.config.workers).map(|id| self.shared.engine.stats(ShardId(id))).collect()
     }
 
     fn now(&self) -> Now {
-        self.clock.now()
+        self.shared.clock.now()
     }
 
     fn uptime(&self) -> Duration {
-        self.began.elapsed()
+        self.shared.began.elapsed()
     }
 
     fn encrypts_links(&self) -> bool {

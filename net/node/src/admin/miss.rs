@@ -23,7 +23,7 @@ pub(super) fn explain(
         return Err(Failure(format!("a key has 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
     }
     let hash = KeyHash::of(&key);
-    let routes = context.cluster.map(|cluster| cluster.routes());
+    let routes = context.cluster.map(|cluster| cluster.routing.routes());
     match routes.as_ref().map(|routes| routes.destination(hash.slot())) {
         None | Some(Destination::Here) => {}
         Some(Destination::Node(owner)) if asks_others => {

@@ -113,10 +113,10 @@ fn record(context: &AdminContext) {
     let AdminContext { node, monitor, .. } = context;
     let every = if node.cluster.is_some() { TOPOLOGY_EVERY_MILLIS } else { 1000 };
     let (mut second, mut routes_version) = (monitor.millis() / 1000, 0);
-    while !node.stopping.load(Ordering::Relaxed) {
+    while !node.shared.stopping.load(Ordering::Relaxed) {
         thread::sleep(monitor.until_multiple_of(every));
         if let Some((version, _)) =
-            node.cluster.as_ref().and_then(|cluster| cluster.newer_routes(routes_version))
+            node.cluster.as_ref().and_then(|cluster| cluster.routing.newer_routes(routes_version))
         {
             routes_version = version;
             record_topology(context);
@@ -210,7 +210,7 @@ fn hot_spots(AdminContext { node, monitor, .. }: &AdminContext) -> HotSpots {
     let (ranked_in, spots) = &mut *monitor.hot.lock().unwrap_or_else(PoisonError::into_inner);
     let period = monitor.millis() / HOT_EVERY_MILLIS;
     if std::mem::replace(ranked_in, period) != period {
-        let hottest = node.traffic.hottest(HOT_ROWS);
+        let hottest = node.shared.traffic.hottest(HOT_ROWS);
         let rates = |ranking: HotRanking| {
             let entries = ranking.by_requests.into_iter();
             entries.map(|entry| (entry.name, entry.requests_per_second.ceil() as u64)).collect()

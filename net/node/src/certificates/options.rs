@@ -52,20 +52,6 @@ pub enum Verify {
     Once,
 }
 
-/// How a listener's connections are encrypted, from the prefixes of `-l`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Encryption {
-    /// According to `-Z` and `ssl_verify_mode`.
-    #[default]
-    ByFlags,
-    /// `notls:`: not encrypted.
-    Off,
-    /// `btls:`: encrypted, without client certificates.
-    ServerOnly,
-    /// `mtls:`: encrypted, with required client certificates.
-    Mutual,
-}
-
 impl Default for TlsOptions {
     /// Returns memcached's defaults.
     fn default() -> Self {

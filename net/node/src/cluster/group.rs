@@ -92,7 +92,7 @@ impl GroupKeeper {
     pub fn run(mut self) {
         let mut seen = 0;
         while self.reconcile().is_ok() {
-            seen = self.context.cluster.await_change(seen, POLL_INTERVAL);
+            seen = self.context.cluster.routing.await_change(seen, POLL_INTERVAL);
         }
     }
 

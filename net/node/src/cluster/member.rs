@@ -165,7 +165,7 @@ impl Member {
             is_ready && !paused.iter().flatten().any(|range| range.contains(slot))
         });
         routes.node_list = node_list::encode(topology, &self.ip_addresses);
-        if !self.cluster.set_routes(routes) && !has_other_replicas {
+        if !self.cluster.routing.set_routes(routes) && !has_other_replicas {
             return;
         }
         for worker in 0..self.tasks.workers() {
@@ -193,7 +193,7 @@ impl Member {
     }
 
     fn carry_out(&mut self) {
-        self.cluster.set_serves_until(self.node.serves_until());
+        self.cluster.routing.set_serves_until(self.node.serves_until());
         for effect in self.node.take_effects() {
             match effect {
                 Effect::Persist(write) => self.outboxes.writes.put(write),

@@ -35,8 +35,7 @@ mod voter_disk;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -49,7 +48,7 @@ use ringcache_uring::sys;
 use crate::channel::{self, SyncSender, TrySendError};
 use crate::identity::random_word;
 use crate::peer::PeerStream;
-use crate::routes::{Routes, SlotOwner};
+use crate::routing::{DialForwarding, Routing};
 use crate::tasks;
 use crate::threads;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
@@ -155,92 +154,22 @@ pub struct Cluster {
     /// The address under which other nodes know this one.
     pub address: Address,
     events: SyncSender<Event>,
-    routes: Mutex<Arc<Routes>>,
-    routes_changed: Condvar,
+    /// What the cluster thread publishes for the workers.
+    pub routing: Arc<Routing>,
     /// Slots that this node does not serve for a moment, although it owns them.
     held: Mutex<Option<SlotRange>>,
-    /// Changes with `routes`, so that workers need not lock them.
-    version: AtomicU64,
-    /// When this node must stop serving, in microseconds of [`sys::boot_time`]. `u64::MAX`: never.
-    serves_until: AtomicU64,
-    dial: OnceLock<DialForwarding>,
     /// Why the node must end.
     failure: Mutex<Option<ClusterError>>,
 }
-
-/// Connects a worker to a node that serves slots, for forwarded commands.
-pub type DialForwarding = Box<dyn Fn(u16, &SlotOwner) + Send + Sync>;
 
 impl Cluster {
     fn new(address: Address, events: SyncSender<Event>) -> Self {
         Self {
             address,
             events,
-            routes: Mutex::default(),
-            routes_changed: Condvar::new(),
+            routing: Arc::default(),
             held: Mutex::default(),
-            version: AtomicU64::new(0),
-            serves_until: AtomicU64::new(0),
-            dial: OnceLock::new(),
             failure: Mutex::default(),
-        }
-    }
-
-    /// Returns the current routes. Takes a lock, so workers use [`Cluster::newer_routes`].
-    pub fn routes(&self) -> Arc<Routes> {
-        Arc::clone(&self.lock_routes())
-    }
-
-    /// Returns the routes if their version is not `known`. Cost: one load if it is.
-    pub fn newer_routes(&self, known: u64) -> Option<(u64, Arc<Routes>)> {
-        let version = self.version.load(Ordering::Acquire);
-        (version != known).then(|| (version, Arc::clone(&self.lock_routes())))
-    }
-
-    /// Waits until the version of the routes is not `known`, for `most` at most, and returns it.
-    /// Every new topology changes the version.
-    pub fn await_change(&self, known: u64, most: Duration) -> u64 {
-        let version = || self.version.load(Ordering::Acquire);
-        drop(
-            self.routes_changed
-                .wait_timeout_while(self.lock_routes(), most, |_| version() == known),
-        );
-        version()
-    }
-
-    /// Returns whether they have changed.
-    fn set_routes(&self, routes: Routes) -> bool {
-        let mut current = self.lock_routes();
-        let has_changed = **current != routes;
-        if has_changed {
-            *current = Arc::new(routes);
-            self.version.fetch_add(1, Ordering::Release);
-            self.routes_changed.notify_all();
-        }
-        has_changed
-    }
-
-    fn lock_routes(&self) -> MutexGuard<'_, Arc<Routes>> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether this node may serve its slots now. Cost: one load, and in `stop` mode a reading of
-    /// the clock.
-    pub fn has_lease(&self) -> bool {
-        let until = self.serves_until.load(Ordering::Relaxed);
-        until == u64::MAX || sys::boot_time().as_micros() < u128::from(until)
-    }
-
-    fn set_serves_until(&self, until: Option<Time>) {
-        let micros = until.map_or(u64::MAX, |until| until.as_micros() as u64);
-        self.serves_until.store(micros, Ordering::Relaxed);
-    }
-
-    /// Starts to connect a worker to a node. The worker gets the connection, or learns that there
-    /// is none.
-    pub fn dial(&self, worker: u16, owner: &SlotOwner) {
-        if let Some(dial) = self.dial.get() {
-            dial(worker, owner);
         }
     }
 
@@ -396,8 +325,7 @@ impl OpenedCluster {
     ) -> Result<(), ClusterError> {
         let Self { cluster, options, saved, storage, heard } = self;
         let MoveContext { replication, tasks, .. } = moves.clone();
-        let is_first = cluster.dial.set(dial_forwarding).is_ok();
-        assert!(is_first, "a node is started once");
+        cluster.routing.set_dial(dial_forwarding);
         let (writes, requests) = storage.start(&cluster)?;
         let assignments = Arc::new(Latest::default());
         let roles = RoleKeeper::new(Arc::clone(&replication), tasks.clone());

@@ -159,22 +159,26 @@ impl SlotMover {
         let (mut seen, mut pause) = (0, RETRY_PAUSE_MIN);
         loop {
             // Read first, so that no change is missed.
-            let version =
-                self.context.cluster.newer_routes(seen).map_or(seen, |(version, _)| version);
+            let version = self
+                .context
+                .cluster
+                .routing
+                .newer_routes(seen)
+                .map_or(seen, |(version, _)| version);
             let role = self.context.replication.role();
             match self.reconcile() {
                 Ok(()) => {
                     (seen, pause) = (version, RETRY_PAUSE_MIN);
-                    while self.context.cluster.newer_routes(seen).is_none()
+                    while self.context.cluster.routing.newer_routes(seen).is_none()
                         && self.context.replication.role() == role
                     {
-                        self.context.cluster.await_change(seen, POLL_INTERVAL);
+                        self.context.cluster.routing.await_change(seen, POLL_INTERVAL);
                     }
                 }
                 Err(MoveError::Stopped) => return,
                 Err(error) => {
                     tracing::info!("cannot receive slots yet: {error}");
-                    self.context.cluster.await_change(version, pause);
+                    self.context.cluster.routing.await_change(version, pause);
                     pause = (2 * pause).min(RETRY_PAUSE_MAX);
                 }
             }

@@ -4,8 +4,8 @@
 
 use super::flags::Flags;
 use super::{Binding, Config, ConfigError, EXIT_USAGE, number, usage};
-use crate::certificates::options::Encryption;
 use crate::limits::UDP_LIMIT_KIB_MAX;
+use crate::options::{Encryption, Terms};
 
 /// One address to listen on (`-l`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,20 +18,11 @@ pub struct Listen {
     pub terms: Terms,
 }
 
-impl Encryption {
-    /// Returns the prefix that selects this mode.
-    pub(super) fn prefix(self) -> Option<&'static str> {
-        ENCRYPTIONS.iter().find(|(_, one)| *one == self).map(|(name, _)| *name)
+impl Listen {
+    /// Returns the prefix that selects the encryption of this address.
+    pub(super) fn encryption_prefix(&self) -> Option<&'static str> {
+        ENCRYPTIONS.iter().find(|(_, one)| *one == self.terms.encryption).map(|(name, _)| *name)
     }
-}
-
-/// Settings of one listener that override the rest of the command line.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
-    /// The protocol from `proto[..]:`; `None` means the one of `-B`.
-    pub binding: Option<Binding>,
-    /// The encryption from `notls:`, `btls:` or `mtls:`.
-    pub encryption: Encryption,
 }
 
 impl Config {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::{Listen, ServiceManager};
-use crate::limits::{SCRUB_SECONDS_DEFAULT, SPIN_US_DEFAULT, UDP_BYTES_PER_SECOND_DEFAULT};
+use crate::limits::{SCRUB_SECONDS_DEFAULT, UDP_BYTES_PER_SECOND_DEFAULT};
 
 /// Where clients connect.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,30 +38,6 @@ impl Default for SocketOptions {
             socket_path: None,
             socket_mode: 0o700,
             backlog: 1024,
-        }
-    }
-}
-
-/// How workers accept connections and wait for their requests.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct ClientOptions {
-    /// `-c`.
-    pub connections_max: u32,
-    /// `-o maxconns_fast`, the default: refuse with an error instead of not accepting.
-    pub maxconns_fast: bool,
-    /// `-o idle_timeout`, in seconds; 0: off.
-    pub idle_timeout_seconds: u32,
-    /// `--spin-us`: how long a worker polls before it sleeps, in microseconds; 0: not at all.
-    pub spin_us: u32,
-}
-
-impl Default for ClientOptions {
-    fn default() -> Self {
-        Self {
-            connections_max: 1024,
-            maxconns_fast: true,
-            idle_timeout_seconds: 0,
-            spin_us: SPIN_US_DEFAULT,
         }
     }
 }

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
 use crate::machine;
 
-use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode, Terms};
+use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode};
+use crate::options::Terms;
 
 fn start(line: &str) -> Result<StartMode, ConfigError> {
     let words = std::iter::once("ringcached").chain(line.split_whitespace());

@@ -3,8 +3,9 @@
 
 use super::flags::Flags;
 use super::{Config, ConfigError, EXIT_SYSTEM, usage};
-use crate::certificates::options::{Encryption, KeyFormat, TlsOptions, Verify};
+use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
 use crate::limits::TLS_SEND_KIBIBYTES_MAX;
+use crate::options::Encryption;
 
 impl Config {
     /// Reads `-Z` and checks the flags that depend on it. Certificates are loaded when the server
@@ -12,8 +13,7 @@ impl Config {
     pub(super) fn read_encryption(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         self.tls.enabled = flags.given("enable-ssl");
         if !self.tls.enabled {
-            let prefix =
-                self.sockets.listen.iter().find_map(|listen| listen.terms.encryption.prefix());
+            let prefix = self.sockets.listen.iter().find_map(super::Listen::encryption_prefix);
             return match prefix {
                 None => Ok(()),
                 Some(name) => Err(ConfigError::new(

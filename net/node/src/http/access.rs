@@ -10,10 +10,11 @@ use ringcache_engine::OncePerSecond;
 use ringcache_http::{HttpRequest, HttpResponse, StatusCode, header};
 use subtle::ConstantTimeEq;
 
-use crate::certificates::options::{Encryption, Verify};
+use crate::certificates::options::Verify;
 use crate::config::Config;
 use crate::machine;
 use crate::node::Node;
+use crate::options::Encryption;
 use crate::peer::credentials::{Credentials, CredentialsError};
 
 /// What a request asks for.
@@ -106,7 +107,7 @@ impl HttpAccess {
             if is_user || self.credentials.secret.as_deref().is_some_and(is_secret) {
                 return Ok(());
             }
-            if let Some(unlogged) = self.failed_logins.admit(node.clock.now().seconds) {
+            if let Some(unlogged) = self.failed_logins.admit(node.shared.clock.now().seconds) {
                 tracing::warn!(from = %request.peer, unlogged, "authentication failed on the HTTP port");
             }
         }

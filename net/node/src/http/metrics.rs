@@ -27,14 +27,14 @@ impl Exporter {
     pub(super) fn export(&self, node: &Node, format: MetricsFormat) -> String {
         let mut replies = Vec::new();
         for report in ["", "settings", "items", "slabs", "replication"] {
-            stats::report(node, node.clock.now(), report.as_bytes(), &mut replies);
+            stats::report(node, node.shared.clock.now(), report.as_bytes(), &mut replies);
         }
         let replies = String::from_utf8_lossy(&replies);
         let mut sources = MetricSources::of_stats(&replies);
         self.add_derived(node, &mut sources);
         add_process(&mut sources);
         let layout = readings::read_cluster(node);
-        let id = node.replication.as_ref().map(|replication| replication.node as u64);
+        let id = node.shared.replication.as_ref().map(|replication| replication.node as u64);
         let member = layout.as_ref().and_then(|layout| layout.member(id?));
         if let Some(layout) = &layout {
             add_cluster(layout, member, &mut sources);
@@ -55,7 +55,7 @@ impl Exporter {
             ("=ready", health::check_ready(node).is_ok().into()),
             ("=sets", self.sets(stat("cmd_set"), compares)),
             ("=cpu", stat("rusage_user") + stat("rusage_system")),
-            ("=started", node.started.0.into()),
+            ("=started", node.shared.started.0.into()),
             ("=reclaimable", unused.max(0.0)),
         ] {
             sources.set(name, value);
@@ -139,8 +139,9 @@ fn write_labels(role: ShownRole, text: &mut MetricsText) {
 
 fn write_latency(node: &Node, text: &mut MetricsText) {
     let series = CommandKind::ALL.map(|(kind, name)| {
-        let sums =
-            LatencySums::of(node.workers.iter().map(|worker| &worker.latency[kind as usize]));
+        let sums = LatencySums::of(
+            node.shared.workers.iter().map(|worker| &worker.latency[kind as usize]),
+        );
         let label = Some(format!("command=\"{name}\""));
         HistogramSeries { label, counts: sums.buckets.into(), sum: sums.micros as f64 / 1e6 }
     });
@@ -150,7 +151,7 @@ fn write_latency(node: &Node, text: &mut MetricsText) {
 }
 
 fn write_eviction_ages(node: &Node, text: &mut MetricsText) {
-    let ages = node.engine.eviction_ages();
+    let ages = node.shared.engine.eviction_ages();
     let series =
         HistogramSeries { label: None, counts: ages.counts.into(), sum: ages.seconds as f64 };
     let help = "How long evicted records had been unused.";

@@ -4,7 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use super::ServeError;
-use crate::config::{Listen, Terms};
+use crate::config::Listen;
+use crate::options::Terms;
 use crate::retry;
 
 /// The socket addresses of one `-l` address, or of the default when `-l` is not given.

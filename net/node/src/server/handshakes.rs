@@ -167,7 +167,7 @@ impl Handshakes {
         let handshake = self.handshakes.remove(&name).expect("found above");
         match visit {
             HandshakeProgress::Goes => unreachable!("returned above"),
-            HandshakeProgress::Gone => node.clients.unassign(handshake.arrival.worker),
+            HandshakeProgress::Gone => node.shared.clients.unassign(handshake.arrival.worker),
             HandshakeProgress::Failed(failure) => tell(node, &handshake.arrival, failure),
             HandshakeProgress::Done => self.deliver(handshake, node, wakers),
         }
@@ -269,15 +269,16 @@ impl PendingHandshake {
 /// is dropped.
 fn tell(node: &Node, arrival: &AdmittedClient, reason: impl Display) {
     node.tls.handshake_errors.fetch_add(1, Ordering::Relaxed);
-    node.clients.unassign(arrival.worker);
-    let now = node.clock.now();
-    if node.sessions.observers.wants(Streams::CONNEVENTS) {
+    node.shared.clients.unassign(arrival.worker);
+    let now = node.shared.clock.now();
+    if node.shared.sessions.observers.wants(Streams::CONNEVENTS) {
         let socket = arrival.socket.as_raw_fd();
-        node.sessions
+        node.shared
+            .sessions
             .observers
             .note(arrival.worker, &WatchEvent::TlsError { socket, reason: &reason });
         // The worker may be asleep, so flush the event for it.
-        node.sessions.observers.flush(arrival.worker, now);
+        node.shared.sessions.observers.flush(arrival.worker, now);
     }
     if let Some(unlogged) = node.tls.failed.admit(now.seconds) {
         let client = sys::socket_address(arrival.socket.as_raw_fd(), SocketEnd::Peer);
@@ -296,10 +297,11 @@ mod tests {
     use rustls::version;
 
     use super::{AdmittedClient, Handshakes, PendingHandshake};
-    use crate::config::{Config, Terms};
+    use crate::config::Config;
     use crate::limits::HANDSHAKE_SECONDS_MAX;
     use crate::mesh;
     use crate::node::Node;
+    use crate::options::Terms;
     use crate::server::engine_options;
     use crate::tls::handshake::Handshake;
     use crate::tls::tests::configs;
@@ -323,7 +325,7 @@ mod tests {
             let arrival = AdmittedClient {
                 socket: socket.into(),
                 terms: Terms::default(),
-                worker: node.clients.assign(),
+                worker: node.shared.clients.assign(),
             };
             let handshake = Handshake::accept(configs(&version::TLS13).1).unwrap();
             handshakes.handshakes.insert(name, PendingHandshake::new(arrival, handshake, since));
@@ -348,6 +350,6 @@ mod tests {
             assert_eq!(now, open, "after {passed:?}");
         }
         assert_eq!(node.tls.handshake_errors.load(std::sync::atomic::Ordering::Relaxed), 2);
-        assert_eq!(node.clients.count(), 1);
+        assert_eq!(node.shared.clients.count(), 1);
     }
 }

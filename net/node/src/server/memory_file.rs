@@ -135,10 +135,11 @@ impl Keeper {
     /// Saves the records for the next start. On failure it logs an error, and the next start is
     /// empty.
     pub(super) fn save(&self, node: &Node, shards: Vec<Shard>) {
-        let now = node.clock.now();
+        let now = node.shared.clock.now();
         let node_state =
-            [node.clock.save(), saved_state::to_bytes(saved_state::of(node, &shards))].concat();
-        let kept = node.engine.save(shards, now).map_err(io::Error::other);
+            [node.shared.clock.save(), saved_state::to_bytes(saved_state::of(node, &shards))]
+                .concat();
+        let kept = node.shared.engine.save(shards, now).map_err(io::Error::other);
         match kept.and_then(|metadata| write_metadata(&self.metadata, &node_state, &metadata)) {
             Ok(()) => {
                 tracing::info!(metadata = %self.metadata.display(), "saved the records for the next start")

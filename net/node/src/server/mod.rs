@@ -46,18 +46,15 @@ use crate::admin::local_node::LocalNode;
 use crate::admin::members::MemberDialler;
 use crate::admin::monitor::{self, Monitor};
 use crate::admin::operator::Operator;
-use crate::auth::Auth;
-use crate::certificates::Tls;
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::http::HttpAccess;
 use crate::limits::ITEM_CAS_BYTES;
 use crate::mesh;
-use crate::node::Node;
+use crate::node::{Node, NodeParts};
 use crate::peer::credentials::Credentials;
 use crate::socket_file::SocketFile;
 use crate::tasks::{self, TaskSender};
-use crate::upstream::UpstreamState;
 use crate::worker::handshakes::{AcceptedQueue, HandshakeQueue};
 use crate::worker::message::{RequestSender, WorkerMeshEnd};
 use crate::worker::{Listener, ThreadQueues, WorkerInit};
@@ -79,10 +76,10 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     driver::check()?;
     let link_descriptors = open_files::raise_limit(&config)?;
     allow_core_dumps(&config)?;
+    let mut parts = NodeParts::new(&config);
     // Read before the privileges are dropped: the user of -u may not be allowed to read the keys.
-    let tls = Arc::new(Tls::new(config.tls.clone(), config.has_mutual_listener()));
     if config.tls.enabled {
-        tls.load()?;
+        parts.tls.load()?;
     }
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
@@ -97,12 +94,10 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     };
     config.replication.hash_seed = config.replication.hash_seed.or_else(sources_seed);
     let opened = replication::open(&config, credentials, link_descriptors, sockets.client_port())?;
-    let auth = Arc::new(Auth::new(config.auth_file.as_deref(), config.sasl_file.as_deref()));
-    auth.load()?;
+    parts.auth.load()?;
     exposed::warn(&config);
-    let clock = Clock::new(config.debug_clock);
     let backups = Backups::check(&config.restore)?;
-    let records = Records::claim(&config, &backups, &clock)?;
+    let records = Records::claim(&config, &backups, &parts.clock)?;
     // A core dump is written to the current directory, so a daemon with core dumps keeps it.
     let daemonize = || sys::daemonize(config.process.core_dumps, config.process.verbosity > 0);
     let daemon = config.process.daemonize.then(daemonize).transpose();
@@ -116,24 +111,15 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let announcement = StartReport::of(&sockets, daemon);
     let worker_parts = WorkerParts::make(&config, sockets, http_access)?;
     let Begun { engine, shards, replication_state, keeper } =
-        records.open(&config, &backups, &clock)?;
-    let started = clock.now().seconds;
-    let replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
-    let cluster = opened.as_ref().and_then(|opened| opened.cluster());
-    if let Some(replication) = &replication {
+        records.open(&config, &backups, &parts.clock)?;
+    let started = parts.clock.now().seconds;
+    parts.replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
+    parts.cluster = opened.as_ref().and_then(|opened| opened.cluster());
+    if let Some(replication) = &parts.replication {
         let mut stats = (0..config.workers).map(|id| engine.stats(ShardId(id)));
         replication.begin(replication_state, stats.all(|shard| shard.items == 0));
     }
-    let upstream = config.upstream.address.is_some().then(Arc::<UpstreamState>::default);
-    let node = Arc::new(Node {
-        auth,
-        tls,
-        replication,
-        cluster,
-        upstream,
-        clock,
-        ..Node::new(config, engine, started)
-    });
+    let node = Arc::new(Node::from_parts(parts, config, engine, started));
     register_reloads(&node);
     run(&node, shards, worker_parts, announcement, opened, entry, keeper)
 }
@@ -207,9 +193,9 @@ fn run(
     worker_parts
         .listeners
         .iter()
-        .for_each(|listener| node.clients.listen(listener.socket.as_raw_fd()));
+        .for_each(|listener| node.shared.clients.listen(listener.socket.as_raw_fd()));
     for (worker, sockets) in (0..).zip(&worker_parts.datagram_sockets) {
-        sockets.iter().for_each(|socket| node.clients.listen_to_datagrams(worker, *socket));
+        sockets.iter().for_each(|socket| node.shared.clients.listen_to_datagrams(worker, *socket));
     }
     let Started { workers, wakers, tasks, requests } = start_workers(node, shards, worker_parts)?;
     let watched = Arc::clone(&wakers);
@@ -233,7 +219,7 @@ fn run(
         neighbours = Some(dialler.for_comparisons());
         opened.start(&admin, requests.clone())?;
     }
-    if let (Some(state), Some(address)) = (&node.upstream, &config.upstream.address) {
+    if let (Some(state), Some(address)) = (&node.shared.upstream, &config.upstream.address) {
         upstream::start(address.clone(), state, requests)?;
     }
     scrubbing::start(node, tasks, neighbours)?;
@@ -330,8 +316,9 @@ fn start_workers(
         worker_thread.launch(WorkerInit {
             shard,
             mesh,
-            reader: node.engine.reader(),
-            node: Arc::clone(node),
+            reader: node.shared.engine.reader(),
+            shared: Arc::clone(&node.shared),
+            control: node.clone(),
             wakers: Arc::clone(&wakers),
             listeners: listeners.take().unwrap_or_default(),
             handshake_queue: handshake_queue.take(),

@@ -41,7 +41,7 @@ use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::credentials::Credentials;
 use crate::routes::SlotOwner;
 use crate::tasks::TaskSender;
-use crate::worker::message::{NewLink, RequestSender, WorkerRequest};
+use crate::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
 use accepting::Refusals;
 use dialling::Dialler;
 
@@ -306,7 +306,7 @@ impl ThreadContext {
     /// Stops the node if it cannot take part in its cluster. `serve` returns the reason.
     fn stop_if_failed(&self) {
         if self.node.cluster.as_ref().is_some_and(|cluster| cluster.has_failed()) {
-            self.node.stopping.store(true, Ordering::SeqCst);
+            self.node.shared.stopping.store(true, Ordering::SeqCst);
             // Wakes the workers.
             self.close_links(false, false);
         }
@@ -346,7 +346,7 @@ impl ThreadContext {
         if self.replication.role() != Role::Replica {
             return *before = None;
         }
-        let shards = (0..self.tasks.workers()).map(|id| self.node.engine.stats(ShardId(id)));
+        let shards = (0..self.tasks.workers()).map(|id| self.node.shared.engine.stats(ShardId(id)));
         let lost: u64 = shards.map(|shard| shard.evictions + shard.no_memory).sum();
         let (before, has_warned) = before.get_or_insert((lost, false));
         if !*has_warned && lost > *before {
@@ -394,7 +394,7 @@ impl ThreadContext {
     }
 
     fn start_dialling(&self, source: SourceId, address: String, shard: u16) {
-        if self.node.stopping.load(Ordering::Relaxed) {
+        if self.node.shared.stopping.load(Ordering::Relaxed) {
             let result = Err("the node stops".to_owned());
             return self.replication.tell(RoleEvent::Dialled { source, shard, result });
         }
@@ -469,6 +469,7 @@ impl ThreadContext {
     ) {
         let (socket, channel, early) = stream.into_parts();
         let link = GreetedLink { peer, address, end, early };
+        let admitted = admitted.map(|admitted| Box::new(admitted) as LinkPermit);
         let joined = NewLink { socket: socket.into(), channel, admitted, link };
         self.request(worker, WorkerRequest::OpenLink(Box::new(joined)));
     }

@@ -28,7 +28,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
 pub(super) fn of(node: &Node, shards: &[Shard]) -> ReplicationState {
-    let Some(replication) = &node.replication else { return ReplicationState::default() };
+    let Some(replication) = &node.shared.replication else { return ReplicationState::default() };
     match replication.role() {
         Role::Primary => {
             let history = replication.histories().current;

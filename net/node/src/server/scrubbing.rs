@@ -95,7 +95,7 @@ impl Scrubber {
                 self.repair()?;
                 repair_at = Instant::now() + self.timeout;
             }
-            thread::sleep(pause(self.pass, self.node.engine.memory_used()));
+            thread::sleep(pause(self.pass, self.node.shared.engine.memory_used()));
         }
     }
 
@@ -117,7 +117,8 @@ impl Scrubber {
     /// task.
     fn look(&mut self) -> Result<(), Stopped> {
         for shard in 0..self.tasks.workers() {
-            let ShardStats { damaged, damaged_slabs, .. } = self.node.engine.stats(ShardId(shard));
+            let ShardStats { damaged, damaged_slabs, .. } =
+                self.node.shared.engine.stats(ShardId(shard));
             let seen = &mut self.seen[usize::from(shard)];
             if std::mem::replace(seen, damaged + damaged_slabs) == damaged + damaged_slabs {
                 continue;
@@ -137,7 +138,7 @@ impl Scrubber {
     }
 
     fn repair(&mut self) -> Result<(), Stopped> {
-        let role = self.node.replication.as_ref().map(|replication| replication.role());
+        let role = self.node.shared.replication.as_ref().map(|replication| replication.role());
         if role != Some(Role::Replica) {
             let lost = std::mem::take(&mut self.lost);
             return self.delete(lost.into_iter().filter_map(|lost| lost.key));
@@ -176,7 +177,8 @@ impl Scrubber {
     /// Asks the nodes that this one follows to send the records of these keys again to all of their
     /// replicas.
     fn ask_for(&self, traces: &[KeyTrace]) -> Result<(), VerifyError> {
-        let entries = self.node.replication.iter().flat_map(|replication| replication.entries());
+        let entries =
+            self.node.shared.replication.iter().flat_map(|replication| replication.entries());
         let sources: HashMap<u128, String> = entries
             .filter_map(|entry| match entry {
                 LinkInfo::Receiver { node, address, .. } => Some((node, address)),

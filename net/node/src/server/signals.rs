@@ -23,7 +23,7 @@ pub(super) fn start(node: Arc<Node>, wakers: Arc<Wakers>) {
                     if signal == Signal::StopAndKeep {
                         node.saves_memory.store(true, Ordering::SeqCst);
                     }
-                    node.stopping.store(true, Ordering::SeqCst);
+                    node.shared.stopping.store(true, Ordering::SeqCst);
                     wakers.wake_all();
                 }
             }

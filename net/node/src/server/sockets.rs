@@ -9,8 +9,9 @@ use ringcache_uring::sys::{self, SocketEnd};
 
 use super::ServeError;
 use super::addresses::Group;
-use crate::certificates::options::Encryption;
-use crate::config::{Config, ProcessOptions, SocketOptions, Terms};
+use crate::config::{Config, ProcessOptions, SocketOptions};
+use crate::options::Encryption;
+use crate::options::Terms;
 use crate::socket_file::{self, SocketFile};
 use crate::worker::Listener;
 

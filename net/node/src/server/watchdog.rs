@@ -39,8 +39,8 @@ pub(super) fn start(node: &Arc<Node>, wakers: &Arc<Wakers>) -> Result<(), ServeE
 
 fn watch(node: &Node, wakers: &Wakers) {
     let mut looked = Instant::now();
-    let mut seen = vec![Seen { turns: u64::MAX, since: looked }; node.workers.len()];
-    while !node.stopping.load(Ordering::Relaxed) {
+    let mut seen = vec![Seen { turns: u64::MAX, since: looked }; node.shared.workers.len()];
+    while !node.shared.stopping.load(Ordering::Relaxed) {
         thread::sleep(PAUSE);
         let now = Instant::now();
         let pause = now.duration_since(std::mem::replace(&mut looked, now));
@@ -52,7 +52,7 @@ fn watch(node: &Node, wakers: &Wakers) {
             );
         }
         for (worker, seen) in seen.iter_mut().enumerate() {
-            let turns = node.workers[worker].turns.value();
+            let turns = node.shared.workers[worker].turns.value();
             if turns != seen.turns || stood_still {
                 *seen = Seen { turns, since: now };
             }
@@ -69,12 +69,12 @@ fn watch(node: &Node, wakers: &Wakers) {
 fn report(worker: u16, pause: Duration, node: &Node, wakers: &Wakers) {
     let is_asleep = wakers.sleep_flag(worker).is_asleep();
     if pause < if is_asleep { SLEEP_TIME_MAX } else { PAUSE }
-        || node.stopping.load(Ordering::Relaxed)
+        || node.shared.stopping.load(Ordering::Relaxed)
     {
         return;
     }
     let thread = thread_state(&format!("worker-{worker}")).unwrap_or_default();
-    let connections = node.workers[usize::from(worker)].curr_connections.value();
+    let connections = node.shared.workers[usize::from(worker)].curr_connections.value();
     tracing::warn!(
         worker,
         millis = pause.as_millis(),

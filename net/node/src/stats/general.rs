@@ -161,7 +161,7 @@ fn write_encryption(now: &Snapshot, lines: &mut Lines) {
         lines.line("ssl_new_sessions", now.tls.new_sessions);
     }
     lines.line("ssl_handshake_errors", now.tls.handshake_errors);
-    lines.line("ssl_proto_errors", now.tls.proto_errors);
+    lines.line("ssl_proto_errors", now.counters.ssl_proto_errors);
     lines.line("time_since_server_cert_refresh", now.tls.seconds_since_refresh);
 }
 

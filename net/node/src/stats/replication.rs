@@ -13,15 +13,17 @@ use crate::node::Node;
 
 /// Writes the statistics. For a node that does not replicate, this is a single line.
 pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
-    let Some(replication) = &node.replication else { return lines.line("role", "standalone") };
+    let Some(replication) = &node.shared.replication else {
+        return lines.line("role", "standalone");
+    };
     let histories = replication.histories().clone();
     lines.line("role", replication.role().name());
     lines.line("node", format_args!("{:032x}", replication.node));
     lines.line("mode", replication.guarantee().ack_mode);
     lines.line("history", histories.current);
     lines.line("refuses_empty_primary", u8::from(replication.refuses_empty()));
-    write_links(replication, node.began.elapsed(), lines);
-    let counters = Baseline::take(&node.workers, &node.engine).counters;
+    write_links(replication, node.shared.began.elapsed(), lines);
+    let counters = Baseline::take(&node.shared.workers, &node.shared.engine).counters;
     write_totals(replication, counters.zero_copy_bytes, lines);
     lines.line("writes_refused", counters.commands.writes_refused);
     lines.line("writes_in_doubt", counters.writes_in_doubt);

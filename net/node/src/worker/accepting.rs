@@ -11,11 +11,11 @@ use ringcache_uring::sys;
 use super::Worker;
 use super::handshakes::HandshakeQueue;
 use super::message::WorkerMessage;
-use crate::certificates::options::Encryption;
 use crate::clients::Clients;
-use crate::config::{ClientOptions, Terms};
 use crate::counters::Counters;
 use crate::limits::ACCEPTS_PER_TURN;
+use crate::options::Encryption;
+use crate::options::{ClientOptions, Terms};
 
 /// The reply to a client over the connection limit.
 const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
@@ -209,7 +209,7 @@ impl Acceptor {
 impl Worker {
     pub(super) fn handle_accepted(&mut self, listener: u32, socket: io::Result<OwnedFd>) {
         let acceptor = self.acceptor.as_mut().expect("only a worker with listeners accepts");
-        let (clients, counters) = (&self.local.node.clients, self.local.counters());
+        let (clients, counters) = (&self.local.shared.clients, self.local.counters());
         let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
         admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
     }
@@ -234,7 +234,7 @@ impl Worker {
         }
         let Some(acceptor) = &mut self.acceptor else { return };
         let admitted =
-            acceptor.poll(&mut self.driver, &self.local.node.clients, self.local.counters());
+            acceptor.poll(&mut self.driver, &self.local.shared.clients, self.local.counters());
         admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
     }
 }

@@ -13,11 +13,11 @@ use super::memory::ConnectionMemory;
 use super::table::Table;
 use super::tls::Sealed;
 use crate::clients::ClientInfo;
-use crate::config::Terms;
 use crate::limits::{
     FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
     UPLOAD_DIRECT_BYTES_MIN,
 };
+use crate::options::Terms;
 
 /// One client connection. It holds no buffers while it is idle.
 pub struct Connection {
@@ -265,10 +265,10 @@ mod tests {
 
     use super::{Connection, Connections, Phase};
     use crate::clients::Clients;
-    use crate::config::Terms;
     use crate::limits::{
         FAST_RECEIVE_BYTES, FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX,
     };
+    use crate::options::Terms;
 
     /// Goal: no connection depends on a completion that the worker does not wait for.
     #[test]

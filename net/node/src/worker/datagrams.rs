@@ -26,7 +26,7 @@ use crate::limits::{
     UDP_REQUESTS_MAX, UDP_SENDS_MAX, UDP_SOURCE_PORT_MIN, UDP_SPARE_BUFFERS_MAX,
     UDP_UNSENT_BYTES_MAX,
 };
-use crate::node::Node;
+use crate::shared::WorkerShared;
 
 /// The UDP sockets of a worker and their requests and replies in flight.
 pub struct DatagramServer {
@@ -220,7 +220,7 @@ impl Worker {
         };
         // A system service, or another node, would treat the reply as a request.
         let port = source.port();
-        if port < UDP_SOURCE_PORT_MIN || local.node.config.sockets.udp_port == Some(port) {
+        if port < UDP_SOURCE_PORT_MIN || local.shared.options.udp_port == Some(port) {
             return local.counters().udp_dropped.add(1);
         }
         local.counters().bytes_read.add(bytes.len() as u64);
@@ -237,7 +237,7 @@ impl Worker {
             Origin { socket, source, request: request.id, free_bytes: free_bytes(bytes.len()) };
         let mut pending = PendingRequest { datagram: Datagram::new(), origin };
         let stage = pending.resume(
-            local.context_and_node(connection_id),
+            local.context_and_shared(connection_id),
             &mut datagrams.replies,
             |datagram, context, tell| datagram.begin(request.commands, context, tell),
         );
@@ -257,7 +257,7 @@ impl Worker {
         let pending = datagrams.requests.take(place, connection_id.generation);
         let mut pending = pending.expect("a request is kept until all outcomes have arrived");
         let stage = pending.resume(
-            local.context_and_node(connection_id),
+            local.context_and_shared(connection_id),
             &mut datagrams.replies,
             |datagram, context, tell| datagram.handle_outcome(shard, outcome, context, tell),
         );
@@ -300,7 +300,7 @@ impl PendingRequest {
     /// Calls `call` with the request's session, and queues its replies to the sender.
     fn resume(
         &mut self,
-        (mut context, node, counters): (SessionContext<'_>, &Node, &Counters),
+        (mut context, shared, counters): (SessionContext<'_>, &WorkerShared, &Counters),
         replies: &mut SendQueue,
         call: impl FnOnce(
             &mut Datagram,
@@ -309,8 +309,11 @@ impl PendingRequest {
         ) -> DatagramStage,
     ) -> DatagramStage {
         let Self { datagram, origin } = self;
-        let bounds =
-            Bounds { allowances: &node.allowances, counters, now_millis: context.now.unix_millis };
+        let bounds = Bounds {
+            allowances: &shared.allowances,
+            counters,
+            now_millis: context.now.unix_millis,
+        };
         let stage = call(datagram, &mut context, &mut |answer| match answer {
             DatagramReply::Whole(output) => replies.push(origin, output, bounds),
             DatagramReply::TooLarge => bounds.counters.udp_limited.add(1),

@@ -20,7 +20,6 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 use super::peer_connection::PeerConnection;
 use super::table::Table;
 use super::{Local, Worker};
-use crate::cluster::Cluster;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
 use crate::forwarding::proxy::{CompleteCommand, Proxy, SendableCommand};
 use crate::limits::{
@@ -28,12 +27,13 @@ use crate::limits::{
     FORWARD_RELAYS_MAX,
 };
 use crate::routes::{Destination, Routes};
+use crate::routing::Routing;
 use crate::worker::message::{ForwardEnd, NewForwardLink};
 use relays::{Origin, Relays};
 
 /// The cluster as the sessions of a worker see it.
 pub struct LocalCluster {
-    cluster: Arc<Cluster>,
+    routing: Arc<Routing>,
     /// The version of `routes`.
     version: u64,
     routes: Arc<Routes>,
@@ -45,24 +45,24 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Creates the state of a worker before its first turn.
-    pub fn new(cluster: Arc<Cluster>) -> Self {
+    pub fn new(routing: Arc<Routing>) -> Self {
         let routes = Arc::<Routes>::default();
         let proxy = Proxy::new(Arc::clone(&routes));
-        Self { cluster, version: 0, routes, proxy, has_lease: false, no_slots: SlotSet::default() }
+        Self { routing, version: 0, routes, proxy, has_lease: false, no_slots: SlotSet::default() }
     }
 
     /// Begins a turn: uses the newest routes and checks the lease. Returns whether the lease has
     /// expired since the last turn. Cost: two loads, and a reading of the clock in `stop` mode.
     pub fn begin_turn(&mut self, at: Duration) -> bool {
         self.proxy.begin_turn(at);
-        let had_lease = std::mem::replace(&mut self.has_lease, self.cluster.has_lease());
+        let had_lease = std::mem::replace(&mut self.has_lease, self.routing.has_lease());
         self.update_routes();
         had_lease && !self.has_lease
     }
 
     /// Uses the newest routes from now on. Cost: one load if they have not changed.
     pub fn update_routes(&mut self) {
-        if let Some((version, routes)) = self.cluster.newer_routes(self.version) {
+        if let Some((version, routes)) = self.routing.newer_routes(self.version) {
             (self.version, self.routes) = (version, Arc::clone(&routes));
             self.proxy.set_routes(routes);
         }
@@ -70,7 +70,7 @@ impl LocalCluster {
 
     /// Whether the lease has expired since the turn began.
     fn has_lost_lease(&self) -> bool {
-        self.has_lease && !self.cluster.has_lease()
+        self.has_lease && !self.routing.has_lease()
     }
 
     /// The time until the worker must run again for commands that it has forwarded.
@@ -351,11 +351,11 @@ impl Worker {
     fn send_commands(&mut self) {
         let Self { forwarding: Some(forwarding), local, .. } = self else { return };
         let (number, at) = (local.number, local.at);
-        let counters = &local.node.workers[usize::from(number)];
+        let counters = &local.shared.workers[usize::from(number)];
         let soon = Version::last_of(local.now.unix_millis + FLUSH_AHEAD_MILLIS);
         let newest = soon.max(local.shard.latest());
         let Some(cluster) = &mut local.cluster else { return };
-        let LocalCluster { cluster, routes, proxy, has_lease, .. } = &mut **cluster;
+        let LocalCluster { routing, routes, proxy, has_lease, .. } = &mut **cluster;
         let mut own: Vec<(Origin, Option<Version>, Vec<u8>)> = Vec::new();
         proxy.dispatch(*has_lease, newest, |destination, sendable| match destination {
             Destination::Node(owner) => {
@@ -365,7 +365,7 @@ impl Worker {
                     return is_sent;
                 }
                 if forwarding.may_dial(owner.node, at) {
-                    cluster.dial(number, owner);
+                    routing.dial(number, owner);
                 }
                 false
             }

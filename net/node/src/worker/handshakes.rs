@@ -10,7 +10,7 @@ use ringcache_uring::sys;
 
 use super::AdmittedClient;
 use crate::channel;
-use crate::config::Terms;
+use crate::options::Terms;
 use crate::tls::Channel;
 
 /// A connection whose TLS handshake is complete.

@@ -17,13 +17,12 @@ use ringcache_replication::state::Replication;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
-use super::message::{NewLink, WorkerMessage, WorkerOutbox};
+use super::message::{LinkPermit, NewLink, WorkerMessage, WorkerOutbox};
 use super::peer_connection::PeerConnection;
 use super::writes::ReplicationGate;
 use super::{Local, Worker};
 use crate::limits::{LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
-use crate::node::Node;
-use crate::peer::admission::AdmittedNode;
+use crate::shared::WorkerShared;
 use crate::tls::ends::EitherChannel;
 
 /// All replication links of a worker with their connections.
@@ -45,7 +44,7 @@ struct LinkConnections {
 struct LinkConnection {
     connection: PeerConnection,
     /// Frees the peer's admission when the connection is closed.
-    _admitted: Option<AdmittedNode>,
+    _admitted: Option<LinkPermit>,
 }
 
 impl LinkConnections {
@@ -59,7 +58,7 @@ impl LinkConnections {
         link: LinkId,
         socket: OwnedFd,
         channel: Option<Box<dyn EitherChannel>>,
-        admitted: Option<AdmittedNode>,
+        admitted: Option<LinkPermit>,
         driver: &mut Driver,
     ) {
         let mut connection = PeerConnection::open(socket, channel, connection_id(link), driver);
@@ -86,7 +85,7 @@ struct Host<'a> {
     connections: &'a mut LinkConnections,
     driver: &'a mut Driver,
     outbox: &'a mut WorkerOutbox,
-    node: &'a Node,
+    shared: &'a WorkerShared,
     number: u16,
 }
 
@@ -132,11 +131,11 @@ impl LinkHost for Host<'_> {
     fn note_full_copy(&mut self) {
         // Records removed by the copy are not written to the log, so incremental backups must start
         // a new history.
-        self.node.backups.renew_history();
+        self.shared.backups.renew_history();
     }
 
     fn log_needed_after(&self) -> Option<Version> {
-        self.node.backups.followed(self.number)
+        self.shared.backups.followed(self.number)
     }
 }
 
@@ -190,8 +189,8 @@ impl Worker {
         let Self { links: Some(links), local, driver, .. } = self else { return None };
         let Links { state, connections, .. } = &mut **links;
         let moment = local.moment();
-        let Local { shard, reader, outbox, node, number, gate, .. } = local;
-        let mut host = Host { connections, driver, outbox, node, number: *number };
+        let Local { shard, reader, outbox, shared, number, gate, .. } = local;
+        let mut host = Host { connections, driver, outbox, shared, number: *number };
         Some(call(state, gate, &mut LinkContext { shard, reader, host: &mut host, moment }))
     }
 

@@ -7,7 +7,7 @@ use ringcache_engine::limits::ITEM_BYTES_MAX;
 use ringcache_engine::{Now, Reader, Shard};
 use ringcache_protocol::context::SessionContext;
 use ringcache_protocol::fetch::Upstream;
-use ringcache_protocol::node_control::SessionId;
+use ringcache_protocol::node_control::{NodeControl, SessionId};
 use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
 
@@ -16,14 +16,15 @@ use super::message::WorkerOutbox;
 use super::writes::ReplicationGate;
 use crate::counters::Counters;
 use crate::limits::{BUSY_LINK_TURN_BYTES, LINK_QUIET_TIME, LINK_TURN_BYTES};
-use crate::node::Node;
+use crate::shared::WorkerShared;
 use crate::traffic::WorkerTraffic;
 use crate::upstream::FetchContext;
 
 /// The part of a worker's state that its sessions and replication links borrow.
 pub(super) struct Local {
     pub number: u16,
-    pub node: Arc<Node>,
+    pub shared: Arc<WorkerShared>,
+    control: Arc<dyn NodeControl>,
     pub shard: Shard,
     pub reader: Reader,
     pub outbox: WorkerOutbox,
@@ -47,26 +48,27 @@ pub(super) struct Local {
 impl Local {
     /// Creates the state of a worker before its first turn.
     pub fn new(
-        number: u16,
-        node: Arc<Node>,
+        shared: Arc<WorkerShared>,
+        control: Arc<dyn NodeControl>,
         mut shard: Shard,
         reader: Reader,
         outbox: WorkerOutbox,
     ) -> Self {
-        let now = node.clock.now();
-        let memory_bytes = node.config.memory.bytes / u64::from(node.config.workers);
-        let fetch_context = node
+        let now = shared.clock.now();
+        let memory_bytes = shared.engine.memory_limit() / shared.workers.len() as u64;
+        let fetch_context = shared
             .upstream
             .as_ref()
             .map(|upstream| Box::new(FetchContext::new(memory_bytes, upstream)));
         let moment = Moment { now, at: Duration::ZERO };
-        let gate = ReplicationGate::new(&mut shard, node.replication.as_deref(), moment);
-        let cluster = node.cluster.clone().map(|cluster| Box::new(LocalCluster::new(cluster)));
+        let gate = ReplicationGate::new(&mut shard, shared.replication.as_deref(), moment);
+        let cluster = shared.routing.clone().map(|routing| Box::new(LocalCluster::new(routing)));
         Self {
-            number,
-            traffic: WorkerTraffic::new(&node.traffic),
+            number: shard.id().0,
+            traffic: WorkerTraffic::new(&shared.traffic),
             cluster,
-            node,
+            shared,
+            control,
             shard,
             reader,
             outbox,
@@ -81,17 +83,17 @@ impl Local {
 
     #[inline]
     pub fn context(&mut self, connection_id: ConnectionId) -> SessionContext<'_> {
-        self.context_and_node(connection_id).0
+        self.context_and_shared(connection_id).0
     }
 
-    /// As [`Local::context`], with the node and this worker's counters.
+    /// As [`Local::context`], with the shared state and this worker's counters.
     #[inline]
-    pub fn context_and_node(
+    pub fn context_and_shared(
         &mut self,
         connection_id: ConnectionId,
-    ) -> (SessionContext<'_>, &Node, &Counters) {
+    ) -> (SessionContext<'_>, &WorkerShared, &Counters) {
         let moment = self.moment();
-        let (node, counters) = (&*self.node, &*self.node.workers[usize::from(self.number)]);
+        let (shared, counters) = (&*self.shared, &*self.shared.workers[usize::from(self.number)]);
         let context = SessionContext {
             shard: &mut self.shard,
             reader: &self.reader,
@@ -102,14 +104,14 @@ impl Local {
                 .as_deref_mut()
                 .map(|upstream| upstream as &mut dyn Upstream),
             cluster: self.cluster.as_deref_mut().map(LocalCluster::lend),
-            shared: &node.sessions,
-            node,
+            shared: &shared.sessions,
+            node: &*self.control,
             counters: &counters.commands,
             sampler: &self.traffic.sampler,
             now: self.now,
             session_id: SessionId(connection_id.to_bits()),
         };
-        (context, node, counters)
+        (context, shared, counters)
     }
 
     /// The context of a command that another node has forwarded. It is never forwarded again.
@@ -129,7 +131,7 @@ impl Local {
     /// The largest value to accept from a primary. The primary has already accepted it, so this is
     /// the largest `-I` that this node's memory allows.
     pub fn value_bytes_max(&self) -> u32 {
-        (self.node.engine.memory_limit() / 2).min(u64::from(ITEM_BYTES_MAX)) as u32
+        (self.shared.engine.memory_limit() / 2).min(u64::from(ITEM_BYTES_MAX)) as u32
     }
 
     /// The time of the turn in the form that links use.
@@ -138,6 +140,6 @@ impl Local {
     }
 
     pub fn counters(&self) -> &Counters {
-        &self.node.workers[usize::from(self.number)]
+        &self.shared.workers[usize::from(self.number)]
     }
 }

@@ -115,10 +115,10 @@ impl Worker {
                 (false, false, false);
             return;
         }
-        let node = &self.local.node;
-        let memory = node.engine.memory_limit() as usize;
+        let shared = &self.local.shared;
+        let memory = shared.engine.memory_limit() as usize;
         let (mut buffers, mut pinned, mut starving) = (0, 0, 0);
-        for counters in &node.workers {
+        for counters in &shared.workers {
             buffers += counters.held_buffers.value() as usize;
             pinned += counters.held_pins.value() as usize;
             starving += counters.starving.value();
@@ -261,7 +261,7 @@ impl Worker {
     /// Resumes receiving for suspended connections while there is memory.
     fn unpark(&mut self) {
         let limit = match self.holdings.lacks_buffers {
-            true => self.holdings.buffers_limit / self.local.node.workers.len() / 2,
+            true => self.holdings.buffers_limit / self.local.shared.workers.len() / 2,
             false => usize::MAX,
         };
         while self.holdings.held.buffers
@@ -360,7 +360,7 @@ impl Worker {
             let _ = sys::send_now(connection.socket.as_fd(), TOO_SLOW);
         }
         self.local.counters().silent_kicks.add(1);
-        if let Some(unlogged) = self.local.node.silent.admit(self.local.now.seconds) {
+        if let Some(unlogged) = self.local.shared.memory_warnings.admit(self.local.now.seconds) {
             tracing::warn!(
                 connection = connection_id.connection,
                 unlogged,

@@ -14,9 +14,8 @@ use ringcache_uring::connection::ConnectionId;
 
 use super::Worker;
 use crate::channel::Sender;
-use crate::config::Terms;
 use crate::mesh;
-use crate::peer::admission::AdmittedNode;
+use crate::options::Terms;
 use crate::tasks::WorkerSender;
 use crate::tls::ends::EitherChannel;
 use crate::upstream::Connected;
@@ -71,14 +70,17 @@ pub enum WorkerRequest {
 /// Sends requests to all workers.
 pub type RequestSender = WorkerSender<WorkerRequest>;
 
+/// Counts a link towards the limits of the replication port until it is dropped.
+pub type LinkPermit = Box<dyn Send>;
+
 /// A link after its handshake, on its way to the worker that will own it.
 pub struct NewLink {
     /// The connection.
     pub socket: OwnedFd,
     /// The TLS connection state, if the link is encrypted.
     pub channel: Option<Box<dyn EitherChannel>>,
-    /// Counts the connection in the limits of the replication port.
-    pub admitted: Option<AdmittedNode>,
+    /// `None` if this node has opened the connection.
+    pub admitted: Option<LinkPermit>,
     /// Everything else that the link needs.
     pub link: GreetedLink,
 }

@@ -15,7 +15,7 @@ impl Worker {
     /// Passes the events of this turn to all watchers, and sends pending events to the watchers
     /// that are connected to this worker.
     pub(super) fn serve_observers(&mut self) {
-        let observers = &self.local.node.sessions.observers;
+        let observers = &self.local.shared.sessions.observers;
         self.local.shard.remember_evicted(observers.wants(Streams::EVICTIONS));
         if observers.wanted() != Streams(0) {
             for evicted in self.local.shard.take_evicted() {
@@ -36,33 +36,33 @@ impl Worker {
 
     /// Reports the writes of a batch that another worker has executed.
     pub(super) fn note_executed(&self, batch: &WriteBatch) {
-        let node = &self.local.node;
-        if node.sessions.observers.wanted() == Streams(0) {
+        let shared = &self.local.shared;
+        if shared.sessions.observers.wanted() == Streams(0) {
             return;
         }
         for done in batch.executed() {
-            let socket = node.clients.socket(self.local.number, done.connection_id);
-            let observer = node.sessions.observers.observer(self.local.number, socket);
+            let socket = shared.clients.socket(self.local.number, done.connection_id);
+            let observer = shared.sessions.observers.observer(self.local.number, socket);
             observer.wrote(done.key, done.op, done.value_bytes, done.outcome, self.local.now);
         }
     }
 
     /// Reports a new connection.
     pub(super) fn note_open(&self, socket: &impl AsRawFd) {
-        if self.local.node.sessions.observers.wants(Streams::CONNEVENTS) {
+        if self.local.shared.sessions.observers.wants(Streams::CONNEVENTS) {
             let event = WatchEvent::Open(peer(socket.as_raw_fd()));
-            self.local.node.sessions.observers.note(self.local.number, &event);
+            self.local.shared.sessions.observers.note(self.local.number, &event);
         }
     }
 
     /// Reports a closed connection.
     pub(super) fn note_close(&mut self, connection_id: ConnectionId, reason: CloseReason) {
-        if !self.local.node.sessions.observers.wants(Streams::CONNEVENTS) {
+        if !self.local.shared.sessions.observers.wants(Streams::CONNEVENTS) {
             return;
         }
         let Some(connection) = self.connections.find(connection_id) else { return };
         let event = WatchEvent::Close(peer(connection.socket.as_raw_fd()), reason);
-        self.local.node.sessions.observers.note(self.local.number, &event);
+        self.local.shared.sessions.observers.note(self.local.number, &event);
     }
 }
 

@@ -15,8 +15,8 @@ use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use super::fairness::{Backlog, count_work};
 use crate::clients::ClientState;
-use crate::config::Terms;
 use crate::limits::{HELD_BYTES_MAX, RESUME_WORK_MIN};
+use crate::options::Terms;
 
 impl Worker {
     /// Opens a new connection, which is already counted in the list of clients.
@@ -29,13 +29,13 @@ impl Worker {
     /// Registers a new connection. Returns `None` and closes it if the node is shutting down.
     pub(super) fn enter(&mut self, socket: OwnedFd, terms: Terms) -> Option<ConnectionId> {
         if self.shutdown.is_some() {
-            self.local.node.clients.unassign(self.local.number);
+            self.local.shared.clients.unassign(self.local.number);
             self.driver.close(socket);
             return None;
         }
         let connection_id = self.connections.reserve();
         let (number, seconds) = (self.local.number, self.local.now.seconds.0);
-        let client = self.local.node.clients.enter(
+        let client = self.local.shared.clients.enter(
             number,
             connection_id.connection,
             socket.as_raw_fd(),
@@ -322,7 +322,7 @@ impl Worker {
         if let Some(sealed) = &mut connection.sealed {
             sealed.send_close_notify(&connection.socket);
         }
-        self.local.node.clients.leave(self.local.number, connection_id.connection);
+        self.local.shared.clients.leave(self.local.number, connection_id.connection);
         self.local.counters().curr_connections.sub(1);
         tracing::debug!(
             worker = self.local.number,

@@ -26,7 +26,7 @@ impl Worker {
         // The flag can be set without waking the workers.
         self.wakers.wake_all();
         if let Some(acceptor) = &mut self.acceptor {
-            acceptor.close(&mut self.driver, &self.local.node.clients);
+            acceptor.close(&mut self.driver, &self.local.shared.clients);
         }
         if let Some(datagrams) = &self.datagrams {
             datagrams.stop(&mut self.driver);
@@ -47,12 +47,12 @@ impl Worker {
             && self.datagrams.as_ref().is_none_or(|datagrams| datagrams.is_drained());
         if !*is_drained && has_answered && self.local.outbox.is_idle() {
             *is_drained = true;
-            self.local.node.draining.fetch_sub(1, Ordering::Relaxed);
+            self.local.shared.draining.fetch_sub(1, Ordering::Relaxed);
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let waits_for_links = left > STOP_TIME_MAX - STOP_TIME_OF_LINKS;
         let may_stop =
             || !waits_for_links || self.links.as_ref().is_none_or(|links| links.may_stop());
-        self.local.node.draining.load(Ordering::Relaxed) == 0 && may_stop() || left.is_zero()
+        self.local.shared.draining.load(Ordering::Relaxed) == 0 && may_stop() || left.is_zero()
     }
 }

@@ -5,7 +5,6 @@
 //! send at a time, so that a large value does not need twice its size in memory.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::atomic::Ordering;
 
 use ringcache_protocol::observe::Streams;
 use ringcache_protocol::observe::events::{CloseReason, WatchEvent};
@@ -156,14 +155,16 @@ impl Worker {
     }
 
     fn log_error(&self, connection_id: ConnectionId, broken: &ChannelError) {
-        let Local { node, number, .. } = &self.local;
-        let tls = &node.tls;
-        if node.sessions.observers.wants(Streams::CONNEVENTS) {
-            let socket = node.clients.socket(*number, connection_id);
-            node.sessions.observers.note(*number, &WatchEvent::TlsError { socket, reason: broken });
+        let Local { shared, number, .. } = &self.local;
+        if shared.sessions.observers.wants(Streams::CONNEVENTS) {
+            let socket = shared.clients.socket(*number, connection_id);
+            shared
+                .sessions
+                .observers
+                .note(*number, &WatchEvent::TlsError { socket, reason: broken });
         }
-        tls.proto_errors.fetch_add(1, Ordering::Relaxed);
-        if let Some(unlogged) = tls.broken.admit(self.local.now.seconds) {
+        self.local.counters().ssl_proto_errors.add(1);
+        if let Some(unlogged) = shared.tls_warnings.admit(self.local.now.seconds) {
             tracing::warn!(
                 connection = connection_id.connection,
                 unlogged,
@@ -188,7 +189,7 @@ impl Worker {
             sealed.plain.take().into_iter().for_each(|plain| self.spare.put(plain));
             into.append(&mut sealed.channel.take_unsent());
         } else if let Some(mut plain) = sealed.plain.take() {
-            match sealed.channel.seal(&mut plain, self.local.node.tls.send_bytes(), into) {
+            match sealed.channel.seal(&mut plain, self.local.shared.options.tls_send_bytes, into) {
                 Ok(bytes) => {
                     self.local.counters().bytes_written.add(bytes as u64);
                     is_exhausted = sealed.channel.is_exhausted();

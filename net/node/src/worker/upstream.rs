@@ -17,7 +17,7 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 use super::message::WorkerMessage;
 use super::peer_connection::PeerConnection;
 use super::{Local, Worker};
-use crate::node::Node;
+use crate::shared::WorkerShared;
 use crate::upstream::client::{ClientContext, UpstreamClient};
 use crate::upstream::fetches::Waiting;
 use crate::upstream::{Connected, LostConnection, UpstreamState};
@@ -37,10 +37,12 @@ pub(super) struct WorkerUpstream {
 
 impl WorkerUpstream {
     /// Creates the state, or returns `None` if the node has no upstream.
-    pub fn of(node: &Node) -> Option<Box<Self>> {
-        let upstream_state = Arc::clone(node.upstream.as_ref()?);
-        let client =
-            UpstreamClient::new(node.config.upstream.timeout, node.config.sessions.item_bytes_max);
+    pub fn of(shared: &WorkerShared) -> Option<Box<Self>> {
+        let upstream_state = Arc::clone(shared.upstream.as_ref()?);
+        let client = UpstreamClient::new(
+            shared.options.upstream_timeout,
+            shared.sessions.options.item_bytes_max,
+        );
         Some(Box::new(Self {
             client,
             upstream_state,
@@ -86,7 +88,7 @@ impl WorkerUpstream {
             self.output.clear();
         }
         let (open, shard) = (self.client.is_open(&context), context.shard.id());
-        let fetchable = local.node.sessions.fetchable.as_ref().expect("the node has an upstream");
+        let fetchable = local.shared.sessions.fetchable.as_ref().expect("the node has an upstream");
         if open != fetchable.has(shard) {
             fetchable.set(shard, open);
         }
@@ -214,8 +216,8 @@ impl Local {
             reader: &self.reader,
             written: &mut fetch_context.written,
             gate: self.gate.writes.refusal(),
-            options: &self.node.sessions.options,
-            counters: &self.node.workers[usize::from(self.number)],
+            options: &self.shared.sessions.options,
+            counters: &self.shared.workers[usize::from(self.number)],
             now: self.now,
             at: self.at,
         }
@@ -224,7 +226,7 @@ impl Local {
     /// Stops using the upstream while the node is not a primary. Writes from other nodes are not
     /// recorded key by key, so a fetched value could replace a newer one.
     fn give_up_as_replica(&self) {
-        let replicating = self.node.replication.as_ref();
+        let replicating = self.shared.replication.as_ref();
         if let Some(fetch_context) = &self.fetch_context
             && replicating.is_some_and(|replicating| replicating.role() != Role::Primary)
         {

@@ -202,7 +202,7 @@ fn follow(
     let (mut version, mut total_bytes, mut done_bytes) = (0, 0, 0);
     let (mut last, mut moved_at) = (None, Instant::now());
     loop {
-        version = cluster.await_change(version, POLL_INTERVAL);
+        version = cluster.routing.await_change(version, POLL_INTERVAL);
         let (topology, seen) = snapshot(cluster)?;
         let Some(ranges) = remaining(&topology)? else { return Ok(()) };
         let bytes =

@@ -44,7 +44,7 @@ impl MoveContext {
         // The target may have learned of the hand-over a moment earlier.
         let (deadline, mut seen) = (Instant::now() + timing::HEARTBEAT_INTERVAL, 0);
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            seen = self.cluster.await_change(seen, left);
+            seen = self.cluster.routing.await_change(seen, left);
             if let Some((slots, owned)) = self.cluster.call(move |node, _| outgoing(node, token))? {
                 return self.serving(slots, owned);
             }

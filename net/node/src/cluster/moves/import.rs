@@ -148,7 +148,7 @@ impl IncomingMove {
         context.cluster.call(move |node, now| node.report_ready(token, now))?;
         let mut seen = 0;
         loop {
-            seen = context.cluster.await_change(seen, timing::FENCE_TIMEOUT);
+            seen = context.cluster.routing.await_change(seen, timing::FENCE_TIMEOUT);
             match self.token(context) {
                 Ok(current) if current == token => {}
                 Ok(_) => return Err(MoveError::Changed),

@@ -60,7 +60,7 @@ impl ThreadContext {
     /// connection that was left out, so that frequent refusals of one node do not hide those of
     /// another.
     pub(super) fn log_refusal(&self, address: &str, reason: &dyn Display) {
-        let now = self.node.clock.now();
+        let now = self.node.shared.clock.now();
         let mut last = self.refusals.last.lock().unwrap_or_else(PoisonError::into_inner);
         match self.refusals.limit.admit(now.seconds) {
             Some(unlogged) => {
@@ -148,7 +148,7 @@ impl ThreadContext {
     }
 
     fn greet_peer(&self, stream: TcpStream) -> io::Result<(PeerStream, Hello)> {
-        if self.node.stopping.load(Ordering::Relaxed) {
+        if self.node.shared.stopping.load(Ordering::Relaxed) {
             return Err(io::Error::other("the node stops"));
         }
         let (mut stream, peer) = PeerStream::accept(

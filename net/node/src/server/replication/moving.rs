@@ -58,19 +58,19 @@ impl MoveHost for ThreadContext {
 
     fn record_bytes(&self) -> u64 {
         let shards = 0..self.tasks.workers();
-        shards.map(|shard| self.node.engine.stats(ShardId(shard)).bytes).sum()
+        shards.map(|shard| self.node.shared.engine.stats(ShardId(shard)).bytes).sum()
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.node.engine.memory_limit()
+        self.node.shared.engine.memory_limit()
     }
 
     fn slot_volumes(&self) -> Vec<Volume> {
-        self.node.traffic.slots.totals().collect()
+        self.node.shared.traffic.slots.totals().collect()
     }
 
     fn note_clear(&self) {
-        self.node.backups.renew_history();
+        self.node.shared.backups.renew_history();
     }
 }
 
@@ -97,7 +97,7 @@ impl ThreadContext {
             replication: Arc::clone(&self.replication),
             tasks: self.tasks.clone(),
             host: Arc::new(self.clone()),
-            began: self.node.began,
+            began: self.node.shared.began,
         }
     }
 }

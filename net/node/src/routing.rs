@@ -1,0 +1,92 @@
+//! The interface between the cluster thread and the workers: routes, the lease, and connections.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use ringcache_cluster::Time;
+use ringcache_uring::sys;
+
+use crate::routes::{Routes, SlotOwner};
+
+/// The newest routes and the lease of this node. The cluster thread sets them, and each worker
+/// checks them once per turn. At first no slot is served.
+#[derive(Default)]
+pub struct Routing {
+    routes: Mutex<Arc<Routes>>,
+    routes_changed: Condvar,
+    /// Changes with `routes`, so that workers need not lock them.
+    version: AtomicU64,
+    /// When this node must stop serving, in microseconds of [`sys::boot_time`]. `u64::MAX`: never.
+    serves_until: AtomicU64,
+    dial: OnceLock<DialForwarding>,
+}
+
+/// Connects a worker to a node that serves slots, for forwarded commands.
+pub type DialForwarding = Box<dyn Fn(u16, &SlotOwner) + Send + Sync>;
+
+impl Routing {
+    /// Returns the current routes. Takes a lock, so workers use [`Routing::newer_routes`].
+    pub fn routes(&self) -> Arc<Routes> {
+        Arc::clone(&self.lock_routes())
+    }
+
+    /// Returns the routes if their version is not `known`. Cost: one load if it is.
+    pub fn newer_routes(&self, known: u64) -> Option<(u64, Arc<Routes>)> {
+        let version = self.version.load(Ordering::Acquire);
+        (version != known).then(|| (version, Arc::clone(&self.lock_routes())))
+    }
+
+    /// Waits until the version of the routes is not `known`, for `most` at most, and returns it.
+    /// Every new topology changes the version.
+    pub fn await_change(&self, known: u64, most: Duration) -> u64 {
+        let version = || self.version.load(Ordering::Acquire);
+        drop(
+            self.routes_changed
+                .wait_timeout_while(self.lock_routes(), most, |_| version() == known),
+        );
+        version()
+    }
+
+    /// Publishes routes. Returns whether they have changed.
+    pub fn set_routes(&self, routes: Routes) -> bool {
+        let mut current = self.lock_routes();
+        let has_changed = **current != routes;
+        if has_changed {
+            *current = Arc::new(routes);
+            self.version.fetch_add(1, Ordering::Release);
+            self.routes_changed.notify_all();
+        }
+        has_changed
+    }
+
+    fn lock_routes(&self) -> MutexGuard<'_, Arc<Routes>> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this node may serve its slots now. Cost: one load, and in `stop` mode a reading of
+    /// the clock.
+    pub fn has_lease(&self) -> bool {
+        let until = self.serves_until.load(Ordering::Relaxed);
+        until == u64::MAX || sys::boot_time().as_micros() < u128::from(until)
+    }
+
+    /// Sets the end of the lease. `None`: this node needs no lease.
+    pub fn set_serves_until(&self, until: Option<Time>) {
+        let micros = until.map_or(u64::MAX, |until| until.as_micros() as u64);
+        self.serves_until.store(micros, Ordering::Relaxed);
+    }
+
+    /// Sets the function that [`Routing::dial`] calls. Panics if it is already set.
+    pub fn set_dial(&self, dial: DialForwarding) {
+        assert!(self.dial.set(dial).is_ok(), "a node is started once");
+    }
+
+    /// Starts to connect a worker to a node. The worker gets the connection, or learns that there
+    /// is none.
+    pub fn dial(&self, worker: u16, owner: &SlotOwner) {
+        if let Some(dial) = self.dial.get() {
+            dial(worker, owner);
+        }
+    }
+}

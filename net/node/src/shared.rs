@@ -1,0 +1,60 @@
+//! The state that the workers of a node share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::time::Instant;
+
+use ringcache_engine::{Engine, OncePerSecond, Seconds};
+use ringcache_protocol::shared::SharedState;
+use ringcache_replication::state::Replication;
+
+use crate::allowance::Allowances;
+use crate::backup_state::Backups;
+use crate::clients::Clients;
+use crate::clock::Clock;
+use crate::counters::WorkerStats;
+use crate::options::WorkerOptions;
+use crate::routing::Routing;
+use crate::traffic::Traffic;
+use crate::upstream::UpstreamState;
+
+/// The state that the workers of a node share. Other threads read it for their reports. No `get`
+/// or `set` waits for a lock here.
+pub struct WorkerShared {
+    /// Fixed when the node starts.
+    pub options: WorkerOptions,
+    /// The shards' counters and the memory limit.
+    pub engine: Engine,
+    /// Counters of each worker, written only by that worker.
+    pub workers: Box<[WorkerStats]>,
+    /// Start time, by the node's steady clock.
+    pub started: Seconds,
+    /// The zero point of the times that replication uses.
+    pub began: Instant,
+    /// Set by signals, which the `shutdown` command also sends; every worker then drains and stops.
+    pub stopping: AtomicBool,
+    /// Workers that have not sent their last reply. Decreases once the node stops.
+    pub draining: AtomicU16,
+    /// Connected clients.
+    pub clients: Clients,
+    /// Limits the log lines about clients that were closed to free memory for others.
+    pub memory_warnings: OncePerSecond,
+    /// Limits the log lines about TLS connections that failed after their handshake.
+    pub tls_warnings: OncePerSecond,
+    /// State that only sessions share.
+    pub sessions: SharedState,
+    /// Sampled requests: the load of each slot, and hot keys.
+    pub traffic: Traffic,
+    /// The node's clock.
+    pub clock: Clock,
+    /// Byte allowances of the sources of datagrams, against amplification.
+    pub allowances: Allowances,
+    /// Running backups.
+    pub backups: Arc<Backups>,
+    /// Replication state, if the node replicates.
+    pub replication: Option<Arc<Replication>>,
+    /// State of the upstream, with `--warm-from`.
+    pub upstream: Option<Arc<UpstreamState>>,
+    /// Routes and lease, with `--cluster`.
+    pub routing: Option<Arc<Routing>>,
+}
