@@ -6,9 +6,9 @@ use std::hint::black_box;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringcache_bench::{VALUE_BYTES, key};
 use ringcache_engine::{Expiry, KeyHash, Op, ShardId, Store, Write};
-use ringcache_node::mesh::{MeshEnd, Message, mesh};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::queue::queue;
+use ringcache_worker::mesh::{MeshEnd, Message, mesh};
 
 fn queues(criterion: &mut Criterion) {
     let (mut producer, mut consumer) = queue::<u64>(256);

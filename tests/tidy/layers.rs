@@ -7,13 +7,17 @@ use crate::{Source, code_lines, report, root, sources};
 
 /// Crates whose `lib.rs` lists their layers in its first block of text: one line for each, which
 /// begins with the names of the modules.
-const LAYERED: [&str; 5] = [
+const LAYERED: [&str; 6] = [
     "engine/src/",
     "net/monitor/src/",
     "net/node/src/",
     "net/protocol/src/",
     "net/replication/src/",
+    "net/worker/src/",
 ];
+
+/// The crates of `net/` that may use others.
+const ASSEMBLING: [&str; 3] = ["worker", "node", "bridge"];
 
 #[test]
 fn modules_use_only_the_layers_before_them() {
@@ -39,13 +43,13 @@ fn modules_use_only_the_layers_before_them() {
     report(offenders);
 }
 
-/// Goal: each crate of `net/` except the two programs can be built, tested and replaced without
-/// the others.
+/// Goal: each crate of `net/` can be built, tested and replaced without the others, except those
+/// that put them together.
 #[test]
-fn crates_below_the_node_know_only_the_engine() {
+fn crates_below_the_worker_know_only_the_engine() {
     let crates = fs::read_dir(root().join("net")).expect("a folder of the repository");
     let crates = crates.map(|entry| entry.expect("the entry can be read").path());
-    report(crates.filter(|path| !path.ends_with("node") && !path.ends_with("bridge")).flat_map(
+    report(crates.filter(|path| !ASSEMBLING.iter().any(|name| path.ends_with(name))).flat_map(
         |path| {
             let manifest =
                 fs::read_to_string(path.join("Cargo.toml")).expect("a crate has a manifest");

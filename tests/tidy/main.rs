@@ -400,6 +400,7 @@ fn is_target(name: &str) -> bool {
     let parts = [
         "net/node/Cargo.toml",
         "net/replication/Cargo.toml",
+        "net/worker/Cargo.toml",
         "engine/Cargo.toml",
         "bench/Cargo.toml",
         "tests/fuzz/Cargo.toml",

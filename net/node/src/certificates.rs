@@ -8,6 +8,7 @@ use std::sync::{Arc, RwLock};
 
 use ringcache_engine::OncePerSecond;
 use ringcache_uring::sys;
+use ringcache_worker::options::Encryption;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -16,7 +17,6 @@ use rustls::server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier}
 use rustls::sign::SingleCertAndKey;
 use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 
-use crate::options::Encryption;
 use files::TlsFileError;
 use key_pair::Unusable;
 use options::{TlsOptions, Verify};

@@ -23,6 +23,8 @@ use std::str::FromStr;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SHARDS_MAX};
 use ringcache_protocol::options::{Binding, SessionOptions};
 use ringcache_protocol::tuning::Tuning;
+use ringcache_worker::options::{ClientOptions, WorkerOptions};
+use ringcache_worker::upstream::UpstreamOptions;
 
 use crate::certificates::options::TlsOptions;
 use crate::cluster::ClusterOptions;
@@ -31,8 +33,6 @@ use crate::limits::{
     WORKERS_DEFAULT,
 };
 use crate::machine;
-use crate::options::{ClientOptions, WorkerOptions};
-use crate::upstream::UpstreamOptions;
 pub use error::ConfigError;
 use error::{failure, usage};
 use flags::Flags;

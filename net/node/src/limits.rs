@@ -1,73 +1,71 @@
-//! All limits of the network side. Relations between them are checked at compile time.
+//! The limits of the command line, and of the threads that are not workers.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ringcache_engine::limits::ITEM_BYTES_MAX;
-pub use ringcache_engine::limits::{OUTPUT_BYTES_HIGH, TURN_BUDGET_LOW};
-use ringcache_protocol::limits::UDP_DATAGRAM_BYTES_MAX;
-pub use ringcache_protocol::limits::{
-    ITEM_CAS_BYTES, LINE_BYTES_MAX, LOOKUP_DISTANCE, UDP_ANSWER_BYTES_MAX, UDP_WIRE_BYTES,
-};
-pub use ringcache_replication::limits::{NODE_NUMBER_MAX, REPLICAS_MAX};
-pub use ringcache_uring::limits::{OUTPUT_BYTES_KEPT, RECEIVE_BUFFER_BYTES};
 
-/// Smallest step of the system's clock that the node follows: records expire by seconds.
-pub const CLOCK_STEP_MILLIS_MIN: u64 = 500;
-/// How long the system's clock must stay set forward before absolute expiry times follow it.
-pub const CLOCK_TRIAL_MILLIS: u64 = 60_000;
-/// Longest send that the kernel is expected to accept without waiting.
-pub const PROMPT_SEND_BYTES_MAX: usize = 16 * 1024;
+// The process.
+
 /// Threads of a node in addition to two per worker: signals, handshakes, replication, operators.
 pub const OTHER_THREADS_MAX: usize = 8;
 /// Default of `-t`, unless this process may use fewer cores.
 pub const WORKERS_DEFAULT: u16 = 4;
-/// Minimum remainder of a large value that is received directly into its record. For a smaller one
-/// the switch costs more than a copy.
-pub const UPLOAD_DIRECT_BYTES_MIN: usize = 16 * 1024;
-/// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
-pub const BUFFERS_SHARE: usize = 32;
-/// Memory that they may always use, however small `-m` is.
-pub const BUFFERS_BYTES_MIN: usize = 8 << 20;
-/// Pinned values that are being sent may use `-m` divided by this.
-pub const PINNED_SHARE: usize = 4;
-/// Maximum unsent replies of a connection, in bytes, while memory for buffers is short.
-pub const OUTPUT_BYTES_SHORT: usize = 4 * 1024;
-/// An unfinished request up to this length never waits for memory. Any short request can arrive in
-/// two parts.
-pub const UNFINISHED_BYTES_SHORT: usize = 1024;
-/// Bytes of long replies that a worker creates before it sends them.
-pub const TURN_OUTPUT_BYTES_MAX: usize = 4 << 20;
-/// Executing commands costs more than sending their replies: one received byte counts as this many
-/// sent ones.
-pub const RECEIVED_BYTE_WORK: usize = 8;
-/// A client whose latest calls caused at most this much work never waits for others, in sent bytes.
-pub const LIGHT_WORK_MAX: usize = 32 * 1024;
-/// Work that each resumed session counts as at least, in sent bytes: a short send costs as much.
-pub const RESUME_WORK_MIN: usize = 8 * 1024;
-/// Work that a worker does in one turn for all other clients, in sent bytes: about a millisecond.
-pub const TURN_WORK_MAX: usize = 512 * 1024;
-/// Connections that a worker accepts in one turn on each listener: about 0.2 ms.
-pub const ACCEPTS_PER_TURN: usize = 16;
-/// A client that transfers fewer bytes than this in `SILENT_SECONDS` counts as silent.
-pub const MOVED_BYTES_MIN: usize = 1024;
-/// How long a client may be silent while others need the memory that it uses, in quarters of a
-/// second.
-pub const SILENT_SECONDS: u32 = 4;
-/// Connections that are checked for silence in one turn.
-pub const HOLDERS_PER_TURN: usize = 64;
-/// Longest pause between two such checks while memory is short.
-pub const HOLDERS_PAUSE: Duration = Duration::from_millis(10);
-/// Sessions without memory that try again in one turn.
-pub const STARVING_PER_TURN: usize = 16;
-/// Longest pause before sessions without memory try again.
-pub const STARVING_PAUSE: Duration = Duration::from_millis(1);
+/// Longest `--spin-us`. With a longer one a worker would hardly ever sleep.
+pub const SPIN_US_MAX: u32 = 10_000;
+/// Memory that glommio's executor registers for its own file operations: the minimum.
+pub const EXECUTOR_BYTES: usize = 64 * 1024;
+/// glommio 0.9 sleeps without running a task if this time passes just before it picks one. Its
+/// default of 100 ms can pass on a busy machine.
+pub const EXECUTOR_PREEMPT_TIME: Duration = Duration::from_secs(24 * 3600);
+/// Depth of glommio's own rings, which only its timers and files use.
+pub const EXECUTOR_RING_DEPTH: usize = 32;
+/// File descriptors of the process in addition to connections and workers: listeners, standard
+/// streams and others.
+pub const DESCRIPTORS_RESERVED: u64 = 24;
+/// Open files for which the kernel's table has room from the start: 512 KiB.
+pub const RESERVED_FILES_MAX: u64 = 64 * 1024;
+/// File descriptors of one worker: its own ring, its eventfd, and glommio's rings and eventfds.
+pub const DESCRIPTORS_PER_WORKER: u64 = 8;
+/// Smallest `-I`, as in memcached.
+pub const ITEM_BYTES_MIN: u32 = 1024;
+/// Maximum size of a memory file's metadata; more is allowed for large files.
+pub const METADATA_BYTES_MIN: u64 = 16 << 20;
+/// Largest `-m`: less than a process can map on any 64-bit Linux.
+pub const MEMORY_BYTES_MAX: u64 = 64 << 40;
+/// Smallest part of `-m` per worker: a few slabs and a small index.
+pub const WORKER_MEMORY_BYTES_MIN: u64 = 256 * 1024;
+/// More workers than this cause a warning, as in memcached.
+pub const WORKERS_ADVISED_MAX: u16 = 64;
+
+// UDP.
+
+/// Default of `--udp-limit`, in bytes per second.
+pub const UDP_BYTES_PER_SECOND_DEFAULT: u64 = 1 << 20;
+/// Largest `--udp-limit`, in KiB.
+pub const UDP_LIMIT_KIB_MAX: u64 = 1 << 30;
+
+// Users.
+
 /// Longest line of a user file, without its newline.
 pub const USER_LINE_BYTES_MAX: usize = 255;
 /// Most users in a user file.
 pub const USERS_MAX: usize = 1024;
 /// Largest user file.
 pub const USER_FILE_BYTES_MAX: u64 = 1 << 20;
+
+// TLS.
+
+/// Largest effective `-o ssl_wbuf_size`, in KiB: every busy connection may need as much.
+pub const TLS_SEND_KIBIBYTES_MAX: usize = 16 * 1024;
+/// Largest file of certificates or a key.
+pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
+/// Timeout of a handshake, in seconds.
+pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
+/// Concurrent handshakes; above this the oldest is closed.
+pub const HANDSHAKES_MAX: usize = 4096;
+
+// Backups.
+
 /// Bytes of records that a worker returns for a backup in one step.
 pub const BACKUP_STEP_BYTES: usize = 64 * 1024;
 /// Bytes of a backup that may be in the page cache before they are synced.
@@ -87,6 +85,9 @@ pub const RESTORE_STEP_BYTES: usize = 64 * 1024;
 pub const RESTORE_PAUSE: Duration = Duration::from_millis(1);
 /// Batches that may be queued for a worker during a restore at the start.
 pub const RESTORE_BATCHES_AHEAD: usize = 8;
+
+// Commands of operators.
+
 /// Longest request on the admin socket, without its newline.
 pub const ADMIN_LINE_BYTES_MAX: usize = 64 * 1024;
 /// Concurrent connections to the admin socket.
@@ -95,6 +96,13 @@ pub const ADMIN_CLIENTS_MAX: usize = 16;
 pub const ADMIN_IDLE_SECONDS: u64 = 60;
 /// Shortest time between two progress lines of a command, in milliseconds.
 pub const ADMIN_PROGRESS_MILLIS: u64 = 100;
+/// Records that a worker checks in one step of `ringctl keys`.
+pub const KEYS_STEP_RECORDS: usize = 256;
+/// How long another node may be silent during `ringctl keys` or `ringctl explain-miss`.
+pub const MEMBER_SILENCE_MAX: Duration = Duration::from_secs(30);
+
+// The search for corrupted records.
+
 /// Bytes that a worker checks in one step of the search for corrupted records: about 10
 /// microseconds.
 pub const SCRUB_STEP_BYTES: u64 = 64 * 1024;
@@ -112,140 +120,13 @@ pub const SCRUB_SECONDS_MAX: u32 = 366 * 24 * 3600;
 pub const SCRUB_LOST_MAX: usize = 64 * 1024;
 /// Corrupted places that are logged individually.
 pub const SCRUB_LINES_MAX: usize = 16;
-/// Tasks that a worker executes in one turn.
-pub const TASKS_PER_TURN: usize = 2;
-/// Bytes of keys and values after which a mesh batch is sent before the end of the turn.
-pub const MESH_BATCH_BYTES: usize = 64 * 1024;
-/// Writes after which a mesh batch is sent before the end of the turn.
-pub const MESH_BATCH_WRITES: usize = 256;
-/// Messages that a mesh queue holds.
-pub const MESH_QUEUE_MESSAGES: usize = 64;
-/// Empty batches that a worker keeps for each other worker.
-pub const MESH_SPARE_BATCHES_MAX: usize = 64;
-/// Empty output buffers that a worker keeps for its connections.
-pub const SPARE_OUTPUTS_MAX: usize = 64;
-/// A session that has stopped parsing buffers at most this many more bytes before receiving stops.
-pub const HELD_BYTES_MAX: usize = 64 * 1024;
-/// A client that has sent more than this in one turn sends fast: it receives less per turn from
-/// then on.
-pub const FAST_TURN_BYTES: usize = 32 * 1024;
-/// What a client that sends fast can send per turn: about 0.3 ms of small commands.
-pub const FAST_RECEIVE_BYTES: u32 = 16 * 1024;
-/// What any client can send per turn while memory for buffers is short.
-pub const SCARCE_RECEIVE_BYTES: u32 = 4 * 1024;
-/// Connections whose receive requests are shortened in one turn when memory for buffers gets short.
-pub const SHORTENED_PER_TURN: usize = 256;
-/// After this many short receives in a row, a client no longer sends fast.
-pub const SHORT_RECEIVES_MAX: u8 = 4;
-/// Longest `--spin-us`. With a longer one a worker would hardly ever sleep.
-pub const SPIN_US_MAX: u32 = 10_000;
-/// Default of `--spin-us`.
-pub const SPIN_US_DEFAULT: u32 = 0;
-/// Memory that glommio's executor registers for its own file operations: the minimum.
-pub const EXECUTOR_BYTES: usize = 64 * 1024;
-/// glommio 0.9 sleeps without running a task if this time passes just before it picks one. Its
-/// default of 100 ms can pass on a busy machine.
-pub const EXECUTOR_PREEMPT_TIME: Duration = Duration::from_secs(24 * 3600);
-/// Depth of glommio's own rings, which only its timers and files use.
-pub const EXECUTOR_RING_DEPTH: usize = 32;
-/// File descriptors of the process in addition to connections and workers: listeners, standard
-/// streams and others.
-pub const DESCRIPTORS_RESERVED: u64 = 24;
-/// Open files for which the kernel's table has room from the start: 512 KiB.
-pub const RESERVED_FILES_MAX: u64 = 64 * 1024;
-/// File descriptors of one worker: its own ring, its eventfd, and glommio's rings and eventfds.
-pub const DESCRIPTORS_PER_WORKER: u64 = 8;
-/// Longest sleep of a worker that serves watchers, in milliseconds.
-pub const WATCH_PAUSE_MILLIS: u64 = 10;
-/// A reply that is at most this many times as long as its request is always sent. QUIC has the same
-/// limit.
-pub const UDP_ANSWER_FACTOR: usize = 3;
-/// Datagrams with a lower source port come from services, not from clients.
-pub const UDP_SOURCE_PORT_MIN: u16 = 1024;
-/// Burst allowance of a source, in bytes, for replies above [`UDP_ANSWER_FACTOR`].
-pub const UDP_BURST_BYTES: u64 = 4 << 20;
-/// Default of `--udp-limit`, in bytes per second.
-pub const UDP_BYTES_PER_SECOND_DEFAULT: u64 = 1 << 20;
-/// Largest `--udp-limit`, in KiB.
-pub const UDP_LIMIT_KIB_MAX: u64 = 1 << 30;
-/// Number of allowance buckets, which sources share by their hash.
-pub const UDP_ALLOWANCES: usize = 4096;
-/// Datagrams of one worker whose commands are in flight to other workers.
-pub const UDP_REQUESTS_MAX: usize = 64;
-/// Unsent bytes of UDP replies of one worker; above this replies are dropped.
-pub const UDP_UNSENT_BYTES_MAX: usize = 8 << 20;
-/// Datagrams that the kernel is sending for one worker.
-pub const UDP_SENDS_MAX: usize = 64;
-/// Empty datagram buffers that a worker keeps.
-pub const UDP_SPARE_BUFFERS_MAX: usize = 64;
-/// Smallest `-I`, as in memcached.
-pub const ITEM_BYTES_MIN: u32 = 1024;
-/// Maximum size of a memory file's metadata; more is allowed for large files.
-pub const METADATA_BYTES_MIN: u64 = 16 << 20;
-/// Largest `-m`: less than a process can map on any 64-bit Linux.
-pub const MEMORY_BYTES_MAX: u64 = 64 << 40;
-/// Smallest part of `-m` per worker: a few slabs and a small index.
-pub const WORKER_MEMORY_BYTES_MIN: u64 = 256 * 1024;
-/// More workers than this cause a warning, as in memcached.
-pub const WORKERS_ADVISED_MAX: u16 = 64;
-/// Maximum plaintext of one TLS record.
-pub const TLS_RECORD_BYTES: usize = 16 * 1024;
-/// Maximum unprocessed bytes after the handshake: less than two records of the maximum size.
-pub const TLS_KEPT_BYTES_MAX: usize = 2 * (TLS_RECORD_BYTES + 2048);
-/// Records after which a connection of TLS 1.2 is closed: rustls encrypts at most 2^24 with AES-GCM
-/// (RFC 8446, section 5.5). TLS 1.3 renews its keys.
-pub const TLS_RECORDS_MAX: u64 = (1 << 24) - (1 << 16);
-/// Maximum overhead of one TLS record: header, nonce, content type and tag.
-pub const TLS_RECORD_FRAME_BYTES: usize = 64;
-/// Default of `-o ssl_wbuf_size`: bytes of replies that are encrypted for one send.
-pub const TLS_SEND_BYTES: usize = 16 * 1024;
-/// Largest effective `-o ssl_wbuf_size`, in KiB: every busy connection may need as much.
-pub const TLS_SEND_KIBIBYTES_MAX: usize = 16 * 1024;
-/// Largest file of certificates or a key.
-pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
-/// Maximum bytes from a client before its handshake is complete.
-pub const HANDSHAKE_BYTES_MAX: usize = 256 * 1024;
-/// Timeout of a handshake, in seconds.
-pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
-/// Concurrent handshakes; above this the oldest is closed.
-pub const HANDSHAKES_MAX: usize = 4096;
 
-const _: () = assert!(
-    ITEM_BYTES_MAX as u64 <= MEMORY_BYTES_MAX / 2,
-    "the largest item fits half of the memory"
-);
-const _: () = assert!(
-    OUTPUT_BYTES_KEPT >= TLS_SEND_BYTES + TLS_RECORD_FRAME_BYTES,
-    "a sealed send fits a kept buffer"
-);
-const _: () = assert!(
-    UDP_ANSWER_BYTES_MAX < UDP_UNSENT_BYTES_MAX && UDP_ANSWER_BYTES_MAX < UDP_BURST_BYTES as usize
-);
-const _: () = assert!(
-    UDP_DATAGRAM_BYTES_MAX == ringcache_uring::limits::UDP_DATAGRAM_BYTES_MAX,
-    "a buffer for datagrams has their length"
-);
-const _: () = assert!(LINE_BYTES_MAX < RECEIVE_BUFFER_BYTES, "a whole line fits a receive buffer");
-const _: () = assert!(MESH_QUEUE_MESSAGES.is_power_of_two(), "queue positions are masked");
-/// Approximate bytes that a link sends or installs in one turn.
-pub const LINK_TURN_BYTES: usize = 256 * 1024;
-/// The same limit while clients send requests, which wait for it.
-pub const BUSY_LINK_TURN_BYTES: usize = 32 * 1024;
-/// A worker that yields during a copy expects its core back within this time.
-pub const LINK_YIELD_TIME_MAX: Duration = Duration::from_micros(1500);
-/// Otherwise it does not yield for this multiple of the time that it has lost.
-pub const LINK_YIELD_BACKOFF: u32 = 10;
-/// After this time without requests a worker expects none.
-pub const LINK_QUIET_TIME: Duration = Duration::from_millis(1);
+// Replication.
+
 /// Largest `--replication-window`, in MiB.
 pub const LINK_WINDOW_MIB_MAX: usize = 1024;
 /// Timeout for connecting to another node.
 pub const LINK_DIAL_TIME: Duration = Duration::from_secs(3);
-/// Timeout for connecting to another node of a cluster. After a broken network has recovered, the
-/// kernel would otherwise wait for up to 2 seconds before it tries again.
-pub const CLUSTER_DIAL_TIME: Duration = Duration::from_secs(1);
-/// How long another node of a cluster may leave data unacknowledged before the connection ends.
-pub const CLUSTER_ACKNOWLEDGE_TIME: Duration = Duration::from_millis(1500);
 /// Timeout of the greeting between nodes.
 pub const LINK_GREETING_TIME: Duration = Duration::from_secs(5);
 /// Concurrent handshakes with other nodes; above this the oldest is closed.
@@ -258,68 +139,27 @@ pub const LINK_SECRET_BYTES_MAX: usize = 4096;
 pub const VERIFY_PEERS_MAX: usize = 4;
 /// Timeout for a silent node during a comparison.
 pub const VERIFY_SILENCE: Duration = Duration::from_secs(20);
-/// Commands of one worker's clients that other nodes may be executing.
-pub const FORWARD_REQUESTS_MAX: usize = 16 * 1024;
-/// Total length of these commands, above which no further one is forwarded.
-pub const FORWARD_BYTES_MAX: usize = 16 << 20;
-/// How long a forwarded command may take, with all retries.
-pub const FORWARD_TIME_MAX: Duration = Duration::from_millis(1500);
-/// Pause before a command is sent again to a node that did not serve its slot.
-pub const FORWARD_RETRY_PAUSE: Duration = Duration::from_millis(1);
-/// Pause before a worker connects again to a node that it could not reach.
-pub const FORWARD_REDIAL_PAUSE: Duration = Duration::from_millis(50);
-/// How far in the future the version of a flush is, in milliseconds. If the clocks of all nodes
-/// agree that well, no node has newer records, and the flush succeeds at once.
-pub const FLUSH_AHEAD_MILLIS: u64 = 100;
-/// Commands of another node's worker that this worker executes at the same time.
-pub const FORWARD_RELAYS_MAX: usize = 4096;
-/// Unsent commands or replies to another node's worker, above which further commands wait.
-pub const FORWARD_OUTPUT_BYTES_MAX: usize = 4 << 20;
-/// Received bytes of another node's commands that wait to be executed, above which this worker
-/// receives no more of them.
-pub const FORWARD_INPUT_BYTES_MAX: usize = 1 << 20;
-/// Buffers for relayed commands that a worker keeps.
-pub const FORWARD_SPARE_RELAYS_MAX: usize = 64;
+
+// Clusters.
+
+/// Timeout for connecting to another node of a cluster. After a broken network has recovered, the
+/// kernel would otherwise wait for up to 2 seconds before it tries again.
+pub const CLUSTER_DIAL_TIME: Duration = Duration::from_secs(1);
+/// How long another node of a cluster may leave data unacknowledged before the connection ends.
+pub const CLUSTER_ACKNOWLEDGE_TIME: Duration = Duration::from_millis(1500);
 /// How long a primary that receives slots waits for a reply of the one that has them.
 pub const MOVE_REPLY_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long the primary that has the slots waits for the next request.
 pub const MOVE_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Default of `--warm-timeout-ms`.
-pub const WARM_TIMEOUT_DEFAULT: Duration = Duration::from_millis(100);
+// The upstream of `--warm-from`.
+
 /// Longest `--warm-timeout-ms`.
 pub const WARM_TIMEOUT_MILLIS_MAX: u64 = 60_000;
-/// Keys that a worker fetches concurrently from its upstream.
-pub const WARM_FETCHES_MAX: usize = 1024;
-/// Reads of sessions that wait for these keys.
-pub const WARM_WAITING_MAX: usize = 1 << 16;
-/// Longest line from an upstream: a key, and space for flags that were not requested.
-pub const WARM_LINE_BYTES_MAX: usize = 2048;
-/// Time to live, in seconds, of a value whose upstream does not report one.
-pub const WARM_UNKNOWN_LIFE_SECONDS: u32 = 60;
-/// Time without a reply after which the connection to an upstream is closed. It gets no requests
-/// meanwhile.
-pub const WARM_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for connecting to the upstream, and for its version reply.
 pub const WARM_DIAL_TIME: Duration = Duration::from_secs(1);
-/// First pause before reconnecting to the upstream; it doubles each time.
-pub const WARM_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Longest such pause. A connection that lasted longer than this resets the pause.
-pub const WARM_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Bytes of a shard's memory per byte of the Bloom filter of keys that clients have written.
-pub const WARM_WRITTEN_SHARE: u64 = 64;
-/// Smallest such filter.
-pub const WARM_WRITTEN_BYTES_MIN: u64 = 64 * 1024;
-/// Largest such filter.
-pub const WARM_WRITTEN_BYTES_MAX: u64 = 64 << 20;
 
-/// Requests that a node samples per second, divided among its workers.
-pub const NODE_SAMPLES_PER_SECOND: usize = 4096;
-/// Bounds of one worker's share of them.
-pub const WORKER_SAMPLES_PER_SECOND: RangeInclusive<usize> = 256..=1024;
-/// Records that a worker checks in one step of `ringctl keys`.
-pub const KEYS_STEP_RECORDS: usize = 256;
-/// How long another node may be silent during `ringctl keys` or `ringctl explain-miss`.
-pub const MEMBER_SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The time that a report of hot keys covers.
-pub const HOT_WINDOW_SECONDS: usize = 5;
+const _: () = assert!(
+    ITEM_BYTES_MAX as u64 <= MEMORY_BYTES_MAX / 2,
+    "the largest item fits half of the memory"
+);

@@ -7,19 +7,19 @@ use std::time::Instant;
 use ringcache_engine::{Engine, OncePerSecond, Seconds};
 use ringcache_protocol::shared::SharedState;
 use ringcache_replication::state::Replication;
+use ringcache_worker::allowance::Allowances;
+use ringcache_worker::backup_state::Backups;
+use ringcache_worker::clients::Clients;
+use ringcache_worker::clock::Clock;
+use ringcache_worker::counters::{Baseline, WorkerStats};
+use ringcache_worker::shared::WorkerShared;
+use ringcache_worker::traffic::Traffic;
 
-use crate::allowance::Allowances;
 use crate::auth::Auth;
-use crate::backup_state::Backups;
 use crate::certificates::Tls;
-use crate::clients::Clients;
-use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::counters::{Baseline, WorkerStats};
 use crate::machine;
-use crate::shared::WorkerShared;
-use crate::traffic::Traffic;
 use reload::Reload;
 
 pub mod reload;

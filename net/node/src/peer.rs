@@ -15,15 +15,16 @@ use std::time::{Duration, Instant};
 use ringcache_replication::wire::frame::{self, FrameKind};
 use ringcache_replication::wire::greeting::{Greeting, Hello, Purpose};
 use ringcache_uring::driver::Outgoing;
+use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 use ringcache_uring::sys;
+use ringcache_worker::limits::TLS_RECORD_BYTES;
+use ringcache_worker::tls::ends::{EitherChannel, TlsEnd};
+use ringcache_worker::tls::handshake::{Handshake, HandshakeError};
 use rustls::pki_types::ServerName;
 
 use crate::limits::{
     CLUSTER_ACKNOWLEDGE_TIME, CLUSTER_DIAL_TIME, LINK_DIAL_TIME, LINK_GREETING_TIME,
-    RECEIVE_BUFFER_BYTES, TLS_RECORD_BYTES,
 };
-use crate::tls::ends::{EitherChannel, TlsEnd};
-use crate::tls::handshake::{Handshake, HandshakeError};
 use credentials::Credentials;
 
 pub mod admission;

@@ -9,8 +9,8 @@ use ringcache_monitor::layout::{
 use ringcache_monitor::report::{NodeReading, NodeSummary};
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
+use ringcache_worker::counters::Baseline;
 
-use crate::counters::Baseline;
 use crate::node::Node;
 use crate::stats;
 

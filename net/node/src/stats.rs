@@ -19,10 +19,10 @@ use ringcache_protocol::fetch::FetchableShards;
 use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::sys;
+use ringcache_worker::counters::{Baseline, CounterSums};
 
 use crate::certificates::TlsCounts;
 use crate::config::Config;
-use crate::counters::{Baseline, CounterSums};
 use crate::node::Node;
 pub use replication::lag_millis;
 

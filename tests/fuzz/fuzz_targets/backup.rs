@@ -16,7 +16,7 @@ use ringcache_node::backup::file::Mode;
 use ringcache_node::backup::format::{BackupFileKind, BackupHeader, BlockHead, HEAD_BYTES};
 use ringcache_node::backup::restore::{check_all, into_shards};
 use ringcache_node::backup::writer::Writer;
-use ringcache_node::clock::Clock;
+use ringcache_worker::clock::Clock;
 
 /// Earlier than any real clock, because versions from the future are refused.
 const NOW: Now = Now::from_unix_millis(1_700_000_000_000);

@@ -8,8 +8,8 @@ use std::io::{Read, Write};
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use ringcache_node::tls::Channel;
-use ringcache_node::tls::handshake::Handshake;
+use ringcache_worker::tls::Channel;
+use ringcache_worker::tls::handshake::Handshake;
 use ringcache_uring::driver::Outgoing;
 use rustls::client::Resumption;
 use rustls::crypto::ring;

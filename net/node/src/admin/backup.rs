@@ -6,6 +6,7 @@ use std::time::Instant;
 use ringcache_engine::Slot;
 use ringcache_engine::limits::SLOTS;
 use ringcache_monitor::admin::ProgressLine;
+use ringcache_worker::tasks::TaskSender;
 use serde_json::Value;
 
 use super::{Failure, ProgressSink};
@@ -14,7 +15,6 @@ use crate::backup::restore::{Durations, check_all, into_node, report};
 use crate::backup::take::{BackupKind, BackupRequest, BackupSource};
 use crate::backup::{BackupError, BackupProgress, take};
 use crate::limits::RESTORE_FILES_MAX;
-use crate::tasks::TaskSender;
 
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {

@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::{Slot, SlotCursor};
 use ringcache_monitor::admin::{HotRanking, HotReport};
-
-use crate::tasks::{Stopped, TaskSender};
-use crate::traffic::Traffic;
+use ringcache_worker::tasks::{Stopped, TaskSender};
+use ringcache_worker::traffic::Traffic;
 
 /// Less than the time that other nodes wait for the report.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(2);

@@ -11,11 +11,11 @@ use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotCursor};
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey, ListingEnd};
 use ringcache_monitor::key_text::unescape;
+use ringcache_worker::routes::{Destination, Routes};
+use ringcache_worker::tasks::ShardContext;
 
 use super::{Failure, KeyContext, ProgressSink};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
-use crate::routes::{Destination, Routes};
-use crate::tasks::ShardContext;
 
 /// Sends up to `limit` keys that start with `prefix`. In a cluster, these are the keys that this
 /// node serves, and with `asks_others` those of all other primaries.

@@ -13,15 +13,9 @@ use ringcache_replication::limits::VERIFY_LIST_RECORDS_MAX;
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::verify::{List, NodePosition, Side, Tell, VerifyError};
 use ringcache_uring::sys;
+use ringcache_worker::tasks::{ShardContext, TaskSender};
 
 use crate::node::Node;
-use crate::tasks::{ShardContext, Stopped, TaskSender};
-
-impl From<Stopped> for VerifyError {
-    fn from(_: Stopped) -> Self {
-        VerifyError::Stopped
-    }
-}
 
 /// What the commands about replication may read of a node.
 pub trait NodeView: Send + Sync {

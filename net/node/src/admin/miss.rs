@@ -4,10 +4,10 @@ use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{KeyHash, Seconds};
 use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation};
 use ringcache_monitor::key_text::{escape, unescape};
+use ringcache_worker::routes::Destination;
 
 use super::{Failure, KeyContext};
 use crate::limits::MEMBER_SILENCE_MAX;
-use crate::routes::Destination;
 
 /// Explains a key of this node, or with `asks_others` of any node of its cluster.
 ///

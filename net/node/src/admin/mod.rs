@@ -45,13 +45,13 @@ use std::time::{Duration, Instant};
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ProgressLine};
 use ringcache_uring::sys;
+use ringcache_worker::tasks::{Stopped, TaskSender};
 
 use crate::cluster::Cluster;
 use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
 };
 use crate::node::Node;
-use crate::tasks::{Stopped, TaskSender};
 use crate::threads;
 use members::MemberDialler;
 use operator::Operator;

@@ -19,13 +19,13 @@ use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::verify::judge::Difference;
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::verify::{self, Report, Side, VerifyError};
+use ringcache_worker::tasks::Stopped;
 use serde_json::{Value, json};
 
 use super::local_node::LocalNode;
 use super::{Failure, ProgressSink};
 use crate::config::replication::is_address;
 use crate::peer::PeerStream;
-use crate::tasks::Stopped;
 
 /// Connects to the replication port of another node, to compare it with this one.
 pub type DialForVerify = Box<dyn Fn(&str) -> io::Result<RemoteNode<PeerStream>> + Send + Sync>;

@@ -14,8 +14,7 @@ pub mod writer;
 use std::path::{Path, PathBuf};
 
 pub use ringcache_backup::{Damage, FileFault, format};
-
-use crate::tasks::Stopped;
+use ringcache_worker::tasks::Stopped;
 
 /// How far a backup or a restore has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

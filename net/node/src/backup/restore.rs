@@ -9,18 +9,19 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     BackupTimes, Expiry, Installed, Now, RecordHead, RecordKind, Seconds, Shard,
 };
+use ringcache_worker::channel::{self, Receiver, RecvTimeoutError, SyncSender};
+use ringcache_worker::clock::Clock;
+use ringcache_worker::tasks::{Pending, Stopped, TaskSender};
 use serde_json::{Value, json};
 
 use super::file::{Backup, Block, Checked, Mode};
 use super::format::{BackupFileKind, Codec};
 use super::{BackupError, BackupProgress, FileFault};
-use crate::channel::{self, Receiver, RecvTimeoutError, SyncSender};
-use crate::clock::Clock;
-use crate::limits::{RESTORE_BATCHES_AHEAD, RESTORE_PAUSE, RESTORE_STEP_BYTES, TURN_BUDGET_LOW};
-use crate::tasks::{Pending, Stopped, TaskSender};
+use crate::limits::{RESTORE_BATCHES_AHEAD, RESTORE_PAUSE, RESTORE_STEP_BYTES};
 
 /// The number of records by the result of their restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

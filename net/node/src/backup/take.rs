@@ -17,17 +17,17 @@ use ringcache_engine::{
     Engine, LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, date_head,
     date_records,
 };
+use ringcache_worker::backup_state::Backups;
+use ringcache_worker::clock::Clock;
+use ringcache_worker::identity;
+use ringcache_worker::tasks::{Pending, ShardContext, TaskSender};
 use serde_json::{Value, json};
 
 use super::file::{Backup, Mode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
 use super::writer::Writer;
 use super::{BackupError, BackupProgress, FileFault};
-use crate::backup_state::Backups;
-use crate::clock::Clock;
-use crate::identity;
 use crate::limits::BACKUP_STEP_BYTES;
-use crate::tasks::{Pending, ShardContext, TaskSender};
 
 /// The parts of a node that a backup needs.
 pub struct BackupSource<'a> {

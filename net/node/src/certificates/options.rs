@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::limits::TLS_SEND_BYTES;
+use ringcache_worker::limits::TLS_SEND_BYTES;
 
 /// The settings of `-Z` and `-o ssl_*`. Without `-Z`, the options only appear in `stats settings`.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,12 +12,12 @@ use ringcache_cluster::{
     Group, Handover, HandoverToken, Member, NodeId, Time, Topology, Transfer, timing,
 };
 use ringcache_engine::Version;
+use ringcache_replication::role::Role;
+use ringcache_replication::state::LinkInfo;
 use ringcache_uring::sys;
 
 use super::ClusterStopped;
 use super::moves::MoveContext;
-use ringcache_replication::role::Role;
-use ringcache_replication::state::LinkInfo;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a fenced primary checks whether its replicas have everything.

@@ -7,18 +7,18 @@ use std::time::Duration;
 use ringcache_cluster::{
     ClusterId, ClusterNode, Effect, StoreRequest, Time, Topology, VoterWrite, status,
 };
+use ringcache_replication::guarantee::{AckMode, Guarantee};
+use ringcache_replication::state::Replication;
 use ringcache_uring::sys;
+use ringcache_worker::channel::{Receiver, RecvTimeoutError};
+use ringcache_worker::routes::Routes;
+use ringcache_worker::tasks::TaskSender;
 
 use super::latest::Latest;
 use super::node_list::{self, IpAddresses};
 use super::peers::Peers;
 use super::roles::{Assignment, NumberedAssignment};
 use super::{Cluster, ClusterError, Event};
-use crate::channel::{Receiver, RecvTimeoutError};
-use crate::routes::Routes;
-use crate::tasks::TaskSender;
-use ringcache_replication::guarantee::{AckMode, Guarantee};
-use ringcache_replication::state::Replication;
 
 /// Time between two calls of [`ClusterNode::tick`].
 const TICK: Duration = Duration::from_millis(10);

@@ -44,12 +44,12 @@ use ringcache_cluster::{
     StoreRequest, Time, VoterState, VoterWrite,
 };
 use ringcache_uring::sys;
+use ringcache_worker::channel::{self, SyncSender, TrySendError};
+use ringcache_worker::identity::random_word;
+use ringcache_worker::routing::{DialForwarding, Routing};
+use ringcache_worker::tasks;
 
-use crate::channel::{self, SyncSender, TrySendError};
-use crate::identity::random_word;
 use crate::peer::PeerStream;
-use crate::routing::{DialForwarding, Routing};
-use crate::tasks;
 use crate::threads;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
 use group::GroupKeeper;

@@ -36,11 +36,11 @@ use ringcache_protocol::sampler::Volume;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::Replication;
 use ringcache_replication::state::import::Import;
+use ringcache_worker::tasks::{Stopped, TaskSender};
 
 use super::group::Followers;
 use super::{Cluster, ClusterStopped};
 use crate::peer::PeerStream;
-use crate::tasks::{Stopped, TaskSender};
 pub use export::export;
 use import::{IncomingMove, MoveError};
 

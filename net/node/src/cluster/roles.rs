@@ -10,9 +10,9 @@ use ringcache_cluster::{Address, NodeId, Topology};
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::RoleCommand;
 use ringcache_replication::state::Replication;
+use ringcache_worker::tasks::{Stopped, TaskSender};
 
 use super::latest::Latest;
-use crate::tasks::{Stopped, TaskSender};
 
 /// Pause before a failed change is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);

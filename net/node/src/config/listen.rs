@@ -2,10 +2,11 @@
 //! The latter are `host`, `host:port`, `[v6]:port`, a bare IPv6 address or `*`, with memcached's
 //! prefixes.
 
+use ringcache_worker::options::{Encryption, Terms};
+
 use super::flags::Flags;
 use super::{Binding, Config, ConfigError, EXIT_USAGE, number, usage};
 use crate::limits::UDP_LIMIT_KIB_MAX;
-use crate::options::{Encryption, Terms};
 
 /// One address to listen on (`-l`).
 #[derive(Clone, Debug, PartialEq, Eq)]

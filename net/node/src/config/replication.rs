@@ -7,11 +7,12 @@ use std::time::Duration;
 use ringcache_engine::HashSeed;
 use ringcache_replication::guarantee::{AckMode, Guarantee};
 use ringcache_replication::history::OnNewHistory;
+use ringcache_replication::limits::{NODE_NUMBER_MAX, REPLICAS_MAX};
 use ringcache_replication::state::ReplicationOptions;
 
 use super::flags::Flags;
 use super::{Config, ConfigError, failure, number, usage};
-use crate::limits::{LINK_WINDOW_MIB_MAX, NODE_NUMBER_MAX, REPLICAS_MAX};
+use crate::limits::LINK_WINDOW_MIB_MAX;
 use crate::peer::credentials::TlsFiles;
 
 /// The replication settings from the command line.

@@ -6,11 +6,11 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
-use crate::machine;
+use ringcache_worker::options::Terms;
 
 use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode};
-use crate::options::Terms;
+use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
+use crate::machine;
 
 fn start(line: &str) -> Result<StartMode, ConfigError> {
     let words = std::iter::once("ringcached").chain(line.split_whitespace());

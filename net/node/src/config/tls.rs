@@ -1,11 +1,12 @@
 //! Flags for TLS: `-Z` and the `ssl_*` options of `-o`. `tls/state.rs` reads the files that they
 //! name.
 
+use ringcache_worker::options::Encryption;
+
 use super::flags::Flags;
 use super::{Config, ConfigError, EXIT_SYSTEM, usage};
 use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
 use crate::limits::TLS_SEND_KIBIBYTES_MAX;
-use crate::options::Encryption;
 
 impl Config {
     /// Reads `-Z` and checks the flags that depend on it. Certificates are loaded when the server

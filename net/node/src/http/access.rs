@@ -8,13 +8,13 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use ringcache_engine::OncePerSecond;
 use ringcache_http::{HttpRequest, HttpResponse, StatusCode, header};
+use ringcache_worker::options::Encryption;
 use subtle::ConstantTimeEq;
 
 use crate::certificates::options::Verify;
 use crate::config::Config;
 use crate::machine;
 use crate::node::Node;
-use crate::options::Encryption;
 use crate::peer::credentials::{Credentials, CredentialsError};
 
 /// What a request asks for.

@@ -5,8 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use ringcache_protocol::node_control::DelayedReply;
 use ringcache_uring::connection::ConnectionId;
-
-use crate::channel;
+use ringcache_worker::channel;
 
 /// Reloads one resource. Returns a message for the log: on success, what was loaded; on failure,
 /// why the old state remains in use.

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use ringcache_worker::tls::explain;
 use rustls::client::Resumption;
 use rustls::crypto::ring;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -13,7 +14,6 @@ use crate::certificates::files::{TlsFileError, read_authorities, read_chain, rea
 use crate::certificates::options::KeyFormat;
 use crate::files;
 use crate::limits::LINK_SECRET_BYTES_MAX;
-use crate::tls::explain;
 
 /// The PEM files with the certificates for connections between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]

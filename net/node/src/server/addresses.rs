@@ -3,9 +3,10 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
+use ringcache_worker::options::Terms;
+
 use super::ServeError;
 use crate::config::Listen;
-use crate::options::Terms;
 use crate::retry;
 
 /// The socket addresses of one `-l` address, or of the default when `-l` is not given.

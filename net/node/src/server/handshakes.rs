@@ -19,17 +19,18 @@ use std::time::{Duration, Instant};
 
 use ringcache_protocol::observe::Streams;
 use ringcache_protocol::observe::events::WatchEvent;
+use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 use ringcache_uring::sys::{self, Poller, SocketEnd};
 use ringcache_uring::wakers::Wakers;
+use ringcache_worker::channel;
+use ringcache_worker::tls::handshake::{Handshake, HandshakeError};
+use ringcache_worker::worker::AdmittedClient;
+use ringcache_worker::worker::handshakes::{AcceptedQueue, HandshakeQueue, TlsConnection};
 
 use super::ServeError;
 use super::error::start_thread;
-use crate::channel;
-use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX, RECEIVE_BUFFER_BYTES};
+use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX};
 use crate::node::Node;
-use crate::tls::handshake::{Handshake, HandshakeError};
-use crate::worker::AdmittedClient;
-use crate::worker::handshakes::{AcceptedQueue, HandshakeQueue, TlsConnection};
 
 /// Poller key of the event that signals new sockets. All other keys belong to handshakes.
 const ARRIVALS: u64 = 0;
@@ -291,20 +292,28 @@ fn tell(node: &Node, arrival: &AdmittedClient, reason: impl Display) {
 mod tests {
     use std::io::{ErrorKind, Read, Write};
     use std::os::unix::net::UnixStream;
+    use std::sync::Arc;
     use std::time::{Duration, Instant};
 
     use ringcache_engine::{Engine, Seconds};
-    use rustls::version;
+    use ringcache_worker::mesh;
+    use ringcache_worker::options::Terms;
+    use ringcache_worker::tls::handshake::Handshake;
+    use rustls::ServerConfig;
+    use rustls::server::ResolvesServerCertUsingSni;
 
     use super::{AdmittedClient, Handshakes, PendingHandshake};
     use crate::config::Config;
     use crate::limits::HANDSHAKE_SECONDS_MAX;
-    use crate::mesh;
     use crate::node::Node;
-    use crate::options::Terms;
     use crate::server::engine_options;
-    use crate::tls::handshake::Handshake;
-    use crate::tls::tests::configs;
+
+    fn without_certificate() -> Arc<ServerConfig> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = ServerConfig::builder_with_provider(provider);
+        let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        Arc::new(builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())))
+    }
 
     /// Goal: a handshake is closed when it exceeds the time limit, not before. Method: the test
     /// passes the time in.
@@ -314,7 +323,7 @@ mod tests {
         let (engine, _shards) = Engine::open(&engine_options(&config), 1).unwrap();
         let node = Node::new(config, engine, Seconds(1));
         let (_ends, wakers) = mesh::mesh::<()>(1).unwrap();
-        let (mut handshakes, _entrance, _exits) = Handshakes::new(1).unwrap();
+        let (mut handshakes, _submitted, _accepted) = Handshakes::new(1).unwrap();
         let (begun, limit) = (Instant::now(), Duration::from_secs(HANDSHAKE_SECONDS_MAX));
         let seconds = Duration::from_secs;
         let mut visit = |name: u64, since: Instant, says: &[u8]| {
@@ -327,7 +336,7 @@ mod tests {
                 terms: Terms::default(),
                 worker: node.shared.clients.assign(),
             };
-            let handshake = Handshake::accept(configs(&version::TLS13).1).unwrap();
+            let handshake = Handshake::accept(without_certificate()).unwrap();
             handshakes.handshakes.insert(name, PendingHandshake::new(arrival, handshake, since));
             client
         };

@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 use ringcache_engine::{Engine, EngineOptions, MemoryFile, Shard, StartOutcome};
 use ringcache_replication::history::ReplicationState;
 use ringcache_uring::sys;
+use ringcache_worker::clock::Clock;
+use ringcache_worker::identity::random_word;
 
 use super::{ServeError, hash_seed, saved_state};
-use crate::clock::Clock;
 use crate::config::Config;
 use crate::files::{self, PRIVATE_MODE, PrivateFileError, Replacement, with_suffix};
-use crate::identity::random_word;
 use crate::limits::METADATA_BYTES_MIN;
 use crate::node::Node;
 

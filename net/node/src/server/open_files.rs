@@ -2,14 +2,14 @@
 
 use std::io;
 
+use ringcache_replication::limits::REPLICAS_MAX;
 use ringcache_uring::sys::{self, Resource};
 
 use super::ServeError;
 use crate::admin::members;
 use crate::config::Config;
 use crate::limits::{
-    DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED, LINK_DESCRIPTORS_MIN, REPLICAS_MAX,
-    RESERVED_FILES_MAX,
+    DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED, LINK_DESCRIPTORS_MIN, RESERVED_FILES_MAX,
 };
 
 /// Descriptors of `--http`: its connections, one connection to each other node of a cluster, and 8

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use ringcache_worker::worker::message::{RequestSender, WorkerRequest};
+
 use super::ServeError;
 use super::error::start_thread;
 use crate::node::Node;
 use crate::node::reload::ReloadRequest;
-use crate::worker::message::{RequestSender, WorkerRequest};
 
 /// Starts the thread. It runs until the process ends.
 pub(super) fn start(node: &Arc<Node>, workers: RequestSender) -> Result<(), ServeError> {

@@ -27,6 +27,9 @@ use ringcache_replication::roles::{RoleAction, RoleEvent, Roles};
 use ringcache_replication::state::{LinkEnd, LinkInfo, Replication};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
+use ringcache_worker::routes::SlotOwner;
+use ringcache_worker::tasks::TaskSender;
+use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
 
 use super::ServeError;
 use super::addresses::Group;
@@ -39,9 +42,6 @@ use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::credentials::Credentials;
-use crate::routes::SlotOwner;
-use crate::tasks::TaskSender;
-use crate::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
 use accepting::Refusals;
 use dialling::Dialler;
 

@@ -4,11 +4,11 @@
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{Engine, Shard};
+use ringcache_worker::clock::Clock;
 
 use crate::backup::BackupError;
 use crate::backup::file::{Checked, Mode};
 use crate::backup::restore::{Durations, check_all, into_shards, report};
-use crate::clock::Clock;
 use crate::config::RestoreOptions;
 
 /// The backups of `--restore`, read completely and verified.

@@ -68,9 +68,9 @@ fn read(bytes: &[u8]) -> Option<(ReplicationState, &[u8])> {
 #[cfg(test)]
 mod tests {
     use ringcache_engine::Version;
+    use ringcache_replication::history::{HistoryId, ReplicationState};
 
     use super::{split, to_bytes};
-    use ringcache_replication::history::{HistoryId, ReplicationState};
 
     #[test]
     fn the_saved_state_is_followed_by_the_metadata() {

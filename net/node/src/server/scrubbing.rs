@@ -24,6 +24,7 @@ use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
 use ringcache_replication::verify::{Side, VerifyError};
 use ringcache_uring::sys;
+use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
 use super::ServeError;
 use super::error::start_thread;
@@ -33,7 +34,6 @@ use crate::limits::{
     SCRUB_STEP_BYTES,
 };
 use crate::node::Node;
-use crate::tasks::{ShardContext, Stopped, TaskSender};
 
 /// Starts the thread. It ends when the node stops. `dial` connects to the nodes that this one
 /// follows; `None` if it can never follow one.

@@ -6,14 +6,14 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use ringcache_uring::sys::{self, SocketEnd};
+use ringcache_worker::options::Encryption;
+use ringcache_worker::options::Terms;
+use ringcache_worker::worker::Listener;
 
 use super::ServeError;
 use super::addresses::Group;
 use crate::config::{Config, ProcessOptions, SocketOptions};
-use crate::options::Encryption;
-use crate::options::Terms;
 use crate::socket_file::{self, SocketFile};
-use crate::worker::Listener;
 
 /// All sockets for clients.
 pub(super) struct Sockets {

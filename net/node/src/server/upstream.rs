@@ -6,15 +6,16 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use ringcache_uring::sys;
+use ringcache_worker::channel::{self, Receiver, RecvTimeoutError};
+use ringcache_worker::limits::WARM_LINE_BYTES_MAX;
+use ringcache_worker::upstream::replies::{Dialect, ReplyReader};
+use ringcache_worker::upstream::worker_connections::Redials;
+use ringcache_worker::upstream::{Connected, LostConnection, UpstreamState};
+use ringcache_worker::worker::message::{RequestSender, WorkerRequest};
 
 use super::ServeError;
 use super::error::start_thread;
-use crate::channel::{self, Receiver, RecvTimeoutError};
-use crate::limits::{WARM_DIAL_TIME, WARM_LINE_BYTES_MAX};
-use crate::upstream::replies::{Dialect, ReplyReader};
-use crate::upstream::worker_connections::Redials;
-use crate::upstream::{Connected, LostConnection, UpstreamState};
-use crate::worker::message::{RequestSender, WorkerRequest};
+use crate::limits::WARM_DIAL_TIME;
 
 /// Nice value of the thread, so that workers run first.
 const NICE: i32 = 5;
@@ -144,8 +145,9 @@ mod tests {
     use std::net::TcpListener;
     use std::thread;
 
+    use ringcache_worker::upstream::replies::Dialect;
+
     use super::dial;
-    use crate::upstream::replies::Dialect;
 
     /// Returns the dialect detected for a server that supports `get` and `mn` and replies to `mg`
     /// with `answer_to_mg`. If that is empty, the server is slow.

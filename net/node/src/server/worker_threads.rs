@@ -13,13 +13,13 @@ use ringcache_engine::Shard;
 use ringcache_uring::driver::{Driver, UnsupportedMachine};
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
+use ringcache_worker::channel;
+use ringcache_worker::worker::{Worker, WorkerInit};
 
 use super::ServeError;
-use crate::channel;
 use crate::limits::{
     EXECUTOR_BYTES, EXECUTOR_PREEMPT_TIME, EXECUTOR_RING_DEPTH, OTHER_THREADS_MAX,
 };
-use crate::worker::{Worker, WorkerInit};
 
 /// A worker's thread with its ring, waiting for [`WorkerThread::launch`]. If this is dropped
 /// instead, the thread ends.

@@ -1,7 +1,8 @@
 //! `stats conns`: all connections and listeners.
 
+use ringcache_worker::clients::ClientLine;
+
 use super::Lines;
-use crate::clients::ClientLine;
 
 /// Writes several lines for each connection and listener, prefixed with its file descriptor.
 pub(super) fn write(connections: &[ClientLine], lines: &mut Lines<'_>) {

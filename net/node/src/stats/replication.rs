@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use ringcache_replication::history::Cause;
 use ringcache_replication::state::{LinkInfo, Replication};
+use ringcache_worker::counters::Baseline;
 
 use super::Lines;
-use crate::counters::Baseline;
 use crate::node::Node;
 
 /// Writes the statistics. For a node that does not replicate, this is a single line.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use ringcache_engine::ShardStats;
 use ringcache_protocol::observe::WatchCounts;
+use ringcache_worker::counters::CounterSums;
 
 use super::{Lines, Snapshot, classes, general, settings};
 use crate::certificates::TlsCounts;
 use crate::config::Config;
-use crate::counters::CounterSums;
 
 /// The names in `stats` of memcached 1.6.45 with default settings, in its order.
 const GENERAL: &str = "pid uptime time version libevent pointer_size rusage_user rusage_system max_connections \

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use ringcache_cluster::{RequestRate, status};
 use ringcache_monitor::admin::{AdminRequest, HotEntry, HotRanking, HotReport};
+use ringcache_worker::traffic::Traffic;
 use serde_json::{Value, json};
 
 use super::snapshot;
 use crate::admin::{Failure, KeyContext, hot};
 use crate::cluster::Cluster;
-use crate::traffic::Traffic;
 
 /// Length of each list.
 const LIMIT: usize = 10;

@@ -7,11 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::SlotRange;
+use ringcache_worker::channel::{self, Receiver, RecvTimeoutError, Sender};
+use ringcache_worker::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 
 use super::MoveContext;
-use crate::channel::{self, Receiver, RecvTimeoutError, Sender};
 use crate::cluster::ClusterStopped;
-use crate::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 use crate::threads;
 
 /// Pauses begin when the target has waited for this time.

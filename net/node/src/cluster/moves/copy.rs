@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use ringcache_cluster::{CopyProgress, HandoverToken};
 use ringcache_engine::Version;
 use ringcache_replication::state::import::Import;
+use ringcache_worker::tasks::ShardContext;
 
 use super::MoveContext;
 use super::import::{IncomingMove, MoveError, POLL_INTERVAL, check_complete};
 use super::protocol::{MoveReply, MoveRequest};
 use crate::peer::PeerStream;
-use crate::tasks::ShardContext;
 
 /// How often the target makes sure that the source still knows the hand-over.
 const ASK_EVERY: Duration = Duration::from_secs(1);

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use ringcache_cluster::{Address, GroupId, HandoverToken, NodeId, Topology, Transfer, timing};
 use ringcache_engine::{SlotSpan, Version};
 use ringcache_replication::state::import::Import;
+use ringcache_worker::tasks::Stopped;
 
 use super::copy::SlotCopy;
 use super::{MoveContext, span};
 use crate::cluster::ClusterStopped;
 use crate::cluster::group::Followers;
-use crate::tasks::Stopped;
 
 /// How often the target checks its progress while records are copied.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use ringcache_replication::wire::greeting::Purpose;
+use ringcache_worker::routes::SlotOwner;
+use ringcache_worker::worker::message::{ForwardEnd, NewForwardLink, WorkerRequest};
 
 use super::{ThreadContext, start_thread};
 use crate::peer::PeerStream;
-use crate::routes::SlotOwner;
-use crate::worker::message::{ForwardEnd, NewForwardLink, WorkerRequest};
 
 /// Counts the connections from other nodes, to distribute them over the workers.
 static NEXT_WORKER: AtomicU16 = AtomicU16::new(0);

@@ -11,13 +11,13 @@ use ringcache_protocol::sampler::Volume;
 use ringcache_replication::state::LinkEnd;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_worker::channel::{self, RecvTimeoutError};
+use ringcache_worker::worker::message::WorkerRequest;
 
 use super::ThreadContext;
-use crate::channel::{self, RecvTimeoutError};
 use crate::cluster::moves::{MoveContext, MoveHost, export};
 use crate::limits::{MOVE_REPLY_TIME_MAX, MOVE_SILENCE_MAX};
 use crate::peer::PeerStream;
-use crate::worker::message::WorkerRequest;
 
 impl MoveHost for ThreadContext {
     fn dial(&self, address: &str) -> io::Result<(PeerStream, u16)> {

@@ -19,6 +19,7 @@ use std::thread::{self, Thread};
 
 use crossbeam_utils::CachePadded;
 use ringcache_engine::{Now, Reader, Shard};
+use ringcache_replication::verify::VerifyError;
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 
@@ -45,6 +46,12 @@ pub type Task = Box<dyn FnOnce(&mut ShardContext<'_>) + Send>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node is stopping")]
 pub struct Stopped;
+
+impl From<Stopped> for VerifyError {
+    fn from(_: Stopped) -> Self {
+        VerifyError::Stopped
+    }
+}
 
 /// Sends values from any thread to the workers, and wakes them. Cheap to clone.
 pub struct WorkerSender<T> {

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     Delete, Expiry, KeyHash, Lookup, Now, Op, Outcome, Reader, Seconds, Shard, Status, Store,
     StoreMode, Write, WriteRefusal,
@@ -18,7 +19,7 @@ use super::fetches::{Fetches, Taken, Waiting};
 use super::replies::{Dialect, InvalidReply, ReplyReader, UpstreamReply, ValueExpiry};
 use super::written_keys::WrittenKeys;
 use crate::counters::Counters;
-use crate::limits::{TURN_BUDGET_LOW, WARM_SILENCE_MAX, WARM_UNKNOWN_LIFE_SECONDS};
+use crate::limits::{WARM_SILENCE_MAX, WARM_UNKNOWN_LIFE_SECONDS};
 
 /// The state that the client borrows for one call.
 pub struct ClientContext<'a> {

@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_protocol::observe::events::CloseReason;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys;
@@ -24,8 +25,8 @@ use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use crate::limits::{
     BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, MOVED_BYTES_MIN,
-    OUTPUT_BYTES_HIGH, OUTPUT_BYTES_SHORT, PINNED_SHARE, PROMPT_SEND_BYTES_MAX, SHORTENED_PER_TURN,
-    SILENT_SECONDS, STARVING_PAUSE, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
+    OUTPUT_BYTES_SHORT, PINNED_SHARE, PROMPT_SEND_BYTES_MAX, SHORTENED_PER_TURN, SILENT_SECONDS,
+    STARVING_PAUSE, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
 };
 
 /// Memory that connections hold, in bytes.

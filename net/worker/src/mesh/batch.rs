@@ -3,9 +3,10 @@
 use ringcache_engine::{
     IncomingRecord, KeyHash, Now, Op, Outcome, Reader, Shard, Status, Store, Write, WriteRefusal,
 };
+use ringcache_protocol::limits::LOOKUP_DISTANCE;
 use ringcache_uring::connection::ConnectionId;
 
-use crate::limits::{LOOKUP_DISTANCE, MESH_BATCH_BYTES, MESH_BATCH_WRITES};
+use crate::limits::{MESH_BATCH_BYTES, MESH_BATCH_WRITES};
 
 /// Writes for one shard. The sender fills the batch, the shard's worker calls [`WriteBatch::apply`]
 /// and returns it, and the sender reads the outcomes and reuses it.

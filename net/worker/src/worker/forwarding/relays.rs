@@ -4,6 +4,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Outcome, ShardId, Slot, SlotSpan, Version};
 use ringcache_protocol::session::relayed::{RelayStage, RelayedCommand};
 use ringcache_uring::connection::ConnectionId;
+use ringcache_uring::limits::OUTPUT_BYTES_KEPT;
 
 use crate::forwarding::frame::{ForwardHeader, ForwardKind};
 use crate::limits::FORWARD_SPARE_RELAYS_MAX;
@@ -214,7 +215,7 @@ impl Worker {
             &mut self.forwarding.as_mut().expect("only a cluster relays commands").relays.spare;
         if spare.len() < FORWARD_SPARE_RELAYS_MAX {
             relayed.reply.clear();
-            relayed.reply.bytes.shrink_to(crate::limits::OUTPUT_BYTES_KEPT);
+            relayed.reply.bytes.shrink_to(OUTPUT_BYTES_KEPT);
             spare.push(relayed);
         }
     }

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crossbeam_utils::CachePadded;
-
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys::{self, SocketEnd};
 

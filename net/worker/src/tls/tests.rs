@@ -26,9 +26,7 @@ struct Ends {
 }
 
 /// Returns the configurations of a client and of a server whose certificate the client trusts.
-pub(crate) fn configs(
-    version: &'static SupportedProtocolVersion,
-) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
+fn configs(version: &'static SupportedProtocolVersion) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate: CertificateDer<'static> = made.cert.der().clone();
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();

@@ -13,7 +13,9 @@ use std::hash::BuildHasher;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::limits::{UDP_ALLOWANCES, UDP_ANSWER_FACTOR, UDP_BURST_BYTES, UDP_WIRE_BYTES};
+use ringcache_protocol::limits::UDP_WIRE_BYTES;
+
+use crate::limits::{UDP_ALLOWANCES, UDP_ANSWER_FACTOR, UDP_BURST_BYTES};
 
 const MICROS: u64 = 1_000_000;
 

@@ -18,8 +18,9 @@ use ringcache_engine::limits::{ITEM_BYTES_MAX, KEY_BYTES_MAX};
 use ringcache_protocol::wire::base64;
 use ringcache_protocol::wire::line::Tokens;
 use ringcache_protocol::wire::number::{parse_u32, parse_u64};
+use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 
-use crate::limits::{RECEIVE_BUFFER_BYTES, WARM_LINE_BYTES_MAX};
+use crate::limits::WARM_LINE_BYTES_MAX;
 
 /// The protocol variant that an upstream supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

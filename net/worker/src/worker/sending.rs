@@ -1,6 +1,9 @@
 //! Sends the output of sessions: one send per connection at a time, with handling of partial sends
 //! and slow readers.
 
+use std::os::fd::AsFd;
+
+use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_protocol::observe::events::CloseReason;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
@@ -8,8 +11,6 @@ use ringcache_uring::driver::Outgoing;
 use super::Worker;
 use super::connections::Phase;
 use super::memory::HeldMemory;
-use crate::limits::OUTPUT_BYTES_HIGH;
-use std::os::fd::AsFd;
 
 impl Worker {
     /// Starts a send for every connection that has replies and no send in flight. Called once per

@@ -121,11 +121,11 @@ mod tests {
     use std::time::Duration;
 
     use ringcache_engine::KeyHash;
+    use ringcache_protocol::node_control::SessionId;
 
     use super::{Fetches, Taken, Waiting};
     use crate::limits::WARM_FETCHES_MAX;
     use crate::upstream::FetchRequest;
-    use ringcache_protocol::node_control::SessionId;
 
     const TIMEOUT: Duration = Duration::from_millis(100);
 

@@ -1,0 +1,41 @@
+//! The worker threads of a Ringcache node, which serve all requests of clients.
+//!
+//! A [`Worker`](worker::Worker) connects one io_uring ring to sessions, replication links and its
+//! shard: socket -> session -> shard -> session -> socket. This crate starts no threads and binds
+//! no ports. `net/node` does that, and reaches a running worker through [`tasks`].
+//!
+//! The modules are in layers. Each uses only modules that are listed before it:
+//!
+//! ```text
+//! limits options identity            constants, options and random IDs
+//! channel mesh tasks                 queues between workers, and from other threads
+//! clock allowance backup_state       the time, limits of UDP replies, positions of backups
+//! counters clients traffic           what workers record for `stats` and for operators
+//! tls                                encryption of byte buffers
+//! routes routing forwarding          commands for other nodes of a cluster
+//! upstream                           reads from the server of `--warm-from`
+//! shared                             the state that all workers share
+//! worker                             the event loop
+//! ```
+
+#![forbid(unsafe_code)]
+
+pub mod allowance;
+pub mod backup_state;
+pub mod channel;
+pub mod clients;
+pub mod clock;
+pub mod counters;
+mod forwarding;
+pub mod identity;
+pub mod limits;
+pub mod mesh;
+pub mod options;
+pub mod routes;
+pub mod routing;
+pub mod shared;
+pub mod tasks;
+pub mod tls;
+pub mod traffic;
+pub mod upstream;
+pub mod worker;
