@@ -93,7 +93,7 @@ fn left() -> (File, Vec<u8>) {
         node.delete(key);
     }
     drop(node.reader);
-    let metadata = node.shared.engine.save(node.shards, node.now).expect("the file is writable");
+    let metadata = node.engine.save(node.shards, node.now).expect("the file is writable");
     (file, metadata)
 }
 
