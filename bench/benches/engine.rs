@@ -8,8 +8,8 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use ringcache_bench::{BATCH, FilledEngine, key};
 use ringcache_engine::KeyHash;
+use ringcache_fixtures::{BATCH, FilledEngine, key};
 
 const KEYS: u64 = 1_000_000;
 

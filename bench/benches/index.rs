@@ -2,7 +2,7 @@
 //! which does not read the record. An insertion also appends an empty record.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use ringcache_bench::{BATCH, FilledEngine};
+use ringcache_fixtures::{BATCH, FilledEngine};
 
 fn index(criterion: &mut Criterion) {
     // The small index fits the CPU caches, the large one doesn't.

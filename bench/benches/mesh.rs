@@ -4,8 +4,8 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use ringcache_bench::{VALUE_BYTES, key};
 use ringcache_engine::{Expiry, KeyHash, Op, ShardId, Store, Write};
+use ringcache_fixtures::{VALUE_BYTES, key};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::queue::queue;
 use ringcache_worker::mesh::{MeshEnd, Message, mesh};

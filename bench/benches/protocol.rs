@@ -1,7 +1,7 @@
 //! Parsing a request line and encoding a reply, without session and engine.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use ringcache_bench::{BATCH, LoneSession, protocol};
+use ringcache_fixtures::{BATCH, LoneSession, protocol};
 
 fn parsing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("parse");

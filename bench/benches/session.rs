@@ -2,7 +2,7 @@
 //! the CPU caches, so that mostly parsing, hashing, lookup and encoding are measured.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use ringcache_bench::{BATCH, LoneSession};
+use ringcache_fixtures::{BATCH, LoneSession};
 
 fn session(criterion: &mut Criterion) {
     let mut lone = LoneSession::new();
