@@ -9,8 +9,8 @@
 
 mod attackers;
 mod bystander;
+mod measurement;
 mod rows;
-mod siege;
 
 use clap::Args;
 

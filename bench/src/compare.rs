@@ -8,7 +8,6 @@
 //!              '-> row: Finding   -> report    text, JSON, Markdown
 //! ```
 
-pub mod contest;
 mod large;
 mod latency;
 mod memory;
@@ -17,6 +16,7 @@ mod monitoring;
 mod remote;
 pub mod report;
 pub mod requests;
+pub mod rounds;
 pub mod row;
 pub mod rows;
 mod scaling;

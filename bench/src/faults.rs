@@ -9,15 +9,15 @@
 //!   '-> flips           a separate mode: flips single bits, which nodes must detect
 //! ```
 
-mod cluster;
+pub mod client;
 mod flips;
+mod group;
 pub mod ledger;
 pub mod network;
 pub mod nodes;
 mod plan;
 pub mod records;
 mod scenario;
-pub mod talk;
 pub mod writers;
 
 use std::collections::BTreeMap;

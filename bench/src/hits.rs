@@ -9,9 +9,7 @@
 //! ```
 
 mod ideal;
-mod inside;
-pub mod patterns;
-pub mod requests;
+mod in_process;
 pub mod server;
 
 use std::path::PathBuf;
@@ -23,10 +21,10 @@ use crate::error::BenchError;
 use crate::process::pin_thread;
 use crate::report;
 use crate::servers::{Kind, ServersArgs};
+use crate::trace::patterns::{PATTERNS, Pattern};
+use crate::trace::{Action, Replay};
 use crate::twitter::Cluster;
 use ideal::{Lru, S3Fifo};
-use patterns::{PATTERNS, Pattern};
-use requests::{Action, Replay};
 
 /// Options of `ringbench hits`.
 #[derive(Args, Debug)]
@@ -193,11 +191,17 @@ fn inside(
 ) -> Result<Vec<CacheResult>, BenchError> {
     let bytes = megabytes * MEGABYTE;
     Ok(vec![
-        CacheResult { name: "engine", result: inside::replay_engine(replay, bytes, args.threads)? },
-        CacheResult { name: "ideal LRU", result: inside::replay_ideal(replay, Lru::new(bytes)) },
+        CacheResult {
+            name: "engine",
+            result: in_process::replay_engine(replay, bytes, args.threads)?,
+        },
+        CacheResult {
+            name: "ideal LRU",
+            result: in_process::replay_ideal(replay, Lru::new(bytes)),
+        },
         CacheResult {
             name: "ideal S3-FIFO",
-            result: inside::replay_ideal(replay, S3Fifo::new(bytes)),
+            result: in_process::replay_ideal(replay, S3Fifo::new(bytes)),
         },
     ])
 }

@@ -12,8 +12,7 @@ use crate::driver::{Driver, Idle, Pace, Reading, Until};
 use crate::encoder::Encoder;
 use crate::error::BenchError;
 use crate::figures::{Figures, Measured};
-use crate::flood::Flood;
-use crate::hits::requests::Replay;
+use crate::handshake_flood::Flood;
 use crate::keys::Distribution;
 use crate::mix::{Mix, Operation};
 use crate::plot;
@@ -24,6 +23,7 @@ use crate::report;
 use crate::schedule::Schedule;
 use crate::target::Target;
 use crate::tls::client_config;
+use crate::trace::Replay;
 use crate::values::{Sizes, VERIFIED_BYTES_MIN, ValueBytes};
 use crate::workload::{Protocol, Workload};
 

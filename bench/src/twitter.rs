@@ -11,7 +11,7 @@
 use std::io::Write;
 
 use crate::keys::{Random, Zipf};
-use crate::sizes::standard_normal;
+use crate::random::standard_normal;
 
 /// The operation of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use crate::keys::Random;
-use crate::sizes::standard_normal;
+use crate::random::standard_normal;
 use crate::twitter::Cluster;
 
 /// Lengths of the values, as given on the command line.

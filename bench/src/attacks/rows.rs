@@ -1,7 +1,7 @@
 //! The attacks as data. To add an attack, add a row.
 
 use super::attackers::{Attack, Pace, Request};
-use super::siege::{StoredRecords, measure};
+use super::measurement::{StoredRecords, measure};
 use crate::compare::row::Row;
 
 /// Creates a row from a name, a title, the number of connections, their pace, the records stored

@@ -7,11 +7,11 @@ use rustix::process::Signal;
 use super::ClusterSetup;
 use super::disturbance::start_again;
 use super::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX};
-use crate::compare::contest::median;
+use crate::compare::rounds::median;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::error::BenchError;
+use crate::faults::client::NodeConnection;
 use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::faults::talk::NodeConnection;
 use crate::keys::Random;
 use crate::progress::announce;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan};
 use crate::client::{Client, not_a_reply};
-use crate::compare::contest::median;
+use crate::compare::rounds::median;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::error::BenchError;
 use crate::process::pin_thread;

@@ -13,9 +13,9 @@ use super::nodes::ClusterNodes;
 use super::registers::{Action, RegisterOperation, find_contradiction};
 use crate::compare::row::{Outcome, Row};
 use crate::error::BenchError;
+use crate::faults::client::{NodeConnection, append};
 use crate::faults::ledger::{ClientOperation, Outcome as Answer, Reply, State, StoredValue};
 use crate::faults::records::{key, uncounted};
-use crate::faults::talk::{NodeConnection, append};
 use crate::keys::Random;
 use crate::target::Target;
 

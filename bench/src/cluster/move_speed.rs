@@ -8,7 +8,7 @@ use super::ClusterSetup;
 use super::moves::percentile;
 use super::probes::{probe_during, waits};
 use super::slot_pairs::{RingcachePair, SlotPair, ValkeyPair};
-use crate::compare::contest::median;
+use crate::compare::rounds::median;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::encoder::KEY_BYTES;
 use crate::error::BenchError;

@@ -11,7 +11,7 @@ use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan};
 use super::timed_clients::{ClientResults, TimedClients, TimedRequest, keys};
 use crate::client::Client;
-use crate::compare::contest::median;
+use crate::compare::rounds::median;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::error::BenchError;
 use crate::faults::nodes::ReceivedSlots;

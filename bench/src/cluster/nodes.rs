@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::ClusterSetup;
 use crate::child::free_ports;
 use crate::error::BenchError;
+use crate::faults::client::NodeConnection;
 use crate::faults::network::Network;
 use crate::faults::nodes::{Node, Start};
 use crate::faults::records::{self, Shown};
-use crate::faults::talk::NodeConnection;
 use crate::folder::Folder;
 use crate::target::Target;
 

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX};
-use crate::compare::contest::median;
+use crate::compare::rounds::median;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::error::BenchError;
+use crate::faults::client::NodeConnection;
 use crate::faults::ledger::{ClientOperation, StoredValue};
 use crate::faults::records::is_counted;
-use crate::faults::talk::NodeConnection;
 use crate::progress::announce;
 
 /// The rows of this family.

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use super::nodes::REPLY_TIME_MAX;
 use crate::error::BenchError;
+use crate::faults::client::{NodeConnection, append, unix_millis};
 use crate::faults::ledger::{ClientOperation, History, Outcome, State, StoredValue};
 use crate::faults::records::{key, uncounted};
-use crate::faults::talk::{NodeConnection, append, unix_millis};
 use crate::keys::Random;
 use crate::process::sharpen_timers;
 use crate::schedule::Schedule;

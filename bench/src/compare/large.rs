@@ -1,7 +1,7 @@
 //! Rows for large values: server CPU per byte.
 
-use super::contest::{Contender, Figure, measure_alternately, ratios, table};
 use super::requests::gets;
+use super::rounds::{Contender, Figure, measure_alternately, ratios, table};
 use super::row::{Finding, Goal, Outcome, Row};
 use super::setup::{Program, Setup};
 use crate::driver::Reading;

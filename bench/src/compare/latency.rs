@@ -1,7 +1,7 @@
 //! Rows for latency: the tail at a fixed rate, and the median of a single connection.
 
-use super::contest::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
 use super::requests::gets;
+use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
 use super::row::{Finding, Goal, Outcome, Row};
 use super::setup::{Program, Setup};
 use crate::driver::Idle;

@@ -5,9 +5,9 @@ use std::path::Path;
 use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use super::setup::{Program, Setup};
 use crate::error::BenchError;
-use crate::hits::requests::Replay;
 use crate::hits::{ReplayResult, server};
 use crate::process::pin_thread;
+use crate::trace::Replay;
 use crate::twitter::Cluster;
 
 /// The rows of this family.

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use super::contest::{Contender, ContenderResult, Figure, table};
 use super::requests::gets;
+use super::rounds::{Contender, ContenderResult, Figure, table};
 use super::row::{Finding, Goal, Outcome, Ratio, Row};
 use super::setup::{Program, Setup};
 use crate::child::free_ports;

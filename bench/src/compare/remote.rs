@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::contest::median;
+use super::rounds::median;
 use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use super::setup::{Program, Setup};
 use crate::error::BenchError;

@@ -1,7 +1,7 @@
 //! Rows for small requests: server CPU per key, throughput at saturation, and throughput if server
 //! and client share both cores.
 
-use super::contest::{Contender, Figure, measure_alternately, ratios, table};
+use super::rounds::{Contender, Figure, measure_alternately, ratios, table};
 use super::row::{Finding, Goal, Outcome, Row};
 use super::setup::{Program, Setup};
 use crate::driver::Reading;
@@ -88,7 +88,7 @@ fn cpu(setup: &Setup, plan: Plan, goals: &[(Program, Goal)]) -> Result<Outcome, 
     Ok(Outcome::Found(Finding {
         table: table(&results, COLUMNS),
         ratios: ratios_found,
-        curves: results.iter().map(super::contest::ContenderResult::latency_curve).collect(),
+        curves: results.iter().map(super::rounds::ContenderResult::latency_curve).collect(),
         notes: notes(setup),
     }))
 }

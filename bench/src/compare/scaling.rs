@@ -1,7 +1,7 @@
 //! Rows for scaling: throughput by pipeline depth, and by number of workers.
 
-use super::contest::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
 use super::requests::gets;
+use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
 use super::row::{Curve, Finding, Goal, Outcome, Plot, Ratio, Row};
 use super::setup::{Program, Setup};
 use crate::driver::Reading;

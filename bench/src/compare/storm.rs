@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::contest::{ContenderResult, Figure, table};
 use super::requests;
+use super::rounds::{ContenderResult, Figure, table};
 use super::row::{Finding, Goal, Outcome, Row};
 use super::setup::{Launch, Program, Setup};
 use crate::child::Server;

@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use super::contest::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
 use super::requests::{COLUMNS, gets};
+use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
 use super::row::{Finding, Goal, Outcome, Row};
 use super::setup::{Launch, Program, Setup};
 use crate::error::BenchError;

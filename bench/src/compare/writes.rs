@@ -1,8 +1,8 @@
 //! Rows for writes: large values, a few keys that are overwritten all the time, and writes that a
 //! full cache refuses.
 
-use super::contest::{Contender, Figure, measure_alternately, ratios, table};
 use super::requests::{COLUMNS, sets};
+use super::rounds::{Contender, Figure, measure_alternately, ratios, table};
 use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use super::setup::{Launch, Program, Setup};
 use crate::error::BenchError;

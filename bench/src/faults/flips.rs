@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use ringcache_replication::wire::frame::{FLAG_REWOUND, FrameKind, HEADER_BYTES};
 
-use super::cluster::Cluster;
+use super::group::Cluster;
 use super::plan::{Kind, Mode, Plan};
 use super::writers::Writers;
 use crate::error::BenchError;
-use crate::interference::{DataHandler, HandlerFactory, Piece};
 use crate::keys::Random;
 use crate::progress::announce;
+use crate::proxy::{DataHandler, HandlerFactory, Piece};
 
 /// The part of a link's data in which a bit is flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

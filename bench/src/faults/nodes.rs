@@ -15,7 +15,7 @@ use super::network::Network;
 use crate::admin::{Admin, LOOK_PAUSE, number};
 use crate::child::Server;
 use crate::error::BenchError;
-use crate::interference::Proxy;
+use crate::proxy::Proxy;
 use crate::target::Target;
 
 /// How a node is started and restarted.

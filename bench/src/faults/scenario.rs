@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, PATIENCE, SYNC_MILLIS};
+use super::client::{NodeConnection, append, unix_millis};
+use super::group::{Cluster, PATIENCE, SYNC_MILLIS};
 use super::ledger::{ClientOperation, Outcome, Reply};
 use super::plan::{Kind, Mode, Plan};
-use super::talk::{NodeConnection, append, unix_millis};
 use super::writers::{Count, Judgement, Writers};
 use crate::error::BenchError;
-use crate::interference::Proxy;
 use crate::keys::Random;
+use crate::proxy::Proxy;
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use super::client::{NodeConnection, append, unix_millis};
 use super::ledger::{ClientOperation, History, HistoryMatch, Outcome, State, StoredValue};
 use super::records::{Shown, is_counted, key, recognize};
-use super::talk::{NodeConnection, append, unix_millis};
 use crate::keys::Random;
 use crate::target::Target;
 

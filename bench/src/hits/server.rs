@@ -12,9 +12,9 @@ use crate::child::Server;
 use crate::client::{Client, append_set, not_a_reply};
 use crate::error::BenchError;
 use crate::hits::ReplayResult;
-use crate::hits::requests::{Action, Replay, Request};
 use crate::process::resident_bytes;
 use crate::reply::Piece;
+use crate::trace::{Action, Replay, Request};
 
 /// Replays against a server that was just started. `speed` is relative to the recorded rate.
 pub fn replay(server: &Server, replay: &Replay, speed: f64) -> Result<ReplayResult, BenchError> {

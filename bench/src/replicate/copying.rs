@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::nodes::{COPY_TIME_MAX, Node};
 use crate::admin::number;
-use crate::compare::contest::median;
 use crate::compare::requests::sets;
+use crate::compare::rounds::median;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::compare::setup::Setup;
 use crate::driver::Idle;

@@ -4,8 +4,8 @@
 use super::nodes::{COPY_TIME_MAX, Node};
 use crate::child::Server;
 use crate::client::Client;
-use crate::compare::contest::{Contender, ContenderResult, Figure, measure_alternately, table};
 use crate::compare::requests::sets;
+use crate::compare::rounds::{Contender, ContenderResult, Figure, measure_alternately, table};
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row};
 use crate::compare::setup::{Program, Setup};
 use crate::driver::Idle;

@@ -12,7 +12,7 @@ use crate::compare::setup::Setup;
 use crate::encoder::value_key;
 use crate::error::BenchError;
 use crate::folder::Folder;
-use crate::interference::Proxy;
+use crate::proxy::Proxy;
 use crate::reply::Piece;
 
 /// The rows of this family.

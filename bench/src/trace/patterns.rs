@@ -4,9 +4,9 @@
 //! Distances are in percent of a turnover, the number of records that fill the cache. Except for
 //! the hot set, a record of a pattern is not stored again after a miss.
 
-use crate::hits::requests::{Action, Request};
 use crate::keys::Random;
-use crate::sizes::standard_normal;
+use crate::random::standard_normal;
+use crate::trace::{Action, Request};
 
 /// One access pattern.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use ringcache_engine::Version;
 use serde_json::Value;
 
+use super::client::NodeConnection;
 use super::flips::{self, Tally};
 use super::network::Network;
 use super::nodes::{Node, Start};
 use super::plan::{Kind, Plan};
 use super::records::{Shown, recognize};
-use super::talk::NodeConnection;
 use crate::admin::number;
 use crate::error::BenchError;
-use crate::interference::Proxy;
 use crate::keys::Random;
+use crate::proxy::Proxy;
 
 /// The nodes.
 pub struct Cluster {

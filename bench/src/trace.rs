@@ -9,6 +9,8 @@
 //! Sizes are scaled so that the distinct data of the replayed part has the requested footprint, and
 //! limited to 30 to 500,000 bytes.
 
+pub mod patterns;
+
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufReader, Read, Write};
@@ -17,9 +19,9 @@ use std::path::Path;
 use flate2::read::MultiGzDecoder;
 
 use crate::error::BenchError;
-use crate::hits::patterns::Pattern;
-use crate::sizes::standard_normal;
+use crate::random::standard_normal;
 use crate::twitter::{Cluster, ClusterOperation};
+use patterns::Pattern;
 
 /// The operation of a request. Traces have only gets. All writes of a cluster are replayed as sets.
 /// Only patterns have reads and touches.

@@ -10,7 +10,7 @@ use ringcache_engine::{
 use crate::error::BenchError;
 use crate::hits::ReplayResult;
 use crate::hits::ideal::Ideal;
-use crate::hits::requests::{Action, Replay, Request};
+use crate::trace::{Action, Replay, Request};
 
 /// Replays against the engine.
 pub fn replay_engine(
