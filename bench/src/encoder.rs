@@ -3,10 +3,12 @@
 use std::collections::VecDeque;
 
 use crate::frames;
-use crate::keys::{KeyChooser, Random};
+use crate::keys::KeyChooser;
 use crate::mix::{Choice, Operation};
+use crate::protocol::Protocol;
+use crate::random::Random;
 use crate::values::fill_value;
-use crate::workload::{Protocol, Workload};
+use crate::workload::Workload;
 
 /// What is needed to check the reply to a request.
 #[derive(Clone, Copy, Debug)]

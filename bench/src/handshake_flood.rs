@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use rustls::ClientConfig;
 
 use crate::error::BenchError;
-use crate::load::Plan;
 use crate::process::lower_priority;
 use crate::target::Target;
 use crate::tls::TlsSession;
@@ -25,18 +24,22 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Starts `plan.handshakes` per second, on any CPU and at the lowest priority. Otherwise, the
+    /// Starts `rate` handshakes per second, on any CPU and at the lowest priority. Otherwise, the
     /// client's own cost would look like latency of the server.
-    pub fn start(target: &Target, plan: &Plan) -> Result<Flood, BenchError> {
+    pub fn start(
+        target: &Target,
+        tls: Option<&Arc<ClientConfig>>,
+        rate: u32,
+    ) -> Result<Flood, BenchError> {
         let mut flood =
             Flood { threads: Vec::new(), is_over: Arc::default(), done: Arc::default(), before: 0 };
-        let Some(config) = plan.tls.as_ref().filter(|_| plan.handshakes > 0) else {
+        let Some(config) = tls.filter(|_| rate > 0) else {
             return Ok(flood);
         };
         for thread in 0..THREADS {
             let (target, config) = (target.clone(), Arc::clone(config));
             let (is_over, done) = (Arc::clone(&flood.is_over), Arc::clone(&flood.done));
-            let pause = Duration::from_secs(1) * THREADS / plan.handshakes;
+            let pause = Duration::from_secs(1) * THREADS / rate;
             let first = Instant::now() + pause * thread / THREADS;
             flood.threads.push(std::thread::spawn(move || {
                 lower_priority()?;

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustls::ClientConfig;
 
-use crate::compare::row::{Curve, Plot};
 use crate::driver::{Driver, Idle, Pace, Reading, Until};
 use crate::encoder::Encoder;
 use crate::error::BenchError;
@@ -15,9 +14,10 @@ use crate::figures::{Figures, Measured};
 use crate::handshake_flood::Flood;
 use crate::keys::Distribution;
 use crate::mix::{Mix, Operation};
-use crate::plot;
+use crate::plot::{self, Curve, Plot};
 use crate::process::{CpuTime, allow_open_files, pin_thread, sharpen_timers};
 use crate::progress::Progress;
+use crate::protocol::Protocol;
 use crate::reply::Syntax;
 use crate::report;
 use crate::schedule::Schedule;
@@ -25,7 +25,7 @@ use crate::target::Target;
 use crate::tls::client_config;
 use crate::trace::Replay;
 use crate::values::{Sizes, VERIFIED_BYTES_MIN, ValueBytes};
-use crate::workload::{Protocol, Workload};
+use crate::workload::Workload;
 
 /// Options of `ringbench load`.
 #[derive(Args, Debug)]
@@ -324,7 +324,7 @@ pub fn measure(target: &Target, plan: &Plan, server: Option<u32>) -> Result<Meas
     // Every thread passes every barrier, even after a failure. Otherwise, the others would wait
     // forever.
     let barrier = Barrier::new(plan.threads + 1);
-    let mut flood = Flood::start(target, plan)?;
+    let mut flood = Flood::start(target, plan.tls.as_ref(), plan.handshakes)?;
     let progress = Progress::start("measuring");
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..plan.threads)

@@ -2,8 +2,8 @@
 
 use std::str::FromStr;
 
-use crate::keys::Random;
-use crate::workload::Protocol;
+use crate::protocol::Protocol;
+use crate::random::Random;
 
 /// One kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

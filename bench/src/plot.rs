@@ -13,8 +13,52 @@ use plotters::prelude::{
 };
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use crate::compare::row::{Curve, Plot};
 use crate::error::BenchError;
+
+/// Points to draw, in ascending order of x.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Curve {
+    /// The plot that shows the curve.
+    pub plot: Plot,
+    /// Label of the curve.
+    pub name: String,
+    /// Pairs of x and y.
+    pub points: Vec<(f64, f64)>,
+}
+
+/// The plots that curves belong to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Plot {
+    /// Latency in microseconds (y) at a percentile (x, 0 to 100).
+    LatencyByPercentile,
+    /// Requests per second (y) by requests in flight on each connection (x).
+    ThroughputByDepth,
+    /// Latency in microseconds (y) by seconds (x).
+    LatencyByTime,
+    /// Hits in percent (y) by seconds (x).
+    HitsByTime,
+}
+
+impl Plot {
+    /// Name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Plot::LatencyByPercentile => "latency_us_by_percentile",
+            Plot::ThroughputByDepth => "requests_per_second_by_depth",
+            Plot::LatencyByTime => "latency_us_by_second",
+            Plot::HitsByTime => "hit_percent_by_second",
+        }
+    }
+
+    /// Name in the file name of a plot.
+    pub fn file_name(self) -> &'static str {
+        match self {
+            Plot::LatencyByPercentile | Plot::LatencyByTime => "latency",
+            Plot::HitsByTime => "hits",
+            Plot::ThroughputByDepth => "throughput",
+        }
+    }
+}
 
 /// Writes a plot of `curves` to `path`. At least one curve must have a point.
 pub fn write(path: &Path, title: &str, curves: &[Curve]) -> Result<(), BenchError> {

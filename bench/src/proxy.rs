@@ -13,7 +13,7 @@ use ringcache_replication::wire::frame::HEADER_BYTES;
 use ringcache_replication::wire::greeting::GREETING_BYTES;
 
 use crate::error::BenchError;
-use crate::keys::Random;
+use crate::random::Random;
 
 /// A TCP proxy. Its threads end with the process.
 pub struct Proxy {

@@ -1,8 +1,37 @@
-//! Value sizes by key: constant for each key, with the requested distribution over all keys.
+//! Seeded pseudo-random numbers, which make every run reproducible.
 
 use std::f64::consts::TAU;
 
-use crate::keys::Random;
+/// SplitMix64: one multiplication chain per number, the same sequence for the same seed on every
+/// machine.
+#[derive(Clone, Debug)]
+pub struct Random(u64);
+
+impl Random {
+    /// A sequence that is determined by the seed.
+    pub fn new(seed: u64) -> Random {
+        Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15))
+    }
+
+    /// The next 64 bits.
+    pub fn bits(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        z ^ (z >> 31)
+    }
+
+    /// A number below `bound`, which is not zero.
+    pub fn below(&mut self, bound: u32) -> u32 {
+        (((self.bits() >> 32) * u64::from(bound)) >> 32) as u32
+    }
+
+    /// A number in [0, 1).
+    pub fn unit(&mut self) -> f64 {
+        (self.bits() >> 11) as f64 / (1u64 << 53) as f64
+    }
+}
 
 /// A number from the standard normal distribution, determined by `seed` (Box-Muller transform).
 pub fn standard_normal(seed: u64) -> f64 {

@@ -17,8 +17,8 @@ use serde_json::json;
 
 use crate::client::{Client, append_set, not_a_reply};
 use crate::error::BenchError;
-use crate::keys::Random;
 use crate::process::{CpuShare, CpuTime};
+use crate::random::Random;
 use crate::reply::Piece;
 use crate::report;
 use crate::target::Target;

@@ -1,7 +1,7 @@
 //! Parses replies of memcached's text and meta protocols (protocol.txt, "Retrieval command" and
 //! "Meta commands") and of Redis, one part at a time, from input that may end anywhere.
 
-use crate::frames::parse_reply;
+mod binary;
 
 /// One value, or one line that is not followed by a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct Malformed;
 /// scans only the line, not the data.
 pub fn parse_piece(syntax: Syntax, bytes: &[u8]) -> Result<Option<(Piece<'_>, usize)>, Malformed> {
     if syntax == Syntax::Binary {
-        return parse_reply(bytes);
+        return binary::parse_reply(bytes);
     }
     let Some(end) = memchr::memchr(b'\n', bytes) else {
         return if bytes.len() > LINE_BYTES_MAX { Err(Malformed) } else { Ok(None) };

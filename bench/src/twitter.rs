@@ -10,8 +10,8 @@
 
 use std::io::Write;
 
-use crate::keys::{Random, Zipf};
-use crate::random::standard_normal;
+use crate::keys::Zipf;
+use crate::random::{Random, standard_normal};
 
 /// The operation of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,7 @@ use std::io::Write;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::keys::Random;
-use crate::random::standard_normal;
+use crate::random::{Random, standard_normal};
 use crate::twitter::Cluster;
 
 /// Lengths of the values, as given on the command line.

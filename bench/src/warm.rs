@@ -15,8 +15,8 @@ use serde_json::json;
 use crate::child::Server;
 use crate::client::{Client, append_set, not_a_reply};
 use crate::error::BenchError;
-use crate::keys::Random;
 use crate::process::resident_bytes;
+use crate::random::Random;
 use crate::reply::Piece;
 use crate::report;
 

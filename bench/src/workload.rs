@@ -4,20 +4,8 @@ use std::sync::Arc;
 
 use crate::keys::Distribution;
 use crate::mix::{Mix, Operation};
+use crate::protocol::Protocol;
 use crate::values::Sizes;
-
-/// The protocol of the requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Protocol {
-    /// memcached's classic commands.
-    Text,
-    /// memcached's meta commands.
-    Meta,
-    /// memcached's binary frames.
-    Binary,
-    /// Redis's protocol.
-    Resp,
-}
 
 /// Everything about the requests that does not depend on time.
 #[derive(Clone, Debug)]

@@ -7,7 +7,8 @@ use crate::{Source, code_lines, report, root, sources};
 
 /// Crates whose `lib.rs` lists their layers in its first block of text: one line for each, which
 /// begins with the names of the modules.
-const LAYERED: [&str; 6] = [
+const LAYERED: [&str; 7] = [
+    "bench/src/",
     "engine/src/",
     "net/monitor/src/",
     "net/node/src/",

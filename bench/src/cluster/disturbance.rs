@@ -10,7 +10,7 @@ use crate::client::{Client, not_a_reply};
 use crate::error::BenchError;
 use crate::faults::network::Network;
 use crate::faults::nodes::Node;
-use crate::keys::Random;
+use crate::random::Random;
 use crate::reply::Piece;
 
 /// A disturbance of one or two nodes, which ends before a group would be given up.

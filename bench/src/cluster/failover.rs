@@ -12,8 +12,8 @@ use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use crate::error::BenchError;
 use crate::faults::client::NodeConnection;
 use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::keys::Random;
 use crate::progress::announce;
+use crate::random::Random;
 
 /// The rows of this family.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {

@@ -9,8 +9,8 @@ use super::nodes::{ClusterNodes, ClusterPlan};
 use super::random_moves::move_during;
 use crate::compare::row::{Finding, Goal, Outcome, Ratio, Table};
 use crate::error::BenchError;
-use crate::keys::Random;
 use crate::progress::announce;
+use crate::random::Random;
 
 /// Clients that use a cluster and know what it may reply.
 pub trait CheckedClients: Sized {

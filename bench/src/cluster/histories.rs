@@ -16,7 +16,7 @@ use crate::error::BenchError;
 use crate::faults::client::{NodeConnection, append};
 use crate::faults::ledger::{ClientOperation, Outcome as Answer, Reply, State, StoredValue};
 use crate::faults::records::{key, uncounted};
-use crate::keys::Random;
+use crate::random::Random;
 use crate::target::Target;
 
 /// The rows of this family.

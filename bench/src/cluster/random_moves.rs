@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::nodes::{ClusterNodes, await_state};
 use crate::admin::Admin;
 use crate::error::BenchError;
-use crate::keys::Random;
+use crate::random::Random;
 
 /// The operator cancels a move after one of these times: at once, or when it has outlasted a
 /// failover.

@@ -125,7 +125,7 @@ impl Block {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::Random;
+    use crate::random::Random;
 
     /// Tries all orders of the operations.
     fn has_order(left: &[RegisterOperation], value: Option<u64>) -> bool {

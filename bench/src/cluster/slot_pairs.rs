@@ -12,8 +12,9 @@ use crate::encoder::value_key;
 use crate::error::BenchError;
 use crate::folder::Folder;
 use crate::load::{Plan, preload};
+use crate::protocol::Protocol;
 use crate::target::Target;
-use crate::workload::{Protocol, Workload};
+use crate::workload::Workload;
 
 /// The slots that move. Both systems have 16,384.
 const MOVING: RangeInclusive<u16> = 0..=8191;

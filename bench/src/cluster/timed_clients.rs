@@ -14,8 +14,8 @@ use crate::error::BenchError;
 use crate::faults::client::{NodeConnection, append, unix_millis};
 use crate::faults::ledger::{ClientOperation, History, Outcome, State, StoredValue};
 use crate::faults::records::{key, uncounted};
-use crate::keys::Random;
 use crate::process::sharpen_timers;
+use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::target::Target;
 

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::row::{Curve, Finding, Goal, MeasuredRow, Outcome, Plot, Ratio};
+use super::row::{Finding, Goal, MeasuredRow, Outcome, Ratio};
 use crate::error::BenchError;
+use crate::plot::{Curve, Plot};
 
 /// The whole comparison.
 pub struct Report {

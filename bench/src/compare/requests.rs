@@ -9,7 +9,8 @@ use crate::error::BenchError;
 use crate::keys::Distribution;
 use crate::load::Plan;
 use crate::mix::{Mix, Operation};
-use crate::workload::{Protocol, Workload};
+use crate::protocol::Protocol;
+use crate::workload::Workload;
 
 /// The rows of this family.
 pub const ROWS: &[Row] = &[

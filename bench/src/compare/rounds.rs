@@ -1,12 +1,13 @@
 //! Measures servers alternately, A B C A B C ..., so that a disturbance of the machine affects all
 //! of them, and takes medians.
 
-use super::row::{Curve, Goal, Plot, Ratio, Table};
+use super::row::{Goal, Ratio, Table};
 use super::setup::{Launch, Program, Setup};
 use crate::child::Server;
 use crate::error::BenchError;
 use crate::figures::Measured;
 use crate::load::{Plan, measure, preload};
+use crate::plot::{Curve, Plot};
 
 /// A running server and its load.
 pub struct Contender {

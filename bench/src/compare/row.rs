@@ -3,6 +3,7 @@
 
 use super::setup::Setup;
 use crate::error::BenchError;
+use crate::plot::Curve;
 
 /// One row of a report: a load and its goals. `S` is the environment in which it is measured.
 pub struct Row<S = Setup> {
@@ -83,30 +84,6 @@ pub enum Goal {
     AtLeast(f64),
 }
 
-/// Points to draw, in ascending order of x.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Curve {
-    /// The plot that shows the curve.
-    pub plot: Plot,
-    /// Label of the curve.
-    pub name: String,
-    /// Pairs of x and y.
-    pub points: Vec<(f64, f64)>,
-}
-
-/// The plots that curves belong to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plot {
-    /// Latency in microseconds (y) at a percentile (x, 0 to 100).
-    LatencyByPercentile,
-    /// Requests per second (y) by requests in flight on each connection (x).
-    ThroughputByDepth,
-    /// Latency in microseconds (y) by seconds (x).
-    LatencyByTime,
-    /// Hits in percent (y) by seconds (x).
-    HitsByTime,
-}
-
 impl Goal {
     /// Whether `value` meets the goal. NaN never does.
     pub fn is_met(self, value: f64) -> bool {
@@ -128,27 +105,6 @@ impl Finding {
     /// Ratios whose goal is not met.
     pub fn lost(&self) -> impl Iterator<Item = &Ratio> {
         self.ratios.iter().filter(|ratio| ratio.is_met() == Some(false))
-    }
-}
-
-impl Plot {
-    /// Name in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Plot::LatencyByPercentile => "latency_us_by_percentile",
-            Plot::ThroughputByDepth => "requests_per_second_by_depth",
-            Plot::LatencyByTime => "latency_us_by_second",
-            Plot::HitsByTime => "hit_percent_by_second",
-        }
-    }
-
-    /// Name in the file name of a plot.
-    pub fn file_name(self) -> &'static str {
-        match self {
-            Plot::LatencyByPercentile | Plot::LatencyByTime => "latency",
-            Plot::HitsByTime => "hits",
-            Plot::ThroughputByDepth => "throughput",
-        }
     }
 }
 

@@ -2,11 +2,12 @@
 
 use super::requests::gets;
 use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
-use super::row::{Curve, Finding, Goal, Outcome, Plot, Ratio, Row};
+use super::row::{Finding, Goal, Outcome, Ratio, Row};
 use super::setup::{Program, Setup};
 use crate::driver::Reading;
 use crate::error::BenchError;
 use crate::load::Plan;
+use crate::plot::{Curve, Plot};
 
 /// The rows of this family.
 pub const ROWS: &[Row] = &[

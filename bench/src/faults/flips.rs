@@ -14,9 +14,9 @@ use super::group::Cluster;
 use super::plan::{Kind, Mode, Plan};
 use super::writers::Writers;
 use crate::error::BenchError;
-use crate::keys::Random;
 use crate::progress::announce;
 use crate::proxy::{DataHandler, HandlerFactory, Piece};
+use crate::random::Random;
 
 /// The part of a link's data in which a bit is flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

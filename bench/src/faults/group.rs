@@ -17,8 +17,8 @@ use super::plan::{Kind, Plan};
 use super::records::{Shown, recognize};
 use crate::admin::number;
 use crate::error::BenchError;
-use crate::keys::Random;
 use crate::proxy::Proxy;
+use crate::random::Random;
 
 /// The nodes.
 pub struct Cluster {

@@ -4,8 +4,8 @@ use std::fmt;
 
 use clap::ValueEnum;
 
-use crate::keys::Random;
 use crate::proxy::Disturbance;
+use crate::random::Random;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -2,7 +2,7 @@
 //! alone, so every byte of it can be checked on any node.
 
 use super::ledger::{State, StoredValue};
-use crate::keys::Random;
+use crate::random::Random;
 
 /// A record as a node returned it.
 #[derive(Clone, Debug, PartialEq, Eq)]

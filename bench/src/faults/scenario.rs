@@ -10,8 +10,8 @@ use super::ledger::{ClientOperation, Outcome, Reply};
 use super::plan::{Kind, Mode, Plan};
 use super::writers::{Count, Judgement, Writers};
 use crate::error::BenchError;
-use crate::keys::Random;
 use crate::proxy::Proxy;
+use crate::random::Random;
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::client::{NodeConnection, append, unix_millis};
 use super::ledger::{ClientOperation, History, HistoryMatch, Outcome, State, StoredValue};
 use super::records::{Shown, is_counted, key, recognize};
-use crate::keys::Random;
+use crate::random::Random;
 use crate::target::Target;
 
 /// All writers of a run.

@@ -4,8 +4,7 @@
 //! Distances are in percent of a turnover, the number of records that fill the cache. Except for
 //! the hot set, a record of a pattern is not stored again after a miss.
 
-use crate::keys::Random;
-use crate::random::standard_normal;
+use crate::random::{Random, standard_normal};
 use crate::trace::{Action, Request};
 
 /// One access pattern.
