@@ -1,10 +1,10 @@
-//! A read-only HTTP server on one thread, with limits on everything that a stranger can use up.
-//! hyper implements the protocol. This crate knows nothing about caches: a [`Site`] has the
-//! content.
+//! A read-only HTTP server on one thread, with limits on every resource that an attacker could
+//! exhaust. hyper implements the protocol. This crate knows nothing about caches: a [`Site`]
+//! provides the content.
 //!
 //! - `limits`: connections, bytes, times and rates.
-//! - `request`: what a site can ask about a request.
-//! - `pacer`: limits a rate.
+//! - `request`: the path, headers and credentials of a request.
+//! - `pacer`: the rate limiter.
 //! - `server`: accepts and serves connections, with and without TLS on the same port.
 //!
 //! No public function is generic, so all code of hyper and tokio is compiled here, without
@@ -38,7 +38,8 @@ pub trait Site: Send {
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>>;
 }
 
-/// Browsers load nothing from elsewhere, embed no response in another site, and store none.
+/// These headers forbid browsers to load other origins, to embed a response in another site, and to
+/// cache it.
 const HEADERS_OF_ALL_RESPONSES: [(&str, &str); 5] = [
     (
         "content-security-policy",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Open connections. One more closes another one.
+/// Open connections. At this limit, each new connection replaces an existing one.
 pub const CONNECTIONS_MAX: usize = 128;
 /// Bytes of a request line with its headers.
 pub const HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -10,10 +10,11 @@ pub const HEAD_BYTES_MAX: usize = 16 * 1024;
 pub const FIRST_REQUEST_TIME: Duration = Duration::from_secs(5);
 /// Time to read a response and to send the next request. Longer than the usual scrape intervals.
 pub const NEXT_REQUEST_TIME: Duration = Duration::from_secs(75);
-/// New connections per second, and requests per second. More of them wait.
+/// New connections per second, and requests per second. The excess is delayed.
 pub const RATE_MAX: u32 = 200;
-/// After a quiet time, the connections or requests of this period are served at once.
+/// The burst allowance: after an idle period, this much time's worth of [`RATE_MAX`] is served
+/// without delay.
 pub const BURST_TIME: Duration = Duration::from_secs(1);
-/// The kernel's send buffer of each connection. It would grow to megabytes for a client that never
-/// reads.
+/// The kernel's send buffer of each connection. Without a limit, it would grow to megabytes for a
+/// client that never reads.
 pub const SEND_BUFFER_BYTES: u32 = 64 * 1024;

@@ -1,4 +1,4 @@
-//! Limits how often something happens, and with it the processor time of the server.
+//! A rate limiter for connections and requests, which bounds the server's CPU time.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::limits::{BURST_TIME, RATE_MAX};
 
 const INTERVAL: Duration = Duration::from_micros(1_000_000 / RATE_MAX as u64);
 
-/// Lets [`RATE_MAX`] callers per second pass, in the order of their arrival.
+/// Admits [`RATE_MAX`] callers per second, first come, first served.
 pub struct Pacer {
     /// When all callers so far would have passed without a burst.
     booked_until: Mutex<Instant>,
@@ -35,7 +35,7 @@ impl Pacer {
     }
 }
 
-/// Returns the new end of the bookings, and how long the caller must wait.
+/// Reserves one interval. Returns the end of all reservations, and how long the caller must wait.
 fn book(booked_until: Instant, now: Instant) -> (Instant, Duration) {
     let next = booked_until.max(now) + INTERVAL;
     (next, next.saturating_duration_since(now + BURST_TIME))

@@ -42,15 +42,15 @@ impl HttpRequest {
         scheme.eq_ignore_ascii_case("basic").then_some(login)
     }
 
-    /// The name under which the sender knows this server, if a stranger could own it and point it
-    /// here (DNS rebinding). Nobody can register IP addresses or names without a dot.
+    /// The name in the `Host` header, if an attacker could have registered it and pointed it at
+    /// this server (DNS rebinding). Nobody can register IP addresses or names without a dot.
     pub fn public_name(&self) -> Option<&str> {
         let host = self.header("host").filter(|host| !host.starts_with('['))?;
         let name = host.split(':').next()?.trim_end_matches('.');
         (name.contains('.') && name.parse::<IpAddr>().is_err()).then_some(name)
     }
 
-    /// Whether the sender calls itself a browser.
+    /// Whether the `User-Agent` header is that of a browser.
     pub fn is_from_browser(&self) -> bool {
         self.header("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"))
     }

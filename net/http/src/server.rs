@@ -1,4 +1,5 @@
-//! Accepts connections, serves their requests, and closes those that are slow or too many.
+//! Accepts connections, serves their requests, and closes those that are too slow or over the
+//! limit.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -31,7 +32,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Pause after a failed accept, which usually means that no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A server that does not accept connections yet.
+/// An HTTP server. It accepts connections once [`HttpServer::run`] is called.
 pub struct HttpServer {
     runtime: Runtime,
     listeners: Vec<TcpListener>,
@@ -120,7 +121,7 @@ impl ServerState {
     }
 
     /// At the limit, closes the least recently active connection of the address with the most
-    /// connections. So a flood only closes its own.
+    /// connections. So a flooding client loses only its own connections.
     fn make_room(&self) {
         let mut open = self.open.borrow_mut();
         open.retain(|(_, task)| !task.is_finished());

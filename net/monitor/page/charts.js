@@ -2,7 +2,7 @@
 
 import { bytes, clock, count, element, micros, muted, percent, show } from "./render.js";
 
-/** `lines` maps figures to their labels. The axis ends at `least` or above. */
+/** `lines` maps figures to their labels. The y axis extends at least to `least`. */
 const CHARTS = [
   { title: "Requests per second", format: count, least: 10, lines: { reads: "reads", writes: "writes" } },
   { title: "Hit ratio", format: percent, least: 1, lines: { hit_ratio: "hits of all reads" } },
@@ -17,7 +17,7 @@ const CHARTS = [
 const SPECIAL_STYLES = { limit_bytes: "neutral dashed", errors: "critical dashed" };
 /** In pixels: the space for the labels of the axes, and the height of the curves. */
 const [LEFT, BELOW, HEIGHT] = [52, 18, 84];
-/** A shorter history does not fill the width. */
+/** The x axis spans at least this many steps, so a shorter history leaves part of it empty. */
 const STEPS_MIN = 30;
 const KEY_STEPS = {
   ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1, PageDown: -30, PageUp: 30, Home: -Infinity, End: Infinity,
@@ -86,7 +86,7 @@ function card(chart) {
     element("div", slider, element("svg", size, samples.length > 0 && width > 0 && plot(chart, sample))));
 }
 
-/** The three values with a grid line, and the function from a value to its place. */
+/** Returns the y axis: the three values with a grid line, and a function from a value to its y coordinate. */
 function axis(chart, values) {
   const most = Math.max(chart.least, ...values);
   if (!chart.isLogarithmic) {
@@ -117,7 +117,7 @@ function plot(chart, selected) {
   return [grid, curves.reverse(), timeLabels(), marks, cursor != null && verticalLine(selected.time, "cursor")];
 }
 
-/** Splits the samples where a figure or a whole sample is missing. */
+/** Splits the samples into contiguous runs, so that missing values appear as gaps in the curve. */
 function runs(name) {
   const all = [];
   for (const sample of samples.filter((sample) => sample[name] != null)) {

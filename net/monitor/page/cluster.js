@@ -1,4 +1,5 @@
-// The present state: the ring of slots, groups, moves, nodes, and hot keys and slots.
+// Renders the current state of the cluster: the ring of slots, groups, moves, nodes, and hot keys
+// and slots.
 
 import {
   UNKNOWN, bar, bytes, count, duration, element, micros, muted, percent, plural, show, sum, table,
@@ -30,7 +31,7 @@ export function showCluster(overview) {
   show("hot-slots", hotTable("Slot", overview.hot_slots, nodes));
 }
 
-/** The place of a slot on a circle. Slot 0 is at the top. */
+/** The coordinates of a slot on a circle. Slot 0 is at the top. */
 function point(slot, radius) {
   const angle = (slot / SLOTS) * 2 * Math.PI;
   return [Math.sin(angle), -Math.cos(angle)].map((value) => (value * radius).toFixed(2));
@@ -71,7 +72,7 @@ function groupCard(group, { cluster, nodes }) {
   const busiest = Math.max(rate, ...nodes.map((node) => requests(node.figures)));
   const slots = () => sum(cluster.ranges.filter((range) => range.group === group).map((range) => range.count));
   const title = group != null ? `Group ${group}` : cluster ? "Without a group" : "This node";
-  // The role says enough about a node that has no problem.
+  // A healthy node shows its role instead of its state.
   const member = (node) => element("li", { class: "spread" },
     element("span", {}, node.address), node.state.severity === "normal" ? muted(node.role) : state(node));
   return element("li", { class: color(cluster ? group : 0) },

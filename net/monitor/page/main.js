@@ -4,12 +4,12 @@ import { latestTime, showCharts } from "./charts.js";
 import { showCluster } from "./cluster.js";
 import { clock, element, plural, show } from "./render.js";
 
-/** Pauses between two requests, in milliseconds. Most responses say that nothing has changed. */
+/** Pauses between two requests, in milliseconds. Most responses are 304 Not Modified. */
 const [PAUSE, PAUSE_WHILE_HIDDEN, PAUSE_AFTER_ERROR] = [200, 3000, 1000];
 const TIMEOUT = 4000;
 /** The charts are reloaded this often, because a node may report its history late. */
 const RELOAD_CHARTS_EVERY = 30000;
-/** With a shorter history, the page opens with the last 5 minutes. */
+/** With fewer samples than this, the page opens with the last 5 minutes. */
 const HOUR_SAMPLES_MIN = 30;
 
 const [pause, theme, node, period] = ["pause", "theme", "node", "period"].map((id) => document.getElementById(id));
@@ -19,7 +19,7 @@ const selection = () => `period=${period.value}${node.value && `&node=${node.val
 /** The overview on the screen, and its ETag. */
 let shown = null;
 let tag = "";
-/** What the charts show, and when they were last loaded completely. */
+/** The selected period and node of the charts, and when they were last loaded completely. */
 let loaded = { selection: null, at: 0 };
 
 async function refresh() {
@@ -102,7 +102,7 @@ async function poll() {
   }
 }
 
-/** Keeps a choice in the address of the page, so that it survives a reload and can be shared. */
+/** Stores a choice in the URL's fragment, so that it survives a reload and can be shared. */
 function remember(select) {
   const choices = () => new URLSearchParams(location.hash.slice(1));
   const saved = choices().get(select.id);

@@ -48,7 +48,7 @@ function update(old, wanted) {
 
 export const muted = (...children) => element("span", { class: "muted" }, children);
 
-/** A horizontal bar that repeats a number next to it. `share` is 0 to 1. */
+/** A decorative horizontal bar for a number that is also shown as text. `share` is 0 to 1. */
 export function bar(share, color = "") {
   const filled = element("rect", { width: `${Math.round((share || 0) * 100)}%`, height: "100%" });
   return element("svg", { class: `bar ${color}`, "aria-hidden": true }, filled);

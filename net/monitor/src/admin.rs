@@ -24,8 +24,8 @@ pub enum AdminRequest {
         /// Also promotes a replica whose full copy is incomplete.
         #[serde(default)]
         force: bool,
-        /// The new replication mode, spelled as on the command line. By default, that of the former
-        /// primary.
+        /// The new replication mode, spelled as on the command line. By default, the former
+        /// primary's mode.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mode: Option<String>,
     },
@@ -86,16 +86,16 @@ pub enum AdminRequest {
         /// Includes the hottest keys and slots.
         hot: bool,
     },
-    /// Returns what `ringctl top` shows.
+    /// Returns the overview that `ringctl top` shows.
     Overview {
-        /// Which charts it includes.
+        /// The charts to include.
         #[serde(default)]
         charts: ChartQuery,
     },
     /// Sends the keys of the node or its cluster as [`AdminReply::Keys`], and returns a
     /// [`ListingEnd`].
     Keys {
-        /// The start of the keys, [escaped](crate::key_text).
+        /// The prefix of the keys, [escaped](crate::key_text).
         #[serde(default)]
         prefix: String,
         /// Maximum number of keys.
@@ -125,7 +125,7 @@ pub enum AdminRequest {
         /// Address of the node. By default, the one that receives the request.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         node: Option<String>,
-        /// Keeps the node after all.
+        /// Cancels the drain, so that the node stays.
         #[serde(default)]
         cancel: bool,
         /// How the records move.

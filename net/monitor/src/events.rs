@@ -1,4 +1,4 @@
-//! What has happened to a cluster, in plain words.
+//! Turns the changes of a cluster's topology into sentences for operators.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::layout::{ClusterLayout, MemberLayout, ShownRole};
 use crate::units::slots;
 
-/// How much attention something needs.
+/// The urgency of an event or a problem.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// None.
+    /// No action is needed.
     #[default]
     Normal,
-    /// An operator should look.
+    /// An operator should investigate.
     Warning,
     /// Clients get errors, or records are lost.
     Critical,
@@ -33,10 +33,10 @@ impl Severity {
     }
 }
 
-/// Something that has happened.
+/// A notice with the time at which it occurred.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Event {
-    /// Unix time. No two events in a list of one node have the same.
+    /// Unix time in milliseconds, unique within each list of a node.
     pub millis: u64,
     pub notice: Notice,
 }

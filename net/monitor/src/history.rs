@@ -1,4 +1,4 @@
-//! The figures of a node during the last hour.
+//! The time series of a node's last hour, from which the charts are drawn.
 
 use std::collections::VecDeque;
 

@@ -48,8 +48,8 @@ impl LatencySums {
     }
 }
 
-/// The time that a `share` of the requests did not exceed, in microseconds. Interpolates within a
-/// bucket, as Prometheus does. `None` without requests.
+/// The quantile at `share` (0 to 1), in microseconds. Interpolates within a bucket, as Prometheus
+/// does. `None` without requests.
 pub(crate) fn quantile(buckets: &[f32; BUCKETS], share: f32) -> Option<f32> {
     let mut rank = buckets.iter().sum::<f32>() * share;
     if rank <= 0.0 {

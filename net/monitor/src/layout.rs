@@ -1,4 +1,4 @@
-//! The nodes, groups and slots of a cluster, as far as operators need to see them.
+//! The nodes, groups and slots of a cluster, reduced to what the page and `ringctl top` show.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterLayout {
     /// The cluster's ID, in hexadecimal digits.
     pub id: String,
-    /// Number of the topology.
+    /// The epoch of the topology.
     pub epoch: u64,
-    /// Whether the voters, or etcd, answer the node.
+    /// Whether this node can reach a majority of the voters, or etcd.
     pub has_majority: bool,
     /// Replicas that each group should have.
     pub replicas: u8,
@@ -35,7 +35,7 @@ pub struct MemberLayout {
     pub role: ShownRole,
     /// Its group, if it is a primary or a replica.
     pub group: Option<u8>,
-    /// Whether the voters hear it.
+    /// Whether the voters receive its heartbeats.
     pub is_up: bool,
     /// Whether it is a replica that may take over.
     pub is_in_sync: bool,
@@ -86,11 +86,11 @@ pub struct SlotMove {
     pub from: u8,
     /// The group that receives them.
     pub to: u8,
-    /// Only voters know it.
+    /// The progress of the copy. Only voters know it.
     pub progress: Option<MoveProgress>,
 }
 
-/// How far a move is.
+/// The progress of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MoveProgress {
     /// Bytes that have arrived.

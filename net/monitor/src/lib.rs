@@ -1,4 +1,4 @@
-//! What operators see of a cache: its metrics, and the content of the live page and of
+//! Monitoring for operators: a cache's metrics, and the content of the live page and of
 //! `ringctl top`. This crate has no socket, thread or clock.
 //!
 //! ```text
@@ -6,8 +6,8 @@
 //! key_text           any key as printable text
 //! metrics            the text of `/metrics`
 //! history layout     the last hour of a node; the nodes, groups and slots of a cluster
-//! events             what has happened, in plain words
-//! report             what a node records about itself, and tells others
+//! events             changes of a cluster, as sentences
+//! report             a node's own history and events, as sent to other nodes
 //! overview           the reports of all nodes, combined
 //! terminal           an overview as lines of text
 //! admin              the requests of `ringctl`, and their replies

@@ -38,7 +38,7 @@ impl MetricsFormat {
     }
 }
 
-/// Values by the names in the second column of the table.
+/// The values of metrics, by their source names in the second column of `metrics/table.txt`.
 #[derive(Debug, Default)]
 pub struct MetricSources<'s>(HashMap<&'s str, f64>);
 
@@ -153,7 +153,8 @@ impl MetricsText {
     }
 }
 
-/// The canonical form of OpenMetrics, for bounds from 1e-9 to below 1e6.
+/// Formats a bucket bound in the canonical form of OpenMetrics. Valid for bounds from 1e-9 to below
+/// 1e6.
 fn format_bound(bound: f64) -> String {
     format!("{bound:?}").replace("e-", "e-0")
 }
@@ -162,7 +163,7 @@ fn format_bound(bound: f64) -> String {
 pub struct HistogramSeries {
     /// `name="value"`, if the metric has several histograms.
     pub label: Option<String>,
-    /// The count of each bucket alone. The last bucket has no upper bound.
+    /// The count of each bucket, not cumulative. The last bucket has no upper bound.
     pub counts: Vec<u64>,
     /// The sum of all values.
     pub sum: f64,

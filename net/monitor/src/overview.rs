@@ -32,7 +32,7 @@ pub struct Overview {
     pub(crate) time: u32,
     pub(crate) this_node: String,
     pub(crate) cluster: Option<ClusterLayout>,
-    /// The worst first.
+    /// Sorted by severity, highest first.
     pub(crate) problems: Vec<Notice>,
     /// The last second of all nodes together.
     pub(crate) totals: BTreeMap<String, f64>,
@@ -53,7 +53,7 @@ pub(crate) struct NodeRow {
     pub group: Option<u8>,
     /// One or two words.
     pub state: Notice,
-    /// `None`, and no figures, if the node does not answer.
+    /// `None` if the node does not answer. `figures` is then empty.
     pub facts: Option<NodeSummary>,
     pub figures: BTreeMap<String, f64>,
 }

@@ -1,4 +1,5 @@
-//! What a node records about itself, and tells the nodes that show the cluster.
+//! Records a node's history and events, and builds the report from which any node of the cluster
+//! creates its overview.
 
 use std::collections::VecDeque;
 
@@ -35,7 +36,7 @@ pub struct NodeReading {
     pub facts: NodeSummary,
 }
 
-/// The state of a node of which no history is kept.
+/// The current state of a node, without history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSummary {
@@ -65,8 +66,8 @@ pub struct HotSpots {
     pub slots: Vec<(String, u64)>,
 }
 
-/// What one node knows. Missing and unknown fields are no errors, because the nodes of a cluster
-/// have different versions during an upgrade.
+/// One node's state, history and events. Missing and unknown fields are accepted, because the nodes
+/// of a cluster have different versions during an upgrade.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MonitorReport {
@@ -78,7 +79,7 @@ pub struct MonitorReport {
     pub(crate) own_events: VecDeque<Event>,
     /// Changes of the topology, which all nodes see.
     pub(crate) cluster_events: VecDeque<Event>,
-    /// What is wrong at the moment. The texts are like those of `own_events`.
+    /// Current problems. Their texts have the same form as those of `own_events`.
     pub(crate) problems: Vec<Notice>,
     /// The moves in the cluster, for nodes that do not know their progress.
     pub moves: Vec<SlotMove>,
@@ -98,7 +99,7 @@ impl MonitorReport {
     }
 }
 
-/// A counter that operators want to hear of when it starts to grow.
+/// A counter that causes an event when it starts to grow.
 struct Symptom {
     count: fn(&NodeReading) -> u64,
     severity: Severity,
@@ -144,9 +145,9 @@ const SYMPTOMS: [Symptom; 8] = [
 ];
 
 /// Turns the readings and topologies of a node into its history and its events. All times are Unix
-/// milliseconds of a clock that is never set.
+/// milliseconds of a clock that never jumps.
 pub struct NodeRecorder {
-    /// Everything so far. Its time is that of `last`.
+    /// The history and events so far. Its `millis` is the time of `last`.
     recorded: MonitorReport,
     last: NodeReading,
     layout: Option<ClusterLayout>,

@@ -33,7 +33,7 @@ const COLUMNS: [(&str, &str, Format); 7] = [
     ("LAG", "lag_us", micros),
 ];
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-/// Columns of a chart's line for its title, its present value and its maximum.
+/// Width of the text in a chart's line: title, current value and maximum.
 const CHART_TEXT_WIDTH: usize = 38;
 const PROGRESS_WIDTH: usize = 20;
 /// Longer keys are truncated.

@@ -1,4 +1,4 @@
-//! Numbers with units, for people.
+//! Formats numbers with their units for display.
 
 /// A count or a rate, such as `12.3 k`.
 pub fn count(value: f64) -> String {

@@ -66,7 +66,7 @@ impl Allowances {
         is_taken
     }
 
-    /// Time in which a bucket gains `bytes`, in microseconds.
+    /// Time to refill `bytes`, in microseconds.
     fn micros(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(MICROS).div_ceil(self.bytes_per_second)
     }

@@ -1,5 +1,5 @@
-//! The state of a node's backups: whether one is running, its result, and the position from which
-//! the next incremental one continues.
+//! The state of a node's backups: whether one is running, the last result, and the position from
+//! which the next incremental one continues.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::identity;
 
-/// The state of a node's backups.
+/// The backup state that the backup thread and the workers share.
 pub struct Backups {
     /// Identifies the history of this cache. Positions are only valid within one history.
     history: AtomicU64,

@@ -1,8 +1,8 @@
 //! The channels of [`std::sync::mpsc`], compiled once for all types of messages.
 //!
 //! The standard channels generate about 25 KB of machine code for each type. That was a fifth of
-//! this crate (docs/decisions/0035-first-build.md). These box their messages instead, so a send
-//! costs an allocation. Requests of clients do not use them.
+//! this crate (docs/decisions/0035-first-build.md). The channels here box their messages instead,
+//! so a send costs an allocation. Client requests do not use them.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -12,11 +12,11 @@ use std::time::Duration;
 
 type Boxed = Box<dyn Any + Send>;
 
-/// The sending end of a channel without a limit.
+/// The sending end of an unbounded channel.
 #[derive(Debug)]
 pub struct Sender<T>(mpsc::Sender<Boxed>, PhantomData<fn(T)>);
 
-/// The sending end of a channel with a limit.
+/// The sending end of a bounded channel.
 pub struct SyncSender<T>(mpsc::SyncSender<Boxed>, PhantomData<fn(T)>);
 
 /// The receiving end of a channel.
@@ -76,7 +76,7 @@ impl<T: 'static> Receiver<T> {
         self.0.try_recv().map(unbox)
     }
 
-    /// Waits for one message after the other, until all senders were dropped.
+    /// Returns a blocking iterator over the messages. It ends when all senders have been dropped.
     pub fn iter(&self) -> impl Iterator<Item = T> {
         self.0.iter().map(unbox)
     }

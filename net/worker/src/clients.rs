@@ -28,7 +28,7 @@ struct Connected {
     list: Mutex<Vec<Option<Arc<ClientInfo>>>>,
 }
 
-/// What other threads can see of a connection.
+/// The state of a connection that other threads can read.
 pub struct ClientInfo {
     socket: RawFd,
     worker: u16,
@@ -159,7 +159,7 @@ impl Clients {
     }
 
     /// Returns all connections and listeners. Cost: two system calls per line, during which the
-    /// worker concerned cannot open or close connections.
+    /// line's worker cannot open or close connections.
     pub fn lines(&self, now_seconds: u32) -> Vec<ClientLine> {
         let listeners = self.listeners.lock().expect("no thread panics while it holds the lock");
         let mut lines: Vec<ClientLine> =

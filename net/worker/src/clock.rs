@@ -47,7 +47,8 @@ pub struct Clock {
     steady_offset: AtomicI64,
     /// Wall clock minus monotonic clock, in milliseconds.
     wall_offset: AtomicI64,
-    /// A new wall clock offset on trial, and the time since when; 0: none.
+    /// The offset after a forward step that is not trusted yet, and the monotonic time at which it
+    /// was first seen. `trial_since` is 0 if there is no such step.
     trial_offset: AtomicI64,
     trial_since: AtomicU64,
     debug: Option<DebugClock>,
@@ -58,7 +59,7 @@ pub struct Clock {
 struct DebugClock {
     /// The monotonic time at which both clocks were stopped; 0 while they run.
     stopped_at: AtomicU64,
-    /// The distance that they were moved, in milliseconds.
+    /// How far both clocks were moved, in milliseconds.
     moved: AtomicI64,
     /// How far the system's Unix time seems to be ahead, in milliseconds.
     unix_ahead: AtomicI64,
@@ -112,8 +113,8 @@ impl Clock {
         Now::of_clocks(steady, monotonic.saturating_add_signed(wall_offset))
     }
 
-    /// Handles a step of the system's clock. Returns the wall clock's new offset. `monotonic` is
-    /// the time as `debugtime` shows it, so that tests can end a trial.
+    /// Handles a step of the system's clock. Returns the wall clock's new offset. `monotonic`
+    /// includes the changes of `debugtime`, so that tests can skip the trial period.
     #[cold]
     fn handle_step(&self, time: SystemTime, step: i64, monotonic: u64) -> i64 {
         let present = self.wall_offset.load(Ordering::Relaxed);
@@ -162,9 +163,9 @@ impl Clock {
         bytes
     }
 
-    /// Continues the clock that is saved at the start of `bytes`, and returns the rest of them.
-    /// Without a reboot since then, the elapsed time comes from the monotonic clock, otherwise from
-    /// the wall clock.
+    /// Resumes the clock that is saved at the start of `bytes`, and returns the remaining bytes
+    /// (all of them if there is no valid saved clock). Without a reboot since then, the elapsed
+    /// time comes from the monotonic clock, otherwise from the wall clock.
     pub fn resume<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
         let Some((saved, rest)) = bytes.split_at_checked(SAVED_BYTES) else { return bytes };
         let (fields, crc) = saved.split_at(SAVED_BYTES - 4);
@@ -205,14 +206,14 @@ impl Clock {
         }
     }
 
-    /// Sets the system's clock forward as this node sees it, or back.
+    /// Simulates setting the system's clock forward, or back if `seconds` is negative.
     pub fn set_system_forward(&self, seconds: i64) {
         if let Some(debug) = &self.debug {
             debug.unix_ahead.fetch_add(seconds.saturating_mul(1000), Ordering::Relaxed);
         }
     }
 
-    /// Moves both clocks.
+    /// Moves both clocks forward, or back if `seconds` is negative.
     pub fn move_by(&self, seconds: i64) {
         if let Some(debug) = &self.debug {
             debug.moved.fetch_add(seconds.saturating_mul(1000), Ordering::Relaxed);
@@ -220,7 +221,7 @@ impl Clock {
     }
 }
 
-/// Reads the system's clocks, as `debug` shows them.
+/// Reads the system's clocks, and applies the simulated offset of `debug`.
 #[inline]
 fn read(debug: Option<&DebugClock>) -> SystemTime {
     let time = SystemTime::read();

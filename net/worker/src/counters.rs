@@ -15,7 +15,7 @@ macro_rules! counters {
     ($($(#[$attribute:meta])* $name:ident,)*) => {
         /// Counters of one worker, named as memcached names them.
         #[derive(Debug, Default)]
-        #[expect(missing_docs, reason = "the names are memcached's stats names; docs/monitoring.md explains them")]
+        #[expect(missing_docs, reason = "docs/monitoring.md explains these `stats` names")]
         pub struct Counters {
             /// Counters of the worker's sessions.
             pub commands: CommandCounters,
@@ -83,9 +83,9 @@ counters! {
     /// Busy polls before sleep, and those that found work.
     looks,
     looks_paid,
-    /// Writes whose result is in doubt, because replicas did not confirm them in time.
+    /// Writes whose result is unknown, because replicas did not confirm them in time.
     writes_in_doubt,
-    /// Bytes of links that the kernel has sent without copying them.
+    /// Replication bytes that the kernel has sent without copying them.
     zero_copy_bytes,
     /// Writes sent to other workers, and their batches.
     mesh_writes,
@@ -132,7 +132,7 @@ impl Baseline {
         now
     }
 
-    /// The counts since `earlier`. Values that describe the present state are not changed.
+    /// The counts since `earlier`. Gauges keep their current values.
     pub fn since(&self, earlier: &Baseline) -> Baseline {
         let mut counters = self.counters.since(&earlier.counters);
         counters.curr_connections = self.counters.curr_connections;

@@ -2,8 +2,8 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-/// Returns a random number other than 0, which means none. It comes from the random hash keys of
-/// the standard library.
+/// Returns a random number, but never 0, which means "no identifier". It comes from the random hash
+/// keys of the standard library.
 pub fn random_word() -> u64 {
     RandomState::new().hash_one(0).max(1)
 }

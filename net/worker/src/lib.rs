@@ -10,7 +10,7 @@
 //! limits options identity            constants, options and random IDs
 //! channel mesh tasks                 queues between workers, and from other threads
 //! clock allowance backup_state       the time, limits of UDP replies, positions of backups
-//! counters clients traffic           what workers record for `stats` and for operators
+//! counters clients traffic           data for `stats` and for monitoring
 //! tls                                encryption of byte buffers
 //! routes routing forwarding          commands for other nodes of a cluster
 //! upstream                           reads from the server of `--warm-from`

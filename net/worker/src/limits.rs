@@ -15,7 +15,7 @@ pub const PROMPT_SEND_BYTES_MAX: usize = 16 * 1024;
 pub const UPLOAD_DIRECT_BYTES_MIN: usize = 16 * 1024;
 /// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
 pub const BUFFERS_SHARE: usize = 32;
-/// Memory that they may always use, however small `-m` is.
+/// Lower bound of that limit, however small `-m` is.
 pub const BUFFERS_BYTES_MIN: usize = 8 << 20;
 /// Pinned values that are being sent may use `-m` divided by this.
 pub const PINNED_SHARE: usize = 4;
@@ -29,41 +29,40 @@ pub const TURN_OUTPUT_BYTES_MAX: usize = 4 << 20;
 /// Executing commands costs more than sending their replies: one received byte counts as this many
 /// sent ones.
 pub const RECEIVED_BYTE_WORK: usize = 8;
-/// A client whose latest calls caused at most this much work never waits for others, in sent bytes.
+/// A client whose recent work is at most this many sent bytes is light: it never waits for others.
 pub const LIGHT_WORK_MAX: usize = 32 * 1024;
-/// Work that each resumed session counts as at least, in sent bytes: a short send costs as much.
+/// Minimum work charged for resuming a session, in sent bytes: a short send costs as much.
 pub const RESUME_WORK_MIN: usize = 8 * 1024;
-/// Work that a worker does in one turn for all other clients, in sent bytes: about a millisecond.
+/// Work that a worker does in one turn for all heavy clients, in sent bytes: about a millisecond.
 pub const TURN_WORK_MAX: usize = 512 * 1024;
 /// Connections that a worker accepts in one turn on each listener: about 0.2 ms.
 pub const ACCEPTS_PER_TURN: usize = 16;
 /// A client that transfers fewer bytes than this in `SILENT_SECONDS` counts as silent.
 pub const MOVED_BYTES_MIN: usize = 1024;
-/// How long a client may be silent while others need the memory that it uses, in quarters of a
-/// second.
+/// How long a client may be silent while others need the memory that it uses, in ticks of 256 ms.
 pub const SILENT_SECONDS: u32 = 4;
 /// Connections that are checked for silence in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;
 /// Longest pause between two such checks while memory is short.
 pub const HOLDERS_PAUSE: Duration = Duration::from_millis(10);
-/// Sessions without memory that try again in one turn.
+/// Sessions waiting for memory that are retried in one turn.
 pub const STARVING_PER_TURN: usize = 16;
-/// Longest pause before sessions without memory try again.
+/// Longest pause before these sessions are retried.
 pub const STARVING_PAUSE: Duration = Duration::from_millis(1);
 /// Empty output buffers that a worker keeps for its connections.
 pub const SPARE_OUTPUTS_MAX: usize = 64;
 /// A session that has stopped parsing buffers at most this many more bytes before receiving stops.
 pub const HELD_BYTES_MAX: usize = 64 * 1024;
-/// A client that has sent more than this in one turn sends fast: it receives less per turn from
-/// then on.
+/// A client that has sent more than this in one turn is a fast sender: its receives are then
+/// limited.
 pub const FAST_TURN_BYTES: usize = 32 * 1024;
-/// What a client that sends fast can send per turn: about 0.3 ms of small commands.
+/// Bytes received from a fast sender per turn: about 0.3 ms of small commands.
 pub const FAST_RECEIVE_BYTES: u32 = 16 * 1024;
-/// What any client can send per turn while memory for buffers is short.
+/// Bytes received from any client per turn while memory for buffers is short.
 pub const SCARCE_RECEIVE_BYTES: u32 = 4 * 1024;
 /// Connections whose receive requests are shortened in one turn when memory for buffers gets short.
 pub const SHORTENED_PER_TURN: usize = 256;
-/// After this many short receives in a row, a client no longer sends fast.
+/// After this many short receives in a row, a client no longer counts as a fast sender.
 pub const SHORT_RECEIVES_MAX: u8 = 4;
 /// Default of `--spin-us`.
 pub const SPIN_US_DEFAULT: u32 = 0;
@@ -72,7 +71,8 @@ pub const WATCH_PAUSE_MILLIS: u64 = 10;
 
 // The clock.
 
-/// Smallest step of the system's clock that the node follows: records expire by seconds.
+/// Smallest step of the system's clock that the node follows: expiry has a resolution of one
+/// second.
 pub const CLOCK_STEP_MILLIS_MIN: u64 = 500;
 /// How long the system's clock must stay set forward before absolute expiry times follow it.
 pub const CLOCK_TRIAL_MILLIS: u64 = 60_000;
@@ -130,18 +130,18 @@ pub const HANDSHAKE_BYTES_MAX: usize = 256 * 1024;
 
 /// Approximate bytes that a link sends or installs in one turn.
 pub const LINK_TURN_BYTES: usize = 256 * 1024;
-/// The same limit while clients send requests, which wait for it.
+/// Replaces [`LINK_TURN_BYTES`] while clients are active, because their requests wait for the link.
 pub const BUSY_LINK_TURN_BYTES: usize = 32 * 1024;
 /// A worker that yields during a copy expects its core back within this time.
 pub const LINK_YIELD_TIME_MAX: Duration = Duration::from_micros(1500);
 /// Otherwise it does not yield for this multiple of the time that it has lost.
 pub const LINK_YIELD_BACKOFF: u32 = 10;
-/// After this time without requests a worker expects none.
+/// After this time without requests, links may use [`LINK_TURN_BYTES`] again.
 pub const LINK_QUIET_TIME: Duration = Duration::from_millis(1);
 
 // Clusters.
 
-/// Commands of one worker's clients that other nodes may be executing.
+/// Forwarded commands that one worker may have in flight.
 pub const FORWARD_REQUESTS_MAX: usize = 16 * 1024;
 /// Total length of these commands, above which no further one is forwarded.
 pub const FORWARD_BYTES_MAX: usize = 16 << 20;
@@ -152,7 +152,7 @@ pub const FORWARD_RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Pause before a worker connects again to a node that it could not reach.
 pub const FORWARD_REDIAL_PAUSE: Duration = Duration::from_millis(50);
 /// How far in the future the version of a flush is, in milliseconds. If the clocks of all nodes
-/// agree that well, no node has newer records, and the flush succeeds at once.
+/// differ by less, no node has newer records, and the flush succeeds at once.
 pub const FLUSH_AHEAD_MILLIS: u64 = 100;
 /// Commands of another node's worker that this worker executes at the same time.
 pub const FORWARD_RELAYS_MAX: usize = 4096;
@@ -201,14 +201,14 @@ pub const HOT_WINDOW_SECONDS: usize = 5;
 
 const _: () = assert!(
     OUTPUT_BYTES_KEPT >= TLS_SEND_BYTES + TLS_RECORD_FRAME_BYTES,
-    "a sealed send fits a kept buffer"
+    "an encrypted send fits into a reused buffer"
 );
 const _: () = assert!(
     UDP_ANSWER_BYTES_MAX < UDP_UNSENT_BYTES_MAX && UDP_ANSWER_BYTES_MAX < UDP_BURST_BYTES as usize
 );
 const _: () = assert!(
     UDP_DATAGRAM_BYTES_MAX == ringcache_uring::limits::UDP_DATAGRAM_BYTES_MAX,
-    "a buffer for datagrams has their length"
+    "the ring's buffers have the size of the largest datagram"
 );
 const _: () = assert!(LINE_BYTES_MAX < RECEIVE_BUFFER_BYTES, "a whole line fits a receive buffer");
 const _: () = assert!(MESH_QUEUE_MESSAGES.is_power_of_two(), "queue positions are masked");

@@ -1,5 +1,5 @@
-//! The mesh: queues between workers for writes to other shards, their outcomes, and any other
-//! messages of the workers.
+//! The mesh: queues between workers for writes to other shards, their outcomes, and all other
+//! messages.
 //!
 //! Every ordered pair of workers has one bounded queue with a single producer and a single
 //! consumer. Writes travel in batches. The receiver returns the same batch with the outcomes filled

@@ -22,9 +22,9 @@ pub struct WorkerOptions {
 /// How workers accept connections and wait for their requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ClientOptions {
-    /// `-c`.
+    /// `-c`: the maximum number of client connections.
     pub connections_max: u32,
-    /// `-o maxconns_fast`, the default: refuse with an error instead of not accepting.
+    /// `-o maxconns_fast`, the default: clients over the limit get an error instead of waiting.
     pub maxconns_fast: bool,
     /// `-o idle_timeout`, in seconds; 0: off.
     pub idle_timeout_seconds: u32,

@@ -1,4 +1,4 @@
-//! Which node serves which slot, in a form that workers can read without a lock.
+//! The routing table of a cluster: an immutable snapshot that workers read without a lock.
 
 use ringcache_cluster::{Address, NodeId, Topology};
 use ringcache_engine::limits::SLOTS;
@@ -8,17 +8,17 @@ use ringcache_engine::{Slot, SlotSet};
 const HERE: u8 = u8::MAX;
 /// Marks a slot that no node serves at the moment.
 const UNKNOWN: u8 = u8::MAX - 1;
-/// Marks a slot whose node has failed, and that nobody can take over with its records.
+/// Marks a slot whose primary has failed and has no replica in sync.
 const LOST: u8 = u8::MAX - 2;
 
-/// Which node serves which slot.
+/// Maps each slot to the node that serves it.
 #[derive(PartialEq, Eq)]
 pub struct Routes {
     /// Epoch of the topology.
     pub epoch: u64,
     /// The slots that this node serves.
     pub served: SlotSet,
-    /// Whether these are all slots of its group: no hand-over has fenced any.
+    /// Whether this node serves all slots of its group, that is, no hand-over has fenced any.
     pub is_whole: bool,
     /// Other nodes that serve slots.
     pub owners: Vec<SlotOwner>,
@@ -35,7 +35,7 @@ pub struct Routes {
 /// Another node that serves slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotOwner {
-    /// The process.
+    /// The node's ID.
     pub node: NodeId,
     /// Its replication port.
     pub address: Address,
@@ -48,9 +48,9 @@ pub enum Destination<'r> {
     Here,
     /// On another node.
     Node(&'r SlotOwner),
-    /// Nowhere at the moment: a node is about to take over.
+    /// No node at the moment, but one is about to take over.
     Unknown,
-    /// Nowhere for some seconds: the node has failed and has no replica.
+    /// No node for several seconds: the primary has failed and has no replica in sync.
     Lost,
 }
 
@@ -72,8 +72,8 @@ impl Default for Routes {
 }
 
 impl Routes {
-    /// Computes the routes of the node `me`. `serves` tells whether it serves a slot that the
-    /// topology gives to it.
+    /// Computes the routes of the node `me`. `serves` returns whether the node currently serves a
+    /// slot that the topology assigns to it.
     pub fn of(topology: &Topology, me: NodeId, serves: impl Fn(u16) -> bool) -> Self {
         let mut routes = Self { epoch: topology.epoch, ..Self::default() };
         routes.live.extend(topology.nodes.iter().filter(|node| node.is_up).map(|node| node.id));
@@ -152,9 +152,8 @@ mod tests {
         assert_eq!((routes.served.len(), routes.is_whole), (8191, false));
         assert_eq!(routes.destination(Slot(0)), Destination::Here);
         assert_eq!(routes.destination(Slot(5)), Destination::Unknown, "it is fenced");
-        assert!(
-            matches!(routes.destination(Slot(16383)), Destination::Node(owner) if owner.node == other.primary)
-        );
+        let last = routes.destination(Slot(16383));
+        assert!(matches!(last, Destination::Node(owner) if owner.node == other.primary));
         let group_slots = routes.group_slots.clone();
         assert_eq!(group_slots.len(), 2);
         topology

@@ -37,8 +37,8 @@ impl Routing {
         (version != known).then(|| (version, Arc::clone(&self.lock_routes())))
     }
 
-    /// Waits until the version of the routes is not `known`, for `most` at most, and returns it.
-    /// Every new topology changes the version.
+    /// Waits until the version of the routes is not `known`, or until the timeout has passed.
+    /// Returns the version. Every new topology changes the version.
     pub fn await_change(&self, known: u64, most: Duration) -> u64 {
         let version = || self.version.load(Ordering::Acquire);
         drop(
@@ -82,8 +82,8 @@ impl Routing {
         assert!(self.dial.set(dial).is_ok(), "a node is started once");
     }
 
-    /// Starts to connect a worker to a node. The worker gets the connection, or learns that there
-    /// is none.
+    /// Starts to connect a worker to a node. The worker later receives the connection, or a message
+    /// that connecting has failed.
     pub fn dial(&self, worker: u16, owner: &SlotOwner) {
         if let Some(dial) = self.dial.get() {
             dial(worker, owner);

@@ -1,4 +1,4 @@
-//! The state that the workers of a node share.
+//! [`WorkerShared`]: everything of the node that a worker can access.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16};
@@ -31,7 +31,8 @@ pub struct WorkerShared {
     pub started: Seconds,
     /// The zero point of the times that replication uses.
     pub began: Instant,
-    /// Set by signals, which the `shutdown` command also sends; every worker then drains and stops.
+    /// Set by a signal, which the `shutdown` command also sends; every worker then drains and
+    /// stops.
     pub stopping: AtomicBool,
     /// Workers that have not sent their last reply. Decreases once the node stops.
     pub draining: AtomicU16,
@@ -49,7 +50,7 @@ pub struct WorkerShared {
     pub clock: Clock,
     /// Byte allowances of the sources of datagrams, against amplification.
     pub allowances: Allowances,
-    /// Running backups.
+    /// The state of backups.
     pub backups: Arc<Backups>,
     /// Replication state, if the node replicates.
     pub replication: Option<Arc<Replication>>,

@@ -1,12 +1,12 @@
 //! Tasks: short steps of work that other threads hand to a worker.
 //!
-//! Backup, restore, replication and the operator's commands run on their own threads, but only its
-//! worker may access a shard mutably. So each step is sent to the worker, runs during one of its
-//! turns, and its result is sent back:
+//! Backup, restore, replication and the operator's commands run on their own threads, but only the
+//! worker that owns a shard may change it. So each step is sent to the worker, runs during one of
+//! its turns, and its result is sent back:
 //!
 //! ```text
 //! thread     TaskSender::start -- channel --> WorkerQueue ... the worker's turn: step(context)
-//!            Pending::wait <--- Answer -------------------------------------'
+//!            Pending::wait <--- result -------------------------------------'
 //! ```
 //!
 //! Keep a step about as short as serving one receive buffer, such as a few hundred KiB of records:
@@ -25,7 +25,7 @@ use ringcache_uring::wakers::Wakers;
 
 use crate::channel;
 
-/// What a task can access while it runs on a worker.
+/// The state that a task can access while it runs on a worker.
 pub struct ShardContext<'a> {
     /// The worker's shard.
     pub shard: &'a mut Shard,
@@ -124,8 +124,8 @@ impl<T: Send + 'static> WorkerSender<T> {
     pub fn send(&self, worker: u16, value: T) -> Result<(), Stopped> {
         let queue = &self.queues[usize::from(worker)];
         queue.sender.send(value).map_err(|_| Stopped)?;
-        // After the value, so that a worker that sees the count finds it; before the signal, so
-        // that a worker that wakes up sees the count.
+        // The order matters: a worker that sees the count must find the value, and a worker that
+        // the signal wakes must see the count.
         queue.waiting.fetch_add(1, Ordering::Release);
         sys::signal_event(self.wakers.event(worker));
         Ok(())

@@ -6,10 +6,10 @@
 //! sent     <-- seal         <-- output                      <--
 //! ```
 //!
-//! Both ends of a connection use the same channel type ([`ends`]). Clients only connect to the
-//! accepting end; nodes use both. Records are decrypted in place, and only an incomplete one is
-//! buffered. rustls implements the protocol and makes two small allocations for each received and
-//! each sent record.
+//! Both ends of a connection use the same channel type ([`ends`]). Connections of clients use the
+//! server end; connections between nodes use both. Records are decrypted in place, and only an
+//! incomplete one is buffered. rustls implements the protocol and makes two small allocations for
+//! each received and each sent record.
 
 use std::mem;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Channel<UnbufferedServerConnection> {
 
 impl Channel<UnbufferedClientConnection> {
     /// Creates the client end of a connection to `name`, for which the server's certificate must be
-    /// valid. Its first message is unsent.
+    /// valid. [`Channel::take_unsent`] returns its first message.
     pub fn dial(
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
@@ -169,7 +169,7 @@ impl<E: TlsEnd> Channel<E> {
     }
 
     /// Appends the unsent bytes to `into`, then encrypts at most `most` bytes of `plain` and marks
-    /// them as sent there. Returns their number.
+    /// them as sent in `plain`. Returns the number of plaintext bytes consumed.
     pub fn seal(
         &mut self,
         plain: &mut Outgoing,
@@ -219,11 +219,14 @@ impl<E: TlsEnd> Channel<E> {
     }
 
     /// Calls `call` once rustls can encrypt; its own pending messages are sent first.
-    fn with_traffic(
+    fn with_traffic<F>(
         &mut self,
         into: &mut Vec<u8>,
-        mut call: impl FnMut(&mut WriteTraffic<'_, E::Data>, &mut Vec<u8>) -> Result<(), ChannelError>,
-    ) -> Result<(), ChannelError> {
+        mut call: F,
+    ) -> Result<(), ChannelError>
+    where
+        F: FnMut(&mut WriteTraffic<'_, E::Data>, &mut Vec<u8>) -> Result<(), ChannelError>,
+    {
         while !self.is_broken {
             // rustls remembers how much of the buffered bytes it has seen, and needs the same bytes
             // again.
@@ -326,8 +329,8 @@ pub fn explain(error: &rustls::Error) -> String {
     let text = error.to_string();
     // The reasons that webpki reports are not part of rustls' API.
     if text.contains("UnsupportedCertVersion") {
-        let advice = "sign it again with `openssl x509 -req -extfile FILE`, where FILE has the line \
-                      `basicConstraints=CA:FALSE`";
+        let advice = "sign it again with `openssl x509 -req -extfile FILE`, where FILE has the \
+                      line `basicConstraints=CA:FALSE`";
         return format!("the certificate has version 1, and version 3 is needed: {advice}");
     }
     text

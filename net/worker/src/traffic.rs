@@ -28,7 +28,7 @@ pub struct Traffic {
 /// The last [`HOT_WINDOW_SECONDS`] periods of a worker, the newest first.
 type Window = VecDeque<Arc<Period>>;
 
-/// About one second of a worker.
+/// A worker's samples of about one second.
 struct Period {
     samples: RequestSamples,
     duration: Duration,

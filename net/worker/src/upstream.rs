@@ -7,12 +7,12 @@
 //!    '------- FetchRequest -------'
 //! ```
 //!
-//! A session that misses sends a [`FetchRequest`] to the worker of the key's shard and keeps a
-//! place for its reply. That worker requests the key only once for all sessions, and returns the
+//! A session that misses sends a [`FetchRequest`] to the worker of the key's shard and reserves a
+//! position for its reply. That worker requests the key only once for all sessions, and returns the
 //! request when the read is complete or has timed out. Then the session reads the key again.
 //!
 //! No module here does a system call: `worker/upstream.rs` sends and receives, and
-//! `server/upstream.rs` connects.
+//! `net/node/src/server/upstream.rs` connects.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicBool;
@@ -74,7 +74,7 @@ pub struct UpstreamState {
 }
 
 impl UpstreamState {
-    /// Sets the receiver of lost connections.
+    /// Sets the channel on which lost connections are reported. Panics if it is already set.
     pub fn listen(&self, lost: channel::Sender<LostConnection>) {
         self.lost.set(lost).expect("a node is started once");
     }

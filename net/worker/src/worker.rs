@@ -1,7 +1,8 @@
 //! One worker thread: its shard, its io_uring ring, its connections, and the event loop.
 //!
 //! A turn takes all completions and messages, passes them to sessions, starts at most one send per
-//! connection and ends with one system call, which also sleeps if no work is left.
+//! connection and ends with one system call, which also sleeps if no work is left. `Worker::turn`
+//! lists the steps; each file in `worker/` implements some of them.
 
 mod accepting;
 mod connections;
@@ -61,11 +62,11 @@ use spin::Spin;
 use stopping::Shutdown;
 use upstream::WorkerUpstream;
 
-/// Maximum delay of the coarse clock, in milliseconds.
+/// How far the kernel's coarse clock may lag behind the exact time, in milliseconds.
 const CLOCK_STEP_MILLIS: u64 = 5;
-/// How many completions ahead the index bucket of a read is prefetched.
+/// The index bucket of a read is prefetched this many completions in advance.
 const BUCKET_PREFETCH_DISTANCE: usize = 8;
-/// How many completions ahead the record of a read is prefetched.
+/// The record of a read is prefetched this many completions in advance.
 const RECORD_PREFETCH_DISTANCE: usize = 4;
 
 /// The parts of a worker that the starting thread creates; the worker's own thread adds the ring.
@@ -116,15 +117,15 @@ pub struct Worker {
     spare: SpareOutputs,
     holdings: MemoryAccount,
     latency: LatencySampler,
-    /// With `-U`.
+    /// The UDP sockets, with `-U`.
     datagrams: Option<Box<DatagramServer>>,
 
     // Other servers.
     /// Replication links, if the node replicates.
     links: Option<Box<Links>>,
-    /// With `--warm-from`.
+    /// The connection to the upstream, with `--warm-from`.
     upstream: Option<Box<WorkerUpstream>>,
-    /// With `--cluster`.
+    /// The connections for forwarded commands, with `--cluster`.
     forwarding: Option<Box<Forwarding>>,
 
     /// Busy polling before sleep (`--spin-us`).
@@ -135,7 +136,9 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Creates what must be created on the worker's own thread, and fails if the kernel refuses it.
+    /// Starts receiving on the UDP sockets, if there are any. Call it on the worker's own thread.
+    ///
+    /// Errors: the kernel does not support receiving datagrams through the ring.
     pub fn prepare(
         mut driver: Driver,
         datagram_sockets: Vec<OwnedFd>,
@@ -185,7 +188,7 @@ impl Worker {
     }
 
     /// Serves until the node has stopped, then returns the shard, which nothing accesses any more.
-    /// Sleeps inside the system call of its own ring, where a wake-up is cheapest.
+    /// An idle worker sleeps in the system call of its ring, where a wake-up is cheapest.
     pub fn run(mut self) -> Shard {
         while !self.has_stopped() {
             self.turn();
@@ -290,7 +293,8 @@ impl Worker {
         }
     }
 
-    /// The first key that the completion at `place` requests, if it is easy to find.
+    /// The first key that the completion at `place` requests, if it can be found without parsing
+    /// the command.
     #[inline]
     fn first_key(&self, place: usize) -> Option<KeyHash> {
         match self.completions.get(place)? {

@@ -45,24 +45,24 @@ pub struct ListingEnd {
 pub struct MissExplanation {
     /// The key, as [`escape`] returns it.
     pub key: String,
-    /// What is known about it.
+    /// Whether the key is present, or why it is missing.
     #[serde(flatten)]
     pub state: KeyState,
     /// The key's slot, in a cluster.
     pub slot: Option<u16>,
     /// The node that has answered, if it is not the one that was asked.
     pub node: Option<String>,
-    /// Time since the answering node started. It knows nothing that happened earlier.
+    /// Time since the answering node started. It has no record of earlier removals.
     pub uptime_seconds: u32,
 }
 
 impl MissExplanation {
-    /// Converts it to the result of a reply.
+    /// Encodes this value for the `result` field of a reply.
     pub fn to_json(&self) -> Value {
         json!(self)
     }
 
-    /// Reads the result of a reply.
+    /// Decodes the `result` field of a reply.
     pub fn from_json(result: Value) -> serde_json::Result<Self> {
         serde_json::from_value(result)
     }
@@ -113,19 +113,19 @@ pub struct HotReport {
     pub bytes_per_second: f64,
     /// Single keys.
     pub keys: HotRanking,
-    /// Keys by their start, up to and including the first delimiter (`-D`).
+    /// Keys by their prefix, up to and including the first delimiter (`-D`).
     pub prefixes: HotRanking,
     /// Keys by their slot.
     pub slots: HotRanking,
 }
 
 impl HotReport {
-    /// Converts it to the result of a reply.
+    /// Encodes this value for the `result` field of a reply.
     pub fn to_json(&self) -> Value {
         json!(self)
     }
 
-    /// Reads the result of a reply.
+    /// Decodes the `result` field of a reply.
     pub fn from_json(result: Value) -> serde_json::Result<Self> {
         serde_json::from_value(result)
     }

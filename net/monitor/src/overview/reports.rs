@@ -10,11 +10,11 @@ use crate::report::{MonitorReport, add_event, second};
 const NODES_MAX: usize = 128;
 /// A smaller difference between two clocks may be the delay of a report, and is not corrected.
 const CLOCK_TOLERANCE_MILLIS: u64 = 2500;
-/// Each report repeats this much of the last one, so that delays cause no gaps.
+/// Each report overlaps the previous one by this time, so that delays cause no gaps.
 const OVERLAP_SECONDS: u32 = 4;
 
-/// The reports of all nodes by address, including this one. The history of a node survives its
-/// failure here. All times are Unix milliseconds of this node's clock.
+/// The reports of all nodes by address, including this one. The history of a failed node is kept
+/// for an hour. All times are Unix milliseconds of this node's clock.
 #[derive(Default)]
 pub struct CollectedReports(pub(super) BTreeMap<String, Collected>);
 

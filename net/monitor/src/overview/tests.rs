@@ -1,4 +1,4 @@
-//! Tests from the readings of nodes to what operators see.
+//! Tests of the whole path from the readings of nodes to the overview.
 
 use super::*;
 use crate::events::changes;

@@ -1,13 +1,13 @@
-//! The bytes of forwarded commands and their replies.
+//! The wire format of forwarded commands and their replies.
 //!
 //! ```text
 //! [payload bytes, 4][number, 8][epoch, 8][slot, 2][kind, 2][checksum, 4][payload]
 //! ```
 //!
 //! Numbers are little-endian. The checksum (CRC-32C) protects the header, so that no client gets
-//! the reply of another one. The payload is a client's command or the reply to it, which
-//! memcached's protocol does not protect either. A command to all nodes begins with the version
-//! that they agree on.
+//! another client's reply. The payload is a client's command or the reply to it, which memcached's
+//! protocol does not protect either. The payload of a flush starts with the version up to which all
+//! nodes delete their records.
 
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SLOTS};
 use ringcache_engine::{Slot, Version};
@@ -17,7 +17,7 @@ pub const HEADER_BYTES: usize = 28;
 /// Largest payload: a value, and the line before it.
 const PAYLOAD_BYTES_MAX: u32 = ITEM_BYTES_MAX + 64 * 1024;
 
-/// What a frame contains.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardKind {
     /// A command for a key in this slot.
@@ -41,9 +41,9 @@ pub fn parse_flush(payload: &[u8]) -> Result<(Version, &[u8]), InvalidFrame> {
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardHeader {
-    /// What the payload is.
+    /// The type of the payload.
     pub kind: ForwardKind,
-    /// Number of the command; a reply has the same.
+    /// Identifies the command. Its reply has the same number.
     pub number: u64,
     /// Epoch of the topology that the sender has applied.
     pub epoch: u64,
@@ -51,7 +51,7 @@ pub struct ForwardHeader {
     pub payload_bytes: u32,
 }
 
-/// The bytes are no frame, so the connection must be closed.
+/// The bytes are not a valid frame, so the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid frame of a forwarded command")]
 pub struct InvalidFrame;
@@ -104,7 +104,7 @@ impl ForwardHeader {
 #[derive(Default)]
 pub struct ForwardReader {
     buffer: Vec<u8>,
-    /// Bytes at the front of `buffer` that were returned.
+    /// Bytes at the front of `buffer` that have been consumed.
     taken: usize,
 }
 
@@ -120,7 +120,7 @@ impl ForwardReader {
 
     /// Returns the next complete frame.
     ///
-    /// Errors: the bytes are no frame.
+    /// Errors: the bytes are not a valid frame.
     pub fn next_frame(&mut self) -> Result<Option<(ForwardHeader, &[u8])>, InvalidFrame> {
         let Some((header, rest)) = self.buffer[self.taken..].split_first_chunk() else {
             return Ok(None);
@@ -142,7 +142,7 @@ impl ForwardReader {
         })
     }
 
-    /// Number of bytes that were not returned yet.
+    /// Number of buffered bytes that have not been consumed yet.
     pub fn waiting_bytes(&self) -> usize {
         self.buffer.len() - self.taken
     }

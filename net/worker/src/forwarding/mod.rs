@@ -1,4 +1,4 @@
-//! Commands on their way between the nodes of a cluster, without sockets.
+//! Forwards commands to the cluster node that serves their key. This module does no I/O.
 //!
 //! ```text
 //! session --> Proxy --> connection to the key's node --> RelayedCommand
@@ -6,7 +6,7 @@
 //!    +----- Proxy <-- NotServed: try again, or the reply <----+
 //! ```
 //!
-//! - `frame`: the bytes of commands and replies.
+//! - `frame`: the wire format of commands and replies.
 //! - `proxy`: commands that this node has forwarded, until their replies arrive.
 //!
 //! `worker/forwarding.rs` sends and receives, and executes the commands of other nodes.

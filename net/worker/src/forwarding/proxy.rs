@@ -1,7 +1,8 @@
-//! Commands that the sessions of one worker have forwarded, until their replies arrive.
+//! Tracks the commands that a worker's sessions have forwarded, until their replies arrive.
 //!
-//! A command that was not executed is sent again, also to another node after a failover. A command
-//! whose connection was lost may have been executed: a read is repeated once, a write is in doubt.
+//! A command that was not executed is sent again, possibly to another node after a failover. A
+//! command whose connection was lost may have been executed: a read is retried once, and a write
+//! fails as in doubt.
 
 mod broadcast;
 
@@ -20,7 +21,7 @@ use crate::limits::{
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 
-/// Memory that the place of a finished command keeps for the next one.
+/// Buffer capacity that the entry of a finished command keeps for the next one.
 const KEPT_COMMAND_BYTES: usize = 4096;
 
 /// The forwarded commands of a worker.
@@ -33,7 +34,7 @@ pub struct Proxy {
     free: Vec<u32>,
     /// Requests that must be sent, some of them again.
     unsent: VecDeque<u64>,
-    /// All requests in the order of their deadlines, and some that are complete.
+    /// All requests in the order of their deadlines. Completed ones are removed lazily.
     deadlines: VecDeque<(Duration, u64)>,
     /// Commands to all nodes.
     broadcasts: Vec<Broadcast>,
@@ -45,7 +46,7 @@ pub struct Proxy {
 }
 
 struct Request {
-    /// Distinguishes the command from earlier ones at the same place.
+    /// Distinguishes the command from earlier ones at the same index.
     generation: u32,
     state: RequestState,
     session_id: SessionId,
@@ -67,11 +68,11 @@ enum RequestState {
 
 /// A command that can be sent now.
 pub struct SendableCommand<'c> {
-    /// Its number, which the reply has too.
+    /// Identifies the command and its reply.
     pub number: u64,
     /// The slot of its key.
     pub slot: Slot,
-    /// If it is a flush: all nodes delete their records up to this version.
+    /// For a flush, the version up to which all nodes delete their records.
     pub flush: Option<Version>,
     /// The command of the client.
     pub command: &'c [u8],
@@ -84,11 +85,11 @@ pub struct CompleteCommand {
     pub session_id: SessionId,
     /// Number of the command within the session.
     pub number: u32,
-    /// The reply, if it is not the one that has just arrived.
+    /// The combined reply of a command to all nodes. `None`: use the reply that has just arrived.
     pub reply: Option<Result<Vec<u8>, ForwardError>>,
 }
 
-/// A command without a reply.
+/// A command that has failed, and whose session has not been notified yet.
 struct FailedCommand {
     number: u64,
     error: ForwardError,
@@ -160,9 +161,10 @@ impl Proxy {
     }
 
     /// Passes each command that may be sent now to `send`, which returns false if there is no
-    /// connection to that node, or if too much waits for it; the command is tried again later.
-    /// `serves`: this node may execute commands for its own slots. `newest`: flushes delete records
-    /// up to this version at least.
+    /// connection to that node, or if its output is full; the command is then retried later.
+    ///
+    /// `serves` is true if this node may execute commands for its own slots. A new flush deletes
+    /// the records up to the version `newest`.
     pub fn dispatch(
         &mut self,
         serves: bool,
@@ -200,8 +202,8 @@ impl Proxy {
         }
     }
 
-    /// Ends a command with its reply. Returns `None` if the command has expired, or if it went to
-    /// several nodes and others have not replied yet.
+    /// Completes a command with its reply. Returns `None` if the command has expired, or if it went
+    /// to several nodes and others have not replied yet.
     pub fn complete(
         &mut self,
         number: u64,
@@ -216,7 +218,7 @@ impl Proxy {
         Some(CompleteCommand { session_id: id.0, number: id.1, reply: None })
     }
 
-    /// Frees the place of a command.
+    /// Frees the entry of a command.
     fn release(&mut self, place: u32) {
         let request = &mut self.requests[place as usize];
         request.state = RequestState::Free;
@@ -226,8 +228,8 @@ impl Proxy {
         self.free.push(place);
     }
 
-    /// The node has not executed the command, because it does not serve the slot. If the command is
-    /// a flush, the node may have records up to the version `latest`.
+    /// Schedules a retry of a command that a node has refused because it does not serve the slot.
+    /// For a refused flush, `latest` is the version of that node's newest record, or zero.
     pub fn retry(&mut self, number: u64, latest: Version) {
         let not_before = self.at + FORWARD_RETRY_PAUSE;
         let request = find(&mut self.requests, number);
@@ -245,7 +247,8 @@ impl Proxy {
         self.requests.iter().any(|request| request.is_sent_to(node))
     }
 
-    /// The connection to a node was lost.
+    /// Handles the loss of the connection to `node`: retries its reads once, and fails all other
+    /// commands in flight.
     pub fn handle_lost(&mut self, node: NodeId) {
         for (place, request) in (0..).zip(&mut self.requests) {
             if !request.is_sent_to(node) {
@@ -266,8 +269,8 @@ impl Proxy {
         self.at = at;
     }
 
-    /// Lets commands fail that have waited for too long. `unanswered` is called with the node of
-    /// each command that was sent, and the time of sending.
+    /// Fails the commands whose deadline has passed. `unanswered` is called with the node of each
+    /// command that was sent, and the time of sending.
     pub fn expire(&mut self, mut unanswered: impl FnMut(NodeId, Duration)) {
         while let Some((deadline, number)) = self.deadlines.front().copied() {
             let Some(request) = find(&mut self.requests, number) else {
@@ -289,8 +292,8 @@ impl Proxy {
         }
     }
 
-    /// Ends one command that has failed. Returns the error, and its session if that waits for
-    /// nothing else.
+    /// Removes one failed command. Returns its error, and the client's command unless other parts
+    /// of it are still pending.
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
         let FailedCommand { number, error } = self.failed.pop()?;
         Some((error, self.complete(number, Err(error))))
@@ -320,7 +323,7 @@ impl Request {
         }
     }
 
-    /// The command of the client that this is, or that it is a part of.
+    /// Identifies the client's command. All parts of a flush have the same ID.
     fn id(&self) -> (SessionId, u32) {
         (self.session_id, self.session_number)
     }

@@ -51,8 +51,8 @@ impl TlsEnd for UnbufferedServerConnection {
     }
 }
 
-/// An established channel of either side, for replication links, where it no longer matters which
-/// node connected.
+/// An established channel of either side, for connections between nodes, where it no longer matters
+/// which node connected.
 pub trait EitherChannel: Send {
     /// See [`Channel::handle_bytes`].
     fn open(

@@ -1,4 +1,4 @@
-//! The TLS handshake of either side.
+//! The TLS handshake of a client or a server, on byte buffers. The caller does the I/O.
 
 use std::mem;
 use std::sync::Arc;

@@ -20,7 +20,7 @@ struct Rates {
     requests: f64,
     writes: f64,
     bytes: f64,
-    /// Of `requests`.
+    /// The variance of `requests`.
     variance: f64,
 }
 

@@ -100,7 +100,8 @@ impl UpstreamClient {
         }
     }
 
-    /// Whether it makes sense to send a request to this client.
+    /// Whether a new request would be fetched: the upstream is connected and not overdue, the shard
+    /// accepts writes, and fetching has not ended.
     pub fn is_open(&self, context: &ClientContext<'_>) -> bool {
         let is_silent = self.fetches.silent_for(context.at).is_some();
         self.reader.is_some() && !is_silent && context.gate.is_none() && !context.written.is_all()
@@ -154,7 +155,7 @@ impl UpstreamClient {
             self.is_full = !is_stored || context.shard.turn_budget() < TURN_BUDGET_LOW;
         }
         if self.is_full {
-            // This node does not receive, so the upstream is not silent.
+            // This node has paused receiving, so the silence is not the upstream's fault.
             self.received_at = context.at;
         }
         while let Some(late) = self.fetches.release_late(context.at, self.timeout) {

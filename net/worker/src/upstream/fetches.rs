@@ -36,8 +36,8 @@ pub enum Taken {
 #[derive(Default)]
 pub struct Fetches {
     queue: VecDeque<Fetch>,
-    /// Number of fetches that were finished. It maps the permanent number of a fetch to its place
-    /// in the queue.
+    /// Number of fetches that were finished. A fetch's sequence number minus this is its index in
+    /// `queue`.
     before: u64,
     numbers: HashMap<KeyHash, u64>,
     /// Number of overdue fetches, all at the front of the queue.
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!((&*first.key, numbers(&first.waiting)), (&b"a"[..], vec![1, 3]));
         assert!(
             matches!(fetches.take(request("b", 4), millis(3)), Taken::Joined),
-            "its place has moved"
+            "its index has changed"
         );
         assert!(
             matches!(fetches.take(request("a", 5), millis(3)), Taken::Begun),
@@ -188,7 +188,7 @@ mod tests {
             "it is already late"
         );
         assert_eq!(fetches.silent_for(millis(120)), Some(millis(120)));
-        assert!(fetches.finish().expect("its answer came after all").waiting.is_empty());
+        assert!(fetches.finish().expect("its reply came after all").waiting.is_empty());
         assert_eq!(fetches.silent_for(millis(120)), None);
         assert_eq!(numbers(&fetches.release_late(millis(150), TIMEOUT).expect("the other")), [2]);
     }

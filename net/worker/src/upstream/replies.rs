@@ -89,7 +89,7 @@ pub struct ReplyReader {
     kept: Vec<u8>,
     /// Bytes at the start of `kept` that have been processed.
     done: usize,
-    /// The same before the last value.
+    /// The value of `done` before the last value was returned.
     done_before: usize,
     /// Remaining bytes of a value that is being skipped.
     skip: usize,
@@ -299,10 +299,12 @@ mod tests {
 
     #[test]
     fn replies_are_parsed_in_order_in_both_dialects() {
-        let meta = b"VA 3 f7 t60 ka\r\nx\r\n\r\nEN\r\nVA 0 kc t-1 f0\r\n\r\nVA 12 f0 t5 kd\r\n0123456789ab\r\nEN ke\r\n";
+        let meta = b"VA 3 f7 t60 ka\r\nx\r\n\r\nEN\r\nVA 0 kc t-1 f0\r\n\r\n\
+                     VA 12 f0 t5 kd\r\n0123456789ab\r\nEN ke\r\n";
         let expected = ["x\r\n 7 Seconds(60)", "Miss", " 0 Endless", "TooLarge", "Miss"];
         assert_eq!(read(Dialect::Meta, meta, &["a", "b", "c", "d", "e"]).unwrap(), expected);
-        let classic = b"VALUE a 7 3\r\nEND\r\nEND\r\nEND\r\nVALUE c 0 11\r\n0123456789a\r\nEND\r\nVALUE d 1 0 9\r\n\r\nEND\r\n";
+        let classic = b"VALUE a 7 3\r\nEND\r\nEND\r\nEND\r\n\
+                        VALUE c 0 11\r\n0123456789a\r\nEND\r\nVALUE d 1 0 9\r\n\r\nEND\r\n";
         let expected = ["END 7 Unknown", "Miss", "TooLarge", " 1 Unknown"];
         assert_eq!(read(Dialect::Classic, classic, &["a", "b", "c", "d"]).unwrap(), expected);
     }

@@ -96,7 +96,7 @@ mod tests {
         let mistaken = others.clone().filter(|key| written.may_hold(hash(*key))).count();
         assert!(
             mistaken * 100 < others.count(),
-            "{mistaken}: 26 bits for each key are one mistake in 180"
+            "{mistaken}: 26 bits per key give one false positive in 180"
         );
     }
 

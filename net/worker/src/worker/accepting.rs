@@ -35,11 +35,11 @@ pub struct Listener {
 pub struct Acceptor {
     listeners: Vec<Armed>,
     options: ClientOptions,
-    /// With `-Z`.
+    /// The queue to the handshake thread, with `-Z`.
     handshake_queue: Option<HandshakeQueue>,
     /// Without `maxconns_fast`: connections accepted over the limit, which wait until others close.
     held: VecDeque<(OwnedFd, Terms)>,
-    /// Since when connections have been waiting in `held`.
+    /// When `held` became non-empty.
     holds_since: Option<Instant>,
     paused_until: Option<Instant>,
 }
@@ -48,7 +48,7 @@ struct Armed {
     listener: Listener,
     /// Number of active accept requests.
     active: usize,
-    /// Number that should be active: it doubles while all of them complete in one turn.
+    /// Target for `active`. It doubles after each turn in which all requests have completed.
     wanted: usize,
 }
 
@@ -145,8 +145,9 @@ impl Acceptor {
         }
     }
 
-    /// Continues to accept connections. Call once per turn. Each turn accepts only a few, because
-    /// other clients wait meanwhile. Returns waiting connections that are now within the limit.
+    /// Continues to accept connections. Call once per turn. Each turn accepts at most
+    /// `ACCEPTS_PER_TURN` per listener, because other clients wait meanwhile. Returns waiting
+    /// connections that are now within the limit.
     pub fn poll(
         &mut self,
         driver: &mut Driver,
@@ -186,8 +187,8 @@ impl Acceptor {
         admitted
     }
 
-    /// Whether it is paused or has waiting connections, and so must be polled even without an
-    /// event.
+    /// Whether accepting is paused or connections are waiting. The acceptor must then be polled
+    /// even without an event.
     pub fn is_pausing(&self) -> bool {
         self.paused_until.is_some() || !self.held.is_empty()
     }

@@ -1,4 +1,5 @@
-//! The table of a worker's client connections.
+//! The state of a client connection, and the table of a worker's connections. Nothing here does
+//! I/O; `serving.rs` and `sending.rs` do.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -25,47 +26,48 @@ pub struct Connection {
     pub socket: OwnedFd,
     /// The protocol state.
     pub session: Session,
-    /// Replies that are not being sent yet.
+    /// Replies that have not been passed to the kernel yet.
     pub output: Option<Box<Outgoing>>,
     /// The TLS state of an encrypted connection.
     pub sealed: Option<Box<Sealed>>,
     /// The ID of the send in flight.
     pub flight: Option<u32>,
-    /// The state of its receive request.
+    /// The state of the receive request.
     pub receiving: Receiving,
     /// How far the connection has progressed towards being closed.
     pub phase: Phase,
     /// The session currently accepts no input.
     pub holds: bool,
-    /// It waits for memory, for a large value or for a long request.
+    /// Receiving is paused until there is memory for a large value or a long request.
     pub waits_for_memory: bool,
-    /// It is in the worker's list of sessions that wait for memory for a large value.
+    /// Whether the connection is in `MemoryAccount::starving`.
     pub listed_starving: bool,
-    /// Its memory accounting.
+    /// The memory that the connection holds.
     pub hold: ConnectionMemory,
-    /// Its last command had a large value, so the next one probably has one too.
+    /// The last command had a large value, so the next one probably has one too.
     pub uploads: bool,
-    /// It has sent more than [`FAST_TURN_BYTES`](crate::limits::FAST_TURN_BYTES) in one turn, and
-    /// more is waiting. It then receives a little per turn, so that others do not wait for it.
+    /// The client has sent more than [`FAST_TURN_BYTES`](crate::limits::FAST_TURN_BYTES) in one
+    /// turn, and more is waiting. Each receive is then limited to `FAST_RECEIVE_BYTES`, so that
+    /// other clients are not delayed.
     pub sends_fast: bool,
-    /// The active request receives once, and at most this number of bytes. `None`: it receives
-    /// until it is stopped.
+    /// The byte limit of the active receive request, if it is single-shot. `None`: the request is
+    /// multishot and runs until it is canceled.
     pub receives_at_most: Option<u32>,
-    /// Receives in a row that were short, while it sends fast.
+    /// While `sends_fast`: consecutive receives that returned less than half of their limit.
     pub short_receives: u8,
     /// The turn of the last receive, and the bytes received in it.
     pub received_in: (u32, usize),
-    /// How much work its requests cause.
+    /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
-    /// The measurement of its latency, if one is running.
+    /// The latency measurement in progress, if any.
     pub timing: Option<Timing>,
     /// Bytes passed to the session since it stopped accepting input.
     pub held_bytes: usize,
     /// The last send did not fit into the socket buffer.
     pub reads_slowly: bool,
-    /// It is in the worker's list of connections with data to send.
+    /// Whether the connection is in `Schedule::unsent`.
     pub listed_unsent: bool,
-    /// It is in the worker's list of sessions to resume.
+    /// Whether the connection is in `Schedule::resume` or `Schedule::watching`.
     pub listed_resume: bool,
     /// The information that `stats conns` shows.
     pub client: Arc<ClientInfo>,
@@ -78,7 +80,8 @@ pub enum Receiving {
     Off,
     /// A request is active.
     On,
-    /// As `On`, but into the record of a large value. Holds the number that cancels the request.
+    /// A request is receiving a large value directly into its record. The number identifies the
+    /// request for cancellation.
     Value(u32),
     /// The request was canceled, and its last completion has not arrived.
     Stopping,
@@ -99,15 +102,15 @@ pub enum Phase {
 }
 
 impl Connection {
-    /// Whether the active request receives more than the client may send per turn, because the
-    /// client sends fast or because memory for buffers is short.
+    /// Whether the multishot receive must be replaced by one with a byte limit, because the client
+    /// sends fast or because memory for buffers is short.
     #[inline]
     pub fn wants_less(&self, lacks_buffers: bool) -> bool {
         (self.sends_fast || lacks_buffers) && self.receives_at_most.is_none()
     }
 
-    /// Counts received bytes, and notes whether the client sends fast. It no longer does after a
-    /// few short receives in a row; a single one can be the end of a buffer.
+    /// Counts received bytes, and updates `sends_fast`. Clearing it takes `SHORT_RECEIVES_MAX`
+    /// consecutive short receives, because a single one may only have reached the end of a buffer.
     #[inline]
     pub fn note_received(&mut self, turn: u32, bytes: usize) {
         if let Some(most) = self.receives_at_most {
@@ -180,7 +183,7 @@ impl Connection {
         self.sealed.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
     }
 
-    /// Whether no kernel request is active for it.
+    /// Whether no send or receive is in flight.
     pub fn is_quiet(&self) -> bool {
         self.flight.is_none() && self.receiving == Receiving::Off
     }
@@ -243,13 +246,13 @@ impl Connections {
 pub struct SpareOutputs(Vec<Box<Outgoing>>);
 
 impl SpareOutputs {
-    /// Returns an empty buffer.
+    /// Takes an empty buffer from the pool, or allocates one.
     #[inline]
     pub fn take(&mut self) -> Box<Outgoing> {
         self.0.pop().unwrap_or_default()
     }
 
-    /// Returns a buffer for reuse.
+    /// Keeps a buffer for reuse, unless the pool is full.
     #[inline]
     pub fn put(&mut self, mut outgoing: Box<Outgoing>) {
         if self.0.len() < SPARE_OUTPUTS_MAX {

@@ -52,7 +52,7 @@ struct Origin {
     socket: u32,
     source: SocketAddr,
     request: u16,
-    /// Bytes that may still be sent without using the allowance of the source address.
+    /// Reply bytes that may still be sent without charging the allowance of the source address.
     free_bytes: usize,
 }
 
@@ -77,7 +77,7 @@ impl DatagramServer {
         Self { sockets, requests: Table::default(), replies: SendQueue::default() }
     }
 
-    /// Restarts receiving where it has stopped.
+    /// Starts a receive request on each socket that has none.
     ///
     /// Errors: as [`Driver::receive_datagrams`], on the first call only.
     pub fn poll(&mut self, driver: &mut Driver) -> Result<(), UnsupportedMachine> {
@@ -174,7 +174,7 @@ impl SendQueue {
     }
 }
 
-/// What is needed to check a reply against the limits.
+/// The state for checking a reply against the rate limit, and for counting dropped replies.
 #[derive(Clone, Copy)]
 struct Bounds<'r> {
     allowances: &'r Allowances,

@@ -1,8 +1,10 @@
-//! Executes short requests before those of clients that cause much work.
+//! Fair scheduling: executes the requests of light clients before those of heavy ones.
 //!
-//! A client that sends or requests a lot can occupy a worker for milliseconds, and many of them for
-//! seconds. So a worker limits the work that it does for such clients in one turn. Beyond the
-//! limit, their sessions wait in `Schedule::resume`, in the order of their requests.
+//! Work is measured in sent bytes; a received byte counts as `RECEIVED_BYTE_WORK` of them. A client
+//! is *heavy* if its recent work exceeds `LIGHT_WORK_MAX`. One heavy client can occupy a worker for
+//! milliseconds, and many can occupy it for seconds. So a worker limits the work that it does for
+//! heavy clients in one turn. Beyond the limit, their sessions wait in `Schedule::resume`, in the
+//! order of their requests.
 
 use ringcache_protocol::session::Session;
 use ringcache_uring::connection::ConnectionId;
@@ -21,7 +23,7 @@ pub(super) struct Schedule {
     pub resume: Vec<ConnectionId>,
     /// Connections that stream events.
     pub watching: Vec<ConnectionId>,
-    /// Work done in this turn for clients with much of it, in sent bytes.
+    /// Work done in this turn for heavy clients, in sent bytes.
     pub turn_work: usize,
 }
 
@@ -32,14 +34,14 @@ impl Schedule {
     }
 }
 
-/// The unfinished work of a session, to compute how much of it a call has done.
+/// A session's unread input and unsent output before a call, for measuring the call's work.
 pub struct Backlog {
     unread_bytes: usize,
     unsent_bytes: usize,
 }
 
 impl Backlog {
-    /// The work before a call that passes `received_bytes` to the session.
+    /// Takes the snapshot before a call that passes `received_bytes` to the session.
     #[inline]
     pub fn new(session: &Session, outgoing: &Outgoing, received_bytes: usize) -> Self {
         let unread_bytes = session.unread_bytes() + received_bytes;
@@ -51,7 +53,7 @@ impl Backlog {
         self.unread_bytes += bytes;
     }
 
-    /// Work since then, in sent bytes.
+    /// The work since the snapshot, in sent bytes.
     #[inline]
     fn done(&self, session: &Session, outgoing: &Outgoing) -> usize {
         let read_bytes = self.unread_bytes.saturating_sub(session.unread_bytes());
@@ -60,8 +62,8 @@ impl Backlog {
     }
 }
 
-/// The work of a client's latest calls, in sent bytes. It decreases by half with each call, so one
-/// short request does not hide many long ones.
+/// The decaying maximum of the work per call into a session, in sent bytes. It halves with each
+/// call, so a heavy client does not become light by one short request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecentWork(usize);
 
@@ -76,14 +78,14 @@ impl RecentWork {
 }
 
 impl Worker {
-    /// Whether clients with much work must wait, because others do or because the turn's limit is
-    /// reached.
+    /// Whether heavy clients must wait, because others are already waiting or because the turn's
+    /// limit is reached.
     #[inline]
     pub(super) fn is_crowded(&self) -> bool {
         !self.schedule.resume.is_empty() || self.has_worked_enough()
     }
 
-    /// Whether this turn has no more time for clients with much work.
+    /// Whether this turn has no more time for heavy clients.
     #[inline]
     pub(super) fn has_worked_enough(&self) -> bool {
         self.schedule.turn_work > TURN_WORK_MAX || self.has_replied_enough()

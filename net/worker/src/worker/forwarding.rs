@@ -31,7 +31,7 @@ use crate::routing::Routing;
 use crate::worker::message::{ForwardEnd, NewForwardLink};
 use relays::{Origin, Relays};
 
-/// The cluster as the sessions of a worker see it.
+/// A worker's view of the cluster, which its sessions borrow: routes, lease and proxy.
 pub struct LocalCluster {
     routing: Arc<Routing>,
     /// The version of `routes`.
@@ -60,7 +60,7 @@ impl LocalCluster {
         had_lease && !self.has_lease
     }
 
-    /// Uses the newest routes from now on. Cost: one load if they have not changed.
+    /// Switches to the newest routes. Cost: one load if they have not changed.
     pub fn update_routes(&mut self) {
         if let Some((version, routes)) = self.routing.newer_routes(self.version) {
             (self.version, self.routes) = (version, Arc::clone(&routes));
@@ -73,7 +73,7 @@ impl LocalCluster {
         self.has_lease && !self.routing.has_lease()
     }
 
-    /// The time until the worker must run again for commands that it has forwarded.
+    /// The time until a forwarded command must be retried or times out.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
         self.proxy.next_timeout(at)
     }
@@ -90,7 +90,8 @@ impl LocalCluster {
 #[derive(Default)]
 pub(super) struct Forwarding {
     links: Table<Box<ForwardLink>>,
-    /// Nodes that are being connected, or that could not be connected before this time.
+    /// For each node that was dialed: the earliest time for another attempt, or `None` while an
+    /// attempt is in progress.
     dialled: Vec<(NodeId, Option<Duration>)>,
     relays: Relays,
     /// There is more work than fits into one turn.
@@ -101,11 +102,11 @@ struct ForwardLink {
     line: PeerConnection,
     end: ForwardEnd,
     reader: ForwardReader,
-    /// When the other node has last sent anything.
+    /// When data last arrived from the other node.
     received_at: Duration,
     /// Data that is sent next.
     output: Box<Outgoing>,
-    /// Commands of the other node that are being executed.
+    /// Number of the other node's commands that are being executed.
     relayed: usize,
     is_lost: bool,
 }
@@ -125,7 +126,7 @@ impl ForwardLink {
         self.is_blocked() || has_enough && self.end == ForwardEnd::Proxy && self.reader.has_frame()
     }
 
-    /// Appends a command. Returns false if too many wait already.
+    /// Appends a command. Returns false if the output is full.
     fn send(&mut self, sendable: &SendableCommand<'_>, epoch: u64) -> bool {
         if self.output.left() >= FORWARD_OUTPUT_BYTES_MAX {
             return false;
@@ -163,16 +164,16 @@ impl Forwarding {
         self.links().find(|link| link.end.owner() == Some(node) && !link.line.is_ending())
     }
 
-    /// Ends the connection to a node that has sent nothing since it was sent a command that has now
-    /// expired. Otherwise it could execute the command much later.
+    /// Closes the connection to `node` after a command has timed out, if nothing has arrived since
+    /// `sent_at`. Otherwise the node could execute the command much later.
     fn end_silent(&mut self, node: NodeId, sent_at: Duration) {
         if let Some(link) = self.find_owner(node).filter(|link| link.received_at <= sent_at) {
             link.line.end("the other node does not reply".to_owned());
         }
     }
 
-    /// Notes that a node must be connected. Returns false if that is under way, or was tried just
-    /// before.
+    /// Records the start of an attempt to connect to `node`. Returns false if another one is in
+    /// progress or has just failed.
     fn may_dial(&mut self, node: NodeId, at: Duration) -> bool {
         match self.dialled.iter_mut().find(|(dialled, _)| *dialled == node) {
             Some((_, Some(not_before))) if *not_before > at => false,
@@ -198,7 +199,7 @@ impl Worker {
     /// Starts to use a new connection for forwarded commands.
     pub(super) fn open_forward_link(&mut self, new: NewForwardLink) {
         let NewForwardLink { socket, channel, early, end } = new;
-        // A node that stops still forwards the last commands of its clients.
+        // A node that is shutting down still forwards the last commands of its clients.
         let is_refused = self.shutdown.is_some() && end == ForwardEnd::Proxy;
         let (Some(forwarding), false) = (&mut self.forwarding, is_refused) else {
             return self.driver.close(socket);
@@ -222,14 +223,14 @@ impl Worker {
         }));
     }
 
-    /// A node could not be connected.
+    /// Handles a failed attempt to connect to `node`: delays the next one.
     pub(super) fn handle_undialled(&mut self, node: NodeId) {
         if let Some(forwarding) = &mut self.forwarding {
             forwarding.note_dialled(node, self.local.at + FORWARD_REDIAL_PAUSE);
         }
     }
 
-    /// Handles the result of a receive on such a connection.
+    /// Handles the result of a receive on a connection for forwarded commands.
     pub(super) fn handle_forward_received(
         &mut self,
         connection_id: ConnectionId,
@@ -243,14 +244,15 @@ impl Worker {
         link.line.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
             reader.push(bytes);
             *received_at = at;
-            // Links must share the turn with the clients of other nodes too.
+            // Forwarded commands count as client traffic, which limits replication's share of a
+            // turn.
             self.local.received_at = at;
             self.local.received_bytes += bytes.len();
             Ok(())
         });
     }
 
-    /// Handles the completion of a send on such a connection.
+    /// Handles the completion of a send on a connection for forwarded commands.
     pub(super) fn handle_forward_sent(
         &mut self,
         connection_id: ConnectionId,
@@ -263,7 +265,8 @@ impl Worker {
         link.line.handle_sent(connection_id, outgoing, result, &mut self.driver);
     }
 
-    /// Executes what other nodes have forwarded, and passes their replies on.
+    /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes
+    /// to the waiting sessions.
     pub(super) fn serve_forwarded(&mut self) {
         let Some(forwarding) = &mut self.forwarding else { return };
         forwarding.has_more = false;
@@ -281,7 +284,7 @@ impl Worker {
         self.fail_commands();
         self.send_commands();
         self.fail_commands();
-        // Before a reply to another node is passed to the kernel.
+        // The lease must be checked before any reply to another node reaches the kernel.
         if self.local.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease()) {
             self.drop_late_replies();
         }
@@ -295,7 +298,8 @@ impl Worker {
         let connection_id = ConnectionId::of_forward(number, forwarding.links.generation(number));
         // Taken out of the table, so that the frames can be borrowed while sessions handle them.
         let Some(mut link) = forwarding.links.value(number).take() else { return };
-        // At least one, because the node's own clients alone could use up the output of every turn.
+        // Handle at least one frame, because the node's own clients alone could use up the output
+        // of every turn.
         let mut taken = 0;
         while !link.line.is_ending() && (taken == 0 || !self.has_replied_enough()) {
             if taken % frames::PREFETCH_FRAMES == 0 && link.end == ForwardEnd::Proxy {
@@ -326,14 +330,15 @@ impl Worker {
         });
     }
 
-    /// Writes may have been executed that the links send in the next turn.
+    /// Starts the next turn without sleeping, because a resumed session may have executed writes
+    /// that the replication links must send.
     fn continue_soon(&mut self) {
         if let Some(forwarding) = &mut self.forwarding {
             forwarding.has_more = true;
         }
     }
 
-    /// Tells sessions which of their commands have failed.
+    /// Reports failed commands to their sessions.
     fn fail_commands(&mut self) {
         while let Some((error, command)) =
             self.local.cluster.as_mut().and_then(|cluster| cluster.proxy.take_failed())
@@ -346,8 +351,8 @@ impl Worker {
         }
     }
 
-    /// Sends the commands that can be sent now. Those for slots that this node has received in the
-    /// meantime are executed here.
+    /// Sends the commands that can be sent now. Commands for slots that have moved to this node in
+    /// the meantime are executed here.
     fn send_commands(&mut self) {
         let Self { forwarding: Some(forwarding), local, .. } = self else { return };
         let (number, at) = (local.number, local.at);
@@ -387,7 +392,8 @@ impl Worker {
     }
 
     /// Closes the connections of clients and nodes whose replies may contain old values, because
-    /// the lease of this node has expired. Replies can also wait for a write of the same client.
+    /// the lease of this node has expired. This includes replies that are queued behind a pending
+    /// write of the same client.
     pub(super) fn drop_late_replies(&mut self) {
         let waiting = self.connections.connection_ids(|one| one.session.writes_waiting() > 0);
         for connection_id in self.schedule.unsent.iter().copied().chain(waiting).collect::<Vec<_>>()
@@ -413,7 +419,7 @@ impl Forwarding {
         let Some(link) = self.links.value(number) else { return };
         if let Some(node) = link.end.owner()
             && !cluster.routes.owners.iter().any(|owner| owner.node == node)
-            // Until then, a node that has handed its slots over returns what it has not executed.
+            // A live node that has handed its slots over still answers the pending commands.
             && !(cluster.routes.live.contains(&node) && cluster.proxy.is_waiting_for(node))
         {
             link.line.end("the node serves no slots any more".to_owned());

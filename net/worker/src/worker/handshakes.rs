@@ -41,7 +41,7 @@ impl HandshakeQueue {
     pub fn submit(&self, arrival: AdmittedClient) {
         // The thread runs until the process ends.
         let handed = self.arrivals.send(arrival);
-        debug_assert!(handed.is_ok(), "the thread has ended");
+        debug_assert!(handed.is_ok(), "the handshake thread has exited");
         sys::signal_event(self.event.as_fd());
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A measurement lasts from the start of the turn that receives a request until its reply is handed
 //! to the ring. So it includes the wait for other clients, workers, replicas and nodes. Requests
-//! that arrive together are measured as one. All others cost a decrement and two branches.
+//! that arrive together are measured as one. A request that is not sampled costs a decrement and
+//! two branches.
 
 use std::time::Instant;
 
@@ -11,14 +12,14 @@ use ringcache_protocol::wire::peek::{self, CommandKind};
 
 use crate::counters::Counters;
 
-/// About this number of requests per second is measured. Below this rate, all are.
+/// Target number of samples per second. Below this rate, every request is measured.
 const SAMPLES_PER_SECOND: u32 = 1000;
 const STRIDE_MAX: u32 = 4096;
 
 /// The measurement of a connection's request.
 #[derive(Clone, Copy)]
 pub struct Timing {
-    /// By [`LatencySampler::micros`].
+    /// The start time, from [`LatencySampler::micros`].
     began: u32,
     /// The number of requests that this one represents.
     weight: u16,
@@ -29,15 +30,15 @@ pub struct Timing {
 
 /// Chooses the requests that a worker measures.
 pub struct LatencySampler {
-    /// The worker sets it before each turn.
+    /// The start of the current turn. The worker sets it.
     pub turn_began: Instant,
     zero: Instant,
-    /// Receives until the next sample, and from the last sample to the next one.
+    /// Receives left until the next sample. It counts down from `distance`.
     countdown: u32,
     distance: u32,
     /// The average distance.
     stride: u32,
-    /// In this second: samples since `stride` has changed, and receives.
+    /// Samples since `stride` last changed, and receives in this second.
     samples: u32,
     receives: u32,
     random: u32,
@@ -58,7 +59,8 @@ impl LatencySampler {
         }
     }
 
-    /// Call this before a session gets input.
+    /// Counts a receive, and starts a measurement if one is due. Call it before the session gets
+    /// the input.
     #[inline]
     pub fn note_input(&mut self, timing: &mut Option<Timing>, session: &Session, input: &[u8]) {
         self.countdown -= 1;
@@ -72,7 +74,7 @@ impl LatencySampler {
         let (began, is_idle) = (self.micros(self.turn_began), session.is_idle());
         match timing {
             Some(running) if session.writes_waiting() > 0 => running.is_pipelined = true,
-            // The rest of the request arrives. The time until now was the client's.
+            // The rest of a request has arrived. Waiting for the client does not count.
             Some(running) if !is_idle => running.began = began,
             // The request of an earlier turn had no reply.
             Some(running) if running.began != began => *timing = None,
@@ -91,7 +93,7 @@ impl LatencySampler {
         }
     }
 
-    /// Sets the countdown, and returns the length of the last one.
+    /// Sets the countdown, and returns the length of the previous one.
     fn choose_next(&mut self) -> u32 {
         self.receives = self.receives.saturating_add(self.distance);
         self.samples += 1;
@@ -113,7 +115,8 @@ impl LatencySampler {
         }
     }
 
-    /// Call this when a connection with a measurement sends replies.
+    /// Records the measurement if its reply is complete. Call it when a connection with a
+    /// measurement sends replies.
     #[cold]
     pub fn note_output(&self, timing: &mut Option<Timing>, session: &Session, counters: &Counters) {
         if let Some(done) =
@@ -124,7 +127,7 @@ impl LatencySampler {
         }
     }
 
-    /// Microseconds that wrap around every 71 minutes.
+    /// Microseconds since `zero`. They wrap around every 71 minutes.
     fn micros(&self, at: Instant) -> u32 {
         at.duration_since(self.zero).as_micros() as u32
     }

@@ -1,7 +1,7 @@
 //! The connections of a worker's replication links.
 //!
-//! What links send, receive and decide is in `net/replication`, which the simulator runs too. This
-//! module gives it sockets and the other workers.
+//! The replication logic is in `net/replication`, which the simulator runs too. This module
+//! connects it to sockets and to the other workers.
 
 use std::mem;
 use std::os::fd::OwnedFd;
@@ -33,17 +33,17 @@ pub struct Links {
     yield_at: Instant,
 }
 
-/// The connections of links, each at the place of its link.
+/// The connections of links, indexed like the links.
 #[derive(Default)]
 struct LinkConnections {
     open: Vec<Option<LinkConnection>>,
-    /// Carries the output of a link to its connection.
+    /// Wraps a link's output while it is passed to the connection.
     carrier: Box<Outgoing>,
 }
 
 struct LinkConnection {
     connection: PeerConnection,
-    /// Frees the peer's admission when the connection is closed.
+    /// Counts the link towards the limits of the replication port until it is closed.
     _admitted: Option<LinkPermit>,
 }
 
@@ -80,7 +80,7 @@ fn link_id(connection_id: ConnectionId) -> LinkId {
     LinkId { place, generation: connection_id.generation }
 }
 
-/// The worker's ring and its queues to other workers, as links use them.
+/// Gives the links access to the worker's ring and to its queues to other workers.
 struct Host<'a> {
     connections: &'a mut LinkConnections,
     driver: &'a mut Driver,
@@ -101,7 +101,7 @@ impl LinkHost for Host<'_> {
         connection.regulate(id, is_full, self.driver);
         mem::swap(&mut carrier.output, output);
         connection.send(id, &mut carrier, self.driver);
-        // The connection takes nothing while it is still sending earlier output.
+        // The connection accepts nothing while it is still sending earlier output.
         mem::swap(&mut carrier.output, output);
         let result = match connection.ending() {
             Some(reason) => Err(reason.to_owned()),
@@ -180,7 +180,7 @@ impl Links {
 }
 
 impl Worker {
-    /// Calls `call` with the links and what they need. Returns `None` if the node does not
+    /// Calls `call` with the links and their context. Returns `None` if the node does not
     /// replicate.
     fn with_links<T>(
         &mut self,

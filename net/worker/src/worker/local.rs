@@ -20,7 +20,8 @@ use crate::shared::WorkerShared;
 use crate::traffic::WorkerTraffic;
 use crate::upstream::FetchContext;
 
-/// The part of a worker's state that its sessions and replication links borrow.
+/// The shard, and everything else that commands need. It is separate from `Worker`, so that it can
+/// be borrowed together with a connection.
 pub(super) struct Local {
     pub number: u16,
     pub shared: Arc<WorkerShared>,
@@ -30,11 +31,11 @@ pub(super) struct Local {
     pub outbox: WorkerOutbox,
     pub now: Now,
     pub traffic: WorkerTraffic,
-    /// What replication decides about writes to this shard.
+    /// Refuses writes to this shard, or delays their replies until replicas have them.
     pub gate: ReplicationGate,
-    /// With `--warm-from`.
+    /// Pending fetch requests and written keys, with `--warm-from`.
     pub fetch_context: Option<Box<FetchContext>>,
-    /// With `--cluster`.
+    /// Routes, lease and proxy, with `--cluster`.
     pub cluster: Option<Box<LocalCluster>>,
     /// Time from the start of the node to the start of the turn. Only updated if there are links or
     /// an upstream.
@@ -120,8 +121,8 @@ impl Local {
     }
 
     /// How many bytes a link may send or install in this turn. The limit is low while clients are
-    /// active, because they would wait for it. It is always at least twice what clients may have
-    /// written, so that a full copy can finish.
+    /// active, because they would wait for it. It is always at least twice the bytes received from
+    /// clients, so that a full copy can finish.
     pub fn link_turn_bytes(&self) -> usize {
         let is_quiet = self.at.saturating_sub(self.received_at) > LINK_QUIET_TIME;
         let least = if is_quiet { LINK_TURN_BYTES } else { BUSY_LINK_TURN_BYTES };

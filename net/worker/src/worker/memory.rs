@@ -2,15 +2,16 @@
 //!
 //! | memory | limit | when exceeded |
 //! |---|---|---|
-//! | buffers: open requests, unsent replies | a share of `-m`: `Worker::judge` | backpressure |
+//! | buffers: open requests, unsent replies | `-m` / `BUFFERS_SHARE` | backpressure |
 //! | large values being received | a quarter of `-m` (engine) | clients wait |
 //! | large values being sent | a quarter of `-m` (engine) | reads wait |
 //!
 //! In each case, silent clients that hold this kind of memory are then closed.
 //!
 //! A client is *silent* if it has sent and received less than `MOVED_BYTES_MIN` within
-//! `SILENT_SECONDS` while others needed memory. Clients that hold memory are kept in a queue. Each
-//! turn checks at most `HOLDERS_PER_TURN` of them, which bounds the length of a turn.
+//! `SILENT_SECONDS` (about a second) while others needed memory. Clients that hold memory are kept
+//! in a queue. Each turn checks at most `HOLDERS_PER_TURN` of them, which bounds the length of a
+//! turn.
 
 use std::collections::VecDeque;
 use std::os::fd::AsFd;
@@ -50,7 +51,7 @@ pub struct MemoryAccount {
     /// holds.
     suspended: VecDeque<(ConnectionId, usize)>,
     parked_bytes: usize,
-    /// Number of quarter-seconds (256 ms) so far.
+    /// Number of ticks so far. A tick lasts 256 ms.
     tick: u32,
     tick_of_clock: u64,
     /// Which kinds of memory are over their limit in this turn.
@@ -58,8 +59,7 @@ pub struct MemoryAccount {
     lacks_pins: bool,
     lacks_uploads: bool,
     buffers_limit: usize,
-    /// Where the search for receive requests that must become shorter continues; `None` when all
-    /// are short enough.
+    /// The table index at which `shorten_receives` continues; `None` after the last connection.
     shortening: Option<usize>,
     /// Bytes of long replies created in this turn.
     replied_bytes: usize,
@@ -72,10 +72,11 @@ pub struct ConnectionMemory {
     /// The memory used by the send in flight.
     sending: HeldMemory,
     is_listed: bool,
-    /// The last tick in which it sent or received `MOVED_BYTES_MIN`, and the bytes since then.
+    /// The last tick in which the connection sent or received `MOVED_BYTES_MIN`, and the bytes
+    /// since then.
     moved_at: u32,
     moved_bytes: usize,
-    /// Whether its send was canceled to find out how much the client has received.
+    /// Whether the send was canceled to find out how much the client has received.
     is_probed: bool,
 }
 
@@ -103,7 +104,8 @@ impl Connection {
 }
 
 impl Worker {
-    /// Checks which memory limits the node exceeds, and acts on it. Called once per turn.
+    /// Checks which memory limits the node exceeds, and applies backpressure or closes silent
+    /// clients. Called once per turn.
     pub(super) fn check_memory(&mut self) {
         let holdings = &mut self.holdings;
         holdings.replied_bytes = 0;
@@ -139,8 +141,8 @@ impl Worker {
         self.shorten_receives();
     }
 
-    /// Replaces the receive requests that were made before memory for buffers got short. Such a
-    /// request returns all bytes that a client has sent, up to the size of its socket buffer.
+    /// Replaces multishot receives by limited ones while memory for buffers is short. A multishot
+    /// receive returns all bytes that a client has sent, up to the size of its socket buffer.
     fn shorten_receives(&mut self) {
         for _ in 0..SHORTENED_PER_TURN {
             let Some(place) = self.holdings.shortening.filter(|_| self.lacks_buffers()) else {
@@ -279,7 +281,7 @@ impl Worker {
         }
     }
 
-    /// How soon the worker must check these connections again, if at all.
+    /// The longest time that the worker may sleep while memory is short; `None` if it is not.
     pub(super) fn holders_pause(&self) -> Option<Duration> {
         let MemoryAccount { lacks_buffers, lacks_pins, lacks_uploads, suspended, starving, .. } =
             &self.holdings;
@@ -349,8 +351,8 @@ impl Worker {
             && left_bytes > 0
     }
 
-    /// Closes a silent client to free its memory. Sends it the reason if nothing else is being
-    /// sent.
+    /// Closes a silent client to free its memory. A client of the text protocol without TLS first
+    /// gets an error line, unless other replies are pending.
     pub(super) fn close_one(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
         if connection.sealed.is_none()

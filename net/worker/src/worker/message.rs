@@ -1,5 +1,5 @@
-//! The messages of workers to each other, in addition to batches of writes, and the requests of
-//! other threads to a worker.
+//! The messages between workers, other than batches of writes, and the requests that other threads
+//! send to a worker.
 
 use std::os::fd::OwnedFd;
 
@@ -33,19 +33,19 @@ pub enum WorkerMessage {
     Fetch(Box<FetchRequest>),
     /// A completed read from the upstream, returned to the session that requested it.
     Fetched(Box<FetchRequest>),
-    /// A new connection for the receiver, and the terms of its listener.
+    /// A new connection for the receiver, and the settings of its listener.
     Connection(OwnedFd, Terms),
-    /// The receiver has executed all earlier writes of the sender: see
+    /// A barrier: the receiver drops it after executing all earlier writes of the sender. See
     /// [`WorkerRequest::FinishWrites`].
     WritesFinished(Sender<()>),
 }
 
-/// A request of another thread to a worker. Access to the shard needs none: that is a
+/// A request from another thread to a worker. Work that needs only the shard is a
 /// [`Task`](crate::tasks::Task).
 pub enum WorkerRequest {
     /// Serve a link to another node.
     OpenLink(Box<NewLink>),
-    /// Close links to other nodes. Without any of them, this only wakes the worker.
+    /// Close links to other nodes. If both fields are false, this only wakes the worker.
     CloseLinks {
         /// Close links to replicas.
         to_replicas: bool,
@@ -56,10 +56,11 @@ pub enum WorkerRequest {
     ConnectUpstream(Connected),
     /// Use this connection for forwarded commands.
     OpenForwardLink(Box<NewForwardLink>),
-    /// A node could not be connected for forwarded commands.
+    /// Connecting to this node for forwarded commands has failed.
     Undialled(NodeId),
-    /// Use the newest routes of the cluster. All copies of this sender are dropped when no write is
-    /// waiting that any worker has sent to another one because of older routes.
+    /// Switch to the newest routes of the cluster. The channel's sender and all its clones are
+    /// dropped once other workers have executed every write that this worker sent under older
+    /// routes.
     FinishWrites(Sender<()>),
     /// Send a message if a pending reply still needs a record in these slots.
     FindReads(SlotSpan, Sender<()>),
@@ -81,7 +82,7 @@ pub struct NewLink {
     pub channel: Option<Box<dyn EitherChannel>>,
     /// `None` if this node has opened the connection.
     pub admitted: Option<LinkPermit>,
-    /// Everything else that the link needs.
+    /// The result of the replication handshake.
     pub link: GreetedLink,
 }
 
@@ -100,14 +101,14 @@ pub struct NewForwardLink {
 /// The node at the other end of a connection for forwarded commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardEnd {
-    /// It serves the keys of the commands that this node sends.
+    /// The other node executes the commands that this node forwards.
     Owner(NodeId),
-    /// It sends commands of its clients.
+    /// The other node forwards the commands of its clients to this one.
     Proxy,
 }
 
 impl ForwardEnd {
-    /// The node that executes the commands, if it is the other one.
+    /// The other node's ID, if that node executes the commands.
     pub fn owner(self) -> Option<NodeId> {
         match self {
             ForwardEnd::Owner(node) => Some(node),

@@ -20,7 +20,7 @@ mod sealed;
 /// [`PeerConnection::close`].
 pub(super) struct PeerConnection {
     socket: OwnedFd,
-    /// The encryption, if it has one.
+    /// The TLS state, if the connection is encrypted.
     sealed: Option<Box<Sealed>>,
     /// A buffer for reuse.
     spare: Option<Box<Outgoing>>,
@@ -28,7 +28,8 @@ pub(super) struct PeerConnection {
     /// Set for connections that send records in bulk.
     pub zero_copy: Option<Rc<ZeroCopy>>,
     receiving: Receiving,
-    /// The reason why it is closing. It is closed when its kernel requests have completed.
+    /// The reason why the connection is closing. The socket is closed when its kernel requests have
+    /// completed.
     ending: Option<String>,
 }
 
@@ -182,7 +183,7 @@ impl PeerConnection {
         self.spare = Some(outgoing);
     }
 
-    /// Whether no kernel request is active. Cancels those that are.
+    /// Cancels the send and the receive in flight. Returns true once both have completed.
     pub fn is_quiet(&mut self, connection_id: ConnectionId, driver: &mut Driver) -> bool {
         if let Some(flight) = self.flight {
             driver.stop_sending(connection_id, flight);
@@ -194,13 +195,14 @@ impl PeerConnection {
         self.flight.is_none() && self.receiving == Receiving::Off
     }
 
-    /// Lets [`PeerConnection::close`] discard data that the kernel has not sent yet.
+    /// Makes [`PeerConnection::close`] discard data that the kernel has not sent yet.
     pub fn discard_unsent(&self) {
         // Fails only if the connection is broken, and then nothing is sent.
         let _ = sys::reset_on_close(self.socket.as_fd());
     }
 
-    /// Closes the socket and returns the reason. Requires [`PeerConnection::is_quiet`].
+    /// Closes the socket and returns the reason. [`PeerConnection::is_quiet`] must have returned
+    /// true.
     pub fn close(self, driver: &mut Driver) -> String {
         if self.zero_copy.as_ref().is_some_and(|state| state.has_pinned()) {
             self.discard_unsent();

@@ -59,8 +59,8 @@ impl Worker {
         }
     }
 
-    /// Switches to the newest routes. Each other worker then gets a clone of `done`, which it drops
-    /// when it has executed all writes that this worker sent earlier.
+    /// Switches to the newest routes. Every other worker then gets a clone of `done`, which it
+    /// drops when it has executed all writes that this worker sent earlier.
     fn finish_writes(&mut self, done: &Sender<()>) {
         if let Some(cluster) = &mut self.local.cluster {
             cluster.update_routes();

@@ -95,7 +95,7 @@ impl Worker {
         self.close_if_done(connection_id);
     }
 
-    /// Lists a connection for [`Worker::start_sends`] if it has data to send.
+    /// Queues a connection for [`Worker::start_sends`] if it has data to send.
     pub(super) fn list_unsent(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
         if connection.has_unsent() && !connection.listed_unsent {
@@ -104,9 +104,9 @@ impl Worker {
         }
     }
 
-    /// Lists a session to be resumed in the next turn if it holds input back for lack of space in
-    /// its output, or to let other sessions run. A session that waits for an outcome is resumed by
-    /// that outcome.
+    /// Queues a session for the next turn if it has paused because its output is full or because
+    /// other sessions must run first. A session that waits for an outcome is resumed by that
+    /// outcome.
     pub(super) fn list_resume(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
         if connection.holds
@@ -124,8 +124,8 @@ impl Worker {
         }
     }
 
-    /// Removes sessions whose output is still full from the list. The completion of their send
-    /// lists them again.
+    /// Removes sessions whose output is still full from the resume queue. The completion of their
+    /// send queues them again.
     pub(super) fn drop_blocked_resumes(&mut self) {
         let lacks_buffers = self.lacks_buffers();
         let connections = &mut self.connections;

@@ -1,4 +1,5 @@
-//! The lifecycle of a client connection: open, receive, hold back, drain, close.
+//! The lifecycle of a client connection: open, receive, pause, drain, close. Received bytes enter
+//! the session here.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -85,7 +86,7 @@ impl Worker {
             Received::NoBuffer => tracing::trace!("no receive buffer available"),
             Received::Canceled => {}
             Received::Broken(number) => {
-                tracing::debug!(connection = connection_id.connection, number, "connection broke");
+                tracing::debug!(connection = connection_id.connection, number, "connection failed");
                 self.close(connection_id, CloseReason::Error);
             }
         }
@@ -171,10 +172,10 @@ impl Worker {
                 session.handle_resume(context, output)
             });
             self.schedule.turn_work = self.schedule.turn_work.max(work + RESUME_WORK_MIN);
-            // It has waited for its turn.
+            // Waiting in the queue does not count as silence.
             self.reset_silence(connection_id);
         }
-        // Sessions that were listed in the meantime are resumed in the next turn.
+        // Sessions that were queued in the meantime are resumed in the next turn.
         resume.drain(..at);
         resume.append(&mut self.schedule.resume);
         self.schedule.resume = resume;
@@ -182,11 +183,10 @@ impl Worker {
 
     /// Calls `call` with the session of a connection, unless it is closing, and with an output to
     /// write to.
-    pub(super) fn resume(
-        &mut self,
-        connection_id: ConnectionId,
-        call: impl FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
-    ) {
+    pub(super) fn resume<F>(&mut self, connection_id: ConnectionId, call: F)
+    where
+        F: FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
+    {
         let reserved = self.reserved_output();
         let Some(connection) =
             self.connections.find(connection_id).filter(|c| c.phase < Phase::Closing)
@@ -260,9 +260,9 @@ impl Worker {
         self.close_if_done(connection_id);
     }
 
-    /// Starts or stops receiving, depending on whether the session accepts input. A session that
-    /// holds input back still receives up to `HELD_BYTES_MAX`, because stopping costs two io_uring
-    /// requests and most holds are short.
+    /// Starts or stops receiving, depending on whether the session accepts input. A paused session
+    /// still receives up to `HELD_BYTES_MAX`, because stopping costs two io_uring requests and most
+    /// pauses are short.
     pub(super) fn adjust_receiving(&mut self, connection_id: ConnectionId) {
         let lacks_buffers = self.lacks_buffers();
         let held_bytes_max = if lacks_buffers { 1 } else { HELD_BYTES_MAX };

@@ -14,7 +14,7 @@ const STOP_TIME_OF_LINKS: Duration = Duration::from_secs(1);
 /// A shutdown in progress.
 pub(super) struct Shutdown {
     deadline: Instant,
-    /// Whether `Node::draining` no longer counts this worker.
+    /// Whether `WorkerShared::draining` no longer counts this worker.
     is_drained: bool,
 }
 
@@ -23,7 +23,7 @@ impl Worker {
     pub(super) fn start_shutdown(&mut self) {
         self.shutdown =
             Some(Shutdown { deadline: Instant::now() + STOP_TIME_MAX, is_drained: false });
-        // The flag can be set without waking the workers.
+        // Setting `stopping` does not always wake the other workers.
         self.wakers.wake_all();
         if let Some(acceptor) = &mut self.acceptor {
             acceptor.close(&mut self.driver, &self.local.shared.clients);

@@ -70,7 +70,7 @@ impl Worker {
     fn open_sealed(&mut self, connection: TlsConnection) {
         let TlsConnection { socket, terms, channel, early } = connection;
         let Some(connection_id) = self.enter(socket, terms) else { return };
-        let connection = self.connections.find(connection_id).expect("it was inserted just before");
+        let connection = self.connections.find(connection_id).expect("it was just inserted");
         let has_ended = channel.has_ended();
         connection.sealed = Some(Sealed::new(channel));
         if !early.is_empty() {
@@ -145,7 +145,7 @@ impl Worker {
     fn abort(&mut self, connection_id: ConnectionId, broken: &ChannelError) {
         self.log_error(connection_id, broken);
         let connection =
-            self.connections.find(connection_id).expect("its data was processed just before");
+            self.connections.find(connection_id).expect("its data was just processed");
         connection.phase = connection.phase.max(Phase::Draining);
         let sealed =
             connection.sealed.as_mut().expect("only encrypted connections have TLS errors");

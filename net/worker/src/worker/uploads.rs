@@ -1,4 +1,5 @@
-//! Receives large values directly into their records, and delays them while there is no memory.
+//! Starts the receive requests of clients. Large values (uploads) are received directly into their
+//! records, and wait while there is no memory for them.
 
 use std::mem;
 use std::os::fd::AsFd;
@@ -65,7 +66,7 @@ impl Worker {
             Ok(0) => self.end_input(connection_id),
             Ok(_) | Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {}
             Err(number) => {
-                tracing::debug!(connection = connection_id.connection, number, "connection broke");
+                tracing::debug!(connection = connection_id.connection, number, "connection failed");
                 self.close(connection_id, CloseReason::Error);
             }
         }

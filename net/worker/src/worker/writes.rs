@@ -20,9 +20,9 @@ pub enum PendingOutcome {
     Batch(u16, Box<WriteBatch>),
 }
 
-/// Replication's decisions about writes to a worker's shard, for its sessions.
+/// The [`WriteGate`] of a worker's sessions: applies the replication mode to their writes.
 pub struct ReplicationGate {
-    /// The decisions.
+    /// Decides whether a write is refused, and when its reply may be sent.
     pub writes: WriteAdmission<PendingOutcome>,
     /// The time of the latest call of [`ReplicationGate::lend`].
     moment: Moment,
@@ -85,8 +85,8 @@ impl Worker {
         }
     }
 
-    /// Executes another worker's writes. Holds their outcomes back if replicas must acknowledge
-    /// them first.
+    /// Executes another worker's writes. Delays their outcomes if replicas must acknowledge them
+    /// first.
     pub(super) fn handle_writes(&mut self, worker: u16, mut batch: Box<WriteBatch>) {
         if self.local.gate.writes.refusal().is_some() {
             self.local.counters().commands.writes_refused.add(batch.writes().count() as u64);

@@ -1,8 +1,8 @@
-//! Flushes, which the primaries of all groups execute.
+//! Sends a flush to the primaries of all groups, and combines their replies.
 //!
-//! Slots can move meanwhile. So that no record escapes, each primary executes its part only with
-//! the epoch that the list of groups is from, while it serves all of its slots, and up to the same
-//! version as all others. If one of them refuses, everything begins again.
+//! Slots can move meanwhile. So that no record misses the flush, a primary executes its part only
+//! if it has the sender's epoch and serves all of its slots. All primaries delete up to the same
+//! version. If one of them refuses, the whole flush restarts.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(super) struct Broadcast {
     reply: Option<Result<Vec<u8>, ForwardError>>,
     /// All nodes delete records up to this version. Zero before the first part was sent.
     version: Version,
-    /// The command does not begin again after this time.
+    /// The flush is not restarted after this time.
     restarts_until: Duration,
 }
 
@@ -84,11 +84,11 @@ impl Proxy {
         Some(CompleteCommand { session_id, number, reply })
     }
 
-    /// Begins all flushes again, because the groups have changed.
+    /// Restarts all flushes, because the groups have changed.
     pub(super) fn restart_broadcasts(&mut self) {
         for broadcast in &mut self.broadcasts {
             if self.at >= broadcast.restarts_until {
-                // A group that is not in its list may have records now.
+                // A group that never received the flush may have records now.
                 broadcast.reply = Some(Err(ForwardError::InDoubt));
             }
         }
@@ -96,8 +96,8 @@ impl Proxy {
         commands.into_iter().for_each(|command| self.restart_broadcast(command, Version::ZERO));
     }
 
-    /// Begins a flush again, unless it has taken too long already. Replies to its former parts are
-    /// ignored. A node may have records up to the version `latest`.
+    /// Restarts a flush, unless `restarts_until` has passed. Replies to its earlier parts are
+    /// ignored. Unless `latest` is zero, the flush now deletes up to that version.
     pub(super) fn restart_broadcast(&mut self, id: CommandId, latest: Version) {
         let Some(broadcast) = self.broadcasts.iter_mut().find(|one| one.command == id) else {
             return;

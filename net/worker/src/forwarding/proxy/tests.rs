@@ -133,7 +133,7 @@ fn a_lost_connection_repeats_a_read_once_and_no_write() {
     assert_eq!(errors(&mut proxy), [ForwardError::NoReply]);
 }
 
-/// Goal: nobody is told that all records are flushed while a node may return with its records.
+/// Goal: a flush does not report success while a node is down and may return with its records.
 #[test]
 fn a_command_to_all_nodes_fails_if_one_is_down() {
     let mut proxy = Proxy::new(Arc::new(routes_without(Some(NodeId(3)))));
@@ -191,7 +191,7 @@ fn a_flush_that_one_node_refuses_begins_again_on_all() {
     assert_eq!((proxy.bytes, proxy.broadcasts.len()), (0, 0));
 }
 
-/// Goal: the caller can end a connection before the other node executes what has expired.
+/// Goal: the caller can close a connection before the other node executes an expired command.
 #[test]
 fn a_node_that_does_not_reply_is_named() {
     let mut proxy = Proxy::new(Arc::new(routes()));

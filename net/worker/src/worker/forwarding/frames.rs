@@ -77,11 +77,12 @@ impl Worker {
         Ok(true)
     }
 
-    /// Prepares to execute a flush that deletes all records up to `version`. `epoch` is that of the
-    /// list of groups, if it comes from another node.
+    /// Prepares to execute a flush that deletes all records up to `version`. `epoch` is the
+    /// sender's topology epoch if the flush comes from another node.
     ///
-    /// Errors: the latest version if this node has newer records; or zero if it has another list of
-    /// groups, or does not serve all of its slots, because a record could escape by moving.
+    /// Errors: the latest version if this node has newer records. Zero if it has a different epoch
+    /// or does not serve all of its slots, because a record in a moving slot could then miss the
+    /// flush.
     pub(super) fn admit_flush(
         &mut self,
         version: Version,

@@ -1,4 +1,5 @@
-//! Commands that other nodes have forwarded to this worker, until their replies are complete.
+//! Executes the commands that other nodes have forwarded to this worker, and stores those that must
+//! wait for another worker or for memory.
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Outcome, ShardId, Slot, SlotSpan, Version};
@@ -12,13 +13,13 @@ use crate::worker::Worker;
 use crate::worker::connections::Phase;
 use crate::worker::table::Table;
 
-/// Where a command comes from.
+/// The sender of a relayed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     /// The connection to the other node. `None`: the command is from a client of this worker, and
-    /// this node has received the slot after it.
+    /// its slot moved to this node while it was waiting.
     pub connection_id: Option<ConnectionId>,
-    /// The number that the proxy has given to the command.
+    /// The number that the proxy has assigned to the command.
     pub number: u64,
     pub slot: Slot,
 }
@@ -86,7 +87,7 @@ impl Worker {
         self.store_or_release(place, relayed, origin, stage)
     }
 
-    /// Stores a command that waits, or returns one that is complete.
+    /// Stores the command if it must wait, or returns it if it is complete.
     fn store_or_release(
         &mut self,
         place: u32,
@@ -142,7 +143,8 @@ impl Worker {
         }
     }
 
-    /// Returns a command that has not been executed, if this node does not serve its slot any more.
+    /// Refuses a waiting command if this node no longer serves its slot, so that the proxy retries
+    /// it. Returns whether it was refused.
     fn return_unserved(&mut self, place: u32) -> bool {
         let (Some(forwarding), Some(cluster)) = (&mut self.forwarding, &mut self.local.cluster)
         else {
@@ -184,7 +186,7 @@ impl Worker {
         }
     }
 
-    /// Sends the reply to where the command came from.
+    /// Sends the reply to the command's origin.
     fn finish_relay(&mut self, origin: Origin, mut relayed: Box<RelayedCommand>) {
         let Origin { connection_id: Some(connection_id), number, .. } = origin else {
             return self.finish_own(origin.number, relayed);
@@ -199,7 +201,7 @@ impl Worker {
         self.recycle_relay(relayed);
     }
 
-    /// Passes the reply to a command of this worker's own clients to its session.
+    /// Completes a command of this worker's own client: passes the reply to its session.
     pub(super) fn finish_own(&mut self, number: u64, relayed: Box<RelayedCommand>) {
         let reply = relayed.reply.pieces().collect::<Vec<_>>().concat();
         let cluster = self.local.cluster.as_mut().expect("only a cluster relays commands");
