@@ -13,31 +13,31 @@ const INTERVAL: Duration = Duration::from_micros(1_000_000 / RATE_MAX as u64);
 /// Admits [`RATE_MAX`] callers per second, first come, first served.
 pub struct Pacer {
     /// When all callers so far would have passed without a burst.
-    booked_until: Mutex<Instant>,
+    reserved_until: Mutex<Instant>,
 }
 
 impl Pacer {
     pub fn new() -> Self {
-        Self { booked_until: Mutex::new(Instant::now()) }
+        Self { reserved_until: Mutex::new(Instant::now()) }
     }
 
     /// Returns when the caller may continue. Other tasks run between two callers, so a long queue
     /// here does not delay them, however little processor time the thread gets.
     pub async fn wait(&self) {
-        let mut booked_until = self.booked_until.lock().await;
-        let (next, delay) = book(*booked_until, Instant::now());
+        let mut reserved_until = self.reserved_until.lock().await;
+        let (next, delay) = reserve(*reserved_until, Instant::now());
         if delay.is_zero() {
             yield_now().await
         } else {
             sleep(delay).await
         }
-        *booked_until = next;
+        *reserved_until = next;
     }
 }
 
 /// Reserves one interval. Returns the end of all reservations, and how long the caller must wait.
-fn book(booked_until: Instant, now: Instant) -> (Instant, Duration) {
-    let next = booked_until.max(now) + INTERVAL;
+fn reserve(reserved_until: Instant, now: Instant) -> (Instant, Duration) {
+    let next = reserved_until.max(now) + INTERVAL;
     (next, next.saturating_duration_since(now + BURST_TIME))
 }
 
@@ -48,9 +48,9 @@ mod tests {
     #[test]
     fn callers_wait_after_a_burst() {
         let now = Instant::now();
-        let (booked_until, delay) =
-            (0..RATE_MAX).fold((now, INTERVAL), |(until, _), _| book(until, now));
-        assert_eq!([delay, book(booked_until, now).1], [Duration::ZERO, INTERVAL]);
-        assert!(book(booked_until, now + INTERVAL).1.is_zero());
+        let (reserved_until, delay) =
+            (0..RATE_MAX).fold((now, INTERVAL), |(until, _), _| reserve(until, now));
+        assert_eq!([delay, reserve(reserved_until, now).1], [Duration::ZERO, INTERVAL]);
+        assert!(reserve(reserved_until, now + INTERVAL).1.is_zero());
     }
 }

@@ -39,7 +39,7 @@ impl NodeControl for Node {
     fn change_clock(&self, change: ClockChange) {
         match change {
             ClockChange::Stop => self.shared.clock.stop(),
-            ClockChange::Restart => self.shared.clock.resume_clock(),
+            ClockChange::Restart => self.shared.clock.restart(),
             ClockChange::Move(seconds) => self.shared.clock.move_by(seconds),
             ClockChange::SetSystemForward(seconds) => self.shared.clock.set_system_forward(seconds),
         }

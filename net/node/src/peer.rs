@@ -18,7 +18,7 @@ use ringcache_uring::driver::Outgoing;
 use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 use ringcache_uring::sys;
 use ringcache_worker::limits::TLS_RECORD_BYTES;
-use ringcache_worker::tls::ends::{EitherChannel, TlsEnd};
+use ringcache_worker::tls::ends::{EstablishedChannel, TlsEnd};
 use ringcache_worker::tls::handshake::{Handshake, HandshakeError};
 use rustls::pki_types::ServerName;
 
@@ -37,7 +37,7 @@ pub mod credentials;
 /// truncated.
 pub struct PeerStream {
     socket: TcpStream,
-    channel: Option<Box<dyn EitherChannel>>,
+    channel: Option<Box<dyn EstablishedChannel>>,
     /// Received bytes that have not been read.
     received: VecDeque<u8>,
     /// Deadline of the greeting.
@@ -202,7 +202,7 @@ impl PeerStream {
     }
 
     /// Returns the socket, the TLS keys and the unread bytes, to continue on a worker's ring.
-    pub fn into_parts(self) -> (TcpStream, Option<Box<dyn EitherChannel>>, Vec<u8>) {
+    pub fn into_parts(self) -> (TcpStream, Option<Box<dyn EstablishedChannel>>, Vec<u8>) {
         (self.socket, self.channel, self.received.into())
     }
 
@@ -240,7 +240,8 @@ impl PeerStream {
             self.received.extend(&buffer[..count]);
             return Ok(count);
         };
-        let result = channel.open(&mut buffer[..count], &mut |plain| self.received.extend(plain));
+        let result =
+            channel.decrypt(&mut buffer[..count], &mut |plain| self.received.extend(plain));
         // The reply to a key update, or an alert.
         self.socket.write_all(&channel.take_unsent())?;
         result.map_err(|broken| io::Error::new(ErrorKind::InvalidData, broken))?;
@@ -263,10 +264,11 @@ impl Write for PeerStream {
         let Some(channel) = &mut self.channel else { return self.socket.write(bytes) };
         let mut plain = Outgoing::default();
         plain.output.push(&bytes[..bytes.len().min(TLS_RECORD_BYTES)]);
-        let mut sealed = Vec::new();
-        let taken =
-            channel.seal(&mut plain, TLS_RECORD_BYTES, &mut sealed).map_err(io::Error::other)?;
-        self.socket.write_all(&sealed)?;
+        let mut encrypted = Vec::new();
+        let taken = channel
+            .encrypt(&mut plain, TLS_RECORD_BYTES, &mut encrypted)
+            .map_err(io::Error::other)?;
+        self.socket.write_all(&encrypted)?;
         Ok(taken)
     }
 

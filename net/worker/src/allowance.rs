@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringcache_protocol::limits::UDP_WIRE_BYTES;
 
-use crate::limits::{UDP_ALLOWANCES, UDP_ANSWER_FACTOR, UDP_BURST_BYTES};
+use crate::limits::{UDP_ALLOWANCES, UDP_BURST_BYTES, UDP_REPLY_FACTOR};
 
 const MICROS: u64 = 1_000_000;
 
@@ -28,10 +28,10 @@ pub struct Allowances {
     hasher: RandomState,
 }
 
-/// Bytes that may always be sent in reply to a request of `asked_bytes`. All datagrams of a reply
+/// Bytes that may always be sent in reply to a request of `request_bytes`. All datagrams of a reply
 /// count together, and both sides include the headers on the wire.
-pub fn free_bytes(asked_bytes: usize) -> usize {
-    (asked_bytes + UDP_WIRE_BYTES) * UDP_ANSWER_FACTOR
+pub fn free_bytes(request_bytes: usize) -> usize {
+    (request_bytes + UDP_WIRE_BYTES) * UDP_REPLY_FACTOR
 }
 
 impl Allowances {
@@ -54,8 +54,8 @@ impl Allowances {
         let now = now_millis * 1000;
         let (cost, latest) = (self.micros(bytes as u64), now + self.micros(UDP_BURST_BYTES));
         let mut is_taken = false;
-        let place = self.hasher.hash_one(network(source)) as usize % self.full_at.len();
-        self.full_at[place]
+        let index = self.hasher.hash_one(network(source)) as usize % self.full_at.len();
+        self.full_at[index]
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
                 // If the clock was set back, a bucket counts as empty at worst.
                 let full_at = full_at.clamp(now, latest);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     /// Bytes that are admitted when `piece` bytes are requested repeatedly for `millis`.
-    fn passed(allowances: &Allowances, piece: usize, from: u64, millis: u64) -> usize {
+    fn admitted_bytes(allowances: &Allowances, piece: usize, from: u64, millis: u64) -> usize {
         let times = (0..millis).flat_map(|at| [from + at; 100]);
         times.filter(|now| allowances.take(source(), piece, *now)).count() * piece
     }
@@ -105,9 +105,9 @@ mod tests {
     fn burst_and_rate_limit_the_bytes_sent() {
         let allowances = Allowances::new(RATE);
         let burst = UDP_BURST_BYTES as usize;
-        let at_once = passed(&allowances, 1400, NOW, 50);
+        let at_once = admitted_bytes(&allowances, 1400, NOW, 50);
         assert!((burst - 2800..burst + 50 * RATE as usize / 1000).contains(&at_once), "{at_once}");
-        let later = passed(&allowances, 1400, NOW + 50, 2000);
+        let later = admitted_bytes(&allowances, 1400, NOW + 50, 2000);
         let expected = 2 * RATE as usize;
         assert!((expected - 5000..expected + 5000).contains(&later), "{later}");
         assert!(!allowances.take(source(), burst, NOW + 2050), "it is empty");

@@ -14,14 +14,14 @@ use ringcache_uring::sys::{self, SocketEnd};
 
 /// All connections and listeners of a node.
 pub struct Clients {
-    workers: Box<[CachePadded<Connected>]>,
+    workers: Box<[CachePadded<WorkerClients>]>,
     listeners: Mutex<Vec<RawFd>>,
     /// The worker and the descriptor of each UDP socket.
     datagram_sockets: Mutex<Vec<(u16, RawFd)>>,
 }
 
 #[derive(Default)]
-struct Connected {
+struct WorkerClients {
     /// Connections that this worker serves or is about to receive.
     count: AtomicU32,
     /// Indexed like the worker's table of connections.
@@ -57,7 +57,7 @@ pub struct ClientLine {
     /// The worker that serves the connection; `None` for listeners.
     pub worker: Option<u16>,
     /// Whether this is a UDP socket, which serves many clients.
-    pub is_datagrams: bool,
+    pub is_udp: bool,
     /// memcached's name for the connection's state.
     pub state: &'static str,
     /// Address of the client, or the local address of a listener.
@@ -71,7 +71,7 @@ pub struct ClientLine {
 impl Clients {
     /// Creates an empty list for a node with `workers` workers.
     pub fn new(workers: u16) -> Self {
-        let workers = (0..workers).map(|_| CachePadded::new(Connected::default())).collect();
+        let workers = (0..workers).map(|_| CachePadded::new(WorkerClients::default())).collect();
         Self { workers, listeners: Mutex::default(), datagram_sockets: Mutex::default() }
     }
 
@@ -94,14 +94,8 @@ impl Clients {
         self.workers[usize::from(worker)].count.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Adds the connection that `worker` stores at `place` of its table.
-    pub fn enter(
-        &self,
-        worker: u16,
-        place: u32,
-        socket: RawFd,
-        now_seconds: u32,
-    ) -> Arc<ClientInfo> {
+    /// Adds the connection that `worker` stores at `index` of its table.
+    pub fn add(&self, worker: u16, index: u32, socket: RawFd, now_seconds: u32) -> Arc<ClientInfo> {
         let client = Arc::new(ClientInfo {
             socket,
             worker,
@@ -109,17 +103,17 @@ impl Clients {
             active_seconds: AtomicU32::new(now_seconds),
         });
         let mut list = self.list(worker);
-        let place = place as usize;
-        if list.len() <= place {
-            list.resize(place + 1, None);
+        let index = index as usize;
+        if list.len() <= index {
+            list.resize(index + 1, None);
         }
-        list[place] = Some(Arc::clone(&client));
+        list[index] = Some(Arc::clone(&client));
         client
     }
 
     /// Removes a connection from the list and the count. Call this before its socket is closed.
-    pub fn leave(&self, worker: u16, place: u32) {
-        self.list(worker)[place as usize] = None;
+    pub fn remove(&self, worker: u16, index: u32) {
+        self.list(worker)[index as usize] = None;
         self.unassign(worker);
     }
 
@@ -133,20 +127,20 @@ impl Clients {
                 .find(|(number, _)| *number == worker)
                 .map_or(0, |(_, socket)| *socket);
         }
-        let place = connection_id.connection;
+        let index = connection_id.connection;
         self.list(worker)
-            .get(place as usize)
+            .get(index as usize)
             .and_then(Option::as_ref)
             .map_or(0, |client| client.socket)
     }
 
     /// Adds a listener.
-    pub fn listen(&self, socket: RawFd) {
+    pub fn add_listener(&self, socket: RawFd) {
         self.listeners.lock().expect("no thread panics while it holds the lock").push(socket);
     }
 
     /// Adds a UDP socket of `worker`.
-    pub fn listen_to_datagrams(&self, worker: u16, socket: RawFd) {
+    pub fn add_udp_socket(&self, worker: u16, socket: RawFd) {
         self.datagram_sockets
             .lock()
             .expect("no thread panics while it holds the lock")
@@ -154,7 +148,7 @@ impl Clients {
     }
 
     /// Removes all listeners. Call this before their sockets are closed.
-    pub fn listen_no_more(&self) {
+    pub fn remove_listeners(&self) {
         self.listeners.lock().expect("no thread panics while it holds the lock").clear();
     }
 
@@ -167,7 +161,7 @@ impl Clients {
         drop(listeners);
         let sockets =
             self.datagram_sockets.lock().expect("no thread panics while it holds the lock");
-        lines.extend(sockets.iter().map(|(worker, socket)| datagrams_line(*worker, *socket)));
+        lines.extend(sockets.iter().map(|(worker, socket)| udp_line(*worker, *socket)));
         drop(sockets);
         for worker in 0..self.workers.len() as u16 {
             let list = self.list(worker);
@@ -195,9 +189,9 @@ impl ClientInfo {
 
     /// Sets the connection's state. Stores only if it has changed.
     #[inline]
-    pub fn mark(&self, doing: ClientState) {
-        if self.state.load(Ordering::Relaxed) != doing as u8 {
-            self.state.store(doing as u8, Ordering::Relaxed);
+    pub fn mark(&self, state: ClientState) {
+        if self.state.load(Ordering::Relaxed) != state as u8 {
+            self.state.store(state as u8, Ordering::Relaxed);
         }
     }
 
@@ -215,7 +209,7 @@ impl ClientInfo {
         ClientLine {
             socket: self.socket,
             worker: Some(self.worker),
-            is_datagrams: false,
+            is_udp: false,
             state,
             address: address(self.socket, SocketEnd::Peer),
             listen_address: Some(address(self.socket, SocketEnd::Local)),
@@ -229,7 +223,7 @@ fn listener_line(socket: RawFd) -> ClientLine {
     ClientLine {
         socket,
         worker: None,
-        is_datagrams: false,
+        is_udp: false,
         state: "conn_listening",
         address,
         listen_address: None,
@@ -237,12 +231,12 @@ fn listener_line(socket: RawFd) -> ClientLine {
     }
 }
 
-fn datagrams_line(worker: u16, socket: RawFd) -> ClientLine {
+fn udp_line(worker: u16, socket: RawFd) -> ClientLine {
     // The kernel reports TCP and UDP addresses in the same form.
     let address = address(socket, SocketEnd::Local).replacen("tcp", "udp", 1);
     ClientLine {
         worker: Some(worker),
-        is_datagrams: true,
+        is_udp: true,
         state: "conn_read",
         address,
         ..listener_line(socket)

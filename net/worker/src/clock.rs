@@ -101,7 +101,7 @@ impl Clock {
     #[inline]
     pub fn at(&self, time: SystemTime) -> Now {
         let monotonic =
-            self.debug.as_ref().map_or(time.monotonic, |debug| debug.shown(time.monotonic));
+            self.debug.as_ref().map_or(time.monotonic, |debug| debug.apply(time.monotonic));
         let mut wall_offset = self.wall_offset.load(Ordering::Relaxed);
         let step = time.offset().wrapping_sub(wall_offset);
         if step.unsigned_abs() >= CLOCK_STEP_MILLIS_MIN
@@ -117,10 +117,10 @@ impl Clock {
     /// includes the changes of `debugtime`, so that tests can skip the trial period.
     #[cold]
     fn handle_step(&self, time: SystemTime, step: i64, monotonic: u64) -> i64 {
-        let present = self.wall_offset.load(Ordering::Relaxed);
+        let current = self.wall_offset.load(Ordering::Relaxed);
         if step.unsigned_abs() < CLOCK_STEP_MILLIS_MIN {
             self.trial_since.store(0, Ordering::Relaxed);
-            return present;
+            return current;
         }
         let since = self.trial_since.load(Ordering::Relaxed);
         let moved =
@@ -128,18 +128,18 @@ impl Clock {
         if step > 0 && (since == 0 || moved >= CLOCK_STEP_MILLIS_MIN) {
             self.trial_offset.store(time.offset(), Ordering::Relaxed);
             self.trial_since.store(monotonic.max(1), Ordering::Relaxed);
-            return present;
+            return current;
         }
         if step > 0 && monotonic.saturating_sub(since) < CLOCK_TRIAL_MILLIS {
-            return present;
+            return current;
         }
-        let adopted = self.wall_offset.compare_exchange(
-            present,
+        let exchanged = self.wall_offset.compare_exchange(
+            current,
             time.offset(),
             Ordering::Relaxed,
             Ordering::Relaxed,
         );
-        if adopted.is_ok() {
+        if exchanged.is_ok() {
             self.trial_since.store(0, Ordering::Relaxed);
             tracing::warn!(
                 seconds = step / 1000,
@@ -176,12 +176,12 @@ impl Clock {
             |at: usize| u64::from_le_bytes(fields[at..at + 8].try_into().expect("eight bytes"));
         let (steady, unix, monotonic, boot) = (word(8), word(16), word(24), word(32));
         let time = read(self.debug.as_ref());
-        let passed = if boot == boot_id() {
+        let elapsed = if boot == boot_id() {
             time.monotonic.saturating_sub(monotonic)
         } else {
             time.unix.saturating_sub(unix)
         };
-        let continued = steady.saturating_add(passed).min(steady.max(STEADY_START_MILLIS_MAX));
+        let continued = steady.saturating_add(elapsed).min(steady.max(STEADY_START_MILLIS_MAX));
         let offset = continued.cast_signed() - time.monotonic.cast_signed();
         self.steady_offset.store(offset, Ordering::Relaxed);
         rest
@@ -200,7 +200,7 @@ impl Clock {
     }
 
     /// Restarts both clocks at the system's time.
-    pub fn resume_clock(&self) {
+    pub fn restart(&self) {
         if let Some(debug) = &self.debug {
             debug.stopped_at.store(0, Ordering::Relaxed);
         }
@@ -236,7 +236,7 @@ fn boot_id() -> u64 {
 }
 
 impl DebugClock {
-    fn shown(&self, running: u64) -> u64 {
+    fn apply(&self, running: u64) -> u64 {
         let stopped = self.stopped_at.load(Ordering::Relaxed);
         let millis = if stopped == 0 { running } else { stopped };
         millis.saturating_add_signed(self.moved.load(Ordering::Relaxed))

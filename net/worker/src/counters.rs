@@ -74,15 +74,15 @@ counters! {
     /// over the allowance of their source.
     udp_requests,
     udp_malformed,
-    udp_parted,
+    udp_fragmented,
     udp_dropped,
     udp_limited,
     /// Turns of the event loop, and those that slept.
     turns,
     sleeps,
     /// Busy polls before sleep, and those that found work.
-    looks,
-    looks_paid,
+    spins,
+    spins_paid,
     /// Writes whose result is unknown, because replicas did not confirm them in time.
     writes_in_doubt,
     /// Replication bytes that the kernel has sent without copying them.

@@ -37,10 +37,10 @@ pub const RESUME_WORK_MIN: usize = 8 * 1024;
 pub const TURN_WORK_MAX: usize = 512 * 1024;
 /// Connections that a worker accepts in one turn on each listener: about 0.2 ms.
 pub const ACCEPTS_PER_TURN: usize = 16;
-/// A client that transfers fewer bytes than this in `SILENT_SECONDS` counts as silent.
-pub const MOVED_BYTES_MIN: usize = 1024;
+/// A client that transfers fewer bytes than this in `SILENT_TICKS` counts as silent.
+pub const TRANSFERRED_BYTES_MIN: usize = 1024;
 /// How long a client may be silent while others need the memory that it uses, in ticks of 256 ms.
-pub const SILENT_SECONDS: u32 = 4;
+pub const SILENT_TICKS: u32 = 4;
 /// Connections that are checked for silence in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;
 /// Longest pause between two such checks while memory is short.
@@ -94,10 +94,10 @@ pub const MESH_SPARE_BATCHES_MAX: usize = 64;
 
 /// A reply that is at most this many times as long as its request is always sent. QUIC has the same
 /// limit.
-pub const UDP_ANSWER_FACTOR: usize = 3;
+pub const UDP_REPLY_FACTOR: usize = 3;
 /// Datagrams with a lower source port come from services, not from clients.
 pub const UDP_SOURCE_PORT_MIN: u16 = 1024;
-/// Burst allowance of a source, in bytes, for replies above [`UDP_ANSWER_FACTOR`].
+/// Burst allowance of a source, in bytes, for replies above [`UDP_REPLY_FACTOR`].
 pub const UDP_BURST_BYTES: u64 = 4 << 20;
 /// Number of allowance buckets, which sources share by their hash.
 pub const UDP_ALLOWANCES: usize = 4096;
@@ -115,7 +115,7 @@ pub const UDP_SPARE_BUFFERS_MAX: usize = 64;
 /// Maximum plaintext of one TLS record.
 pub const TLS_RECORD_BYTES: usize = 16 * 1024;
 /// Maximum unprocessed bytes after the handshake: less than two records of the maximum size.
-pub const TLS_KEPT_BYTES_MAX: usize = 2 * (TLS_RECORD_BYTES + 2048);
+pub const TLS_INCOMPLETE_BYTES_MAX: usize = 2 * (TLS_RECORD_BYTES + 2048);
 /// Records after which a connection of TLS 1.2 is closed: rustls encrypts at most 2^24 with AES-GCM
 /// (RFC 8446, section 5.5). TLS 1.3 renews its keys.
 pub const TLS_RECORDS_MAX: u64 = (1 << 24) - (1 << 16);
@@ -175,7 +175,7 @@ pub const WARM_WAITING_MAX: usize = 1 << 16;
 /// Longest line from an upstream: a key, and space for flags that were not requested.
 pub const WARM_LINE_BYTES_MAX: usize = 2048;
 /// Time to live, in seconds, of a value whose upstream does not report one.
-pub const WARM_UNKNOWN_LIFE_SECONDS: u32 = 60;
+pub const WARM_DEFAULT_TTL_SECONDS: u32 = 60;
 /// Time without a reply after which the connection to an upstream is closed. It gets no requests
 /// meanwhile.
 pub const WARM_SILENCE_MAX: Duration = Duration::from_secs(1);

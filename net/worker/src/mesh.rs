@@ -60,7 +60,7 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
     }
     let ends = lanes.into_iter().zip(sources).map(|(lanes, sources)| MeshEnd {
         outbox: Outbox { lanes: lanes.into(), batches_sent: 0, writes_sent: 0 },
-        inbox: Inbox { returned: sources.iter().map(|_| None).collect(), sources: sources.into() },
+        inbox: Inbox { deferred: sources.iter().map(|_| None).collect(), sources: sources.into() },
     });
     Ok((ends.collect(), wakers))
 }
@@ -84,12 +84,18 @@ struct Lane<M> {
     #[expect(clippy::vec_box, reason = "messages are sent as boxes")]
     spare: Vec<Box<WriteBatch>>,
     /// Number of batches that have not been returned.
-    away: usize,
+    batches_in_flight: usize,
 }
 
 impl<M> Lane<M> {
     fn new(producer: Producer<Message<M>>) -> Self {
-        Self { producer, filling: None, unsent: VecDeque::new(), spare: Vec::new(), away: 0 }
+        Self {
+            producer,
+            filling: None,
+            unsent: VecDeque::new(),
+            spare: Vec::new(),
+            batches_in_flight: 0,
+        }
     }
 
     /// Moves unsent messages into the queue. Returns whether the receiver has a new message.
@@ -122,7 +128,7 @@ impl<M> Outbox<M> {
         let batch = lane.filling.get_or_insert_with(|| lane.spare.pop().unwrap_or_default());
         batch.push(connection_id, write, is_noted);
         if batch.is_full() {
-            self.seal(shard.0);
+            self.finish_batch(shard.0);
         }
     }
 
@@ -137,14 +143,14 @@ impl<M> Outbox<M> {
     }
 
     fn append(&mut self, worker: u16, message: Message<M>) {
-        self.seal(worker);
+        self.finish_batch(worker);
         self.lane(worker).unsent.push_back(message);
     }
 
     /// Accepts a returned batch for reuse, after its outcomes have been read.
     pub fn recycle(&mut self, worker: u16, mut batch: Box<WriteBatch>) {
         let lane = self.lane(worker);
-        lane.away -= 1;
+        lane.batches_in_flight -= 1;
         if lane.spare.len() < MESH_SPARE_BATCHES_MAX {
             batch.clear();
             lane.spare.push(batch);
@@ -155,7 +161,7 @@ impl<M> Outbox<M> {
     /// worker that has a new message. Call it at the end of a turn.
     pub fn flush(&mut self, mut pushed: impl FnMut(u16)) {
         for worker in 0..self.lanes.len() as u16 {
-            self.seal(worker);
+            self.finish_batch(worker);
             if self.lanes[usize::from(worker)].as_mut().is_some_and(Lane::flush) {
                 pushed(worker);
             }
@@ -169,10 +175,9 @@ impl<M> Outbox<M> {
 
     /// Whether no message is unsent and every batch has been returned.
     pub fn is_idle(&self) -> bool {
-        self.lanes
-            .iter()
-            .flatten()
-            .all(|lane| lane.filling.is_none() && lane.unsent.is_empty() && lane.away == 0)
+        self.lanes.iter().flatten().all(|lane| {
+            lane.filling.is_none() && lane.unsent.is_empty() && lane.batches_in_flight == 0
+        })
     }
 
     /// Number of writes and batches sent since the last call.
@@ -180,10 +185,10 @@ impl<M> Outbox<M> {
         (std::mem::take(&mut self.writes_sent), std::mem::take(&mut self.batches_sent))
     }
 
-    fn seal(&mut self, worker: u16) {
+    fn finish_batch(&mut self, worker: u16) {
         let Some(lane) = &mut self.lanes[usize::from(worker)] else { return };
         if let Some(batch) = lane.filling.take() {
-            lane.away += 1;
+            lane.batches_in_flight += 1;
             lane.unsent.push_back(Message::Writes(batch));
             self.batches_sent += 1;
         }
@@ -199,7 +204,7 @@ pub struct Inbox<M> {
     /// Indexed by worker; `None` for the worker itself.
     sources: Box<[Option<Consumer<Message<M>>>]>,
     /// The message of each worker that was put back, if any.
-    returned: Box<[Option<Message<M>>]>,
+    deferred: Box<[Option<Message<M>>]>,
 }
 
 impl<M> Inbox<M> {
@@ -210,25 +215,25 @@ impl<M> Inbox<M> {
 
     /// Removes the oldest message of `worker`.
     pub fn take(&mut self, worker: u16) -> Option<Message<M>> {
-        let returned = self.returned[usize::from(worker)].take();
-        returned.or_else(|| self.sources[usize::from(worker)].as_mut()?.pop())
+        let deferred = self.deferred[usize::from(worker)].take();
+        deferred.or_else(|| self.sources[usize::from(worker)].as_mut()?.pop())
     }
 
     /// Puts back a message that could not be finished in this turn. The next [`Inbox::take`]
     /// returns it.
     pub fn put_back(&mut self, worker: u16, message: Message<M>) {
-        let before = self.returned[usize::from(worker)].replace(message);
+        let before = self.deferred[usize::from(worker)].replace(message);
         assert!(before.is_none(), "messages are taken one at a time");
     }
 
     /// Whether a message of `worker` was put back.
-    pub fn has_returned(&self, worker: u16) -> bool {
-        self.returned[usize::from(worker)].is_some()
+    pub fn has_deferred(&self, worker: u16) -> bool {
+        self.deferred[usize::from(worker)].is_some()
     }
 
     /// Whether there is no message. The worker checks this last before it sleeps.
     pub fn is_empty(&mut self) -> bool {
-        self.returned.iter().all(Option::is_none)
+        self.deferred.iter().all(Option::is_none)
             && self.sources.iter_mut().flatten().all(Consumer::is_empty)
     }
 }

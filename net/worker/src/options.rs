@@ -45,7 +45,7 @@ impl Default for ClientOptions {
 
 /// Settings of one listener that override the rest of the command line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct ListenerSettings {
     /// The protocol from `proto[..]:`; `None` means the one of `-B`.
     pub binding: Option<Binding>,
     /// The encryption from `notls:`, `btls:` or `mtls:`.

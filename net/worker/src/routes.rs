@@ -110,11 +110,11 @@ impl Routes {
 
     fn add(&mut self, owner: SlotOwner) -> u8 {
         let known = self.owners.iter().position(|known| *known == owner);
-        let place = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             self.owners.push(owner);
             self.owners.len() - 1
         });
-        place as u8
+        index as u8
     }
 
     /// Where a command for this slot must be executed.

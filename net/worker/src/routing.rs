@@ -39,11 +39,11 @@ impl Routing {
 
     /// Waits until the version of the routes is not `known`, or until the timeout has passed.
     /// Returns the version. Every new topology changes the version.
-    pub fn await_change(&self, known: u64, most: Duration) -> u64 {
+    pub fn await_change(&self, known: u64, timeout: Duration) -> u64 {
         let version = || self.version.load(Ordering::Acquire);
         drop(
             self.routes_changed
-                .wait_timeout_while(self.lock_routes(), most, |_| version() == known),
+                .wait_timeout_while(self.lock_routes(), timeout, |_| version() == known),
         );
         version()
     }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! thread     TaskSender::start -- channel --> WorkerQueue ... the worker's turn: step(context)
-//!            Pending::wait <--- result -------------------------------------'
+//!            PendingResult::wait <--- result -------------------------------'
 //! ```
 //!
 //! Keep a step about as short as serving one receive buffer, such as a few hundred KiB of records:
@@ -64,17 +64,17 @@ pub type TaskSender = WorkerSender<Task>;
 
 struct QueueEnd<T> {
     sender: channel::Sender<T>,
-    waiting: Arc<Waiting>,
+    waiting: Arc<QueueLength>,
 }
 
 /// Number of values in a worker's queue. Workers check it in every turn, so it has its own cache
 /// line.
-type Waiting = CachePadded<AtomicUsize>;
+type QueueLength = CachePadded<AtomicUsize>;
 
 /// The values that other threads have sent to one worker, in order.
 pub struct WorkerQueue<T> {
     receiver: channel::Receiver<T>,
-    waiting: Arc<Waiting>,
+    waiting: Arc<QueueLength>,
 }
 
 /// Creates the queues of `workers` workers. The receivers are in the order of the workers.
@@ -82,7 +82,7 @@ pub fn queues<T>(workers: u16, wakers: Arc<Wakers>) -> (WorkerSender<T>, Vec<Wor
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..workers)
         .map(|_| {
             let (sender, receiver) = channel::unbounded();
-            let waiting = Arc::new(Waiting::default());
+            let waiting = Arc::new(QueueLength::default());
             (QueueEnd { sender, waiting: Arc::clone(&waiting) }, WorkerQueue { receiver, waiting })
         })
         .unzip();
@@ -133,20 +133,21 @@ impl<T: Send + 'static> WorkerSender<T> {
 }
 
 impl TaskSender {
-    /// Starts a step on a worker; [`Pending::wait`] returns its result. To keep the worker busy,
-    /// start the next step before you process the result of this one.
+    /// Starts a step on a worker; [`PendingResult::wait`] returns its result. To keep the worker
+    /// busy, start the next step before you process the result of this one.
     pub fn start<R: Send + 'static>(
         &self,
         worker: u16,
         step: impl FnOnce(&mut ShardContext<'_>) -> R + Send + 'static,
-    ) -> Pending<R> {
+    ) -> PendingResult<R> {
         let result = Arc::new(Mutex::new(None));
-        let answer = ResultSender { result: Some(Arc::clone(&result)), waiting: thread::current() };
-        let run = move |context: &mut ShardContext<'_>| answer.return_result(step(context));
+        let result_sender =
+            ResultSender { result: Some(Arc::clone(&result)), waiting: thread::current() };
+        let run = move |context: &mut ShardContext<'_>| result_sender.return_result(step(context));
         // If the worker has exited, this drops the step and its result sender, and `wait` returns
         // `Stopped`.
         let _ = self.send(worker, Box::new(run));
-        Pending { result, of_this_thread: PhantomData }
+        PendingResult { result, of_this_thread: PhantomData }
     }
 
     /// Runs a step on a worker and waits for its result.
@@ -165,7 +166,7 @@ impl TaskSender {
     ) -> Result<Vec<R>, Stopped> {
         let pending: Vec<_> =
             (0..self.workers()).map(|worker| self.start(worker, step.clone())).collect();
-        pending.into_iter().map(Pending::wait).collect()
+        pending.into_iter().map(PendingResult::wait).collect()
     }
 }
 
@@ -197,12 +198,12 @@ impl<R> Drop for ResultSender<R> {
 }
 
 /// The result of a step in flight, for the thread that started it.
-pub struct Pending<R> {
+pub struct PendingResult<R> {
     result: Arc<Mutex<Option<R>>>,
     of_this_thread: PhantomData<*const ()>,
 }
 
-impl<R> Pending<R> {
+impl<R> PendingResult<R> {
     /// Waits for the result.
     pub fn wait(self) -> Result<R, Stopped> {
         let mut result = self.result;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! received --> handle_bytes --> plaintext, record by record --> session, link
-//! sent     <-- seal         <-- output                      <--
+//! sent     <-- encrypt      <-- output                      <--
 //! ```
 //!
 //! Both ends of a connection use the same channel type ([`ends`]). Connections of clients use the
@@ -24,7 +24,7 @@ use rustls::unbuffered::{
 use rustls::{ClientConfig, ProtocolVersion, ServerConfig};
 
 use crate::limits::{
-    TLS_KEPT_BYTES_MAX, TLS_RECORD_BYTES, TLS_RECORD_FRAME_BYTES, TLS_RECORDS_MAX,
+    TLS_INCOMPLETE_BYTES_MAX, TLS_RECORD_BYTES, TLS_RECORD_FRAME_BYTES, TLS_RECORDS_MAX,
 };
 use ends::TlsEnd;
 
@@ -57,7 +57,7 @@ pub enum ChannelError {
 pub struct Channel<E = UnbufferedServerConnection> {
     connection: E,
     /// The start of an incomplete received record. Idle connections have none.
-    kept: Vec<u8>,
+    incomplete: Vec<u8>,
     /// Encrypted but unsent handshake messages, key updates and alerts.
     unsent: Vec<u8>,
     /// Whether the peer has closed its sending side.
@@ -90,8 +90,15 @@ impl Channel<UnbufferedClientConnection> {
 
 impl<E: TlsEnd> Channel<E> {
     fn new(connection: E) -> Self {
-        let (kept, unsent) = (Vec::new(), Vec::new());
-        Self { connection, kept, unsent, has_ended: false, tls12_records: 0, is_broken: false }
+        let (incomplete, unsent) = (Vec::new(), Vec::new());
+        Self {
+            connection,
+            incomplete,
+            unsent,
+            has_ended: false,
+            tls12_records: 0,
+            is_broken: false,
+        }
     }
 
     /// Decrypts received bytes in place and calls `take` with the plaintext of each record.
@@ -106,33 +113,33 @@ impl<E: TlsEnd> Channel<E> {
         if self.is_broken {
             return Ok(());
         }
-        if self.kept.is_empty() {
-            let taken = self.open_records(received, take)?;
-            self.kept.extend_from_slice(&received[taken..]);
-            return self.check_kept();
+        if self.incomplete.is_empty() {
+            let taken = self.decrypt_records(received, take)?;
+            self.incomplete.extend_from_slice(&received[taken..]);
+            return self.check_incomplete();
         }
-        self.kept.extend_from_slice(received);
-        let mut kept = mem::take(&mut self.kept);
-        let taken = self.open_records(&mut kept, take)?;
-        if taken < kept.len() {
-            kept.drain(..taken);
-            self.kept = kept;
+        self.incomplete.extend_from_slice(received);
+        let mut incomplete = mem::take(&mut self.incomplete);
+        let taken = self.decrypt_records(&mut incomplete, take)?;
+        if taken < incomplete.len() {
+            incomplete.drain(..taken);
+            self.incomplete = incomplete;
         }
-        self.check_kept()
+        self.check_incomplete()
     }
 
     /// After the handshake only an incomplete record is buffered. rustls buffers more only for a
     /// fragmented message, and limits its length but not the padding of its fragments.
-    fn check_kept(&mut self) -> Result<(), ChannelError> {
-        if self.kept.len() <= TLS_KEPT_BYTES_MAX || self.is_handshaking() {
+    fn check_incomplete(&mut self) -> Result<(), ChannelError> {
+        if self.incomplete.len() <= TLS_INCOMPLETE_BYTES_MAX || self.is_handshaking() {
             return Ok(());
         }
-        (self.kept, self.is_broken) = (Vec::new(), true);
+        (self.incomplete, self.is_broken) = (Vec::new(), true);
         Err(ChannelError::TooLong)
     }
 
     /// Decrypts the complete records of `bytes` and returns the number of bytes processed.
-    fn open_records(
+    fn decrypt_records(
         &mut self,
         bytes: &mut [u8],
         mut take: impl FnMut(&[u8]),
@@ -170,28 +177,28 @@ impl<E: TlsEnd> Channel<E> {
 
     /// Appends the unsent bytes to `into`, then encrypts at most `most` bytes of `plain` and marks
     /// them as sent in `plain`. Returns the number of plaintext bytes consumed.
-    pub fn seal(
+    pub fn encrypt(
         &mut self,
         plain: &mut Outgoing,
         most: usize,
         into: &mut Vec<u8>,
     ) -> Result<usize, ChannelError> {
         into.append(&mut self.unsent);
-        let mut sealed = 0;
+        let mut encrypted = 0;
         self.with_traffic(into, |traffic, into| {
             for piece in plain.pieces() {
-                for part in piece[..piece.len().min(most - sealed)].chunks(TLS_RECORD_BYTES) {
-                    encrypt(traffic, part, into)?;
-                    sealed += part.len();
+                for part in piece[..piece.len().min(most - encrypted)].chunks(TLS_RECORD_BYTES) {
+                    encrypt_record(traffic, part, into)?;
+                    encrypted += part.len();
                 }
             }
             Ok(())
         })?;
-        plain.advance(sealed);
+        plain.advance(encrypted);
         if self.connection.state().protocol_version() == Some(ProtocolVersion::TLSv1_2) {
             self.tls12_records += (into.len() / TLS_RECORD_BYTES + 1) as u64;
         }
-        Ok(sealed)
+        Ok(encrypted)
     }
 
     /// Whether the connection should be closed, because its TLS 1.2 keys have encrypted the maximum
@@ -219,18 +226,14 @@ impl<E: TlsEnd> Channel<E> {
     }
 
     /// Calls `call` once rustls can encrypt; its own pending messages are sent first.
-    fn with_traffic<F>(
-        &mut self,
-        into: &mut Vec<u8>,
-        mut call: F,
-    ) -> Result<(), ChannelError>
+    fn with_traffic<F>(&mut self, into: &mut Vec<u8>, mut call: F) -> Result<(), ChannelError>
     where
         F: FnMut(&mut WriteTraffic<'_, E::Data>, &mut Vec<u8>) -> Result<(), ChannelError>,
     {
         while !self.is_broken {
             // rustls remembers how much of the buffered bytes it has seen, and needs the same bytes
             // again.
-            let UnbufferedStatus { discard, state } = self.connection.process(&mut self.kept);
+            let UnbufferedStatus { discard, state } = self.connection.process(&mut self.incomplete);
             let done = match state.inspect_err(|_| self.is_broken = true)? {
                 ConnectionState::WriteTraffic(mut traffic) => Some(call(&mut traffic, into)),
                 ConnectionState::EncodeTlsData(data) => {
@@ -244,7 +247,7 @@ impl<E: TlsEnd> Channel<E> {
                 ConnectionState::PeerClosed => None,
                 _ => Some(Err(ChannelError::NoKeys)),
             };
-            self.kept.drain(..discard);
+            self.incomplete.drain(..discard);
             if let Some(result) = done {
                 return result;
             }
@@ -264,7 +267,7 @@ impl<E: TlsEnd> Channel<E> {
 
     /// Capacity of the buffers in bytes.
     pub fn buffered_bytes(&self) -> usize {
-        self.kept.capacity() + self.unsent.capacity()
+        self.incomplete.capacity() + self.unsent.capacity()
     }
 
     /// Whether the peer has closed its sending side.
@@ -273,8 +276,8 @@ impl<E: TlsEnd> Channel<E> {
     }
 
     /// Number of buffered bytes of an incomplete record.
-    pub fn kept_bytes(&self) -> usize {
-        self.kept.len()
+    pub fn incomplete_bytes(&self) -> usize {
+        self.incomplete.len()
     }
 
     /// Whether there are unsent TLS messages.
@@ -305,7 +308,7 @@ fn encode_alert(connection: &mut impl TlsEnd, rest: &mut [u8], into: &mut Vec<u8
     }
 }
 
-fn encrypt<D>(
+fn encrypt_record<D>(
     traffic: &mut WriteTraffic<'_, D>,
     plain: &[u8],
     into: &mut Vec<u8>,

@@ -50,7 +50,7 @@ impl Default for UpstreamOptions {
 }
 
 /// A new connection to the upstream, for its worker.
-pub struct Connected {
+pub struct UpstreamConnection {
     /// The connected socket, without unread input.
     pub socket: OwnedFd,
     /// The protocol variant that the upstream supports.
@@ -68,7 +68,7 @@ pub struct LostConnection {
 #[derive(Default)]
 pub struct UpstreamState {
     /// Whether reading from the upstream has ended, because every key counts as written.
-    over: Arc<AtomicBool>,
+    has_ended: Arc<AtomicBool>,
     /// Reports lost connections to the thread that connects.
     lost: OnceLock<channel::Sender<LostConnection>>,
 }
@@ -80,7 +80,7 @@ impl UpstreamState {
     }
 
     /// Reports a lost connection, so that it is replaced.
-    pub fn lose(&self, lost: LostConnection) {
+    pub fn report_lost(&self, lost: LostConnection) {
         // The receiver exits when the node stops.
         let _ = self.lost.get().map(|receiver| receiver.send(lost));
     }
@@ -96,7 +96,7 @@ pub struct FetchContext {
 
 impl Upstream for FetchContext {
     fn note_write(&mut self, hash: KeyHash, op: &Op<'_>) {
-        self.written.note(hash, op);
+        self.written.insert(hash, op);
     }
 
     fn fetch(&mut self, request: Box<FetchRequest>) {
@@ -109,7 +109,7 @@ impl FetchContext {
     pub fn new(memory_bytes: u64, upstream_state: &UpstreamState) -> Self {
         Self {
             requests: Vec::new(),
-            written: WrittenKeys::new(memory_bytes, Arc::clone(&upstream_state.over)),
+            written: WrittenKeys::new(memory_bytes, Arc::clone(&upstream_state.has_ended)),
         }
     }
 }

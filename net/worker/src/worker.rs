@@ -92,7 +92,7 @@ pub struct WorkerInit {
 }
 
 /// An io_uring ring, and the UDP sockets that it receives from.
-pub struct Prepared {
+pub struct WorkerRing {
     driver: Driver,
     datagrams: Option<Box<DatagramServer>>,
 }
@@ -115,7 +115,7 @@ pub struct Worker {
     connections: Connections,
     schedule: Schedule,
     spare: SpareOutputs,
-    holdings: MemoryAccount,
+    memory: MemoryAccount,
     latency: LatencySampler,
     /// The UDP sockets, with `-U`.
     datagrams: Option<Box<DatagramServer>>,
@@ -131,7 +131,7 @@ pub struct Worker {
     /// Busy polling before sleep (`--spin-us`).
     spin: Spin,
     /// The second in which `run_periodic` last ran.
-    ran_periodic: u32,
+    periodic_second: u32,
     shutdown: Option<Shutdown>,
 }
 
@@ -142,18 +142,18 @@ impl Worker {
     pub fn prepare(
         mut driver: Driver,
         datagram_sockets: Vec<OwnedFd>,
-    ) -> Result<Prepared, UnsupportedMachine> {
+    ) -> Result<WorkerRing, UnsupportedMachine> {
         let mut datagrams = None;
         if !datagram_sockets.is_empty() {
             datagrams.insert(Box::new(DatagramServer::new(datagram_sockets))).poll(&mut driver)?;
         }
-        Ok(Prepared { driver, datagrams })
+        Ok(WorkerRing { driver, datagrams })
     }
 
     /// Creates the worker. Call it on the thread that called [`Worker::prepare`].
-    pub fn new(init: WorkerInit, prepared: Prepared) -> Self {
+    pub fn new(init: WorkerInit, ring: WorkerRing) -> Self {
         let number = init.shard.id().0;
-        let Prepared { driver, datagrams } = prepared;
+        let WorkerRing { driver, datagrams } = ring;
         init.wakers.open(number, driver.ring());
         let options = init.shared.options.clients;
         let spin = Spin::new(Duration::from_micros(u64::from(options.spin_us)));
@@ -179,10 +179,10 @@ impl Worker {
             spare: SpareOutputs::default(),
             completions: VecDeque::new(),
             schedule: Schedule::default(),
-            holdings: MemoryAccount::default(),
+            memory: MemoryAccount::default(),
             latency: LatencySampler::new(),
             spin,
-            ran_periodic: now.seconds.0,
+            periodic_second: now.seconds.0,
             shutdown: None,
         }
     }
@@ -247,8 +247,8 @@ impl Worker {
     }
 
     fn handle_completions(&mut self) {
-        (0..BUCKET_PREFETCH_DISTANCE).for_each(|place| self.prefetch_bucket(place));
-        (0..RECORD_PREFETCH_DISTANCE).for_each(|place| self.prefetch_record(place));
+        (0..BUCKET_PREFETCH_DISTANCE).for_each(|index| self.prefetch_bucket(index));
+        (0..RECORD_PREFETCH_DISTANCE).for_each(|index| self.prefetch_record(index));
         while let Some(completion) = self.completions.pop_front() {
             self.prefetch_bucket(BUCKET_PREFETCH_DISTANCE - 1);
             self.prefetch_record(RECORD_PREFETCH_DISTANCE - 1);
@@ -276,28 +276,28 @@ impl Worker {
         }
     }
 
-    /// Prefetches the index bucket of the first key in the completion at `place`. Within a session
+    /// Prefetches the index bucket of the first key in the completion at `index`. Within a session
     /// the cache misses of many reads overlap anyway; this overlaps those of several connections.
     #[inline]
-    fn prefetch_bucket(&self, place: usize) {
-        if let Some(hash) = self.first_key(place) {
+    fn prefetch_bucket(&self, index: usize) {
+        if let Some(hash) = self.first_key(index) {
             self.local.reader.prefetch_bucket(hash);
         }
     }
 
-    /// Prefetches the record of the first key in the completion at `place`.
+    /// Prefetches the record of the first key in the completion at `index`.
     #[inline]
-    fn prefetch_record(&self, place: usize) {
-        if let Some(hash) = self.first_key(place) {
+    fn prefetch_record(&self, index: usize) {
+        if let Some(hash) = self.first_key(index) {
             self.local.reader.probe(self.local.reader.prefetch_bucket(hash), hash);
         }
     }
 
-    /// The first key that the completion at `place` requests, if it can be found without parsing
+    /// The first key that the completion at `index` requests, if it can be found without parsing
     /// the command.
     #[inline]
-    fn first_key(&self, place: usize) -> Option<KeyHash> {
-        match self.completions.get(place)? {
+    fn first_key(&self, index: usize) -> Option<KeyHash> {
+        match self.completions.get(index)? {
             Completion::Received { received: Received::Bytes(chunk), .. } => {
                 peek::first_key(self.driver.bytes(chunk)).map(KeyHash::of)
             }
@@ -311,7 +311,7 @@ impl Worker {
             for _ in 0..MESH_QUEUE_MESSAGES {
                 let Some(message) = self.inbox.take(worker) else { break };
                 self.handle_message(worker, message);
-                if self.inbox.has_returned(worker) {
+                if self.inbox.has_deferred(worker) {
                     break;
                 }
             }
@@ -338,7 +338,7 @@ impl Worker {
             self.start_shutdown();
         }
         let seconds = self.local.now.seconds.0;
-        if std::mem::replace(&mut self.ran_periodic, seconds) == seconds {
+        if std::mem::replace(&mut self.periodic_second, seconds) == seconds {
             return;
         }
         self.local.traffic.publish(&self.local.shared.traffic, self.local.number);

@@ -114,7 +114,7 @@ fn hear(channel: &mut Channel, bytes: &mut [u8], piece: usize, heard: &mut Vec<u
     bytes.chunks_mut(piece).all(|part| {
         let result = channel.handle_bytes(part, |plain| heard.extend_from_slice(plain));
         assert!(
-            channel.kept_bytes() <= 64 * 1024,
+            channel.incomplete_bytes() <= 64 * 1024,
             "only one record or handshake message is buffered"
         );
         result.is_ok()
@@ -126,7 +126,7 @@ fn answer(channel: &mut Channel, client: &mut ClientConnection, bytes: usize, is
     outgoing.output.bytes.resize(bytes, b'x');
     while outgoing.left() > 0 {
         let mut records = Vec::new();
-        if channel.seal(&mut outgoing, 16 * 1024, &mut records).is_err() {
+        if channel.encrypt(&mut outgoing, 16 * 1024, &mut records).is_err() {
             assert!(is_damaged, "a valid client gets a reply");
             return;
         }

@@ -16,11 +16,11 @@ const OVERLAP_SECONDS: u32 = 4;
 /// The reports of all nodes by address, including this one. The history of a failed node is kept
 /// for an hour. All times are Unix milliseconds of this node's clock.
 #[derive(Default)]
-pub struct CollectedReports(pub(super) BTreeMap<String, Collected>);
+pub struct CollectedReports(pub(super) BTreeMap<String, MergedReport>);
 
 /// All reports of one node, merged.
 #[derive(Default)]
-pub(super) struct Collected {
+pub(super) struct MergedReport {
     /// Its times are converted to this node's clock.
     pub report: MonitorReport,
     /// Why the last request has failed.
@@ -62,7 +62,7 @@ impl CollectedReports {
     }
 }
 
-impl Collected {
+impl MergedReport {
     fn merge(&mut self, new: MonitorReport, millis: u64) {
         if self.convert(new.millis).abs_diff(millis) > CLOCK_TOLERANCE_MILLIS {
             self.shift = ((millis as f64 - new.millis as f64) / 1000.0).round() as i32;

@@ -15,7 +15,7 @@ use ringcache_engine::{
 };
 use ringcache_worker::channel::{self, Receiver, RecvTimeoutError, SyncSender};
 use ringcache_worker::clock::Clock;
-use ringcache_worker::tasks::{Pending, Stopped, TaskSender};
+use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
 use serde_json::{Value, json};
 
 use super::file::{Backup, Block, Checked, Mode};
@@ -361,7 +361,7 @@ impl Owners for Threads {
 /// applied after the value that it refers to. Meanwhile the next batch is prepared.
 struct Workers<'a> {
     tasks: &'a TaskSender,
-    pending: Vec<Option<Pending<Step>>>,
+    pending: Vec<Option<PendingResult<Step>>>,
     counts: Counts,
     done_bytes: u64,
     total_bytes: u64,

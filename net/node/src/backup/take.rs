@@ -20,7 +20,7 @@ use ringcache_engine::{
 use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity;
-use ringcache_worker::tasks::{Pending, ShardContext, TaskSender};
+use ringcache_worker::tasks::{PendingResult, ShardContext, TaskSender};
 use serde_json::{Value, json};
 
 use super::file::{Backup, Mode};
@@ -321,7 +321,7 @@ impl Taking<'_> {
         }
     }
 
-    fn start(&self, shard: u16, walk: Walk, records: Vec<u8>) -> Pending<WalkStep> {
+    fn start(&self, shard: u16, walk: Walk, records: Vec<u8>) -> PendingResult<WalkStep> {
         let stride = WalkStep { walk, records, large: Vec::new(), end: None };
         self.tasks.start(shard, move |context| stride.run(context))
     }

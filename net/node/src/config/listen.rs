@@ -2,7 +2,7 @@
 //! The latter are `host`, `host:port`, `[v6]:port`, a bare IPv6 address or `*`, with memcached's
 //! prefixes.
 
-use ringcache_worker::options::{Encryption, Terms};
+use ringcache_worker::options::{Encryption, ListenerSettings};
 
 use super::flags::Flags;
 use super::{Binding, Config, ConfigError, EXIT_USAGE, number, usage};
@@ -16,13 +16,13 @@ pub struct Listen {
     /// The port of this address; `None` means the one of `-p`.
     pub port: Option<u16>,
     /// The settings of its prefixes.
-    pub terms: Terms,
+    pub settings: ListenerSettings,
 }
 
 impl Listen {
     /// Returns the prefix that selects the encryption of this address.
     pub(super) fn encryption_prefix(&self) -> Option<&'static str> {
-        ENCRYPTIONS.iter().find(|(_, one)| *one == self.terms.encryption).map(|(name, _)| *name)
+        ENCRYPTIONS.iter().find(|(_, one)| *one == self.settings.encryption).map(|(name, _)| *name)
     }
 }
 
@@ -83,8 +83,8 @@ impl Config {
                 "Cannot use UDP with ascii authentication enabled (-U 0 to disable)",
             ));
         }
-        for terms in self.sockets.listen.iter_mut().map(|one| &mut one.terms) {
-            match terms.binding {
+        for settings in self.sockets.listen.iter_mut().map(|one| &mut one.settings) {
+            match settings.binding {
                 Some(Binding::Binary) if self.auth_file.is_some() => {
                     return Err(usage(
                         "Cannot use binary protocol when ascii authentication enabled",
@@ -93,7 +93,7 @@ impl Config {
                 Some(Binding::Auto) if self.auth_file.is_some() => {
                     let text = "negotiating ports are ascii only when ascii authentication enabled";
                     self.warnings.push(text.into());
-                    terms.binding = Some(Binding::Ascii);
+                    settings.binding = Some(Binding::Ascii);
                 }
                 Some(Binding::Ascii | Binding::Auto) if self.sasl_file.is_some() => {
                     return Err(usage(
@@ -132,7 +132,7 @@ impl Listen {
     }
 
     fn parse(text: &str) -> Result<Self, ConfigError> {
-        let (terms, address) = strip_prefixes(text)?;
+        let (settings, address) = strip_prefixes(text)?;
         let (host, port) = split_port(address);
         let port = match port {
             Some(digits) => Some(digits.parse().map_err(|_| wrong(text))?),
@@ -142,7 +142,7 @@ impl Listen {
             "*" | "" => None,
             name => Some(name.to_owned()),
         };
-        Ok(Self { host, port, terms })
+        Ok(Self { host, port, settings })
     }
 }
 
@@ -152,18 +152,18 @@ const ENCRYPTIONS: [(&str, Encryption); 3] =
 
 /// Removes the prefixes `notls:`, `btls:`, `mtls:`, `proto[..]:`, `tag[..]:` and `tag_.._:`. Tags
 /// are ignored: they only name the listener in memcached's proxy.
-fn strip_prefixes(text: &str) -> Result<(Terms, &str), ConfigError> {
+fn strip_prefixes(text: &str) -> Result<(ListenerSettings, &str), ConfigError> {
     let mut rest = text;
-    let mut terms = Terms::default();
+    let mut settings = ListenerSettings::default();
     loop {
         if let Some((name, encryption)) = ENCRYPTIONS
             .into_iter()
             .find(|(name, _)| rest.strip_prefix(name).is_some_and(|r| r.starts_with(':')))
         {
-            terms.encryption = encryption;
+            settings.encryption = encryption;
             rest = &rest[name.len() + 1..];
         } else if let Some((name, after)) = bracketed(rest, "proto[", "]:") {
-            terms.binding = Some(protocol(name, text)?);
+            settings.binding = Some(protocol(name, text)?);
             rest = after;
         } else if let Some((name, after)) =
             bracketed(rest, "tag[", "]:").or(bracketed(rest, "tag_", "_:"))
@@ -173,7 +173,7 @@ fn strip_prefixes(text: &str) -> Result<(Terms, &str), ConfigError> {
             }
             rest = after;
         } else {
-            return Ok((terms, rest));
+            return Ok((settings, rest));
         }
     }
 }
@@ -268,7 +268,7 @@ mod tests {
     fn a_prefix_sets_the_encryption_of_its_listener() {
         let list = "notls:a,btls:b:1,mtls:proto[ascii]:tag_x_:c,tag[x]:mtls:d,mtls";
         let encryptions: Vec<_> =
-            Listen::parse_list(list).unwrap().iter().map(|one| one.terms.encryption).collect();
+            Listen::parse_list(list).unwrap().iter().map(|one| one.settings.encryption).collect();
         use Encryption::{ByFlags, Mutual, Off, ServerOnly};
         assert_eq!(encryptions, [Off, ServerOnly, Mutual, Mutual, ByFlags]);
     }
@@ -277,7 +277,7 @@ mod tests {
     fn a_prefix_sets_the_protocol_of_its_listener() {
         let list = "proto[binary]:a,proto[ascii]:tag[x]:b:1,c,tag_x_:proto[negotiating]:d";
         let bindings: Vec<_> =
-            Listen::parse_list(list).unwrap().iter().map(|one| one.terms.binding).collect();
+            Listen::parse_list(list).unwrap().iter().map(|one| one.settings.binding).collect();
         assert_eq!(
             bindings,
             [Some(Binding::Binary), Some(Binding::Ascii), None, Some(Binding::Auto)]

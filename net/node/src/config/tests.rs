@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use ringcache_worker::options::Terms;
+use ringcache_worker::options::ListenerSettings;
 
 use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode};
 use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
@@ -55,8 +55,11 @@ fn every_accepted_flag_changes_its_field() {
     changed("--port 7", |c| c.sockets.port = Some(7));
     changed("-a 0777", |c| c.sockets.socket_mode = 0o777);
     changed("-l ::1 --listen=a:1,b", |c| {
-        let one =
-            |host: &str, port| Listen { host: Some(host.into()), port, terms: Terms::default() };
+        let one = |host: &str, port| Listen {
+            host: Some(host.into()),
+            port,
+            settings: ListenerSettings::default(),
+        };
         c.sockets.listen = vec![one("::1", None), one("a", Some(1)), one("b", None)];
         c.sockets.listen_text = Some("::1,a:1,b".into());
     });
@@ -420,7 +423,7 @@ fn sasl_needs_the_binary_protocol_and_a_file() {
         panic!("memcached only warns");
     };
     assert_eq!(
-        config.sockets.listen[0].terms.binding,
+        config.sockets.listen[0].settings.binding,
         Some(Binding::Ascii),
         "the binary protocol is refused"
     );

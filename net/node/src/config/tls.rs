@@ -32,7 +32,7 @@ impl Config {
             return Err(usage("Cannot use UDP where clients need certificates (-U 0 to disable)"));
         }
         if self.sockets.udp_port.is_some()
-            && !self.sockets.listen.iter().any(|one| one.terms.encryption == Encryption::Off)
+            && !self.sockets.listen.iter().any(|one| one.settings.encryption == Encryption::Off)
         {
             return Err(usage(
                 "-U: with -Z only notls: addresses accept UDP, because it is never encrypted",
@@ -53,7 +53,7 @@ impl Config {
 
     /// Whether a listener requires client certificates regardless of `ssl_verify_mode`.
     pub fn has_mutual_listener(&self) -> bool {
-        self.sockets.listen.iter().any(|listen| listen.terms.encryption == Encryption::Mutual)
+        self.sockets.listen.iter().any(|listen| listen.settings.encryption == Encryption::Mutual)
     }
 }
 

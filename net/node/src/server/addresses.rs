@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
-use ringcache_worker::options::Terms;
+use ringcache_worker::options::ListenerSettings;
 
 use super::ServeError;
 use crate::config::Listen;
@@ -14,7 +14,7 @@ pub(super) struct Group {
     /// At least one of them must be bound.
     addresses: Vec<SocketAddr>,
     /// Settings of all connections to these addresses.
-    pub terms: Terms,
+    pub settings: ListenerSettings,
 }
 
 impl Group {
@@ -23,13 +23,16 @@ impl Group {
     /// Errors: a name cannot be resolved.
     pub(super) fn all(addresses: &[Listen], port: u16) -> Result<Vec<Self>, ServeError> {
         if addresses.is_empty() {
-            return Ok(vec![Self { addresses: every(port), terms: Terms::default() }]);
+            return Ok(vec![Self {
+                addresses: every(port),
+                settings: ListenerSettings::default(),
+            }]);
         }
         let groups = addresses.iter().map(|listen| {
             let port = listen.port.unwrap_or(port);
             let addresses =
                 listen.host.as_ref().map_or_else(|| Ok(every(port)), |host| resolve(host, port))?;
-            Ok(Self { addresses, terms: listen.terms })
+            Ok(Self { addresses, settings: listen.settings })
         });
         groups.collect()
     }
@@ -39,7 +42,7 @@ impl Group {
     /// Errors: the name cannot be resolved.
     pub(super) fn of_host(host: &str, port: u16) -> Result<Self, ServeError> {
         let addresses = if host == "::" { every(port) } else { resolve(host, port)? };
-        Ok(Self { addresses, terms: Terms::default() })
+        Ok(Self { addresses, settings: ListenerSettings::default() })
     }
 
     /// The IPv4 and IPv6 loopback addresses.
@@ -48,7 +51,7 @@ impl Group {
             SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
             SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
         ];
-        Self { addresses, terms: Terms::default() }
+        Self { addresses, settings: ListenerSettings::default() }
     }
 
     /// Returns the first address that other machines can reach.

@@ -138,7 +138,7 @@ impl Handshakes {
     }
 
     fn admit(&mut self, arrival: AdmittedClient, node: &Node, wakers: &Wakers) {
-        let begun = node.tls.config(arrival.terms.encryption).map(Handshake::accept);
+        let begun = node.tls.config(arrival.settings.encryption).map(Handshake::accept);
         let Some(Ok(handshake)) = begun else {
             return tell(node, &arrival, "no certificate is configured for this listener");
         };
@@ -177,7 +177,9 @@ impl Handshakes {
     /// Hands a finished connection to its worker.
     fn deliver(&mut self, handshake: PendingHandshake, node: &Node, wakers: &Wakers) {
         let PendingHandshake {
-            arrival: AdmittedClient { socket, terms, worker }, handshake, ..
+            arrival: AdmittedClient { socket, settings, worker },
+            handshake,
+            ..
         } = handshake;
         if let Err(error) = self.poller.forget(socket.as_fd()) {
             tracing::debug!(%error, "cannot remove a socket from the poller");
@@ -192,7 +194,7 @@ impl Handshakes {
         let socket = socket.into();
         let (channel, early) = handshake.finish();
         node.tls.note_session(channel.is_new_session());
-        let connection = TlsConnection { socket, terms, channel: Box::new(channel), early };
+        let connection = TlsConnection { socket, settings, channel: Box::new(channel), early };
         // Sending fails only if the worker has ended, and then the process ends too.
         if self.accepted_queues[usize::from(worker)].send(connection).is_ok() {
             sys::signal_event(wakers.event(worker));
@@ -297,7 +299,7 @@ mod tests {
 
     use ringcache_engine::{Engine, Seconds};
     use ringcache_worker::mesh;
-    use ringcache_worker::options::Terms;
+    use ringcache_worker::options::ListenerSettings;
     use ringcache_worker::tls::handshake::Handshake;
     use rustls::ServerConfig;
     use rustls::server::ResolvesServerCertUsingSni;
@@ -333,7 +335,7 @@ mod tests {
             client.write_all(says).unwrap();
             let arrival = AdmittedClient {
                 socket: socket.into(),
-                terms: Terms::default(),
+                settings: ListenerSettings::default(),
                 worker: node.shared.clients.assign(),
             };
             let handshake = Handshake::accept(without_certificate()).unwrap();

@@ -193,9 +193,9 @@ fn run(
     worker_parts
         .listeners
         .iter()
-        .for_each(|listener| node.shared.clients.listen(listener.socket.as_raw_fd()));
+        .for_each(|listener| node.shared.clients.add_listener(listener.socket.as_raw_fd()));
     for (worker, sockets) in (0..).zip(&worker_parts.datagram_sockets) {
-        sockets.iter().for_each(|socket| node.shared.clients.listen_to_datagrams(worker, *socket));
+        sockets.iter().for_each(|socket| node.shared.clients.add_udp_socket(worker, *socket));
     }
     let Started { workers, wakers, tasks, requests } = start_workers(node, shards, worker_parts)?;
     let watched = Arc::clone(&wakers);

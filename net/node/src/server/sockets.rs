@@ -7,7 +7,7 @@ use std::path::Path;
 
 use ringcache_uring::sys::{self, SocketEnd};
 use ringcache_worker::options::Encryption;
-use ringcache_worker::options::Terms;
+use ringcache_worker::options::ListenerSettings;
 use ringcache_worker::worker::Listener;
 
 use super::ServeError;
@@ -46,9 +46,10 @@ impl Sockets {
             return Ok(sockets);
         };
         drop_privileges(&config.process)?;
-        let terms = Terms { encryption: Encryption::Off, ..Terms::default() };
+        let settings =
+            ListenerSettings { encryption: Encryption::Off, ..ListenerSettings::default() };
         let (socket, file) = listen_unix(path, &config.sockets)?;
-        let listeners = vec![Listener { socket, terms }];
+        let listeners = vec![Listener { socket, settings }];
         Ok(Self { listeners, datagrams: bind_udp(config)?, file: Some(file), http })
     }
 
@@ -67,7 +68,9 @@ fn listen_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
     let mut listeners = Vec::new();
     for group in Group::all(&options.listen, port)? {
         let sockets = group.open("TCP", |address| sys::listen_tcp(address, options.backlog))?;
-        listeners.extend(sockets.into_iter().map(|socket| Listener { socket, terms: group.terms }));
+        listeners.extend(
+            sockets.into_iter().map(|socket| Listener { socket, settings: group.settings }),
+        );
     }
     Ok(listeners)
 }
@@ -78,7 +81,7 @@ fn bind_udp(config: &Config) -> Result<Vec<Vec<OwnedFd>>, ServeError> {
     let mut workers: Vec<Vec<OwnedFd>> = (0..config.workers).map(|_| Vec::new()).collect();
     let Some(port) = config.sockets.udp_port else { return Ok(workers) };
     // UDP is never encrypted, so with -Z it is only available on addresses without encryption.
-    let takes = |group: &Group| !config.tls.enabled || group.terms.encryption == Encryption::Off;
+    let takes = |group: &Group| !config.tls.enabled || group.settings.encryption == Encryption::Off;
     for group in Group::all(&config.sockets.listen, port)?.into_iter().filter(takes) {
         for sockets in group.open("UDP", |address| bind_for_each(config.workers, address))? {
             workers.iter_mut().zip(sockets).for_each(|(worker, socket)| worker.push(socket));

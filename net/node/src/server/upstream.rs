@@ -10,7 +10,7 @@ use ringcache_worker::channel::{self, Receiver, RecvTimeoutError};
 use ringcache_worker::limits::WARM_LINE_BYTES_MAX;
 use ringcache_worker::upstream::replies::{Dialect, ReplyReader};
 use ringcache_worker::upstream::worker_connections::Redials;
-use ringcache_worker::upstream::{Connected, LostConnection, UpstreamState};
+use ringcache_worker::upstream::{LostConnection, UpstreamConnection, UpstreamState};
 use ringcache_worker::worker::message::{RequestSender, WorkerRequest};
 
 use super::ServeError;
@@ -81,7 +81,7 @@ fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &Re
 }
 
 /// Connects to the upstream and detects the protocol that it supports.
-fn dial(upstream: &str) -> io::Result<Connected> {
+fn dial(upstream: &str) -> io::Result<UpstreamConnection> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in upstream.to_socket_addrs()? {
         let connect = || -> io::Result<TcpStream> {
@@ -91,14 +91,16 @@ fn dial(upstream: &str) -> io::Result<Connected> {
         };
         let answer = connect().and_then(|stream| {
             match probe(&stream, Dialect::Meta) {
-                Ok(()) => return Ok(Connected { socket: stream.into(), dialect: Dialect::Meta }),
+                Ok(()) => {
+                    return Ok(UpstreamConnection { socket: stream.into(), dialect: Dialect::Meta });
+                }
                 Err(error) if !is_not_understood(&error) => return Err(error),
                 Err(_) => {}
             }
             // Some servers close the connection when they receive an unknown command.
             let stream = connect()?;
             probe(&stream, Dialect::Classic)?;
-            Ok(Connected { socket: stream.into(), dialect: Dialect::Classic })
+            Ok(UpstreamConnection { socket: stream.into(), dialect: Dialect::Classic })
         });
         match answer {
             Ok(connected) => return Ok(connected),

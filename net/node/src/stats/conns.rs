@@ -8,7 +8,7 @@ use super::Lines;
 pub(super) fn write(connections: &[ClientLine], lines: &mut Lines<'_>) {
     for connection in connections {
         let socket = connection.socket;
-        if connection.is_datagrams {
+        if connection.is_udp {
             lines.line(&format!("{socket}:UDP"), "UDP");
         }
         lines.line(&format!("{socket}:addr"), &connection.address);

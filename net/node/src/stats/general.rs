@@ -170,8 +170,8 @@ fn write_own(now: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_version", env!("CARGO_PKG_VERSION"));
     lines.line("ringcache_turns", now.counters.turns);
     lines.line("ringcache_sleeps", now.counters.sleeps);
-    lines.line("ringcache_spins", now.counters.looks);
-    lines.line("ringcache_spins_paid", now.counters.looks_paid);
+    lines.line("ringcache_spins", now.counters.spins);
+    lines.line("ringcache_spins_paid", now.counters.spins_paid);
     lines.line("ringcache_mesh_writes", now.counters.mesh_writes);
     lines.line("ringcache_mesh_batches", now.counters.mesh_batches);
     lines.line("ringcache_silent_kicks", now.counters.silent_kicks);
@@ -181,7 +181,7 @@ fn write_own(now: &Snapshot, lines: &mut Lines) {
     for (name, count) in [
         ("ringcache_udp_requests", now.counters.udp_requests),
         ("ringcache_udp_malformed", now.counters.udp_malformed),
-        ("ringcache_udp_parted", now.counters.udp_parted),
+        ("ringcache_udp_parted", now.counters.udp_fragmented),
         ("ringcache_udp_dropped", now.counters.udp_dropped),
         ("ringcache_udp_limited", now.counters.udp_limited),
     ] {

@@ -143,11 +143,11 @@ impl Proxy {
     }
 
     fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, is_part: bool) {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let index = self.free.pop().unwrap_or_else(|| {
             self.requests.push(Request::free());
             (self.requests.len() - 1) as u32
         });
-        let request = &mut self.requests[place as usize];
+        let request = &mut self.requests[index as usize];
         request.generation = request.generation.wrapping_add(1);
         request.state = RequestState::Unsent { not_before: Duration::ZERO };
         (request.session_id, request.session_number) = (command.session_id, command.number);
@@ -155,7 +155,7 @@ impl Proxy {
         request.is_repeated = false;
         command.parts.iter().for_each(|part| request.command.extend_from_slice(part));
         self.bytes += request.command.len();
-        let number = number(place, request.generation);
+        let number = number(index, request.generation);
         self.deadlines.push_back((self.at + FORWARD_TIME_MAX, number));
         self.unsent.push_back(number);
     }
@@ -219,13 +219,13 @@ impl Proxy {
     }
 
     /// Frees the entry of a command.
-    fn release(&mut self, place: u32) {
-        let request = &mut self.requests[place as usize];
+    fn release(&mut self, index: u32) {
+        let request = &mut self.requests[index as usize];
         request.state = RequestState::Free;
         self.bytes -= request.command.len();
         request.command.clear();
         request.command.shrink_to(KEPT_COMMAND_BYTES);
-        self.free.push(place);
+        self.free.push(index);
     }
 
     /// Schedules a retry of a command that a node has refused because it does not serve the slot.
@@ -250,17 +250,17 @@ impl Proxy {
     /// Handles the loss of the connection to `node`: retries its reads once, and fails all other
     /// commands in flight.
     pub fn handle_lost(&mut self, node: NodeId) {
-        for (place, request) in (0..).zip(&mut self.requests) {
+        for (index, request) in (0..).zip(&mut self.requests) {
             if !request.is_sent_to(node) {
                 continue;
             }
-            let number = number(place, request.generation);
+            let number = number(index, request.generation);
             if request.is_read && !std::mem::replace(&mut request.is_repeated, true) {
                 request.state = RequestState::Unsent { not_before: Duration::ZERO };
                 self.unsent.push_back(number);
                 continue;
             }
-            self.failed.push(FailedCommand { number, error: request.lost() });
+            self.failed.push(FailedCommand { number, error: request.lost_error() });
         }
     }
 
@@ -283,7 +283,7 @@ impl Proxy {
             let error = match request.state {
                 RequestState::Sent { node, at } => {
                     unanswered(node, at);
-                    request.lost()
+                    request.lost_error()
                 }
                 _ => ForwardError::NotServed,
             };
@@ -337,21 +337,21 @@ impl Request {
     }
 
     /// The error if a node may have received the command.
-    fn lost(&self) -> ForwardError {
+    fn lost_error(&self) -> ForwardError {
         if self.is_read { ForwardError::NoReply } else { ForwardError::InDoubt }
     }
 }
 
 /// The number that identifies a request to other nodes. The generation is long enough that a late
 /// reply never belongs to a newer request.
-fn number(place: u32, generation: u32) -> u64 {
-    u64::from(generation) << 32 | u64::from(place)
+fn number(index: u32, generation: u32) -> u64 {
+    u64::from(generation) << 32 | u64::from(index)
 }
 
 /// Returns the request with this number, unless it is complete.
 fn find(requests: &mut [Request], number: u64) -> Option<&mut Request> {
-    let (place, generation) = (number as u32, (number >> 32) as u32);
-    let request = requests.get_mut(place as usize)?;
+    let (index, generation) = (number as u32, (number >> 32) as u32);
+    let request = requests.get_mut(index as usize)?;
     (request.generation == generation && request.state != RequestState::Free).then_some(request)
 }
 

@@ -14,12 +14,12 @@ use crate::limits::{MESH_BATCH_BYTES, MESH_BATCH_WRITES};
 pub struct WriteBatch {
     /// Keys and values of all writes, concatenated.
     bytes: Vec<u8>,
-    posted: Vec<BatchedWrite>,
+    writes: Vec<BatchedWrite>,
     outcomes: Vec<Outcome>,
 }
 
 /// A write that another worker has executed, as reported to observers.
-pub struct Executed<'b> {
+pub struct ExecutedWrite<'b> {
     /// The session that sent the write.
     pub connection_id: ConnectionId,
     /// The key.
@@ -48,13 +48,13 @@ struct BatchedWrite {
 impl WriteBatch {
     /// Copies a write into the batch. `is_noted`: include it in [`WriteBatch::executed`].
     pub fn push(&mut self, connection_id: ConnectionId, write: &Write<'_>, is_noted: bool) {
-        let (op, mut value) = parted(&write.op);
+        let (op, mut value) = split_value(&write.op);
         let incoming = write.incoming().and_then(IncomingRecord::detach);
         let value_bytes = value.len();
         if incoming.is_some() {
             value = &[];
         }
-        self.posted.push(BatchedWrite {
+        self.writes.push(BatchedWrite {
             connection_id,
             hash: write.hash,
             at: self.bytes.len(),
@@ -70,7 +70,7 @@ impl WriteBatch {
 
     /// Whether the batch should be sent before another write is added.
     pub fn is_full(&self) -> bool {
-        self.posted.len() >= MESH_BATCH_WRITES || self.bytes.len() >= MESH_BATCH_BYTES
+        self.writes.len() >= MESH_BATCH_WRITES || self.bytes.len() >= MESH_BATCH_BYTES
     }
 
     /// Executes, in order, the writes that have no outcome yet, and prefetches the records of later
@@ -85,31 +85,31 @@ impl WriteBatch {
     ) -> bool {
         if let Some(refusal) = refusal {
             let outcome = Outcome::bare(Status::Refused(refusal));
-            self.outcomes.resize(self.posted.len(), outcome);
+            self.outcomes.resize(self.writes.len(), outcome);
             return true;
         }
         let done = self.outcomes.len();
-        for soon in self.posted[done..].iter().take(2 * LOOKUP_DISTANCE) {
+        for soon in self.writes[done..].iter().take(2 * LOOKUP_DISTANCE) {
             reader.prefetch_bucket(soon.hash);
         }
-        for (number, posted) in self.posted.iter().enumerate().skip(done) {
-            if let Some(later) = self.posted.get(number + 2 * LOOKUP_DISTANCE) {
+        for (number, batched) in self.writes.iter().enumerate().skip(done) {
+            if let Some(later) = self.writes.get(number + 2 * LOOKUP_DISTANCE) {
                 reader.prefetch_bucket(later.hash);
             }
-            if let Some(next) = self.posted.get(number + LOOKUP_DISTANCE) {
+            if let Some(next) = self.writes.get(number + LOOKUP_DISTANCE) {
                 reader.probe(reader.prefetch_bucket(next.hash), next.hash);
             }
-            let key_end = posted.at + posted.key_bytes;
-            let incoming = posted.incoming.as_ref();
+            let key_end = batched.at + batched.key_bytes;
+            let incoming = batched.incoming.as_ref();
             let value = match incoming {
                 Some(incoming) => incoming.value(),
-                None => &self.bytes[key_end..key_end + posted.value_bytes],
+                None => &self.bytes[key_end..key_end + batched.value_bytes],
             };
-            let op = match posted.op {
+            let op = match batched.op {
                 Op::Store(store) => Op::Store(Store { value, incoming, ..store }),
                 other => other,
             };
-            let write = Write { hash: posted.hash, key: &self.bytes[posted.at..key_end], op };
+            let write = Write { hash: batched.hash, key: &self.bytes[batched.at..key_end], op };
             let outcome = shard.apply(&write, now);
             if outcome.status == Status::TryAgain {
                 return false;
@@ -126,7 +126,7 @@ impl WriteBatch {
 
     /// Key hashes and operations of the writes, in order, without values.
     pub fn writes(&self) -> impl Iterator<Item = (KeyHash, &Op<'static>)> {
-        self.posted.iter().map(|posted| (posted.hash, &posted.op))
+        self.writes.iter().map(|batched| (batched.hash, &batched.op))
     }
 
     /// Replaces the outcomes of successful changes by `WriteRefusal::InDoubt`, because the changes
@@ -139,18 +139,19 @@ impl WriteBatch {
 
     /// The sessions and outcomes, in the order of the writes.
     pub fn outcomes(&self) -> impl Iterator<Item = (ConnectionId, &Outcome)> {
-        assert_eq!(self.posted.len(), self.outcomes.len(), "a batch is returned with all outcomes");
-        self.posted.iter().map(|posted| posted.connection_id).zip(&self.outcomes)
+        assert_eq!(self.writes.len(), self.outcomes.len(), "a batch is returned with all outcomes");
+        self.writes.iter().map(|batched| batched.connection_id).zip(&self.outcomes)
     }
 
     /// The executed writes to report to observers. Contains only the length of each value.
-    pub fn executed(&self) -> impl Iterator<Item = Executed<'_>> {
-        let noted = self.posted.iter().zip(&self.outcomes).filter(|(posted, _)| posted.is_noted);
-        noted.map(|(posted, outcome)| Executed {
-            connection_id: posted.connection_id,
-            key: &self.bytes[posted.at..posted.at + posted.key_bytes],
-            op: &posted.op,
-            value_bytes: posted.value_bytes,
+    pub fn executed(&self) -> impl Iterator<Item = ExecutedWrite<'_>> {
+        let observed =
+            self.writes.iter().zip(&self.outcomes).filter(|(batched, _)| batched.is_noted);
+        observed.map(|(batched, outcome)| ExecutedWrite {
+            connection_id: batched.connection_id,
+            key: &self.bytes[batched.at..batched.at + batched.key_bytes],
+            op: &batched.op,
+            value_bytes: batched.value_bytes,
             outcome,
         })
     }
@@ -158,12 +159,12 @@ impl WriteBatch {
     /// The sessions of the writes, in order.
     #[cfg(test)]
     pub fn connection_ids(&self) -> impl Iterator<Item = ConnectionId> {
-        self.posted.iter().map(|posted| posted.connection_id)
+        self.writes.iter().map(|batched| batched.connection_id)
     }
 
     /// Empties the batch for reuse, and frees the memory of large values.
     pub fn clear(&mut self) {
-        self.posted.clear();
+        self.writes.clear();
         self.outcomes.clear();
         self.bytes.clear();
         self.bytes.shrink_to(2 * MESH_BATCH_BYTES);
@@ -171,7 +172,7 @@ impl WriteBatch {
 }
 
 /// Separates an operation from its value.
-fn parted<'a>(op: &Op<'a>) -> (Op<'static>, &'a [u8]) {
+fn split_value<'a>(op: &Op<'a>) -> (Op<'static>, &'a [u8]) {
     match *op {
         Op::Store(store) => {
             let without_value = Store {

@@ -53,16 +53,16 @@ impl TlsEnd for UnbufferedServerConnection {
 
 /// An established channel of either side, for connections between nodes, where it no longer matters
 /// which node connected.
-pub trait EitherChannel: Send {
+pub trait EstablishedChannel: Send {
     /// See [`Channel::handle_bytes`].
-    fn open(
+    fn decrypt(
         &mut self,
         received: &mut [u8],
         take: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ChannelError>;
 
-    /// See [`Channel::seal`].
-    fn seal(
+    /// See [`Channel::encrypt`].
+    fn encrypt(
         &mut self,
         plain: &mut Outgoing,
         most: usize,
@@ -79,8 +79,8 @@ pub trait EitherChannel: Send {
     fn take_unsent(&mut self) -> Vec<u8>;
 }
 
-impl<E: TlsEnd> EitherChannel for Channel<E> {
-    fn open(
+impl<E: TlsEnd> EstablishedChannel for Channel<E> {
+    fn decrypt(
         &mut self,
         received: &mut [u8],
         take: &mut dyn FnMut(&[u8]),
@@ -88,13 +88,13 @@ impl<E: TlsEnd> EitherChannel for Channel<E> {
         self.handle_bytes(received, take)
     }
 
-    fn seal(
+    fn encrypt(
         &mut self,
         plain: &mut Outgoing,
         most: usize,
         into: &mut Vec<u8>,
     ) -> Result<usize, ChannelError> {
-        Channel::seal(self, plain, most, into)
+        Channel::encrypt(self, plain, most, into)
     }
 
     fn has_ended(&self) -> bool {

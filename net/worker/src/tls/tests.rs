@@ -12,7 +12,7 @@ use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
 };
 
-use super::ends::EitherChannel;
+use super::ends::EstablishedChannel;
 use super::handshake::{Handshake, HandshakeError};
 use super::{Channel, ChannelError};
 use crate::limits::{HANDSHAKE_BYTES_MAX, TLS_RECORD_BYTES, TLS_RECORD_FRAME_BYTES};
@@ -27,9 +27,9 @@ struct Ends {
 
 /// Returns the configurations of a client and of a server whose certificate the client trusts.
 fn configs(version: &'static SupportedProtocolVersion) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let certificate: CertificateDer<'static> = made.cert.der().clone();
-    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let certificate: CertificateDer<'static> = generated.cert.der().clone();
+    let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
     let provider = Arc::new(ring::default_provider());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[version])
@@ -68,7 +68,7 @@ fn client(config: &Arc<ClientConfig>) -> ClientConnection {
 
 /// Performs a handshake. The client's bytes arrive in pieces of `piece` bytes, and it sends `first`
 /// as early as possible.
-fn shake(
+fn handshake_in_pieces(
     version: &'static SupportedProtocolVersion,
     piece: usize,
     first: &[u8],
@@ -114,7 +114,11 @@ fn records(client: &mut ClientConnection, plain: &[u8]) -> Vec<u8> {
 }
 
 /// Passes bytes to the server in pieces and returns the decrypted data.
-fn take(server: &mut Channel, bytes: &mut [u8], piece: usize) -> Result<Vec<u8>, ChannelError> {
+fn decrypt_in_pieces(
+    server: &mut Channel,
+    bytes: &mut [u8],
+    piece: usize,
+) -> Result<Vec<u8>, ChannelError> {
     let mut plain = Vec::new();
     for bytes in bytes.chunks_mut(piece) {
         server.handle_bytes(bytes, |part| plain.extend_from_slice(part))?;
@@ -122,7 +126,7 @@ fn take(server: &mut Channel, bytes: &mut [u8], piece: usize) -> Result<Vec<u8>,
     Ok(plain)
 }
 
-fn answer(text: &[u8]) -> Outgoing {
+fn reply(text: &[u8]) -> Outgoing {
     let mut outgoing = Outgoing::default();
     outgoing.output.push(text);
     outgoing
@@ -132,10 +136,13 @@ fn answer(text: &[u8]) -> Outgoing {
 fn a_handshake_in_pieces_of_any_size() {
     for version in VERSIONS {
         for piece in [1, 2, 3, 5, 7, 100, 517, usize::MAX] {
-            let (mut ends, early) = shake(version, piece, b"");
+            let (mut ends, early) = handshake_in_pieces(version, piece, b"");
             assert_eq!(early, b"");
             let mut records = records(&mut ends.client, b"mn\r\n");
-            assert_eq!(take(&mut ends.server, &mut records, piece).unwrap(), b"mn\r\n");
+            assert_eq!(
+                decrypt_in_pieces(&mut ends.server, &mut records, piece).unwrap(),
+                b"mn\r\n"
+            );
             assert!(ends.server.is_new_session());
         }
     }
@@ -145,8 +152,10 @@ fn a_handshake_in_pieces_of_any_size() {
 fn data_sent_with_the_last_handshake_message_is_kept() {
     for version in VERSIONS {
         for piece in [1, 16, usize::MAX] {
-            let (mut ends, mut plain) = shake(version, piece, b"version\r\n");
-            plain.extend(take(&mut ends.server, &mut sent(&mut ends.client), piece).unwrap());
+            let (mut ends, mut plain) = handshake_in_pieces(version, piece, b"version\r\n");
+            plain.extend(
+                decrypt_in_pieces(&mut ends.server, &mut sent(&mut ends.client), piece).unwrap(),
+            );
             assert_eq!(plain, b"version\r\n", "{version:?} {piece}");
         }
     }
@@ -157,20 +166,20 @@ fn data_sent_with_the_last_handshake_message_is_kept() {
 #[test]
 fn pipelines_work_with_every_fragmentation() {
     for version in VERSIONS {
-        let (mut ends, _) = shake(version, usize::MAX, b"");
+        let (mut ends, _) = handshake_in_pieces(version, usize::MAX, b"");
         let texts: [&[u8]; 3] = [b"get a\r\n", b"", b"set b 0 0 3\r\nxyz\r\nget b\r\n"];
         let all = texts.concat();
         let length = texts.iter().map(|text| records(&mut ends.client, text).len()).sum::<usize>();
-        let (mut ends, _) = shake(version, usize::MAX, b"");
+        let (mut ends, _) = handshake_in_pieces(version, usize::MAX, b"");
         for cut in 0..=length {
             let mut bytes: Vec<u8> =
                 texts.iter().flat_map(|text| records(&mut ends.client, text)).collect();
             assert_eq!(bytes.len(), length);
             let (front, back) = bytes.split_at_mut(cut);
-            let mut plain = take(&mut ends.server, front, usize::MAX).unwrap();
-            plain.extend(take(&mut ends.server, back, usize::MAX).unwrap());
+            let mut plain = decrypt_in_pieces(&mut ends.server, front, usize::MAX).unwrap();
+            plain.extend(decrypt_in_pieces(&mut ends.server, back, usize::MAX).unwrap());
             assert_eq!(plain, all, "cut at {cut}");
-            assert_eq!((ends.server.kept.capacity(), ends.server.has_unsent()), (0, false));
+            assert_eq!((ends.server.incomplete.capacity(), ends.server.has_unsent()), (0, false));
         }
     }
 }
@@ -178,19 +187,19 @@ fn pipelines_work_with_every_fragmentation() {
 #[test]
 fn replies_of_any_size_are_encrypted_in_parts() {
     for version in VERSIONS {
-        let (mut ends, _) = shake(version, usize::MAX, b"");
+        let (mut ends, _) = handshake_in_pieces(version, usize::MAX, b"");
         for size in [1, 100, TLS_RECORD_BYTES - 1, TLS_RECORD_BYTES, TLS_RECORD_BYTES + 1, 300_000]
         {
             let text: Vec<u8> = (0..size).map(|at| (at * 31 % 251) as u8).collect();
-            let mut outgoing = answer(&text);
+            let mut outgoing = reply(&text);
             let mut got = Vec::new();
             while outgoing.left() > 0 {
                 let mut bytes = Vec::new();
-                let sealed = ends.server.seal(&mut outgoing, 40_000, &mut bytes).unwrap();
-                assert_eq!(sealed, (size - got.len()).min(40_000));
-                let records = sealed.div_ceil(TLS_RECORD_BYTES);
+                let encrypted = ends.server.encrypt(&mut outgoing, 40_000, &mut bytes).unwrap();
+                assert_eq!(encrypted, (size - got.len()).min(40_000));
+                let records = encrypted.div_ceil(TLS_RECORD_BYTES);
                 assert!(
-                    bytes.len() <= sealed + records * TLS_RECORD_FRAME_BYTES,
+                    bytes.len() <= encrypted + records * TLS_RECORD_FRAME_BYTES,
                     "one record for each 16 KiB"
                 );
                 got.extend(receive(&mut ends.client, &bytes));
@@ -203,7 +212,7 @@ fn replies_of_any_size_are_encrypted_in_parts() {
 #[test]
 fn a_changed_byte_ends_the_connection_with_an_alert() {
     for version in VERSIONS {
-        let (mut ends, _) = shake(version, usize::MAX, b"");
+        let (mut ends, _) = handshake_in_pieces(version, usize::MAX, b"");
         let mut bytes = records(&mut ends.client, b"delete everything\r\n");
         bytes[20] ^= 1;
         let mut plain = Vec::new();
@@ -215,32 +224,33 @@ fn a_changed_byte_ends_the_connection_with_an_alert() {
         assert_eq!(plain, b"");
         let alert = ends.server.take_unsent();
         ends.client.read_tls(&mut &alert[..]).unwrap();
-        let told = ends.client.process_new_packets().unwrap_err();
-        assert!(matches!(told, rustls::Error::AlertReceived(_)), "{told}");
-        assert!(ends.server.seal(&mut answer(b"END\r\n"), 100, &mut Vec::new()).is_err());
+        let error = ends.client.process_new_packets().unwrap_err();
+        assert!(matches!(error, rustls::Error::AlertReceived(_)), "{error}");
+        assert!(ends.server.encrypt(&mut reply(b"END\r\n"), 100, &mut Vec::new()).is_err());
     }
 }
 
 #[test]
 fn both_ends_send_close_notify() {
     for version in VERSIONS {
-        let (mut ends, _) = shake(version, usize::MAX, b"");
+        let (mut ends, _) = handshake_in_pieces(version, usize::MAX, b"");
         ends.client.writer().write_all(b"mn\r\n").unwrap();
         ends.client.send_close_notify();
-        let plain = take(&mut ends.server, &mut sent(&mut ends.client), usize::MAX).unwrap();
+        let plain =
+            decrypt_in_pieces(&mut ends.server, &mut sent(&mut ends.client), usize::MAX).unwrap();
         assert!(ends.server.has_ended());
         assert_eq!(plain, b"mn\r\n");
         let mut bytes = Vec::new();
-        ends.server.seal(&mut answer(b"MN\r\n"), 100, &mut bytes).unwrap();
+        ends.server.encrypt(&mut reply(b"MN\r\n"), 100, &mut bytes).unwrap();
         ends.server.send_close_notify(&mut bytes).unwrap();
         let mut rest = &bytes[..];
-        let mut told = Vec::new();
+        let mut received = Vec::new();
         while !rest.is_empty() {
             ends.client.read_tls(&mut rest).unwrap();
             ends.client.process_new_packets().unwrap();
         }
-        ends.client.reader().read_to_end(&mut told).expect("a close_notify is not an error");
-        assert_eq!(told, b"MN\r\n");
+        ends.client.reader().read_to_end(&mut received).expect("a close_notify is not an error");
+        assert_eq!(received, b"MN\r\n");
     }
 }
 
@@ -248,20 +258,20 @@ fn both_ends_send_close_notify() {
 /// record.
 #[test]
 fn keys_can_be_updated_during_a_connection() {
-    let (mut ends, _) = shake(&version::TLS13, usize::MAX, b"");
+    let (mut ends, _) = handshake_in_pieces(&version::TLS13, usize::MAX, b"");
     for round in 0..3 {
         ends.client.refresh_traffic_keys().unwrap();
         let mut bytes = records(&mut ends.client, b"mn\r\n");
         let half = if round == 1 { 11 } else { usize::MAX };
-        assert_eq!(take(&mut ends.server, &mut bytes, half).unwrap(), b"mn\r\n");
+        assert_eq!(decrypt_in_pieces(&mut ends.server, &mut bytes, half).unwrap(), b"mn\r\n");
         let mut bytes = Vec::new();
-        ends.server.seal(&mut answer(b"MN\r\n"), 100, &mut bytes).unwrap();
+        ends.server.encrypt(&mut reply(b"MN\r\n"), 100, &mut bytes).unwrap();
         assert_eq!(receive(&mut ends.client, &bytes), b"MN\r\n");
     }
 }
 
 #[test]
-fn bytes_that_are_no_handshake_are_refused() {
+fn other_protocols_are_refused() {
     let (client_config, server_config) = configs(&version::TLS13);
     for text in [&b"get a\r\n"[..], b"\x80\x0a", b"GET / HTTP/1.1\r\n"] {
         let mut handshake = Handshake::accept(Arc::clone(&server_config)).unwrap();
@@ -311,19 +321,19 @@ fn data_passes_in_both_directions() {
         for piece in [1, 7, 1000, usize::MAX] {
             let (mut dialled, mut accepted) = ends(version);
             let text: Vec<u8> = (0..40_000).map(|at| (at * 31 % 251) as u8).collect();
-            let hear = |from: &mut dyn EitherChannel, to: &mut dyn EitherChannel| {
-                let (mut bytes, mut heard) = (Vec::new(), Vec::new());
-                from.seal(&mut answer(&text), usize::MAX, &mut bytes).unwrap();
+            let transfer = |from: &mut dyn EstablishedChannel, to: &mut dyn EstablishedChannel| {
+                let (mut bytes, mut received) = (Vec::new(), Vec::new());
+                from.encrypt(&mut reply(&text), usize::MAX, &mut bytes).unwrap();
                 for part in bytes.chunks_mut(piece) {
-                    to.open(part, &mut |plain| heard.extend_from_slice(plain)).unwrap();
+                    to.decrypt(part, &mut |plain| received.extend_from_slice(plain)).unwrap();
                 }
-                assert!(heard == text, "{piece}");
+                assert!(received == text, "{piece}");
             };
-            hear(&mut dialled, &mut accepted);
-            hear(&mut accepted, &mut dialled);
+            transfer(&mut dialled, &mut accepted);
+            transfer(&mut accepted, &mut dialled);
             let mut last = Vec::new();
             accepted.send_close_notify(&mut last).unwrap();
-            dialled.open(&mut last, &mut |_| {}).unwrap();
+            dialled.decrypt(&mut last, &mut |_| {}).unwrap();
             assert!(dialled.has_ended());
         }
     }

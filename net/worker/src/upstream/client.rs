@@ -15,11 +15,11 @@ use ringcache_engine::{
 };
 use ringcache_protocol::options::SessionOptions;
 
-use super::fetches::{Fetches, Taken, Waiting};
+use super::fetches::{FetchAdmission, FetchWaiter, Fetches};
 use super::replies::{Dialect, InvalidReply, ReplyReader, UpstreamReply, ValueExpiry};
 use super::written_keys::WrittenKeys;
 use crate::counters::Counters;
-use crate::limits::{WARM_SILENCE_MAX, WARM_UNKNOWN_LIFE_SECONDS};
+use crate::limits::{WARM_DEFAULT_TTL_SECONDS, WARM_SILENCE_MAX};
 
 /// The state that the client borrows for one call.
 pub struct ClientContext<'a> {
@@ -30,7 +30,7 @@ pub struct ClientContext<'a> {
     /// The keys of this shard that clients have written.
     pub written: &'a mut WrittenKeys,
     /// Set while the shard refuses writes.
-    pub gate: Option<WriteRefusal>,
+    pub refusal: Option<WriteRefusal>,
     /// The settings that limit the size of records.
     pub options: &'a SessionOptions,
     /// The counters of the worker that owns the shard.
@@ -46,13 +46,13 @@ pub struct ClientContext<'a> {
 pub enum UpstreamError {
     /// The upstream sent an invalid reply.
     #[error(transparent)]
-    Garbled(#[from] InvalidReply),
+    Invalid(#[from] InvalidReply),
     /// The upstream sent a reply without a request.
     #[error("the upstream sent a reply without a request")]
     Unexpected,
     /// The upstream has not replied in time.
     #[error("the upstream has not replied in time")]
-    Silent,
+    Timeout,
 }
 
 /// The upstream client of one worker, for its shard. After each call that receives data, call
@@ -65,9 +65,9 @@ pub struct UpstreamClient {
     received_at: Duration,
     timeout: Duration,
     value_bytes_max: u32,
-    complete: Vec<Waiting>,
+    complete: Vec<FetchWaiter>,
     /// Finished requests whose touch waits for memory.
-    untouched: Vec<Waiting>,
+    pending_touches: Vec<FetchWaiter>,
     is_full: bool,
 }
 
@@ -82,7 +82,7 @@ impl UpstreamClient {
             timeout,
             value_bytes_max,
             complete: Vec::new(),
-            untouched: Vec::new(),
+            pending_touches: Vec::new(),
             is_full: false,
         }
     }
@@ -103,32 +103,35 @@ impl UpstreamClient {
     /// Whether a new request would be fetched: the upstream is connected and not overdue, the shard
     /// accepts writes, and fetching has not ended.
     pub fn is_open(&self, context: &ClientContext<'_>) -> bool {
-        let is_silent = self.fetches.silent_for(context.at).is_some();
-        self.reader.is_some() && !is_silent && context.gate.is_none() && !context.written.is_all()
+        let is_silent = self.fetches.overdue_for(context.at).is_some();
+        self.reader.is_some()
+            && !is_silent
+            && context.refusal.is_none()
+            && !context.written.contains_all()
     }
 
     /// Accepts a request of a session. Appends the bytes to send to the upstream to `out`.
     pub fn request(
         &mut self,
-        waiting: Waiting,
+        waiting: FetchWaiter,
         context: &mut ClientContext<'_>,
         out: &mut Vec<u8>,
     ) {
         let request = &waiting.1;
         let is_present =
             matches!(context.reader.get(request.hash, &request.key, context.now), Lookup::Hit(_));
-        if is_present || context.written.may_hold(request.hash) || !self.is_open(context) {
+        if is_present || context.written.may_contain(request.hash) || !self.is_open(context) {
             return self.complete_requests([waiting], context);
         }
-        match self.fetches.take(waiting, context.at) {
-            Taken::Begun => {
+        match self.fetches.add(waiting, context.at) {
+            FetchAdmission::Started => {
                 let fetch = self.fetches.back().expect("it was just added");
                 let reader = self.reader.as_ref().expect("it is open");
                 reader.dialect().encode_request(&fetch.key, out);
                 context.counters.warm_asked.add(1);
             }
-            Taken::Joined => context.counters.warm_coalesced.add(1),
-            Taken::Refused(waiting) => self.complete_requests([waiting], context),
+            FetchAdmission::Joined => context.counters.warm_coalesced.add(1),
+            FetchAdmission::Refused(waiting) => self.complete_requests([waiting], context),
         }
     }
 
@@ -145,8 +148,8 @@ impl UpstreamClient {
     ///
     /// Errors: the connection must be closed.
     pub fn poll(&mut self, context: &mut ClientContext<'_>) -> Result<bool, UpstreamError> {
-        let untouched = std::mem::take(&mut self.untouched);
-        self.complete_requests(untouched, context);
+        let pending_touches = std::mem::take(&mut self.pending_touches);
+        self.complete_requests(pending_touches, context);
         self.is_full = false;
         while !self.is_full
             && let Some(is_stored) = self.take_reply(context)?
@@ -158,13 +161,13 @@ impl UpstreamClient {
             // This node has paused receiving, so the silence is not the upstream's fault.
             self.received_at = context.at;
         }
-        while let Some(late) = self.fetches.release_late(context.at, self.timeout) {
+        while let Some(overdue) = self.fetches.release_overdue(context.at, self.timeout) {
             context.counters.warm_timeouts.add(1);
-            self.complete_requests(late, context);
+            self.complete_requests(overdue, context);
         }
         match self.silence_left(context.at) {
-            Some(Duration::ZERO) => Err(UpstreamError::Silent),
-            _ => Ok(self.is_full || !self.untouched.is_empty()),
+            Some(Duration::ZERO) => Err(UpstreamError::Timeout),
+            _ => Ok(self.is_full || !self.pending_touches.is_empty()),
         }
     }
 
@@ -177,25 +180,25 @@ impl UpstreamClient {
     /// Whether there are finished requests for [`UpstreamClient::take_complete`], or will be after
     /// the next [`UpstreamClient::poll`].
     pub fn has_complete(&self) -> bool {
-        !self.complete.is_empty() || !self.untouched.is_empty()
+        !self.complete.is_empty() || !self.pending_touches.is_empty()
     }
 
     /// Returns the finished requests with the workers that they came from.
-    pub fn take_complete(&mut self) -> Vec<Waiting> {
+    pub fn take_complete(&mut self) -> Vec<FetchWaiter> {
         std::mem::take(&mut self.complete)
     }
 
     /// Returns the time until the next timeout.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        let late = self.fetches.next_timeout(at, self.timeout);
-        late.into_iter().chain(self.silence_left(at)).min()
+        let overdue = self.fetches.next_timeout(at, self.timeout);
+        overdue.into_iter().chain(self.silence_left(at)).min()
     }
 
     /// Returns how much longer the upstream may stay silent before the connection is closed.
     /// Applies only once a reply is overdue. While a large value is still arriving, the upstream is
     /// not silent.
     fn silence_left(&self, at: Duration) -> Option<Duration> {
-        let silence = self.fetches.silent_for(at)?.min(at.saturating_sub(self.received_at));
+        let silence = self.fetches.overdue_for(at)?.min(at.saturating_sub(self.received_at));
         Some(WARM_SILENCE_MAX.max(2 * self.timeout).saturating_sub(silence))
     }
 
@@ -221,7 +224,7 @@ impl UpstreamClient {
 
     fn complete_requests(
         &mut self,
-        waiting: impl IntoIterator<Item = Waiting>,
+        waiting: impl IntoIterator<Item = FetchWaiter>,
         context: &mut ClientContext<'_>,
     ) {
         for (worker, mut request) in waiting {
@@ -231,7 +234,7 @@ impl UpstreamClient {
                     key: &request.key,
                     op: Op::Touch { expiry, fetches: false },
                 };
-                request.outcome = match context.gate {
+                request.outcome = match context.refusal {
                     Some(refusal) => {
                         context.counters.commands.writes_refused.add(1);
                         Outcome::bare(Status::Refused(refusal))
@@ -239,13 +242,13 @@ impl UpstreamClient {
                     None => context.shard.apply(&write, context.now),
                 };
                 if request.outcome.status == Status::TryAgain {
-                    self.untouched.push((worker, request));
+                    self.pending_touches.push((worker, request));
                     continue;
                 }
                 // A key that was not found may still be fetched later, so it does not count as
                 // written.
                 if request.outcome.status == Status::Touched {
-                    context.written.note(request.hash, &write.op);
+                    context.written.insert(request.hash, &write.op);
                 }
             }
             self.complete.push((worker, request));
@@ -262,7 +265,7 @@ fn accept_reply(
     context: &mut ClientContext<'_>,
 ) -> bool {
     let counters = context.counters;
-    let (flags, life, value) = match reply {
+    let (flags, ttl, value) = match reply {
         UpstreamReply::Miss => {
             counters.warm_misses.add(1);
             return true;
@@ -271,12 +274,12 @@ fn accept_reply(
             counters.warm_too_large.add(1);
             return true;
         }
-        UpstreamReply::Value { flags, life, value } => (flags, life, value),
+        UpstreamReply::Value { flags, ttl, value } => (flags, ttl, value),
     };
-    if context.gate.is_none() && !context.written.may_hold(hash) {
+    if context.refusal.is_none() && !context.written.may_contain(hash) {
         if !context.options.fits(key, flags, value.len()) {
             counters.warm_too_large.add(1);
-        } else if !store(flags, life, value, hash, key, context) {
+        } else if !store(flags, ttl, value, hash, key, context) {
             return false;
         }
     }
@@ -288,30 +291,30 @@ fn accept_reply(
 /// Stores a value unless the key exists. Returns false if memory is temporarily short.
 fn store(
     flags: u32,
-    life: ValueExpiry,
+    ttl: ValueExpiry,
     value: &[u8],
     hash: KeyHash,
     key: &[u8],
     context: &mut ClientContext<'_>,
 ) -> bool {
     let store =
-        Store { mode: StoreMode::Add, ..Store::set(value, flags, expiry(life, context.now)) };
+        Store { mode: StoreMode::Add, ..Store::set(value, flags, expiry(ttl, context.now)) };
     let outcome = context.shard.apply(&Write { hash, key, op: Op::Store(store) }, context.now);
     // Another worker may flush the node at any time. If a flush has started, it is unknown whether
     // it came before this value.
-    if outcome.status == Status::Stored && context.written.is_all() {
+    if outcome.status == Status::Stored && context.written.contains_all() {
         let delete = Delete { compare: Some(outcome.cas), is_discard: true, ..Delete::default() };
         context.shard.apply(&Write { hash, key, op: Op::Delete(delete) }, context.now);
     }
     outcome.status != Status::TryAgain
 }
 
-fn expiry(life: ValueExpiry, now: Now) -> Expiry {
+fn expiry(ttl: ValueExpiry, now: Now) -> Expiry {
     let after = |seconds| Expiry::at(Seconds(now.seconds.0.saturating_add(seconds)));
-    match life {
-        ValueExpiry::Endless => Expiry::NEVER,
+    match ttl {
+        ValueExpiry::Never => Expiry::NEVER,
         ValueExpiry::Seconds(seconds) => after(seconds),
-        ValueExpiry::Unknown => after(WARM_UNKNOWN_LIFE_SECONDS),
+        ValueExpiry::Unknown => after(WARM_DEFAULT_TTL_SECONDS),
     }
 }
 
@@ -362,7 +365,7 @@ mod tests {
                     shard,
                     reader,
                     written,
-                    gate: None,
+                    refusal: None,
                     options,
                     counters,
                     now: NOW,
@@ -395,12 +398,12 @@ mod tests {
     fn an_upstream_that_is_still_sending_is_not_silent() {
         let timeout = Duration::from_millis(100);
         let mut client = UpstreamClient::new(timeout, 10);
-        client.fetches.take(
+        client.fetches.add(
             (0, FetchRequest::new(SessionId(0), 0, KeyHash::of(b"a"), b"a", None)),
             Duration::ZERO,
         );
         assert_eq!(client.next_timeout(Duration::ZERO), Some(timeout));
-        client.fetches.release_late(timeout, timeout).expect("it is overdue");
+        client.fetches.release_overdue(timeout, timeout).expect("it is overdue");
         assert_eq!(client.next_timeout(timeout), Some(WARM_SILENCE_MAX - timeout));
         client.handle_bytes(b"VA 5 f0 t-1 ka\r\n1", WARM_SILENCE_MAX);
         assert_eq!(client.next_timeout(WARM_SILENCE_MAX), Some(WARM_SILENCE_MAX));

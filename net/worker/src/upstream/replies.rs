@@ -49,7 +49,7 @@ impl Dialect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueExpiry {
     /// The value does not expire.
-    Endless,
+    Never,
     /// Seconds until the value expires.
     Seconds(u32),
     /// The protocol variant does not include the lifetime.
@@ -68,7 +68,7 @@ pub enum UpstreamReply<'a> {
         /// Client flags.
         flags: u32,
         /// Remaining lifetime.
-        life: ValueExpiry,
+        ttl: ValueExpiry,
         /// The data.
         value: &'a [u8],
     },
@@ -79,32 +79,39 @@ pub enum UpstreamReply<'a> {
 #[error("invalid reply from the upstream: {0}")]
 pub struct InvalidReply(pub &'static str);
 
-const ANOTHER_KEY: InvalidReply = InvalidReply("wrong key");
+const WRONG_KEY: InvalidReply = InvalidReply("wrong key");
 
 /// Parses replies from a stream of bytes. Buffers at most one incomplete value in addition to the
 /// bytes just received.
 pub struct ReplyReader {
     dialect: Dialect,
     value_bytes_max: u32,
-    kept: Vec<u8>,
-    /// Bytes at the start of `kept` that have been processed.
-    done: usize,
-    /// The value of `done` before the last value was returned.
-    done_before: usize,
+    buffer: Vec<u8>,
+    /// Bytes at the start of `buffer` that have been processed.
+    consumed: usize,
+    /// The value of `consumed` before the last value was returned.
+    consumed_before: usize,
     /// Remaining bytes of a value that is being skipped.
     skip: usize,
 }
 
 /// The first line of a reply.
 enum Head {
-    Nothing,
-    Value { flags: u32, life: ValueExpiry, bytes: u32, is_stale: bool },
+    Miss,
+    Value { flags: u32, ttl: ValueExpiry, bytes: u32, is_stale: bool },
 }
 
 impl ReplyReader {
     /// Creates a parser. Values larger than `value_bytes_max` are skipped.
     pub fn new(dialect: Dialect, value_bytes_max: u32) -> Self {
-        Self { dialect, value_bytes_max, kept: Vec::new(), done: 0, done_before: 0, skip: 0 }
+        Self {
+            dialect,
+            value_bytes_max,
+            buffer: Vec::new(),
+            consumed: 0,
+            consumed_before: 0,
+            skip: 0,
+        }
     }
 
     /// Returns the protocol variant.
@@ -116,26 +123,26 @@ impl ReplyReader {
     pub fn push(&mut self, bytes: &[u8]) {
         let skipped = self.skip.min(bytes.len());
         self.skip -= skipped;
-        if self.done == self.kept.len() {
-            self.kept.clear();
-            self.kept.shrink_to(4 * RECEIVE_BUFFER_BYTES);
-            self.done = 0;
-        } else if self.done > self.kept.len() / 2 {
-            self.kept.drain(..self.done);
-            self.done = 0;
+        if self.consumed == self.buffer.len() {
+            self.buffer.clear();
+            self.buffer.shrink_to(4 * RECEIVE_BUFFER_BYTES);
+            self.consumed = 0;
+        } else if self.consumed > self.buffer.len() / 2 {
+            self.buffer.drain(..self.consumed);
+            self.consumed = 0;
         }
-        self.kept.extend_from_slice(&bytes[skipped..]);
+        self.buffer.extend_from_slice(&bytes[skipped..]);
     }
 
     /// Whether all received bytes have been processed.
     pub fn is_empty(&self) -> bool {
-        self.done == self.kept.len()
+        self.consumed == self.buffer.len()
     }
 
     /// Makes the next call of [`ReplyReader::next`] return the same value again. Requires that the
     /// last one returned a value, and nothing was received since.
     pub fn put_back(&mut self) {
-        self.done = self.done_before;
+        self.consumed = self.consumed_before;
     }
 
     /// Returns the next reply, which must be for `key`, or `None` while it is incomplete.
@@ -143,19 +150,19 @@ impl ReplyReader {
     /// Errors: the reply is invalid. The start of the next reply is then unknown, so the connection
     /// must be closed.
     pub fn next(&mut self, key: &[u8]) -> Result<Option<UpstreamReply<'_>>, InvalidReply> {
-        let waiting = &self.kept[self.done..];
+        let waiting = &self.buffer[self.consumed..];
         let Some(end) = memchr::memchr(b'\n', waiting) else {
             let is_long = waiting.len() > WARM_LINE_BYTES_MAX;
             return if is_long { Err(InvalidReply("line too long")) } else { Ok(None) };
         };
         let line = waiting[..end].strip_suffix(b"\r").unwrap_or(&waiting[..end]);
         let head = match self.dialect {
-            _ if line.starts_with(b"SERVER_ERROR ") => Ok(Head::Nothing),
+            _ if line.starts_with(b"SERVER_ERROR ") => Ok(Head::Miss),
             Dialect::Meta => meta_head(line, key),
             Dialect::Classic => classic_head(line, key),
         }?;
-        let Head::Value { flags, life, bytes, is_stale } = head else {
-            self.done += end + 1;
+        let Head::Value { flags, ttl, bytes, is_stale } = head else {
+            self.consumed += end + 1;
             return Ok(Some(UpstreamReply::Miss));
         };
         if bytes > ITEM_BYTES_MAX {
@@ -170,7 +177,7 @@ impl ReplyReader {
         if bytes > self.value_bytes_max {
             let here = whole.min(waiting.len());
             self.skip = whole - here;
-            self.done += here;
+            self.consumed += here;
             return Ok(Some(UpstreamReply::TooLarge));
         }
         if waiting.len() < whole {
@@ -179,13 +186,13 @@ impl ReplyReader {
         if &waiting[to..whole] != after {
             return Err(InvalidReply("length mismatch"));
         }
-        let at = self.done;
-        self.done_before = at;
-        self.done += whole;
+        let at = self.consumed;
+        self.consumed_before = at;
+        self.consumed += whole;
         if is_stale {
             return Ok(Some(UpstreamReply::Miss));
         }
-        Ok(Some(UpstreamReply::Value { flags, life, value: &self.kept[at + from..at + to] }))
+        Ok(Some(UpstreamReply::Value { flags, ttl, value: &self.buffer[at + from..at + to] }))
     }
 }
 
@@ -193,20 +200,20 @@ fn meta_head(line: &[u8], key: &[u8]) -> Result<Head, InvalidReply> {
     let mut tokens = Tokens::of(line);
     match tokens.next() {
         // Some servers also include the key in a miss.
-        Some(b"EN") if names_key(tokens.rest(), key).unwrap_or(true) => return Ok(Head::Nothing),
-        Some(b"EN") => return Err(ANOTHER_KEY),
+        Some(b"EN") if matches_key(tokens.rest(), key).unwrap_or(true) => return Ok(Head::Miss),
+        Some(b"EN") => return Err(WRONG_KEY),
         Some(b"VA") => {}
         _ => return Err(InvalidReply("neither VA nor EN")),
     }
     let bytes = tokens.next().and_then(parse_u32).ok_or(InvalidReply("a VA without a length"))?;
-    if names_key(tokens.rest(), key) != Some(true) {
-        return Err(ANOTHER_KEY);
+    if matches_key(tokens.rest(), key) != Some(true) {
+        return Err(WRONG_KEY);
     }
-    let (mut flags, mut life, mut is_stale) = (None, None, false);
+    let (mut flags, mut ttl, mut is_stale) = (None, None, false);
     for token in tokens {
         match token[0] {
             b'f' => flags = parse_u32(&token[1..]),
-            b't' => life = parse_life(&token[1..]),
+            b't' => ttl = parse_ttl(&token[1..]),
             // X: stale. Z: another client is about to replace the value, which may be only a
             // placeholder.
             b'X' | b'Z' => is_stale = true,
@@ -214,12 +221,12 @@ fn meta_head(line: &[u8], key: &[u8]) -> Result<Head, InvalidReply> {
         }
     }
     let flags = flags.ok_or(InvalidReply("a VA without client flags"))?;
-    let life = life.ok_or(InvalidReply("a VA without a time to live"))?;
-    Ok(Head::Value { flags, is_stale: is_stale || life == ValueExpiry::Seconds(0), life, bytes })
+    let ttl = ttl.ok_or(InvalidReply("a VA without a time to live"))?;
+    Ok(Head::Value { flags, is_stale: is_stale || ttl == ValueExpiry::Seconds(0), ttl, bytes })
 }
 
 /// Whether the key in the reply is `key`; `None` if the reply contains no key.
-fn names_key(text: &[u8], key: &[u8]) -> Option<bool> {
+fn matches_key(text: &[u8], key: &[u8]) -> Option<bool> {
     let (mut named, mut is_encoded) = (None, false);
     for token in Tokens::of(text) {
         match token[0] {
@@ -232,33 +239,33 @@ fn names_key(text: &[u8], key: &[u8]) -> Option<bool> {
     if !is_encoded {
         return Some(named == key);
     }
-    let mut room = [0; KEY_BYTES_MAX];
-    Some(base64::decode(named, &mut room).is_some_and(|length| &room[..length] == key))
+    let mut decoded = [0; KEY_BYTES_MAX];
+    Some(base64::decode(named, &mut decoded).is_some_and(|length| &decoded[..length] == key))
 }
 
-fn parse_life(text: &[u8]) -> Option<ValueExpiry> {
+fn parse_ttl(text: &[u8]) -> Option<ValueExpiry> {
     if text == b"-1" {
-        return Some(ValueExpiry::Endless);
+        return Some(ValueExpiry::Never);
     }
     parse_u64(text).map(|seconds| ValueExpiry::Seconds(u32::try_from(seconds).unwrap_or(u32::MAX)))
 }
 
 fn classic_head(line: &[u8], key: &[u8]) -> Result<Head, InvalidReply> {
     if line == b"END" {
-        return Ok(Head::Nothing);
+        return Ok(Head::Miss);
     }
     let mut tokens = Tokens::of(line);
     if tokens.next() != Some(b"VALUE") {
         return Err(InvalidReply("neither VALUE nor END"));
     }
     if tokens.next() != Some(key) {
-        return Err(ANOTHER_KEY);
+        return Err(WRONG_KEY);
     }
     let flags =
         tokens.next().and_then(parse_u32).ok_or(InvalidReply("a VALUE without client flags"))?;
     let bytes =
         tokens.next().and_then(parse_u32).ok_or(InvalidReply("a VALUE without a length"))?;
-    Ok(Head::Value { flags, life: ValueExpiry::Unknown, bytes, is_stale: false })
+    Ok(Head::Value { flags, ttl: ValueExpiry::Unknown, bytes, is_stale: false })
 }
 
 #[cfg(test)]
@@ -271,23 +278,23 @@ mod tests {
         let mut first = None;
         for piece in [usize::MAX, 7, 2, 1] {
             let mut reader = ReplyReader::new(dialect, 10);
-            let mut answers = Vec::new();
+            let mut replies = Vec::new();
             let read: Result<(), InvalidReply> =
                 bytes.chunks(piece.min(bytes.len())).try_for_each(|piece| {
                     reader.push(piece);
-                    while let Some(key) = keys.get(answers.len())
-                        && let Some(answer) = reader.next(key.as_bytes())?
+                    while let Some(key) = keys.get(replies.len())
+                        && let Some(reply) = reader.next(key.as_bytes())?
                     {
-                        answers.push(match answer {
-                            UpstreamReply::Value { flags, life, value } => {
-                                format!("{} {flags} {life:?}", String::from_utf8_lossy(value))
+                        replies.push(match reply {
+                            UpstreamReply::Value { flags, ttl, value } => {
+                                format!("{} {flags} {ttl:?}", String::from_utf8_lossy(value))
                             }
                             other => format!("{other:?}"),
                         });
                     }
                     Ok(())
                 });
-            let result = read.map(|()| answers);
+            let result = read.map(|()| replies);
             assert_eq!(
                 *first.get_or_insert_with(|| result.clone()),
                 result,
@@ -301,7 +308,7 @@ mod tests {
     fn replies_are_parsed_in_order_in_both_dialects() {
         let meta = b"VA 3 f7 t60 ka\r\nx\r\n\r\nEN\r\nVA 0 kc t-1 f0\r\n\r\n\
                      VA 12 f0 t5 kd\r\n0123456789ab\r\nEN ke\r\n";
-        let expected = ["x\r\n 7 Seconds(60)", "Miss", " 0 Endless", "TooLarge", "Miss"];
+        let expected = ["x\r\n 7 Seconds(60)", "Miss", " 0 Never", "TooLarge", "Miss"];
         assert_eq!(read(Dialect::Meta, meta, &["a", "b", "c", "d", "e"]).unwrap(), expected);
         let classic = b"VALUE a 7 3\r\nEND\r\nEND\r\nEND\r\n\
                         VALUE c 0 11\r\n0123456789a\r\nEND\r\nVALUE d 1 0 9\r\n\r\nEND\r\n";
@@ -318,7 +325,7 @@ mod tests {
     #[test]
     fn keys_in_base64_are_recognized() {
         let encoded = b"VA 3 f0 t-1 kZm9v b\r\nbar\r\nVA 1 b kZm9v f0 t-1\r\nx\r\nEN kZm9v b\r\n";
-        let expected = ["bar 0 Endless", "x 0 Endless", "Miss"];
+        let expected = ["bar 0 Never", "x 0 Never", "Miss"];
         assert_eq!(read(Dialect::Meta, encoded, &["foo", "foo", "foo"]).unwrap(), expected);
         for bytes in [
             &b"VA 3 f0 t-1 kZm9v\r\nbar\r\n"[..],
@@ -331,13 +338,13 @@ mod tests {
 
     #[test]
     fn a_server_error_is_a_miss() {
-        let trouble = "SERVER_ERROR out of memory writing get response\r\n";
-        let meta = format!("{trouble}VA 1 f0 t-1 kb\r\nx\r\n");
+        let error = "SERVER_ERROR out of memory writing get response\r\n";
+        let meta = format!("{error}VA 1 f0 t-1 kb\r\nx\r\n");
         assert_eq!(
             read(Dialect::Meta, meta.as_bytes(), &["a", "b"]).unwrap(),
-            ["Miss", "x 0 Endless"]
+            ["Miss", "x 0 Never"]
         );
-        let classic = format!("{trouble}VALUE b 0 1\r\nx\r\nEND\r\n");
+        let classic = format!("{error}VALUE b 0 1\r\nx\r\nEND\r\n");
         assert_eq!(
             read(Dialect::Classic, classic.as_bytes(), &["a", "b"]).unwrap(),
             ["Miss", "x 0 Unknown"]

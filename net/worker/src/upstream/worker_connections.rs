@@ -15,45 +15,47 @@ struct WorkerConnection {
 
 /// The connections of all workers. All times must come from the same clock.
 pub struct Redials {
-    lines: Vec<WorkerConnection>,
+    connections: Vec<WorkerConnection>,
 }
 
 impl Redials {
     /// Creates the state for `workers` workers, all of which need a connection at once.
     pub fn new(workers: u16) -> Self {
-        let line = WorkerConnection {
+        let connection = WorkerConnection {
             due: Some(Duration::ZERO),
             since: Duration::ZERO,
             pause: WARM_PAUSE_MIN,
         };
-        Self { lines: vec![line; usize::from(workers)] }
+        Self { connections: vec![connection; usize::from(workers)] }
     }
 
     /// Returns the worker that must be connected next, and when.
     pub fn next(&self) -> Option<(u16, Duration)> {
-        let due = (0..).zip(&self.lines).filter_map(|(worker, line)| Some((worker, line.due?)));
+        let due = (0..)
+            .zip(&self.connections)
+            .filter_map(|(worker, connection)| Some((worker, connection.due?)));
         due.min_by_key(|(_, due)| *due)
     }
 
     /// Records that the worker has a connection.
     pub fn connected(&mut self, worker: u16, at: Duration) {
-        let line = &mut self.lines[usize::from(worker)];
-        (line.due, line.since) = (None, at);
+        let connection = &mut self.connections[usize::from(worker)];
+        (connection.due, connection.since) = (None, at);
     }
 
     /// Records that connecting has failed.
     pub fn failed(&mut self, worker: u16, at: Duration) {
-        let line = &mut self.lines[usize::from(worker)];
-        line.due = Some(at + line.pause);
-        line.pause = (2 * line.pause).min(WARM_PAUSE_MAX);
+        let connection = &mut self.connections[usize::from(worker)];
+        connection.due = Some(at + connection.pause);
+        connection.pause = (2 * connection.pause).min(WARM_PAUSE_MAX);
     }
 
     /// Records that the worker has lost its connection. The backoff restarts if the connection
     /// lasted for at least [`WARM_PAUSE_MAX`].
     pub fn lost(&mut self, worker: u16, at: Duration) {
-        let line = &mut self.lines[usize::from(worker)];
-        if at.saturating_sub(line.since) >= WARM_PAUSE_MAX {
-            line.pause = WARM_PAUSE_MIN;
+        let connection = &mut self.connections[usize::from(worker)];
+        if at.saturating_sub(connection.since) >= WARM_PAUSE_MAX {
+            connection.pause = WARM_PAUSE_MIN;
         }
         self.failed(worker, at);
     }

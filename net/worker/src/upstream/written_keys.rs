@@ -33,15 +33,15 @@ impl WrittenKeys {
     /// Adds the key of a write before it is executed, whatever its result. A delete that finds
     /// nothing is still meant to remove the upstream's value. A touch changes the expiry, and the
     /// value must not return with the old one.
-    pub fn note(&mut self, hash: KeyHash, op: &Op<'_>) {
+    pub fn insert(&mut self, hash: KeyHash, op: &Op<'_>) {
         match op {
-            Op::Flush { .. } => self.note_all(),
+            Op::Flush { .. } => self.insert_all(),
             Op::Touch { .. }
             | Op::Store(_)
             | Op::Delete(_)
             | Op::Arithmetic(_)
             | Op::Vivify { .. } => {
-                for (word, bit) in self.places(hash) {
+                for (word, bit) in self.bit_positions(hash) {
                     self.words[word] |= bit;
                 }
             }
@@ -49,21 +49,22 @@ impl WrittenKeys {
     }
 
     /// Marks all keys as written, as after a flush.
-    pub fn note_all(&self) {
+    pub fn insert_all(&self) {
         self.all.store(true, Ordering::SeqCst);
     }
 
     /// Whether the key may have been written. False positives are possible.
-    pub fn may_hold(&self, hash: KeyHash) -> bool {
-        self.is_all() || self.places(hash).iter().all(|(word, bit)| self.words[*word] & bit != 0)
+    pub fn may_contain(&self, hash: KeyHash) -> bool {
+        self.contains_all()
+            || self.bit_positions(hash).iter().all(|(word, bit)| self.words[*word] & bit != 0)
     }
 
     /// Whether all keys count as written, so that nothing is fetched any more.
-    pub fn is_all(&self) -> bool {
+    pub fn contains_all(&self) -> bool {
         self.all.load(Ordering::SeqCst)
     }
 
-    fn places(&self, hash: KeyHash) -> [(usize, u64); 2] {
+    fn bit_positions(&self, hash: KeyHash) -> [(usize, u64); 2] {
         // The upper half of the product depends on all bits of the hash, including those that
         // select the shard and the bucket.
         [0x9e37_79b9_7f4a_7c15, 0xd6e8_feb8_6659_fd93].map(|odd: u64| {
@@ -90,13 +91,13 @@ mod tests {
     fn written_keys_are_always_found_with_few_false_positives() {
         let mut written = WrittenKeys::new(0, Arc::default());
         let keys = 1..=20_000;
-        keys.clone().for_each(|key| written.note(hash(key), &Op::Delete(Delete::default())));
-        assert!(keys.clone().all(|key| written.may_hold(hash(key))));
+        keys.clone().for_each(|key| written.insert(hash(key), &Op::Delete(Delete::default())));
+        assert!(keys.clone().all(|key| written.may_contain(hash(key))));
         let others = 20_001..=120_000;
-        let mistaken = others.clone().filter(|key| written.may_hold(hash(*key))).count();
+        let false_positives = others.clone().filter(|key| written.may_contain(hash(*key))).count();
         assert!(
-            mistaken * 100 < others.count(),
-            "{mistaken}: 26 bits per key give one false positive in 180"
+            false_positives * 100 < others.count(),
+            "{false_positives}: 26 bits per key give one false positive in 180"
         );
     }
 
@@ -104,13 +105,13 @@ mod tests {
     fn every_write_and_touch_is_recorded() {
         let mut written = WrittenKeys::new(1 << 20, Arc::default());
         for (key, expiry) in [(1, Expiry::NEVER), (2, Expiry::PAST)] {
-            written.note(hash(key), &Op::Touch { expiry, fetches: false });
-            assert!(written.may_hold(hash(key)));
+            written.insert(hash(key), &Op::Touch { expiry, fetches: false });
+            assert!(written.may_contain(hash(key)));
         }
-        written.note(hash(3), &Op::Store(Store::set(b"", 0, Expiry::NEVER)));
-        assert!(written.may_hold(hash(3)) && !written.may_hold(hash(4)));
-        written.note(hash(0), &Op::Flush { at: Some(Seconds(1)) });
-        assert!(written.is_all() && written.may_hold(hash(4)));
+        written.insert(hash(3), &Op::Store(Store::set(b"", 0, Expiry::NEVER)));
+        assert!(written.may_contain(hash(3)) && !written.may_contain(hash(4)));
+        written.insert(hash(0), &Op::Flush { at: Some(Seconds(1)) });
+        assert!(written.contains_all() && written.may_contain(hash(4)));
     }
 
     #[test]

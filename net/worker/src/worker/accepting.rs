@@ -15,36 +15,36 @@ use crate::clients::Clients;
 use crate::counters::Counters;
 use crate::limits::ACCEPTS_PER_TURN;
 use crate::options::Encryption;
-use crate::options::{ClientOptions, Terms};
+use crate::options::{ClientOptions, ListenerSettings};
 
 /// The reply to a client over the connection limit.
 const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
 /// How long accepting pauses after running out of descriptors.
-const PAUSE: Duration = Duration::from_millis(10);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// A listening socket.
 pub struct Listener {
     /// Bound and listening.
     pub socket: OwnedFd,
     /// Settings of its connections.
-    pub terms: Terms,
+    pub settings: ListenerSettings,
 }
 
 /// Accepts connections on the node's listeners, and enforces the limit on connections. Owned by one
 /// worker.
 pub struct Acceptor {
-    listeners: Vec<Armed>,
+    listeners: Vec<ArmedListener>,
     options: ClientOptions,
     /// The queue to the handshake thread, with `-Z`.
     handshake_queue: Option<HandshakeQueue>,
     /// Without `maxconns_fast`: connections accepted over the limit, which wait until others close.
-    held: VecDeque<(OwnedFd, Terms)>,
-    /// When `held` became non-empty.
-    holds_since: Option<Instant>,
+    waiting: VecDeque<(OwnedFd, ListenerSettings)>,
+    /// When `waiting` became non-empty.
+    waiting_since: Option<Instant>,
     paused_until: Option<Instant>,
 }
 
-struct Armed {
+struct ArmedListener {
     listener: Listener,
     /// Number of active accept requests.
     active: usize,
@@ -57,7 +57,7 @@ pub struct AdmittedClient {
     /// The connection.
     pub socket: OwnedFd,
     /// The settings of its listener.
-    pub terms: Terms,
+    pub settings: ListenerSettings,
     /// The worker that serves it. The connection is already counted there.
     pub worker: u16,
 }
@@ -71,14 +71,14 @@ impl Acceptor {
     ) -> Self {
         let listeners = listeners
             .into_iter()
-            .map(|listener| Armed { listener, active: 0, wanted: 0 })
+            .map(|listener| ArmedListener { listener, active: 0, wanted: 0 })
             .collect();
         Self {
             listeners,
             options,
             handshake_queue,
-            held: VecDeque::new(),
-            holds_since: None,
+            waiting: VecDeque::new(),
+            waiting_since: None,
             paused_until: None,
         }
     }
@@ -95,9 +95,9 @@ impl Acceptor {
         // Completions can arrive after the listeners were closed.
         let listener = self.listeners.get_mut(listener as usize)?;
         listener.active -= 1;
-        let terms = listener.listener.terms;
+        let settings = listener.listener.settings;
         match accepted {
-            Ok(socket) => self.admit(socket, terms, clients, counters),
+            Ok(socket) => self.admit(socket, settings, clients, counters),
             Err(error) => {
                 self.handle_error(&error, counters);
                 None
@@ -108,21 +108,21 @@ impl Acceptor {
     fn admit(
         &mut self,
         socket: OwnedFd,
-        terms: Terms,
+        settings: ListenerSettings,
         clients: &Clients,
         counters: &Counters,
     ) -> Option<AdmittedClient> {
         if clients.count() < self.options.connections_max {
-            return Some(AdmittedClient { socket, terms, worker: clients.assign() });
+            return Some(AdmittedClient { socket, settings, worker: clients.assign() });
         }
         if self.options.maxconns_fast {
             // The message is best effort; closing the connection is sufficient.
             let _ = sys::send_now(socket.as_fd(), TOO_MANY);
             counters.rejected_connections.add(1);
         } else {
-            self.held.push_back((socket, terms));
-            if self.holds_since.is_none() {
-                self.holds_since = Some(Instant::now());
+            self.waiting.push_back((socket, settings));
+            if self.waiting_since.is_none() {
+                self.waiting_since = Some(Instant::now());
                 counters.listen_disabled.add(1);
                 counters.not_accepting.add(1);
             }
@@ -138,7 +138,7 @@ impl Acceptor {
             {
                 tracing::info!(%error, "accepting paused: out of descriptors or memory");
                 counters.listen_disabled.add(1);
-                self.paused_until = Some(Instant::now() + PAUSE);
+                self.paused_until = Some(Instant::now() + ACCEPT_PAUSE);
             }
             Some(libc::ECANCELED) => {}
             _ => tracing::debug!(%error, "accepting a connection failed"),
@@ -156,12 +156,12 @@ impl Acceptor {
     ) -> Vec<AdmittedClient> {
         let mut admitted = Vec::new();
         while clients.count() < self.options.connections_max
-            && let Some((socket, terms)) = self.held.pop_front()
+            && let Some((socket, settings)) = self.waiting.pop_front()
         {
-            admitted.push(AdmittedClient { socket, terms, worker: clients.assign() });
+            admitted.push(AdmittedClient { socket, settings, worker: clients.assign() });
         }
-        if self.held.is_empty()
-            && let Some(since) = self.holds_since.take()
+        if self.waiting.is_empty()
+            && let Some(since) = self.waiting_since.take()
         {
             counters.not_accepting.sub(1);
             counters.listen_disabled_micros.add(since.elapsed().as_micros() as u64);
@@ -169,7 +169,7 @@ impl Acceptor {
         if self.paused_until.is_some_and(|until| Instant::now() >= until) {
             self.paused_until = None;
         }
-        let accepts = self.held.is_empty() && self.paused_until.is_none();
+        let accepts = self.waiting.is_empty() && self.paused_until.is_none();
         for (number, listener) in (0..).zip(&mut self.listeners) {
             if accepts {
                 let doubled = (2 * listener.wanted).clamp(1, ACCEPTS_PER_TURN);
@@ -178,7 +178,7 @@ impl Acceptor {
                     driver.accept(number, listener.listener.socket.as_fd());
                     listener.active += 1;
                 }
-            } else if !self.held.is_empty() && listener.active > 0 {
+            } else if !self.waiting.is_empty() && listener.active > 0 {
                 // Repeated in each turn until the last completion has arrived; repeating is
                 // harmless.
                 driver.stop_accepting(number);
@@ -189,15 +189,16 @@ impl Acceptor {
 
     /// Whether accepting is paused or connections are waiting. The acceptor must then be polled
     /// even without an event.
-    pub fn is_pausing(&self) -> bool {
-        self.paused_until.is_some() || !self.held.is_empty()
+    pub fn is_paused(&self) -> bool {
+        self.paused_until.is_some() || !self.waiting.is_empty()
     }
 
     /// Closes the listeners and all waiting connections.
     pub fn close(&mut self, driver: &mut Driver, clients: &Clients) {
-        clients.listen_no_more();
-        self.held.clear();
-        for (number, Armed { listener, active, .. }) in (0..).zip(self.listeners.drain(..)) {
+        clients.remove_listeners();
+        self.waiting.clear();
+        for (number, ArmedListener { listener, active, .. }) in (0..).zip(self.listeners.drain(..))
+        {
             tracing::debug!(socket = listener.socket.as_raw_fd(), "listener closed");
             if active > 0 {
                 driver.stop_accepting(number);
@@ -212,21 +213,21 @@ impl Worker {
         let acceptor = self.acceptor.as_mut().expect("only a worker with listeners accepts");
         let (clients, counters) = (&self.local.shared.clients, self.local.counters());
         let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
-        admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
+        admitted.into_iter().for_each(|admitted| self.dispatch_client(admitted));
     }
 
-    fn hand_over(&mut self, admitted: AdmittedClient) {
+    fn dispatch_client(&mut self, admitted: AdmittedClient) {
         if let Some(handshake_queue) =
-            self.acceptor.as_ref().and_then(|one| one.handshake_queue.as_ref())
-            && admitted.terms.encryption != Encryption::Off
+            self.acceptor.as_ref().and_then(|acceptor| acceptor.handshake_queue.as_ref())
+            && admitted.settings.encryption != Encryption::Off
         {
             return handshake_queue.submit(admitted);
         }
-        let AdmittedClient { socket, terms, worker } = admitted;
+        let AdmittedClient { socket, settings, worker } = admitted;
         if worker == self.local.number {
-            return self.open(socket, terms);
+            return self.open(socket, settings);
         }
-        self.local.outbox.send(worker, WorkerMessage::Connection(socket, terms));
+        self.local.outbox.send(worker, WorkerMessage::Connection(socket, settings));
     }
 
     pub(super) fn poll_acceptor(&mut self) {
@@ -236,6 +237,6 @@ impl Worker {
         let Some(acceptor) = &mut self.acceptor else { return };
         let admitted =
             acceptor.poll(&mut self.driver, &self.local.shared.clients, self.local.counters());
-        admitted.into_iter().for_each(|admitted| self.hand_over(admitted));
+        admitted.into_iter().for_each(|admitted| self.dispatch_client(admitted));
     }
 }

@@ -12,13 +12,13 @@ use super::fairness::RecentWork;
 use super::latency::Timing;
 use super::memory::ConnectionMemory;
 use super::table::Table;
-use super::tls::Sealed;
+use super::tls::ClientTls;
 use crate::clients::ClientInfo;
 use crate::limits::{
     FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
     UPLOAD_DIRECT_BYTES_MIN,
 };
-use crate::options::Terms;
+use crate::options::ListenerSettings;
 
 /// One client connection. It holds no buffers while it is idle.
 pub struct Connection {
@@ -29,23 +29,23 @@ pub struct Connection {
     /// Replies that have not been passed to the kernel yet.
     pub output: Option<Box<Outgoing>>,
     /// The TLS state of an encrypted connection.
-    pub sealed: Option<Box<Sealed>>,
+    pub tls: Option<Box<ClientTls>>,
     /// The ID of the send in flight.
-    pub flight: Option<u32>,
+    pub send_in_flight: Option<u32>,
     /// The state of the receive request.
     pub receiving: Receiving,
     /// How far the connection has progressed towards being closed.
     pub phase: Phase,
     /// The session currently accepts no input.
-    pub holds: bool,
+    pub is_paused: bool,
     /// Receiving is paused until there is memory for a large value or a long request.
     pub waits_for_memory: bool,
     /// Whether the connection is in `MemoryAccount::starving`.
-    pub listed_starving: bool,
+    pub is_queued_for_memory: bool,
     /// The memory that the connection holds.
-    pub hold: ConnectionMemory,
+    pub memory: ConnectionMemory,
     /// The last command had a large value, so the next one probably has one too.
-    pub uploads: bool,
+    pub had_upload: bool,
     /// The client has sent more than [`FAST_TURN_BYTES`](crate::limits::FAST_TURN_BYTES) in one
     /// turn, and more is waiting. Each receive is then limited to `FAST_RECEIVE_BYTES`, so that
     /// other clients are not delayed.
@@ -66,9 +66,9 @@ pub struct Connection {
     /// The last send did not fit into the socket buffer.
     pub reads_slowly: bool,
     /// Whether the connection is in `Schedule::unsent`.
-    pub listed_unsent: bool,
+    pub is_queued_to_send: bool,
     /// Whether the connection is in `Schedule::resume` or `Schedule::watching`.
-    pub listed_resume: bool,
+    pub is_queued_to_resume: bool,
     /// The information that `stats conns` shows.
     pub client: Arc<ClientInfo>,
 }
@@ -105,7 +105,7 @@ impl Connection {
     /// Whether the multishot receive must be replaced by one with a byte limit, because the client
     /// sends fast or because memory for buffers is short.
     #[inline]
-    pub fn wants_less(&self, lacks_buffers: bool) -> bool {
+    pub fn needs_receive_limit(&self, lacks_buffers: bool) -> bool {
         (self.sends_fast || lacks_buffers) && self.receives_at_most.is_none()
     }
 
@@ -127,20 +127,20 @@ impl Connection {
     }
 
     /// Creates a new, open connection.
-    pub fn new(socket: OwnedFd, terms: Terms, client: Arc<ClientInfo>) -> Self {
+    pub fn new(socket: OwnedFd, settings: ListenerSettings, client: Arc<ClientInfo>) -> Self {
         Self {
             socket,
-            session: Session::with_binding(terms.binding),
+            session: Session::with_binding(settings.binding),
             output: None,
-            sealed: None,
-            flight: None,
+            tls: None,
+            send_in_flight: None,
             receiving: Receiving::Off,
             phase: Phase::Open,
-            holds: false,
+            is_paused: false,
             waits_for_memory: false,
-            listed_starving: false,
-            hold: ConnectionMemory::default(),
-            uploads: false,
+            is_queued_for_memory: false,
+            memory: ConnectionMemory::default(),
+            had_upload: false,
             sends_fast: false,
             receives_at_most: None,
             short_receives: 0,
@@ -149,15 +149,15 @@ impl Connection {
             timing: None,
             held_bytes: 0,
             reads_slowly: false,
-            listed_unsent: false,
-            listed_resume: false,
+            is_queued_to_send: false,
+            is_queued_to_resume: false,
             client,
         }
     }
 
     /// Whether there is data to send.
     pub fn has_unsent(&self) -> bool {
-        self.output.is_some() || self.sealed.as_ref().is_some_and(|sealed| sealed.has_unsent())
+        self.output.is_some() || self.tls.as_ref().is_some_and(|tls| tls.has_unsent())
     }
 
     /// Whether a send of `bytes` will complete as soon as it is handed to the kernel, and nothing
@@ -168,24 +168,27 @@ impl Connection {
 
     /// Whether all replies have been created and sent.
     pub fn is_drained(&self) -> bool {
-        self.flight.is_none() && !self.has_unsent() && self.session.writes_waiting() == 0
+        self.send_in_flight.is_none() && !self.has_unsent() && self.session.writes_waiting() == 0
     }
 
     /// Whether the connection is idle until the client sends a request: nothing is being executed,
     /// sent or streamed.
     pub fn awaits_request(&self) -> bool {
-        self.is_drained() && !self.holds && !self.waits_for_memory && !self.session.is_streaming()
+        self.is_drained()
+            && !self.is_paused
+            && !self.waits_for_memory
+            && !self.session.is_streaming()
     }
 
     /// Whether enough bytes of a large value are missing to receive them directly into its record.
     /// Not possible for encrypted connections.
-    pub fn wants_value(&self) -> bool {
-        self.sealed.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
+    pub fn can_receive_directly(&self) -> bool {
+        self.tls.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
     }
 
     /// Whether no send or receive is in flight.
-    pub fn is_quiet(&self) -> bool {
-        self.flight.is_none() && self.receiving == Receiving::Off
+    pub fn is_quiescent(&self) -> bool {
+        self.send_in_flight.is_none() && self.receiving == Receiving::Off
     }
 }
 
@@ -271,14 +274,14 @@ mod tests {
     use crate::limits::{
         FAST_RECEIVE_BYTES, FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX,
     };
-    use crate::options::Terms;
+    use crate::options::ListenerSettings;
 
     /// Goal: no connection depends on a completion that the worker does not wait for.
     #[test]
     fn only_small_sends_on_open_connections_are_prompt() {
         let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports").into();
-        let client = Clients::new(1).enter(0, 0, 0, 0);
-        let mut connection = Connection::new(socket, Terms::default(), client);
+        let client = Clients::new(1).add(0, 0, 0, 0);
+        let mut connection = Connection::new(socket, ListenerSettings::default(), client);
         assert!(connection.sends_promptly(PROMPT_SEND_BYTES_MAX));
         assert!(
             !connection.sends_promptly(PROMPT_SEND_BYTES_MAX + 1),
@@ -296,17 +299,17 @@ mod tests {
     #[test]
     fn several_short_receives_end_the_fast_mode() {
         let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports").into();
-        let client = Clients::new(1).enter(0, 0, 0, 0);
-        let mut connection = Connection::new(socket, Terms::default(), client);
+        let client = Clients::new(1).add(0, 0, 0, 0);
+        let mut connection = Connection::new(socket, ListenerSettings::default(), client);
         connection.note_received(1, FAST_TURN_BYTES);
         connection.note_received(2, FAST_TURN_BYTES);
-        assert!(!connection.wants_less(false), "these were different turns");
-        assert!(connection.wants_less(true), "memory is short");
+        assert!(!connection.needs_receive_limit(false), "these were different turns");
+        assert!(connection.needs_receive_limit(true), "memory is short");
         connection.note_received(2, 1);
-        assert!(connection.wants_less(false));
+        assert!(connection.needs_receive_limit(false));
         connection.receives_at_most = Some(FAST_RECEIVE_BYTES);
         for turn in 1..=u32::from(SHORT_RECEIVES_MAX) {
-            assert!(connection.sends_fast && !connection.wants_less(false));
+            assert!(connection.sends_fast && !connection.needs_receive_limit(false));
             connection.note_received(2 + turn, 1);
         }
         assert!(!connection.sends_fast);

@@ -123,35 +123,35 @@ impl DatagramServer {
         if self.requests.reserved() == UDP_REQUESTS_MAX {
             return None;
         }
-        let (place, generation) = self.requests.reserve();
-        Some((place, ConnectionId::of_datagram(place, generation)))
+        let (index, generation) = self.requests.reserve();
+        Some((index, ConnectionId::of_datagram(index, generation)))
     }
 
     /// Stores a request that waits for an outcome, or frees the entry of a finished one.
-    fn store_or_free(&mut self, place: u32, pending: PendingRequest, stage: DatagramStage) {
+    fn store_or_free(&mut self, index: u32, pending: PendingRequest, stage: DatagramStage) {
         if stage == DatagramStage::Waiting {
-            *self.requests.value(place) = Some(pending);
+            *self.requests.value(index) = Some(pending);
         } else {
-            self.requests.release(place);
+            self.requests.release(index);
         }
     }
 }
 
 impl SendQueue {
     /// Queues a reply, unless a limit forbids it.
-    fn push(&mut self, origin: &mut Origin, answer: &SendBuffer, bounds: Bounds<'_>) {
-        let mut parts = ReplyDatagrams::of(origin.request, answer);
+    fn push(&mut self, origin: &mut Origin, reply: &SendBuffer, limits: ReplyLimits<'_>) {
+        let mut parts = ReplyDatagrams::of(origin.request, reply);
         let bytes = parts.bytes();
         if self.unsent_bytes + bytes > UDP_UNSENT_BYTES_MAX {
-            return bounds.counters.udp_dropped.add(1);
+            return limits.counters.udp_dropped.add(1);
         }
         let cost = parts.wire_bytes();
         // Error replies always use the allowance. Otherwise two nodes could answer each other's
         // errors endlessly.
-        let free = if is_error(answer) { 0 } else { cost.min(origin.free_bytes) };
+        let free = if is_error(reply) { 0 } else { cost.min(origin.free_bytes) };
         let source = origin.source.ip();
-        if cost > free && !bounds.allowances.take(source, cost - free, bounds.now_millis) {
-            return bounds.counters.udp_limited.add(1);
+        if cost > free && !limits.allowances.take(source, cost - free, limits.now_millis) {
+            return limits.counters.udp_limited.add(1);
         }
         origin.free_bytes -= free;
         self.unsent_bytes += bytes;
@@ -176,7 +176,7 @@ impl SendQueue {
 
 /// The state for checking a reply against the rate limit, and for counting dropped replies.
 #[derive(Clone, Copy)]
-struct Bounds<'r> {
+struct ReplyLimits<'r> {
     allowances: &'r Allowances,
     counters: &'r Counters,
     now_millis: u64,
@@ -227,9 +227,9 @@ impl Worker {
         let request = match DatagramRequest::read(bytes) {
             Ok(request) => request,
             Err(InvalidDatagram::Short) => return local.counters().udp_malformed.add(1),
-            Err(InvalidDatagram::Parted) => return local.counters().udp_parted.add(1),
+            Err(InvalidDatagram::Parted) => return local.counters().udp_fragmented.add(1),
         };
-        let Some((place, connection_id)) = datagrams.reserve() else {
+        let Some((index, connection_id)) = datagrams.reserve() else {
             return local.counters().udp_dropped.add(1);
         };
         local.counters().udp_requests.add(1);
@@ -239,29 +239,31 @@ impl Worker {
         let stage = pending.resume(
             local.context_and_shared(connection_id),
             &mut datagrams.replies,
-            |datagram, context, tell| datagram.begin(request.commands, context, tell),
+            |datagram, context, send_reply| datagram.begin(request.commands, context, send_reply),
         );
-        datagrams.store_or_free(place, pending, stage);
+        datagrams.store_or_free(index, pending, stage);
     }
 
     /// Passes the outcome of a write to the request that sent it.
     pub(super) fn handle_datagram_outcome(
         &mut self,
-        place: u32,
+        index: u32,
         connection_id: ConnectionId,
         shard: ShardId,
         outcome: &Outcome,
     ) {
         let Self { datagrams, local, .. } = self;
         let datagrams = datagrams.as_mut().expect("the request arrived at this worker");
-        let pending = datagrams.requests.take(place, connection_id.generation);
+        let pending = datagrams.requests.take(index, connection_id.generation);
         let mut pending = pending.expect("a request is kept until all outcomes have arrived");
         let stage = pending.resume(
             local.context_and_shared(connection_id),
             &mut datagrams.replies,
-            |datagram, context, tell| datagram.handle_outcome(shard, outcome, context, tell),
+            |datagram, context, send_reply| {
+                datagram.handle_outcome(shard, outcome, context, send_reply)
+            },
         );
-        datagrams.store_or_free(place, pending, stage);
+        datagrams.store_or_free(index, pending, stage);
     }
 
     /// Handles the completion of a send. If the socket buffer was full, sends the datagram again
@@ -287,8 +289,8 @@ impl Worker {
 }
 
 /// Whether a reply is an error: by its text, or by its status in the binary protocol.
-fn is_error(answer: &SendBuffer) -> bool {
-    match &answer.bytes[..] {
+fn is_error(reply: &SendBuffer) -> bool {
+    match &reply.bytes[..] {
         [RESPONSE, _, _, _, _, _, status @ ..] => !status.starts_with(&[0, 0]),
         text => [&b"ERROR"[..], b"CLIENT_ERROR", b"SERVER_ERROR"]
             .iter()
@@ -309,16 +311,16 @@ impl PendingRequest {
         ) -> DatagramStage,
     ) -> DatagramStage {
         let Self { datagram, origin } = self;
-        let bounds = Bounds {
+        let limits = ReplyLimits {
             allowances: &shared.allowances,
             counters,
             now_millis: context.now.unix_millis,
         };
-        let stage = call(datagram, &mut context, &mut |answer| match answer {
-            DatagramReply::Whole(output) => replies.push(origin, output, bounds),
-            DatagramReply::TooLarge => bounds.counters.udp_limited.add(1),
+        let stage = call(datagram, &mut context, &mut |reply| match reply {
+            DatagramReply::Whole(output) => replies.push(origin, output, limits),
+            DatagramReply::TooLarge => limits.counters.udp_limited.add(1),
         });
-        bounds.counters.udp_malformed.add(u64::from(stage == DatagramStage::Cut));
+        limits.counters.udp_malformed.add(u64::from(stage == DatagramStage::Cut));
         stage
     }
 }

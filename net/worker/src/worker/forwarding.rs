@@ -92,14 +92,14 @@ pub(super) struct Forwarding {
     links: Table<Box<ForwardLink>>,
     /// For each node that was dialed: the earliest time for another attempt, or `None` while an
     /// attempt is in progress.
-    dialled: Vec<(NodeId, Option<Duration>)>,
+    dials: Vec<(NodeId, Option<Duration>)>,
     relays: Relays,
     /// There is more work than fits into one turn.
     has_more: bool,
 }
 
 struct ForwardLink {
-    line: PeerConnection,
+    connection: PeerConnection,
     end: ForwardEnd,
     reader: ForwardReader,
     /// When data last arrived from the other node.
@@ -161,21 +161,21 @@ impl Forwarding {
 
     /// The open connection to a node that serves slots.
     fn find_owner(&mut self, node: NodeId) -> Option<&mut ForwardLink> {
-        self.links().find(|link| link.end.owner() == Some(node) && !link.line.is_ending())
+        self.links().find(|link| link.end.owner() == Some(node) && !link.connection.is_closing())
     }
 
     /// Closes the connection to `node` after a command has timed out, if nothing has arrived since
     /// `sent_at`. Otherwise the node could execute the command much later.
-    fn end_silent(&mut self, node: NodeId, sent_at: Duration) {
+    fn close_if_silent(&mut self, node: NodeId, sent_at: Duration) {
         if let Some(link) = self.find_owner(node).filter(|link| link.received_at <= sent_at) {
-            link.line.end("the other node does not reply".to_owned());
+            link.connection.start_closing("the other node does not reply".to_owned());
         }
     }
 
     /// Records the start of an attempt to connect to `node`. Returns false if another one is in
     /// progress or has just failed.
-    fn may_dial(&mut self, node: NodeId, at: Duration) -> bool {
-        match self.dialled.iter_mut().find(|(dialled, _)| *dialled == node) {
+    fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
+        match self.dials.iter_mut().find(|(id, _)| *id == node) {
             Some((_, Some(not_before))) if *not_before > at => false,
             Some((_, None)) => false,
             Some((_, state)) => {
@@ -183,15 +183,15 @@ impl Forwarding {
                 true
             }
             None => {
-                self.dialled.push((node, None));
+                self.dials.push((node, None));
                 true
             }
         }
     }
 
-    fn note_dialled(&mut self, node: NodeId, not_before: Duration) {
-        let dialled = self.dialled.iter_mut().find(|(dialled, _)| *dialled == node);
-        dialled.into_iter().for_each(|(_, state)| *state = Some(not_before));
+    fn set_redial_time(&mut self, node: NodeId, not_before: Duration) {
+        let dial = self.dials.iter_mut().find(|(id, _)| *id == node);
+        dial.into_iter().for_each(|(_, state)| *state = Some(not_before));
     }
 }
 
@@ -205,15 +205,15 @@ impl Worker {
             return self.driver.close(socket);
         };
         if let Some(node) = end.owner() {
-            forwarding.note_dialled(node, Duration::ZERO);
+            forwarding.set_redial_time(node, Duration::ZERO);
         }
         let (number, generation) = forwarding.links.reserve();
         let connection_id = ConnectionId::of_forward(number, generation);
         let mut reader = ForwardReader::default();
         reader.push(&early);
-        let line = PeerConnection::open(socket, channel, connection_id, &mut self.driver);
+        let connection = PeerConnection::open(socket, channel, connection_id, &mut self.driver);
         *forwarding.links.value(number) = Some(Box::new(ForwardLink {
-            line,
+            connection,
             end,
             reader,
             received_at: self.local.at,
@@ -224,9 +224,9 @@ impl Worker {
     }
 
     /// Handles a failed attempt to connect to `node`: delays the next one.
-    pub(super) fn handle_undialled(&mut self, node: NodeId) {
+    pub(super) fn handle_dial_failure(&mut self, node: NodeId) {
         if let Some(forwarding) = &mut self.forwarding {
-            forwarding.note_dialled(node, self.local.at + FORWARD_REDIAL_PAUSE);
+            forwarding.set_redial_time(node, self.local.at + FORWARD_REDIAL_PAUSE);
         }
     }
 
@@ -241,7 +241,7 @@ impl Worker {
         let link =
             forwarding.find(connection_id).expect("a connection stays until its receive has ended");
         let (reader, received_at, at) = (&mut link.reader, &mut link.received_at, self.local.at);
-        link.line.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
+        link.connection.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
             reader.push(bytes);
             *received_at = at;
             // Forwarded commands count as client traffic, which limits replication's share of a
@@ -262,7 +262,7 @@ impl Worker {
         let forwarding = self.forwarding.as_mut().expect("only a cluster has such connections");
         let link =
             forwarding.find(connection_id).expect("a connection stays until its send has ended");
-        link.line.handle_sent(connection_id, outgoing, result, &mut self.driver);
+        link.connection.handle_sent(connection_id, outgoing, result, &mut self.driver);
     }
 
     /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes
@@ -280,7 +280,7 @@ impl Worker {
     pub(super) fn poll_forwarding(&mut self) {
         let Self { forwarding: Some(forwarding), local, .. } = self else { return };
         let Some(cluster) = &mut local.cluster else { return };
-        cluster.proxy.expire(|node, sent_at| forwarding.end_silent(node, sent_at));
+        cluster.proxy.expire(|node, sent_at| forwarding.close_if_silent(node, sent_at));
         self.fail_commands();
         self.send_commands();
         self.fail_commands();
@@ -301,7 +301,7 @@ impl Worker {
         // Handle at least one frame, because the node's own clients alone could use up the output
         // of every turn.
         let mut taken = 0;
-        while !link.line.is_ending() && (taken == 0 || !self.has_replied_enough()) {
+        while !link.connection.is_closing() && (taken == 0 || !self.has_replied_enough()) {
             if taken % frames::PREFETCH_FRAMES == 0 && link.end == ForwardEnd::Proxy {
                 self.prefetch_frames(&link);
             }
@@ -309,10 +309,11 @@ impl Worker {
             match self.take_frame(&mut link, connection_id) {
                 Ok(true) => {}
                 Ok(false) => break,
-                Err(error) => link.line.end(error.to_string()),
+                Err(error) => link.connection.start_closing(error.to_string()),
             }
         }
-        let has_more = !link.line.is_ending() && !link.is_blocked() && link.reader.has_frame();
+        let has_more =
+            !link.connection.is_closing() && !link.is_blocked() && link.reader.has_frame();
         let Some(forwarding) = &mut self.forwarding else { return };
         forwarding.has_more |= has_more;
         *forwarding.links.value(number) = Some(link);
@@ -323,7 +324,7 @@ impl Worker {
         let reply = command
             .reply
             .as_ref()
-            .map_or(reply, |gathered| gathered.as_deref().map_err(|error| *error));
+            .map_or(reply, |combined| combined.as_deref().map_err(|error| *error));
         let connection_id = ConnectionId::from_bits(command.session_id.0);
         self.resume(connection_id, |session, context, output| {
             session.handle_forwarded(command.number, reply, context, output)
@@ -332,7 +333,7 @@ impl Worker {
 
     /// Starts the next turn without sleeping, because a resumed session may have executed writes
     /// that the replication links must send.
-    fn continue_soon(&mut self) {
+    fn request_next_turn(&mut self) {
         if let Some(forwarding) = &mut self.forwarding {
             forwarding.has_more = true;
         }
@@ -346,7 +347,7 @@ impl Worker {
             self.local.counters().forward_errors.add(1);
             if let Some(command) = command {
                 self.finish_command(&command, Err(error));
-                self.continue_soon();
+                self.request_next_turn();
             }
         }
     }
@@ -361,7 +362,7 @@ impl Worker {
         let newest = soon.max(local.shard.latest());
         let Some(cluster) = &mut local.cluster else { return };
         let LocalCluster { routing, routes, proxy, has_lease, .. } = &mut **cluster;
-        let mut own: Vec<(Origin, Option<Version>, Vec<u8>)> = Vec::new();
+        let mut local_commands: Vec<(Origin, Option<Version>, Vec<u8>)> = Vec::new();
         proxy.dispatch(*has_lease, newest, |destination, sendable| match destination {
             Destination::Node(owner) => {
                 if let Some(link) = forwarding.find_owner(owner.node) {
@@ -369,24 +370,28 @@ impl Worker {
                     counters.forwarded.add(u64::from(is_sent));
                     return is_sent;
                 }
-                if forwarding.may_dial(owner.node, at) {
+                if forwarding.begin_dial(owner.node, at) {
                     routing.dial(number, owner);
                 }
                 false
             }
             _ => {
                 let SendableCommand { number, slot, flush, command } = sendable;
-                own.push((Origin { connection_id: None, number, slot }, flush, command.to_vec()));
+                local_commands.push((
+                    Origin { connection_id: None, number, slot },
+                    flush,
+                    command.to_vec(),
+                ));
                 true
             }
         });
-        for (origin, flush, command) in own {
-            self.continue_soon();
+        for (origin, flush, command) in local_commands {
+            self.request_next_turn();
             if let Some(Err(latest)) = flush.map(|version| self.admit_flush(version, None)) {
                 let cluster = self.local.cluster.as_mut().expect("checked above");
                 cluster.proxy.retry(origin.number, latest);
             } else if let Some(reply) = self.relay(origin, &command) {
-                self.finish_own(origin.number, reply);
+                self.finish_local_command(origin.number, reply);
             }
         }
     }
@@ -406,7 +411,7 @@ impl Worker {
         };
         links.filter(has_replies).for_each(|link| {
             link.output.clear();
-            link.line.end("the lease of this node has expired".to_owned());
+            link.connection.start_closing("the lease of this node has expired".to_owned());
         });
     }
 }
@@ -422,11 +427,11 @@ impl Forwarding {
             // A live node that has handed its slots over still answers the pending commands.
             && !(cluster.routes.live.contains(&node) && cluster.proxy.is_waiting_for(node))
         {
-            link.line.end("the node serves no slots any more".to_owned());
+            link.connection.start_closing("the node serves no slots any more".to_owned());
         }
-        if !link.line.is_ending() {
-            link.line.regulate(connection_id, link.is_full(), driver);
-            return link.line.send(connection_id, &mut link.output, driver);
+        if !link.connection.is_closing() {
+            link.connection.apply_backpressure(connection_id, link.is_full(), driver);
+            return link.connection.send(connection_id, &mut link.output, driver);
         }
         if !std::mem::replace(&mut link.is_lost, true)
             && let Some(node) = link.end.owner()
@@ -434,14 +439,14 @@ impl Forwarding {
             cluster.proxy.handle_lost(node);
             self.has_more = true;
         }
-        if link.line.is_quiet(connection_id, driver) {
+        if link.connection.cancel_requests(connection_id, driver) {
             let link = self.links.release(number).expect("checked above");
             let end = link.end;
             if end.owner().is_some() {
                 // Clients were told that these commands have failed.
-                link.line.discard_unsent();
+                link.connection.discard_unsent();
             }
-            let reason = link.line.close(driver);
+            let reason = link.connection.close(driver);
             tracing::debug!(
                 worker = local.number,
                 ?end,

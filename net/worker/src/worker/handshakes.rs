@@ -10,7 +10,7 @@ use ringcache_uring::sys;
 
 use super::AdmittedClient;
 use crate::channel;
-use crate::options::Terms;
+use crate::options::ListenerSettings;
 use crate::tls::Channel;
 
 /// A connection whose TLS handshake is complete.
@@ -18,7 +18,7 @@ pub struct TlsConnection {
     /// The client's socket.
     pub socket: OwnedFd,
     /// Settings of the listener that accepted it.
-    pub terms: Terms,
+    pub settings: ListenerSettings,
     /// Encrypts and decrypts the connection's data.
     pub channel: Box<Channel>,
     /// Decrypted data that the client has already sent.
@@ -27,21 +27,21 @@ pub struct TlsConnection {
 
 /// Submits accepted connections to the handshake thread.
 pub struct HandshakeQueue {
-    arrivals: channel::Sender<AdmittedClient>,
+    sender: channel::Sender<AdmittedClient>,
     event: Arc<OwnedFd>,
 }
 
 impl HandshakeQueue {
-    /// Creates a queue into `arrivals`. `event` wakes the thread that receives from it.
-    pub fn new(arrivals: channel::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
-        Self { arrivals, event }
+    /// Creates a queue into `sender`. `event` wakes the thread that receives from it.
+    pub fn new(sender: channel::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
+        Self { sender, event }
     }
 
     /// Submits a connection. Cost: one system call; never blocks.
-    pub fn submit(&self, arrival: AdmittedClient) {
+    pub fn submit(&self, client: AdmittedClient) {
         // The thread runs until the process ends.
-        let handed = self.arrivals.send(arrival);
-        debug_assert!(handed.is_ok(), "the handshake thread has exited");
+        let sent = self.sender.send(client);
+        debug_assert!(sent.is_ok(), "the handshake thread has exited");
         sys::signal_event(self.event.as_fd());
     }
 }

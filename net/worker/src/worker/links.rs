@@ -23,13 +23,13 @@ use super::writes::ReplicationGate;
 use super::{Local, Worker};
 use crate::limits::{LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
 use crate::shared::WorkerShared;
-use crate::tls::ends::EitherChannel;
+use crate::tls::ends::EstablishedChannel;
 
 /// All replication links of a worker with their connections.
 pub struct Links {
     state: WorkerLinks,
     connections: LinkConnections,
-    /// The earliest time for [`Links::share_core`].
+    /// The earliest time for [`Links::yield_core`].
     yield_at: Instant,
 }
 
@@ -38,13 +38,13 @@ pub struct Links {
 struct LinkConnections {
     open: Vec<Option<LinkConnection>>,
     /// Wraps a link's output while it is passed to the connection.
-    carrier: Box<Outgoing>,
+    scratch: Box<Outgoing>,
 }
 
 struct LinkConnection {
     connection: PeerConnection,
     /// Counts the link towards the limits of the replication port until it is closed.
-    _admitted: Option<LinkPermit>,
+    _permit: Option<LinkPermit>,
 }
 
 impl LinkConnections {
@@ -57,7 +57,7 @@ impl LinkConnections {
         &mut self,
         link: LinkId,
         socket: OwnedFd,
-        channel: Option<Box<dyn EitherChannel>>,
+        channel: Option<Box<dyn EstablishedChannel>>,
         admitted: Option<LinkPermit>,
         driver: &mut Driver,
     ) {
@@ -67,7 +67,7 @@ impl LinkConnections {
         if place == self.open.len() {
             self.open.push(None);
         }
-        self.open[place] = Some(LinkConnection { connection, _admitted: admitted });
+        self.open[place] = Some(LinkConnection { connection, _permit: admitted });
     }
 }
 
@@ -96,27 +96,27 @@ impl LinkHost for Host<'_> {
         output: &mut SendBuffer,
         is_full: bool,
     ) -> Result<bool, String> {
-        let mut carrier = mem::take(&mut self.connections.carrier);
+        let mut scratch = mem::take(&mut self.connections.scratch);
         let (id, connection) = (connection_id(link), self.connections.find(link));
-        connection.regulate(id, is_full, self.driver);
-        mem::swap(&mut carrier.output, output);
-        connection.send(id, &mut carrier, self.driver);
+        connection.apply_backpressure(id, is_full, self.driver);
+        mem::swap(&mut scratch.output, output);
+        connection.send(id, &mut scratch, self.driver);
         // The connection accepts nothing while it is still sending earlier output.
-        mem::swap(&mut carrier.output, output);
-        let result = match connection.ending() {
+        mem::swap(&mut scratch.output, output);
+        let result = match connection.close_reason() {
             Some(reason) => Err(reason.to_owned()),
-            None => Ok(connection.is_silent() && output.is_empty()),
+            None => Ok(connection.has_sent_all() && output.is_empty()),
         };
-        self.connections.carrier = carrier;
+        self.connections.scratch = scratch;
         result
     }
 
     fn close(&mut self, link: LinkId) -> bool {
         let connection = self.connections.find(link);
-        if !connection.is_ending() {
-            connection.end("closed by this node".to_owned());
+        if !connection.is_closing() {
+            connection.start_closing("closed by this node".to_owned());
         }
-        if !connection.is_quiet(connection_id(link), self.driver) {
+        if !connection.cancel_requests(connection_id(link), self.driver) {
             return false;
         }
         let open = self.connections.open[link.place as usize].take().expect("it was found");
@@ -156,15 +156,15 @@ impl Links {
     /// Lets other threads run during a copy. A worker that copies never sleeps, so clients and
     /// nodes on its core would wait for a whole time slice. If a thread keeps the core for long,
     /// the worker stops yielding for a while, because its own clients would wait instead.
-    pub fn share_core(&mut self) {
+    pub fn yield_core(&mut self) {
         let Some(began) = self.has_more().then(Instant::now).filter(|now| *now >= self.yield_at)
         else {
             return;
         };
         std::thread::yield_now();
-        let away = began.elapsed();
-        if away > LINK_YIELD_TIME_MAX {
-            self.yield_at = began + away * LINK_YIELD_BACKOFF;
+        let elapsed = began.elapsed();
+        if elapsed > LINK_YIELD_TIME_MAX {
+            self.yield_at = began + elapsed * LINK_YIELD_BACKOFF;
         }
     }
 
@@ -224,7 +224,7 @@ impl Worker {
             state.handle_bytes(link, bytes, moment);
             Ok(())
         });
-        if let Some(reason) = connection.ending() {
+        if let Some(reason) = connection.close_reason() {
             state.handle_failure(link, reason);
         }
     }
@@ -243,7 +243,7 @@ impl Worker {
         connection.handle_sent(connection_id, outgoing, result, &mut self.driver);
         let saved = connection.zero_copy.as_ref().map_or(0, |state| state.take_saved_bytes());
         self.local.counters().zero_copy_bytes.add(saved);
-        if let Some(reason) = connection.ending() {
+        if let Some(reason) = connection.close_reason() {
             state.handle_failure(link, reason);
         }
     }
@@ -277,7 +277,7 @@ impl Worker {
     }
 
     /// Closes the links to sources during shutdown.
-    pub(super) fn leave_sources(&mut self) {
+    pub(super) fn close_source_links(&mut self) {
         self.with_links(|links, _, context| links.start_shutdown(context.host));
     }
 }

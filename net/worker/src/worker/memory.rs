@@ -8,8 +8,8 @@
 //!
 //! In each case, silent clients that hold this kind of memory are then closed.
 //!
-//! A client is *silent* if it has sent and received less than `MOVED_BYTES_MIN` within
-//! `SILENT_SECONDS` (about a second) while others needed memory. Clients that hold memory are kept
+//! A client is *silent* if it has sent and received less than `TRANSFERRED_BYTES_MIN` within
+//! `SILENT_TICKS` (about a second) while others needed memory. Clients that hold memory are kept
 //! in a queue. Each turn checks at most `HOLDERS_PER_TURN` of them, which bounds the length of a
 //! turn.
 
@@ -25,9 +25,9 @@ use ringcache_uring::sys;
 use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use crate::limits::{
-    BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, MOVED_BYTES_MIN,
-    OUTPUT_BYTES_SHORT, PINNED_SHARE, PROMPT_SEND_BYTES_MAX, SHORTENED_PER_TURN, SILENT_SECONDS,
-    STARVING_PAUSE, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
+    BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, OUTPUT_BYTES_SHORT,
+    PINNED_SHARE, PROMPT_SEND_BYTES_MAX, SHORTENED_PER_TURN, SILENT_TICKS, STARVING_PAUSE,
+    TRANSFERRED_BYTES_MIN, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
 };
 
 /// Memory that connections hold, in bytes.
@@ -50,7 +50,7 @@ pub struct MemoryAccount {
     /// Connections that may not receive the rest of a long request yet, with the bytes that each
     /// holds.
     suspended: VecDeque<(ConnectionId, usize)>,
-    parked_bytes: usize,
+    suspended_bytes: usize,
     /// Number of ticks so far. A tick lasts 256 ms.
     tick: u32,
     tick_of_clock: u64,
@@ -72,28 +72,28 @@ pub struct ConnectionMemory {
     /// The memory used by the send in flight.
     sending: HeldMemory,
     is_listed: bool,
-    /// The last tick in which the connection sent or received `MOVED_BYTES_MIN`, and the bytes
-    /// since then.
-    moved_at: u32,
-    moved_bytes: usize,
+    /// The last tick in which the connection sent or received `TRANSFERRED_BYTES_MIN`, and the
+    /// bytes since then.
+    transferred_at: u32,
+    transferred_bytes: usize,
     /// Whether the send was canceled to find out how much the client has received.
     is_probed: bool,
 }
 
 impl Connection {
     #[inline]
-    fn holdings(&self) -> HeldMemory {
-        let mut held = self.hold.sending;
+    fn held_memory(&self) -> HeldMemory {
+        let mut held = self.memory.sending;
         held.buffers += self.session.buffered_bytes();
         if let Some(outgoing) = &self.output
-            && (self.flight.is_some() || outgoing.left() > PROMPT_SEND_BYTES_MAX)
+            && (self.send_in_flight.is_some() || outgoing.left() > PROMPT_SEND_BYTES_MAX)
         {
             held.buffers += outgoing.output.bytes.capacity();
             held.pinned += outgoing.output.pinned_bytes();
         }
-        if let Some(sealed) = &self.sealed {
-            held.buffers += sealed.buffered_bytes();
-            held.pinned += sealed.pinned_bytes();
+        if let Some(tls) = &self.tls {
+            held.buffers += tls.buffered_bytes();
+            held.pinned += tls.pinned_bytes();
         }
         held
     }
@@ -107,37 +107,36 @@ impl Worker {
     /// Checks which memory limits the node exceeds, and applies backpressure or closes silent
     /// clients. Called once per turn.
     pub(super) fn check_memory(&mut self) {
-        let holdings = &mut self.holdings;
-        holdings.replied_bytes = 0;
+        let memory = &mut self.memory;
+        memory.replied_bytes = 0;
         let clock = self.local.now.unix_millis >> 8;
-        if std::mem::replace(&mut holdings.tick_of_clock, clock) != clock {
-            holdings.tick = holdings.tick.wrapping_add(1);
+        if std::mem::replace(&mut memory.tick_of_clock, clock) != clock {
+            memory.tick = memory.tick.wrapping_add(1);
         }
-        if holdings.holders.is_empty() {
-            (holdings.lacks_buffers, holdings.lacks_pins, holdings.lacks_uploads) =
-                (false, false, false);
+        if memory.holders.is_empty() {
+            (memory.lacks_buffers, memory.lacks_pins, memory.lacks_uploads) = (false, false, false);
             return;
         }
         let shared = &self.local.shared;
-        let memory = shared.engine.memory_limit() as usize;
+        let memory_limit = shared.engine.memory_limit() as usize;
         let (mut buffers, mut pinned, mut starving) = (0, 0, 0);
         for counters in &shared.workers {
             buffers += counters.held_buffers.value() as usize;
             pinned += counters.held_pins.value() as usize;
             starving += counters.starving.value();
         }
-        holdings.buffers_limit = BUFFERS_BYTES_MIN.max(memory / BUFFERS_SHARE);
+        memory.buffers_limit = BUFFERS_BYTES_MIN.max(memory_limit / BUFFERS_SHARE);
         let lacked_buffers =
-            std::mem::replace(&mut holdings.lacks_buffers, buffers > holdings.buffers_limit);
-        if holdings.lacks_buffers && !lacked_buffers {
-            holdings.shortening = Some(0);
+            std::mem::replace(&mut memory.lacks_buffers, buffers > memory.buffers_limit);
+        if memory.lacks_buffers && !lacked_buffers {
+            memory.shortening = Some(0);
         }
-        holdings.lacks_pins = pinned > memory / PINNED_SHARE;
-        holdings.lacks_uploads = starving > 0;
+        memory.lacks_pins = pinned > memory_limit / PINNED_SHARE;
+        memory.lacks_uploads = starving > 0;
         // Urgent if many clients wait, or if backpressure was not enough.
-        let is_urgent = buffers > 2 * holdings.buffers_limit || starving > HOLDERS_PER_TURN as u64;
+        let is_urgent = buffers > 2 * memory.buffers_limit || starving > HOLDERS_PER_TURN as u64;
         self.review_holders(is_urgent);
-        self.unpark();
+        self.resume_suspended();
         self.shorten_receives();
     }
 
@@ -145,11 +144,11 @@ impl Worker {
     /// receive returns all bytes that a client has sent, up to the size of its socket buffer.
     fn shorten_receives(&mut self) {
         for _ in 0..SHORTENED_PER_TURN {
-            let Some(place) = self.holdings.shortening.filter(|_| self.lacks_buffers()) else {
+            let Some(index) = self.memory.shortening.filter(|_| self.lacks_buffers()) else {
                 return;
             };
-            let next = self.connections.next_from(place);
-            self.holdings.shortening = next.map(|found| found.connection as usize + 1);
+            let next = self.connections.next_from(index);
+            self.memory.shortening = next.map(|found| found.connection as usize + 1);
             if let Some(connection_id) = next {
                 self.adjust_receiving(connection_id);
             }
@@ -159,28 +158,28 @@ impl Worker {
     /// Bytes of each output that must stay free: replies are shorter while memory is short.
     #[inline]
     pub(super) fn reserved_output(&self) -> usize {
-        if self.holdings.lacks_buffers { OUTPUT_BYTES_HIGH - OUTPUT_BYTES_SHORT } else { 0 }
+        if self.memory.lacks_buffers { OUTPUT_BYTES_HIGH - OUTPUT_BYTES_SHORT } else { 0 }
     }
 
     /// Whether the replies of this turn must be sent before more are created.
     #[inline]
     pub(super) fn has_replied_enough(&self) -> bool {
-        self.holdings.replied_bytes > TURN_OUTPUT_BYTES_MAX
+        self.memory.replied_bytes > TURN_OUTPUT_BYTES_MAX
     }
 
     /// Whether buffers are over their limit. Connections with unsent replies then may not create
     /// more replies or receive more input.
     pub(super) fn lacks_buffers(&self) -> bool {
-        self.holdings.lacks_buffers
+        self.memory.lacks_buffers
     }
 
     /// Updates the memory accounting of a connection. Call after anything that may have changed it.
     #[inline]
     pub(super) fn account(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        let held = connection.holdings();
-        let uploads = !connection.hold.is_listed && connection.is_uploading();
-        if held != connection.hold.held || uploads {
+        let held = connection.held_memory();
+        let uploads = !connection.memory.is_listed && connection.is_uploading();
+        if held != connection.memory.held || uploads {
             self.note_held(connection_id, held);
         }
     }
@@ -188,19 +187,20 @@ impl Worker {
     #[cold]
     fn note_held(&mut self, connection_id: ConnectionId, held: HeldMemory) {
         let connection = self.connections.find(connection_id).expect("the caller has found it");
-        let before = std::mem::replace(&mut connection.hold.held, held);
-        let holdings = &mut self.holdings;
-        holdings.replied_bytes += held.buffers.saturating_sub(before.buffers);
-        holdings.held.buffers = holdings.held.buffers + held.buffers - before.buffers;
-        holdings.held.pinned = holdings.held.pinned + held.pinned - before.pinned;
-        let is_listed = std::mem::replace(&mut connection.hold.is_listed, true);
+        let before = std::mem::replace(&mut connection.memory.held, held);
+        let memory = &mut self.memory;
+        memory.replied_bytes += held.buffers.saturating_sub(before.buffers);
+        memory.held.buffers = memory.held.buffers + held.buffers - before.buffers;
+        memory.held.pinned = memory.held.pinned + held.pinned - before.pinned;
+        let is_listed = std::mem::replace(&mut connection.memory.is_listed, true);
         if !is_listed || before == HeldMemory::default() {
-            (connection.hold.moved_at, connection.hold.moved_bytes) = (holdings.tick, 0);
+            (connection.memory.transferred_at, connection.memory.transferred_bytes) =
+                (memory.tick, 0);
         }
         if !is_listed {
-            holdings.holders.push_back(connection_id);
+            memory.holders.push_back(connection_id);
         }
-        let held = holdings.held;
+        let held = memory.held;
         self.local.counters().held_buffers.set(held.buffers as u64);
         self.local.counters().held_pins.set(held.pinned as u64);
     }
@@ -208,8 +208,8 @@ impl Worker {
     /// Removes a closed connection from the memory accounting.
     pub(super) fn forget_held(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        connection.hold.sending = HeldMemory::default();
-        if connection.hold.held != HeldMemory::default() {
+        connection.memory.sending = HeldMemory::default();
+        if connection.memory.held != HeldMemory::default() {
             self.note_held(connection_id, HeldMemory::default());
         }
     }
@@ -217,62 +217,66 @@ impl Worker {
     /// Records the memory that the send in flight uses: the default value once it has completed.
     pub(super) fn note_sending(&mut self, connection_id: ConnectionId, sending: HeldMemory) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        connection.hold.sending = sending;
+        connection.memory.sending = sending;
         self.account(connection_id);
     }
 
     /// Counts bytes that a connection has sent or received.
     #[inline]
-    pub(super) fn note_moved(&mut self, connection_id: ConnectionId, bytes: usize) {
-        let tick = self.holdings.tick;
+    pub(super) fn note_transferred(&mut self, connection_id: ConnectionId, bytes: usize) {
+        let tick = self.memory.tick;
         let Some(connection) = self.connections.find(connection_id) else { return };
-        let hold = &mut connection.hold;
-        hold.moved_bytes += bytes;
-        if hold.moved_bytes >= MOVED_BYTES_MIN {
-            (hold.moved_at, hold.moved_bytes) = (tick, 0);
+        let memory = &mut connection.memory;
+        memory.transferred_bytes += bytes;
+        if memory.transferred_bytes >= TRANSFERRED_BYTES_MIN {
+            (memory.transferred_at, memory.transferred_bytes) = (tick, 0);
         }
     }
 
     /// Restarts the silence timer of a client that no longer waits for memory, so that the wait
     /// does not count as silence.
     pub(super) fn reset_silence(&mut self, connection_id: ConnectionId) {
-        let tick = self.holdings.tick;
+        let tick = self.memory.tick;
         if let Some(connection) = self.connections.find(connection_id)
             && !connection.waits_for_memory
         {
-            (connection.hold.moved_at, connection.hold.moved_bytes) = (tick, 0);
+            (connection.memory.transferred_at, connection.memory.transferred_bytes) = (tick, 0);
         }
     }
 
     /// Stops receiving for a connection that has started a long request while buffers are over
     /// their limit. Connections that started earlier continue.
-    pub(super) fn park(&mut self, connection_id: ConnectionId) {
-        let lacks_buffers = self.holdings.lacks_buffers;
+    pub(super) fn suspend_long_request(&mut self, connection_id: ConnectionId) {
+        let lacks_buffers = self.memory.lacks_buffers;
         let Some(connection) = self.connections.find(connection_id) else { return };
         // For a large value, only the command itself is buffered.
         let is_upload = connection.session.upload_missing() > 0;
         let bytes = if is_upload { 0 } else { connection.session.buffered_bytes() };
-        let is_new = connection.hold.held.buffers <= UNFINISHED_BYTES_SHORT;
+        let is_new = connection.memory.held.buffers <= UNFINISHED_BYTES_SHORT;
         let is_long = bytes > UNFINISHED_BYTES_SHORT;
-        if lacks_buffers && is_new && is_long && !connection.holds && !connection.waits_for_memory {
+        if lacks_buffers
+            && is_new
+            && is_long
+            && !connection.is_paused
+            && !connection.waits_for_memory
+        {
             connection.waits_for_memory = true;
-            self.holdings.suspended.push_back((connection_id, bytes));
-            self.holdings.parked_bytes += bytes;
+            self.memory.suspended.push_back((connection_id, bytes));
+            self.memory.suspended_bytes += bytes;
         }
     }
 
     /// Resumes receiving for suspended connections while there is memory.
-    fn unpark(&mut self) {
-        let limit = match self.holdings.lacks_buffers {
-            true => self.holdings.buffers_limit / self.local.shared.workers.len() / 2,
+    fn resume_suspended(&mut self) {
+        let limit = match self.memory.lacks_buffers {
+            true => self.memory.buffers_limit / self.local.shared.workers.len() / 2,
             false => usize::MAX,
         };
-        while self.holdings.held.buffers
-            - self.holdings.parked_bytes.min(self.holdings.held.buffers)
+        while self.memory.held.buffers - self.memory.suspended_bytes.min(self.memory.held.buffers)
             <= limit
         {
-            let Some((connection_id, bytes)) = self.holdings.suspended.pop_front() else { return };
-            self.holdings.parked_bytes -= bytes;
+            let Some((connection_id, bytes)) = self.memory.suspended.pop_front() else { return };
+            self.memory.suspended_bytes -= bytes;
             if let Some(connection) = self.connections.find(connection_id) {
                 connection.waits_for_memory = false;
                 self.reset_silence(connection_id);
@@ -284,7 +288,7 @@ impl Worker {
     /// The longest time that the worker may sleep while memory is short; `None` if it is not.
     pub(super) fn holders_pause(&self) -> Option<Duration> {
         let MemoryAccount { lacks_buffers, lacks_pins, lacks_uploads, suspended, starving, .. } =
-            &self.holdings;
+            &self.memory;
         if !starving.is_empty() {
             return Some(STARVING_PAUSE);
         }
@@ -295,67 +299,70 @@ impl Worker {
     /// Checks the next connections in the queue. Removes those that no longer hold memory, and
     /// closes silent ones that hold memory of a kind that is short.
     fn review_holders(&mut self, is_urgent: bool) {
-        let timeout = if is_urgent { 1 } else { SILENT_SECONDS };
-        let lacks =
-            self.holdings.lacks_buffers || self.holdings.lacks_pins || self.holdings.lacks_uploads;
-        let count = self.holdings.holders.len().min(if lacks { HOLDERS_PER_TURN } else { 2 });
+        let timeout = if is_urgent { 1 } else { SILENT_TICKS };
+        let is_short =
+            self.memory.lacks_buffers || self.memory.lacks_pins || self.memory.lacks_uploads;
+        let count = self.memory.holders.len().min(if is_short { HOLDERS_PER_TURN } else { 2 });
         for _ in 0..count {
-            let connection_id = self.holdings.holders.pop_front().expect("counted above");
-            let tick = self.holdings.tick;
+            let connection_id = self.memory.holders.pop_front().expect("counted above");
+            let tick = self.memory.tick;
             let Some(connection) = self.connections.find(connection_id) else { continue };
-            let (held, uploads) = (connection.hold.held, connection.is_uploading());
+            let (held, uploads) = (connection.memory.held, connection.is_uploading());
             if held == HeldMemory::default() && !uploads {
-                connection.hold.is_listed = false;
+                connection.memory.is_listed = false;
                 continue;
             }
-            self.holdings.holders.push_back(connection_id);
+            self.memory.holders.push_back(connection_id);
             let connection = self.connections.find(connection_id).expect("found above");
-            let holds_what_lacks = held.buffers > 0 && self.holdings.lacks_buffers
-                || held.pinned > 0 && (self.holdings.lacks_pins || self.holdings.lacks_uploads)
-                || uploads && self.holdings.lacks_uploads;
+            let holds_scarce_memory = held.buffers > 0 && self.memory.lacks_buffers
+                || held.pinned > 0 && (self.memory.lacks_pins || self.memory.lacks_uploads)
+                || uploads && self.memory.lacks_uploads;
             // The comparison is strict because that tick may have ended just now.
-            let is_silent = tick.wrapping_sub(connection.hold.moved_at) > timeout;
-            let waits_for_us = connection.session.writes_waiting() > 0
-                || connection.listed_resume
+            let is_silent = tick.wrapping_sub(connection.memory.transferred_at) > timeout;
+            let waits_for_node = connection.session.writes_waiting() > 0
+                || connection.is_queued_to_resume
                 || connection.waits_for_memory && !is_urgent;
-            if !holds_what_lacks || !is_silent || waits_for_us || connection.phase == Phase::Closing
+            if !holds_scarce_memory
+                || !is_silent
+                || waits_for_node
+                || connection.phase == Phase::Closing
             {
                 continue;
             }
-            match connection.flight {
+            match connection.send_in_flight {
                 // The kernel reports the bytes sent only when a send completes, so cancel it to
                 // find out.
-                Some(flight) if !connection.hold.is_probed => {
-                    connection.hold.is_probed = true;
-                    self.driver.stop_sending(connection_id, flight);
+                Some(send_in_flight) if !connection.memory.is_probed => {
+                    connection.memory.is_probed = true;
+                    self.driver.stop_sending(connection_id, send_in_flight);
                 }
                 Some(_) => {}
-                None => self.close_one(connection_id),
+                None => self.close_silent(connection_id),
             }
         }
     }
 
     /// Whether a send was canceled to check its client, and the client has received less than
-    /// `MOVED_BYTES_MIN`.
-    pub(super) fn is_found_silent(
+    /// `TRANSFERRED_BYTES_MIN`.
+    pub(super) fn probe_shows_silence(
         &mut self,
         connection_id: ConnectionId,
         sent_bytes: usize,
         left_bytes: usize,
     ) -> bool {
         let Some(connection) = self.connections.find(connection_id) else { return false };
-        let is_probed = std::mem::take(&mut connection.hold.is_probed);
+        let is_probed = std::mem::take(&mut connection.memory.is_probed);
         is_probed
             && connection.phase < Phase::Closing
-            && sent_bytes < MOVED_BYTES_MIN
+            && sent_bytes < TRANSFERRED_BYTES_MIN
             && left_bytes > 0
     }
 
     /// Closes a silent client to free its memory. A client of the text protocol without TLS first
     /// gets an error line, unless other replies are pending.
-    pub(super) fn close_one(&mut self, connection_id: ConnectionId) {
+    pub(super) fn close_silent(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        if connection.sealed.is_none()
+        if connection.tls.is_none()
             && connection.output.is_none()
             && connection.session.speaks_text()
         {

@@ -15,10 +15,10 @@ use ringcache_uring::connection::ConnectionId;
 use super::Worker;
 use crate::channel::Sender;
 use crate::mesh;
-use crate::options::Terms;
+use crate::options::ListenerSettings;
 use crate::tasks::WorkerSender;
-use crate::tls::ends::EitherChannel;
-use crate::upstream::Connected;
+use crate::tls::ends::EstablishedChannel;
+use crate::upstream::UpstreamConnection;
 
 /// A message from one worker to another.
 pub enum WorkerMessage {
@@ -34,7 +34,7 @@ pub enum WorkerMessage {
     /// A completed read from the upstream, returned to the session that requested it.
     Fetched(Box<FetchRequest>),
     /// A new connection for the receiver, and the settings of its listener.
-    Connection(OwnedFd, Terms),
+    Connection(OwnedFd, ListenerSettings),
     /// A barrier: the receiver drops it after executing all earlier writes of the sender. See
     /// [`WorkerRequest::FinishWrites`].
     WritesFinished(Sender<()>),
@@ -53,11 +53,11 @@ pub enum WorkerRequest {
         to_sources: bool,
     },
     /// Use this connection to the upstream.
-    ConnectUpstream(Connected),
+    ConnectUpstream(UpstreamConnection),
     /// Use this connection for forwarded commands.
     OpenForwardLink(Box<NewForwardLink>),
     /// Connecting to this node for forwarded commands has failed.
-    Undialled(NodeId),
+    DialFailed(NodeId),
     /// Switch to the newest routes of the cluster. The channel's sender and all its clones are
     /// dropped once other workers have executed every write that this worker sent under older
     /// routes.
@@ -79,7 +79,7 @@ pub struct NewLink {
     /// The connection.
     pub socket: OwnedFd,
     /// The TLS connection state, if the link is encrypted.
-    pub channel: Option<Box<dyn EitherChannel>>,
+    pub channel: Option<Box<dyn EstablishedChannel>>,
     /// `None` if this node has opened the connection.
     pub admitted: Option<LinkPermit>,
     /// The result of the replication handshake.
@@ -91,7 +91,7 @@ pub struct NewForwardLink {
     /// The connection.
     pub socket: OwnedFd,
     /// The TLS connection state, if it is encrypted.
-    pub channel: Option<Box<dyn EitherChannel>>,
+    pub channel: Option<Box<dyn EstablishedChannel>>,
     /// Bytes that were received after the greeting.
     pub early: Vec<u8>,
     /// The node at the other end.
@@ -153,7 +153,7 @@ impl Worker {
             WorkerMessage::Link(message) => self.handle_link_message(worker, message),
             WorkerMessage::Fetch(request) => self.handle_fetch_request(worker, request),
             WorkerMessage::Fetched(request) => self.handle_fetched(&request),
-            WorkerMessage::Connection(socket, terms) => self.open(socket, terms),
+            WorkerMessage::Connection(socket, settings) => self.open(socket, settings),
             WorkerMessage::WritesFinished(done) => drop(done),
         }
     }

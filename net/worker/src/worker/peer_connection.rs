@@ -10,68 +10,68 @@ use ringcache_uring::driver::{Driver, Outgoing, Received, ZeroCopy};
 use ringcache_uring::sys;
 
 use super::connections::Receiving;
-use crate::tls::ends::EitherChannel;
-use sealed::Sealed;
+use crate::tls::ends::EstablishedChannel;
+use sealed::PeerTls;
 
 mod sealed;
 
 /// A connection to another node, independent of the protocol that runs on it. To close it, call
-/// [`PeerConnection::end`], then [`PeerConnection::is_quiet`] until it returns true, then
-/// [`PeerConnection::close`].
+/// [`PeerConnection::start_closing`], then [`PeerConnection::cancel_requests`] until it returns
+/// true, then [`PeerConnection::close`].
 pub(super) struct PeerConnection {
     socket: OwnedFd,
     /// The TLS state, if the connection is encrypted.
-    sealed: Option<Box<Sealed>>,
+    tls: Option<Box<PeerTls>>,
     /// A buffer for reuse.
     spare: Option<Box<Outgoing>>,
-    flight: Option<u32>,
+    send_in_flight: Option<u32>,
     /// Set for connections that send records in bulk.
     pub zero_copy: Option<Rc<ZeroCopy>>,
     receiving: Receiving,
     /// The reason why the connection is closing. The socket is closed when its kernel requests have
     /// completed.
-    ending: Option<String>,
+    close_reason: Option<String>,
 }
 
 impl PeerConnection {
     /// Starts to receive. Without a `channel`, the connection is not encrypted.
     pub fn open(
         socket: OwnedFd,
-        channel: Option<Box<dyn EitherChannel>>,
+        channel: Option<Box<dyn EstablishedChannel>>,
         connection_id: ConnectionId,
         driver: &mut Driver,
     ) -> Self {
         driver.receive(connection_id, socket.as_fd());
-        let sealed = channel.map(|channel| Box::new(Sealed::new(channel)));
+        let tls = channel.map(|channel| Box::new(PeerTls::new(channel)));
         Self {
             socket,
-            sealed,
+            tls,
             spare: None,
-            flight: None,
+            send_in_flight: None,
             zero_copy: None,
             receiving: Receiving::On,
-            ending: None,
+            close_reason: None,
         }
     }
 
     /// Starts to close the connection. Only the first reason is kept.
-    pub fn end(&mut self, reason: String) {
-        self.ending.get_or_insert(reason);
+    pub fn start_closing(&mut self, reason: String) {
+        self.close_reason.get_or_insert(reason);
     }
 
     /// Whether the connection is closing.
-    pub fn is_ending(&self) -> bool {
-        self.ending.is_some()
+    pub fn is_closing(&self) -> bool {
+        self.close_reason.is_some()
     }
 
     /// The reason why the connection is closing.
-    pub fn ending(&self) -> Option<&str> {
-        self.ending.as_deref()
+    pub fn close_reason(&self) -> Option<&str> {
+        self.close_reason.as_deref()
     }
 
     /// Whether all data has been sent.
-    pub fn is_silent(&self) -> bool {
-        self.flight.is_none() && self.sealed.as_ref().is_none_or(|sealed| !sealed.has_unsent())
+    pub fn has_sent_all(&self) -> bool {
+        self.send_in_flight.is_none() && self.tls.as_ref().is_none_or(|tls| !tls.has_unsent())
     }
 
     /// Handles the result of a receive. Passes the bytes to `take`, which returns an error if the
@@ -84,39 +84,46 @@ impl PeerConnection {
         driver: &mut Driver,
         mut take: impl FnMut(&[u8]) -> Result<(), String>,
     ) {
-        // A paused receive is resumed by `regulate` instead.
+        // A paused receive is resumed by `apply_backpressure` instead.
         let resumes = !more && self.receiving == Receiving::On;
         if !more {
             self.receiving = Receiving::Off;
         }
         match received {
             Received::Bytes(chunk) => {
-                let result = match &mut self.sealed {
+                let result = match &mut self.tls {
                     None => take(driver.bytes(&chunk)),
-                    Some(sealed) => sealed.open(driver.bytes_mut(&chunk), &mut take),
+                    Some(tls) => tls.decrypt(driver.bytes_mut(&chunk), &mut take),
                 };
                 driver.release(chunk);
                 if let Err(reason) = result {
-                    self.end(reason);
+                    self.start_closing(reason);
                 }
             }
-            Received::End => self.end("closed by the other end".to_owned()),
-            Received::Broken(number) => self.end(io::Error::from_raw_os_error(number).to_string()),
+            Received::End => self.start_closing("closed by the other end".to_owned()),
+            Received::Broken(number) => {
+                self.start_closing(io::Error::from_raw_os_error(number).to_string())
+            }
             Received::NoBuffer | Received::Canceled => {}
         }
         if resumes {
-            self.regulate(connection_id, false, driver);
+            self.apply_backpressure(connection_id, false, driver);
         }
     }
 
     /// Pauses receiving while the owner `is_full`, and resumes it afterwards.
-    pub fn regulate(&mut self, connection_id: ConnectionId, is_full: bool, driver: &mut Driver) {
+    pub fn apply_backpressure(
+        &mut self,
+        connection_id: ConnectionId,
+        is_full: bool,
+        driver: &mut Driver,
+    ) {
         match self.receiving {
             Receiving::On if is_full => {
                 driver.stop_receiving(connection_id);
                 self.receiving = Receiving::Stopping;
             }
-            Receiving::Off if !is_full && !self.is_ending() => {
+            Receiving::Off if !is_full && !self.is_closing() => {
                 driver.receive(connection_id, self.socket.as_fd());
                 self.receiving = Receiving::On;
             }
@@ -131,7 +138,7 @@ impl PeerConnection {
         output: &mut Box<Outgoing>,
         driver: &mut Driver,
     ) {
-        if self.flight.is_none()
+        if self.send_in_flight.is_none()
             && let Some(outgoing) = self.next_outgoing(output)
         {
             self.start_send(connection_id, outgoing, driver);
@@ -144,7 +151,7 @@ impl PeerConnection {
         outgoing: Box<Outgoing>,
         driver: &mut Driver,
     ) {
-        self.flight = Some(match &self.zero_copy {
+        self.send_in_flight = Some(match &self.zero_copy {
             Some(state) => driver.send_bulk(connection_id, self.socket.as_fd(), outgoing, state),
             None => driver.send(connection_id, self.socket.as_fd(), outgoing, false),
         });
@@ -152,9 +159,9 @@ impl PeerConnection {
 
     /// Takes the next data to send.
     fn next_outgoing(&mut self, output: &mut Box<Outgoing>) -> Option<Box<Outgoing>> {
-        if let Some(sealed) = &mut self.sealed {
-            return sealed.seal(output, &mut self.spare).unwrap_or_else(|broken| {
-                self.end(broken.to_string());
+        if let Some(tls) = &mut self.tls {
+            return tls.encrypt(output, &mut self.spare).unwrap_or_else(|error| {
+                self.start_closing(error.to_string());
                 None
             });
         }
@@ -170,29 +177,31 @@ impl PeerConnection {
         result: Result<usize, i32>,
         driver: &mut Driver,
     ) {
-        self.flight = None;
+        self.send_in_flight = None;
         match result {
-            Ok(_) | Err(libc::EAGAIN | libc::EINTR) if outgoing.left() > 0 && !self.is_ending() => {
+            Ok(_) | Err(libc::EAGAIN | libc::EINTR)
+                if outgoing.left() > 0 && !self.is_closing() =>
+            {
                 self.start_send(connection_id, outgoing, driver);
                 return;
             }
             Ok(_) | Err(libc::EAGAIN | libc::EINTR) => {}
-            Err(number) => self.end(io::Error::from_raw_os_error(number).to_string()),
+            Err(number) => self.start_closing(io::Error::from_raw_os_error(number).to_string()),
         }
         outgoing.reuse();
         self.spare = Some(outgoing);
     }
 
     /// Cancels the send and the receive in flight. Returns true once both have completed.
-    pub fn is_quiet(&mut self, connection_id: ConnectionId, driver: &mut Driver) -> bool {
-        if let Some(flight) = self.flight {
-            driver.stop_sending(connection_id, flight);
+    pub fn cancel_requests(&mut self, connection_id: ConnectionId, driver: &mut Driver) -> bool {
+        if let Some(send_in_flight) = self.send_in_flight {
+            driver.stop_sending(connection_id, send_in_flight);
         }
         if self.receiving == Receiving::On {
             driver.stop_receiving(connection_id);
             self.receiving = Receiving::Stopping;
         }
-        self.flight.is_none() && self.receiving == Receiving::Off
+        self.send_in_flight.is_none() && self.receiving == Receiving::Off
     }
 
     /// Makes [`PeerConnection::close`] discard data that the kernel has not sent yet.
@@ -201,13 +210,13 @@ impl PeerConnection {
         let _ = sys::reset_on_close(self.socket.as_fd());
     }
 
-    /// Closes the socket and returns the reason. [`PeerConnection::is_quiet`] must have returned
-    /// true.
+    /// Closes the socket and returns the reason. [`PeerConnection::cancel_requests`] must have
+    /// returned true.
     pub fn close(self, driver: &mut Driver) -> String {
         if self.zero_copy.as_ref().is_some_and(|state| state.has_pinned()) {
             self.discard_unsent();
         }
         driver.close(self.socket);
-        self.ending.expect("a connection is only closed after `end`")
+        self.close_reason.expect("a connection is only closed after `start_closing`")
     }
 }

@@ -35,9 +35,9 @@ impl Worker {
                 WorkerRequest::CloseLinks { to_replicas, to_sources } => {
                     self.close_links(to_replicas, to_sources);
                 }
-                WorkerRequest::ConnectUpstream(connected) => self.connect_upstream(connected),
+                WorkerRequest::ConnectUpstream(connection) => self.connect_upstream(connection),
                 WorkerRequest::OpenForwardLink(link) => self.open_forward_link(*link),
-                WorkerRequest::Undialled(node) => self.handle_undialled(node),
+                WorkerRequest::DialFailed(node) => self.handle_dial_failure(node),
                 WorkerRequest::FinishWrites(done) => self.finish_writes(&done),
                 WorkerRequest::FindReads(slots, found) => {
                     if self.has_pending_reads(slots) {

@@ -19,20 +19,20 @@ impl Worker {
         let mut unsent = std::mem::take(&mut self.schedule.unsent);
         for connection_id in unsent.drain(..) {
             let Some(connection) = self.connections.find(connection_id) else { continue };
-            connection.listed_unsent = false;
+            connection.is_queued_to_send = false;
             if connection.timing.is_some() {
                 let counters = self.local.counters();
                 self.latency.note_output(&mut connection.timing, &connection.session, counters);
             }
-            if connection.flight.is_some() {
+            if connection.send_in_flight.is_some() {
                 continue;
             }
-            if connection.sealed.is_some() {
-                self.send_sealed(connection_id);
+            if connection.tls.is_some() {
+                self.send_encrypted(connection_id);
             } else if let Some(outgoing) = connection.output.take() {
                 let prompt = connection.sends_promptly(outgoing.left());
-                let sending = if prompt { HeldMemory::default() } else { held(&outgoing) };
-                connection.flight = Some(self.driver.send(
+                let sending = if prompt { HeldMemory::default() } else { held_by(&outgoing) };
+                connection.send_in_flight = Some(self.driver.send(
                     connection_id,
                     connection.socket.as_fd(),
                     outgoing,
@@ -66,40 +66,40 @@ impl Worker {
             .connections
             .find(connection_id)
             .expect("a connection stays until its send has ended");
-        connection.flight = None;
-        if connection.sealed.is_none() {
+        connection.send_in_flight = None;
+        if connection.tls.is_none() {
             self.local.counters().bytes_written.add(result.unwrap_or(0) as u64);
         }
-        self.note_moved(connection_id, result.unwrap_or(0));
-        if self.is_found_silent(connection_id, result.unwrap_or(0), outgoing.left()) {
+        self.note_transferred(connection_id, result.unwrap_or(0));
+        if self.probe_shows_silence(connection_id, result.unwrap_or(0), outgoing.left()) {
             self.spare.put(outgoing);
-            return self.close_one(connection_id);
+            return self.close_silent(connection_id);
         }
         let connection = self.connections.find(connection_id).expect("found above");
-        let broken = !matches!(result, Ok(_) | Err(libc::EAGAIN | libc::EINTR));
-        if broken || connection.phase == Phase::Closing {
+        let has_failed = !matches!(result, Ok(_) | Err(libc::EAGAIN | libc::EINTR));
+        if has_failed || connection.phase == Phase::Closing {
             self.spare.put(outgoing);
             return self.close(connection_id, CloseReason::Error);
         }
         connection.reads_slowly = outgoing.left() > 0;
         if outgoing.left() > 0 {
-            let sending = held(&outgoing);
-            connection.flight =
+            let sending = held_by(&outgoing);
+            connection.send_in_flight =
                 Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, false));
             return self.note_sending(connection_id, sending);
         }
         self.spare.put(outgoing);
         self.note_sending(connection_id, HeldMemory::default());
-        self.list_unsent(connection_id);
-        self.list_resume(connection_id);
+        self.queue_send(connection_id);
+        self.queue_resume(connection_id);
         self.close_if_done(connection_id);
     }
 
     /// Queues a connection for [`Worker::start_sends`] if it has data to send.
-    pub(super) fn list_unsent(&mut self, connection_id: ConnectionId) {
+    pub(super) fn queue_send(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        if connection.has_unsent() && !connection.listed_unsent {
-            connection.listed_unsent = true;
+        if connection.has_unsent() && !connection.is_queued_to_send {
+            connection.is_queued_to_send = true;
             self.schedule.unsent.push(connection_id);
         }
     }
@@ -107,14 +107,14 @@ impl Worker {
     /// Queues a session for the next turn if it has paused because its output is full or because
     /// other sessions must run first. A session that waits for an outcome is resumed by that
     /// outcome.
-    pub(super) fn list_resume(&mut self, connection_id: ConnectionId) {
+    pub(super) fn queue_resume(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        if connection.holds
+        if connection.is_paused
             && connection.phase <= Phase::Ended
-            && !connection.listed_resume
+            && !connection.is_queued_to_resume
             && connection.session.writes_waiting() == 0
         {
-            connection.listed_resume = true;
+            connection.is_queued_to_resume = true;
             let list = if connection.session.is_watching() {
                 &mut self.schedule.watching
             } else {
@@ -132,14 +132,14 @@ impl Worker {
         self.schedule.resume.retain(|connection_id| {
             let Some(connection) = connections.find(*connection_id) else { return false };
             let waiting = connection.output.as_ref().map_or(0, |outgoing| outgoing.left());
-            connection.listed_resume =
-                connection.flight.is_none() || (waiting < OUTPUT_BYTES_HIGH && !lacks_buffers);
-            connection.listed_resume
+            connection.is_queued_to_resume = connection.send_in_flight.is_none()
+                || (waiting < OUTPUT_BYTES_HIGH && !lacks_buffers);
+            connection.is_queued_to_resume
         });
     }
 }
 
 /// The memory that a send keeps in use until it completes.
-fn held(outgoing: &Outgoing) -> HeldMemory {
+fn held_by(outgoing: &Outgoing) -> HeldMemory {
     HeldMemory { buffers: outgoing.output.bytes.capacity(), pinned: outgoing.output.pinned_bytes() }
 }

@@ -17,18 +17,22 @@ use super::connections::{Connection, Phase, Receiving};
 use super::fairness::{Backlog, count_work};
 use crate::clients::ClientState;
 use crate::limits::{HELD_BYTES_MAX, RESUME_WORK_MIN};
-use crate::options::Terms;
+use crate::options::ListenerSettings;
 
 impl Worker {
     /// Opens a new connection, which is already counted in the list of clients.
-    pub(super) fn open(&mut self, socket: OwnedFd, terms: Terms) {
-        if let Some(connection_id) = self.enter(socket, terms) {
+    pub(super) fn open(&mut self, socket: OwnedFd, settings: ListenerSettings) {
+        if let Some(connection_id) = self.register(socket, settings) {
             self.adjust_receiving(connection_id);
         }
     }
 
     /// Registers a new connection. Returns `None` and closes it if the node is shutting down.
-    pub(super) fn enter(&mut self, socket: OwnedFd, terms: Terms) -> Option<ConnectionId> {
+    pub(super) fn register(
+        &mut self,
+        socket: OwnedFd,
+        settings: ListenerSettings,
+    ) -> Option<ConnectionId> {
         if self.shutdown.is_some() {
             self.local.shared.clients.unassign(self.local.number);
             self.driver.close(socket);
@@ -36,14 +40,14 @@ impl Worker {
         }
         let connection_id = self.connections.reserve();
         let (number, seconds) = (self.local.number, self.local.now.seconds.0);
-        let client = self.local.shared.clients.enter(
+        let client = self.local.shared.clients.add(
             number,
             connection_id.connection,
             socket.as_raw_fd(),
             seconds,
         );
         self.note_open(&socket);
-        self.connections.insert(connection_id, Connection::new(socket, terms, client));
+        self.connections.insert(connection_id, Connection::new(socket, settings, client));
         self.local.counters().curr_connections.add(1);
         self.local.counters().total_connections.add(1);
         tracing::debug!(
@@ -78,8 +82,8 @@ impl Worker {
                 self.local.received_at = self.local.at;
                 let bytes = self.driver.bytes(&chunk).len();
                 self.local.received_bytes += bytes;
-                self.note_moved(connection_id, bytes);
-                self.feed(connection_id, &chunk);
+                self.note_transferred(connection_id, bytes);
+                self.pass_to_session(connection_id, &chunk);
                 self.driver.release(chunk);
             }
             Received::End => self.end_input(connection_id),
@@ -94,14 +98,18 @@ impl Worker {
         self.close_if_done(connection_id);
     }
 
-    fn feed(&mut self, connection_id: ConnectionId, chunk: &ringcache_uring::driver::Chunk) {
+    fn pass_to_session(
+        &mut self,
+        connection_id: ConnectionId,
+        chunk: &ringcache_uring::driver::Chunk,
+    ) {
         let (reserved, is_crowded) = (self.reserved_output(), self.is_crowded());
         let Some(connection) =
             self.connections.find(connection_id).filter(|c| c.phase == Phase::Open)
         else {
             return;
         };
-        if connection.sealed.is_some() {
+        if connection.tls.is_some() {
             return self.handle_encrypted(connection_id, chunk);
         }
         let bytes = self.driver.bytes(chunk);
@@ -135,12 +143,12 @@ impl Worker {
     ) {
         if connection_id.is_request() {
             return match (connection_id.datagram_place(), connection_id.relay_place()) {
-                (Some(place), _) => {
-                    self.handle_datagram_outcome(place, connection_id, shard, outcome)
+                (Some(index), _) => {
+                    self.handle_datagram_outcome(index, connection_id, shard, outcome)
                 }
-                (_, place) => {
-                    let place = place.expect("it is not a datagram");
-                    self.handle_relay_outcome(place, connection_id, shard, outcome);
+                (_, index) => {
+                    let index = index.expect("it is not a datagram");
+                    self.handle_relay_outcome(index, connection_id, shard, outcome);
                 }
             };
         }
@@ -165,7 +173,7 @@ impl Worker {
             let connection_id = resume[at];
             at += 1;
             if let Some(connection) = self.connections.find(connection_id) {
-                connection.listed_resume = false;
+                connection.is_queued_to_resume = false;
             }
             let work = self.schedule.turn_work;
             self.resume(connection_id, |session, context, output| {
@@ -218,16 +226,16 @@ impl Worker {
         if let Some(outgoing) = connection.output.take_if(|outgoing| outgoing.output.is_empty()) {
             self.spare.put(outgoing);
         }
-        connection.holds = progress == SessionProgress::Hold;
+        connection.is_paused = progress == SessionProgress::Hold;
         if progress == SessionProgress::WaitForMemory {
             connection.waits_for_memory = true;
-            if !std::mem::replace(&mut connection.listed_starving, true) {
-                self.holdings.starving.push_back(connection_id);
+            if !std::mem::replace(&mut connection.is_queued_for_memory, true) {
+                self.memory.starving.push_back(connection_id);
             }
         }
         // A watcher's input is discarded. Receiving continues so that the end of the connection is
         // noticed.
-        if !connection.holds || connection.session.is_watching() {
+        if !connection.is_paused || connection.session.is_watching() {
             connection.held_bytes = 0;
         }
         let resumes = matches!(progress, SessionProgress::Hold | SessionProgress::WaitForMemory)
@@ -237,14 +245,14 @@ impl Worker {
         }
         connection.client.mark(if connection.phase >= Phase::Draining {
             ClientState::Closing
-        } else if connection.holds || connection.waits_for_memory {
+        } else if connection.is_paused || connection.waits_for_memory {
             ClientState::Holding
         } else {
             ClientState::Reading
         });
-        self.list_unsent(connection_id);
-        self.list_resume(connection_id);
-        self.park(connection_id);
+        self.queue_send(connection_id);
+        self.queue_resume(connection_id);
+        self.suspend_long_request(connection_id);
         self.account(connection_id);
     }
 
@@ -252,8 +260,8 @@ impl Worker {
     /// sent, and then the connection is closed.
     pub(super) fn end_input(&mut self, connection_id: ConnectionId) {
         let Some(connection) = self.connections.find(connection_id) else { return };
-        let resumes =
-            (connection.holds || connection.listed_starving) && !connection.session.is_watching();
+        let resumes = (connection.is_paused || connection.is_queued_for_memory)
+            && !connection.session.is_watching();
         let end = if resumes { Phase::Ended } else { Phase::Draining };
         connection.phase = connection.phase.max(end);
         self.adjust_receiving(connection_id);
@@ -267,20 +275,20 @@ impl Worker {
         let lacks_buffers = self.lacks_buffers();
         let held_bytes_max = if lacks_buffers { 1 } else { HELD_BYTES_MAX };
         let Some(connection) = self.connections.find(connection_id) else { return };
-        let is_full = connection.holds && connection.held_bytes >= held_bytes_max;
+        let is_full = connection.is_paused && connection.held_bytes >= held_bytes_max;
         let is_wanted = connection.phase == Phase::Open && !is_full && !connection.waits_for_memory;
         match connection.receiving {
             Receiving::Off if is_wanted => self.receive(connection_id),
             Receiving::On
                 if !is_wanted
-                    || connection.wants_value()
-                    || connection.wants_less(lacks_buffers) =>
+                    || connection.can_receive_directly()
+                    || connection.needs_receive_limit(lacks_buffers) =>
             {
                 self.driver.stop_receiving(connection_id);
                 connection.receiving = Receiving::Stopping;
             }
-            Receiving::Value(place) if !is_wanted => {
-                self.driver.stop_receiving_value(place);
+            Receiving::Value(request) if !is_wanted => {
+                self.driver.stop_receiving_value(request);
                 connection.receiving = Receiving::Stopping;
             }
             _ => {}
@@ -305,8 +313,8 @@ impl Worker {
         let Some(connection) = self.connections.find(connection_id) else { return };
         if connection.phase != Phase::Closing {
             connection.phase = Phase::Closing;
-            if let Some(flight) = connection.flight {
-                self.driver.stop_sending(connection_id, flight);
+            if let Some(send_in_flight) = connection.send_in_flight {
+                self.driver.stop_sending(connection_id, send_in_flight);
             }
             self.note_close(connection_id, reason);
         }
@@ -314,15 +322,15 @@ impl Worker {
         if let Some(outgoing) = connection.output.take() {
             self.spare.put(outgoing);
         }
-        if !connection.is_quiet() {
+        if !connection.is_quiescent() {
             return self.adjust_receiving(connection_id);
         }
         self.forget_held(connection_id);
         let mut connection = self.connections.remove(connection_id).expect("found above");
-        if let Some(sealed) = &mut connection.sealed {
-            sealed.send_close_notify(&connection.socket);
+        if let Some(tls) = &mut connection.tls {
+            tls.send_close_notify(&connection.socket);
         }
-        self.local.shared.clients.leave(self.local.number, connection_id.connection);
+        self.local.shared.clients.remove(self.local.number, connection_id.connection);
         self.local.counters().curr_connections.sub(1);
         tracing::debug!(
             worker = self.local.number,

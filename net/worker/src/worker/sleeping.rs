@@ -15,9 +15,9 @@ impl Worker {
         let wait = self.wait(shard_has_work);
         if wait == Wait::No {
             self.driver.submit(wait);
-            return self.links.iter_mut().for_each(|links| links.share_core());
+            return self.links.iter_mut().for_each(|links| links.yield_core());
         }
-        if wait == Wait::Alarm && self.spin.is_due() && self.finds_work() {
+        if wait == Wait::Alarm && self.spin.is_due() && self.spin_for_work() {
             return;
         }
         self.wakers.sleep_flag(self.local.number).set_asleep();
@@ -32,13 +32,13 @@ impl Worker {
     }
 
     /// Polls for work before sleeping, after submitting everything to the kernel.
-    fn finds_work(&mut self) -> bool {
+    fn spin_for_work(&mut self) -> bool {
         self.driver.submit(Wait::No);
         let (driver, inbox) = (&mut self.driver, &mut self.inbox);
-        let found = self.spin.look(|| driver.has_news() || !inbox.is_empty());
-        self.local.counters().looks.add(1);
+        let found = self.spin.poll(|| driver.has_news() || !inbox.is_empty());
+        self.local.counters().spins.add(1);
         if found {
-            self.local.counters().looks_paid.add(1);
+            self.local.counters().spins_paid.add(1);
             // The new work may be deferred work of the kernel, which runs only in a system call.
             self.driver.submit(Wait::No);
         }
@@ -69,7 +69,7 @@ impl Worker {
         if let Some(pause) = self.holders_pause() {
             return Wait::UpTo(pause);
         }
-        if self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_pausing) {
+        if self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused) {
             return Wait::UpTo(Duration::from_millis(10));
         }
         let at = self.local.at;

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 /// Maximum number of waits without polling between two polls.
 const SKIPPED_MAX: u32 = 63;
 /// Checks between two system calls that yield the core.
-const LOOKS: u32 = 32;
+const CHECKS_PER_YIELD: u32 = 32;
 
 /// Decides when a worker polls before it sleeps. For each wait, call [`Spin::is_due`] and, if it
-/// returns true, [`Spin::look`].
+/// returns true, [`Spin::poll`].
 pub struct Spin {
     limit: Duration,
     /// Number of waits to skip after the last poll.
@@ -43,27 +43,27 @@ impl Spin {
         is_due
     }
 
-    /// Polls until `has_news` returns true or the time limit is reached. Returns whether there was
+    /// Polls until `has_work` returns true or the time limit is reached. Returns whether there was
     /// work, and adjusts the back-off.
-    pub fn look(&mut self, mut has_news: impl FnMut() -> bool) -> bool {
-        let begun = Instant::now();
+    pub fn poll(&mut self, mut has_work: impl FnMut() -> bool) -> bool {
+        let began = Instant::now();
         let found = loop {
-            if (0..LOOKS).any(|_| {
+            if (0..CHECKS_PER_YIELD).any(|_| {
                 std::hint::spin_loop();
-                has_news()
+                has_work()
             }) {
                 break true;
             }
-            if begun.elapsed() >= self.limit {
+            if began.elapsed() >= self.limit {
                 break false;
             }
             std::thread::yield_now();
         };
-        self.learn(found);
+        self.adapt(found);
         found
     }
 
-    fn learn(&mut self, found: bool) {
+    fn adapt(&mut self, found: bool) {
         self.skips = if found { self.skips / 2 } else { (2 * self.skips + 1).min(SKIPPED_MAX) };
         self.skips_left = self.skips;
     }
@@ -85,13 +85,13 @@ mod tests {
         let mut waits = Vec::new();
         for _ in 0..8 {
             waits.push(skipped(&mut spin));
-            assert!(!spin.look(|| false));
+            assert!(!spin.poll(|| false));
         }
         assert_eq!(waits, [0, 1, 3, 7, 15, 31, SKIPPED_MAX, SKIPPED_MAX]);
         waits.clear();
         for _ in 0..8 {
             waits.push(skipped(&mut spin));
-            assert!(spin.look(|| true));
+            assert!(spin.poll(|| true));
         }
         assert_eq!(waits, [SKIPPED_MAX, 31, 15, 7, 3, 1, 0, 0]);
     }

@@ -31,7 +31,7 @@ impl Worker {
         if let Some(datagrams) = &self.datagrams {
             datagrams.stop(&mut self.driver);
         }
-        self.leave_sources();
+        self.close_source_links();
         for connection_id in
             self.connections.connection_ids(|connection| connection.phase == Phase::Open)
         {

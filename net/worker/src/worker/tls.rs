@@ -20,13 +20,13 @@ use super::{Local, Worker};
 use crate::tls::{Channel, ChannelError};
 
 /// The additional state of an encrypted connection.
-pub struct Sealed {
+pub struct ClientTls {
     channel: Box<Channel>,
     /// Replies that are only partly encrypted. Newer replies of the connection follow them.
     plain: Option<Box<Outgoing>>,
 }
 
-impl Sealed {
+impl ClientTls {
     fn new(channel: Box<Channel>) -> Box<Self> {
         Box::new(Self { channel, plain: None })
     }
@@ -63,16 +63,16 @@ impl Worker {
         while let Some(connection) =
             self.queues.tls_connections.as_ref().and_then(|queue| queue.try_recv().ok())
         {
-            self.open_sealed(connection);
+            self.open_encrypted(connection);
         }
     }
 
-    fn open_sealed(&mut self, connection: TlsConnection) {
-        let TlsConnection { socket, terms, channel, early } = connection;
-        let Some(connection_id) = self.enter(socket, terms) else { return };
+    fn open_encrypted(&mut self, connection: TlsConnection) {
+        let TlsConnection { socket, settings, channel, early } = connection;
+        let Some(connection_id) = self.register(socket, settings) else { return };
         let connection = self.connections.find(connection_id).expect("it was just inserted");
         let has_ended = channel.has_ended();
-        connection.sealed = Some(Sealed::new(channel));
+        connection.tls = Some(ClientTls::new(channel));
         if !early.is_empty() {
             let bytes = early.len();
             self.local.counters().bytes_read.add(bytes as u64);
@@ -93,9 +93,9 @@ impl Worker {
         let connection =
             self.connections.find(connection_id).expect("the caller has checked its phase");
         let must_wait = connection.must_wait(is_crowded, self.driver.bytes(chunk).len());
-        let Connection { session, output, sealed, timing, .. } = connection;
+        let Connection { session, output, tls, timing, .. } = connection;
         let channel =
-            &mut sealed.as_mut().expect("the caller has checked that it is encrypted").channel;
+            &mut tls.as_mut().expect("the caller has checked that it is encrypted").channel;
         let mut outgoing = output.take().unwrap_or_else(|| self.spare.take());
         outgoing.output.reserved = reserved;
         let mut backlog = Backlog::new(session, &outgoing, 0);
@@ -104,7 +104,7 @@ impl Worker {
         let mut bytes = 0;
         // The limit on requests applies to all data of one receive, not to each TLS record.
         let is_limited = context.shared.options.requests_limit != u32::MAX;
-        let mut together = Vec::new();
+        let mut combined = Vec::new();
         let mut pass = |plain: &[u8]| {
             self.latency.note_input(timing, session, plain);
             match must_wait {
@@ -115,12 +115,12 @@ impl Worker {
         let result = channel.handle_bytes(self.driver.bytes_mut(chunk), |plain| {
             bytes += plain.len();
             if is_limited {
-                return together.extend_from_slice(plain);
+                return combined.extend_from_slice(plain);
             }
             progress = Some(pass(plain));
         });
-        if !together.is_empty() {
-            progress = Some(pass(&together));
+        if !combined.is_empty() {
+            progress = Some(pass(&combined));
         }
         let has_ended = channel.has_ended();
         backlog.add_received(bytes);
@@ -132,80 +132,77 @@ impl Worker {
         connection.client.mark_active(self.local.now.seconds.0);
         self.local.counters().bytes_read.add(bytes as u64);
         let unchanged =
-            if connection.holds { SessionProgress::Hold } else { SessionProgress::Receive };
+            if connection.is_paused { SessionProgress::Hold } else { SessionProgress::Receive };
         self.update_connection(connection_id, progress.unwrap_or(unchanged));
         match result {
-            Err(broken) => self.abort(connection_id, &broken),
+            Err(error) => self.abort(connection_id, &error),
             Ok(()) if has_ended => self.end_input(connection_id),
             Ok(()) => {}
         }
     }
 
     /// Closes a connection after a TLS error. The peer receives an alert, and the reason is logged.
-    fn abort(&mut self, connection_id: ConnectionId, broken: &ChannelError) {
-        self.log_error(connection_id, broken);
-        let connection =
-            self.connections.find(connection_id).expect("its data was just processed");
+    fn abort(&mut self, connection_id: ConnectionId, error: &ChannelError) {
+        self.log_error(connection_id, error);
+        let connection = self.connections.find(connection_id).expect("its data was just processed");
         connection.phase = connection.phase.max(Phase::Draining);
-        let sealed =
-            connection.sealed.as_mut().expect("only encrypted connections have TLS errors");
-        let unsent = [connection.output.take(), sealed.plain.take()];
+        let tls = connection.tls.as_mut().expect("only encrypted connections have TLS errors");
+        let unsent = [connection.output.take(), tls.plain.take()];
         unsent.into_iter().flatten().for_each(|outgoing| self.spare.put(outgoing));
-        self.list_unsent(connection_id);
+        self.queue_send(connection_id);
     }
 
-    fn log_error(&self, connection_id: ConnectionId, broken: &ChannelError) {
+    fn log_error(&self, connection_id: ConnectionId, error: &ChannelError) {
         let Local { shared, number, .. } = &self.local;
         if shared.sessions.observers.wants(Streams::CONNEVENTS) {
             let socket = shared.clients.socket(*number, connection_id);
             shared
                 .sessions
                 .observers
-                .note(*number, &WatchEvent::TlsError { socket, reason: broken });
+                .note(*number, &WatchEvent::TlsError { socket, reason: error });
         }
         self.local.counters().ssl_proto_errors.add(1);
         if let Some(unlogged) = shared.tls_warnings.admit(self.local.now.seconds) {
             tracing::warn!(
                 connection = connection_id.connection,
                 unlogged,
-                "TLS connection failed: {broken}"
+                "TLS connection failed: {error}"
             );
         }
     }
 
     /// Encrypts and sends the next replies of a connection that has no send in flight.
-    pub(super) fn send_sealed(&mut self, connection_id: ConnectionId) {
+    pub(super) fn send_encrypted(&mut self, connection_id: ConnectionId) {
         let connection = self.connections.find(connection_id).expect("the caller has found it");
-        let sealed =
-            connection.sealed.as_mut().expect("the caller has checked that it is encrypted");
-        if sealed.plain.is_none() {
-            sealed.plain = connection.output.take();
+        let tls = connection.tls.as_mut().expect("the caller has checked that it is encrypted");
+        if tls.plain.is_none() {
+            tls.plain = connection.output.take();
         }
         let mut outgoing = self.spare.take();
         let into = &mut outgoing.output.bytes;
         let mut is_exhausted = false;
-        if sealed.channel.is_broken() {
+        if tls.channel.is_broken() {
             // Send only the alert: replies created after the error cannot be encrypted.
-            sealed.plain.take().into_iter().for_each(|plain| self.spare.put(plain));
-            into.append(&mut sealed.channel.take_unsent());
-        } else if let Some(mut plain) = sealed.plain.take() {
-            match sealed.channel.seal(&mut plain, self.local.shared.options.tls_send_bytes, into) {
+            tls.plain.take().into_iter().for_each(|plain| self.spare.put(plain));
+            into.append(&mut tls.channel.take_unsent());
+        } else if let Some(mut plain) = tls.plain.take() {
+            match tls.channel.encrypt(&mut plain, self.local.shared.options.tls_send_bytes, into) {
                 Ok(bytes) => {
                     self.local.counters().bytes_written.add(bytes as u64);
-                    is_exhausted = sealed.channel.is_exhausted();
+                    is_exhausted = tls.channel.is_exhausted();
                 }
-                Err(broken) => {
-                    self.log_error(connection_id, &broken);
+                Err(error) => {
+                    self.log_error(connection_id, &error);
                     return self.close(connection_id, CloseReason::Error);
                 }
             }
             if plain.left() > 0 {
-                sealed.plain = Some(plain);
+                tls.plain = Some(plain);
             } else {
                 self.spare.put(plain);
             }
         } else {
-            into.append(&mut sealed.channel.take_unsent());
+            into.append(&mut tls.channel.take_unsent());
         }
         if outgoing.left() == 0 {
             return self.spare.put(outgoing);
@@ -213,7 +210,7 @@ impl Worker {
         // The worker must notice the end of this send if another one follows.
         let prompt =
             !is_exhausted && !connection.has_unsent() && connection.sends_promptly(outgoing.left());
-        connection.flight =
+        connection.send_in_flight =
             Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, prompt));
         if is_exhausted {
             self.end_input(connection_id);

@@ -20,9 +20,8 @@ impl Worker {
         let lacks_buffers = self.lacks_buffers();
         let connection = self.connections.find(connection_id).expect("the caller has found it");
         let socket = connection.socket.as_fd();
-        let record =
-            if connection.sealed.is_none() { connection.session.lend_upload() } else { None };
-        let uploaded = mem::replace(&mut connection.uploads, record.is_some());
+        let record = if connection.tls.is_none() { connection.session.lend_upload() } else { None };
+        let uploaded = mem::replace(&mut connection.had_upload, record.is_some());
         connection.receives_at_most = match record {
             Some(_) => None,
             None if uploaded => Some(UPLOAD_HEAD_BYTES),
@@ -60,7 +59,7 @@ impl Worker {
             self.local.received_at = self.local.at;
             self.local.received_bytes += bytes;
             self.local.counters().bytes_read.add(bytes as u64);
-            self.note_moved(connection_id, bytes);
+            self.note_transferred(connection_id, bytes);
         }
         match result {
             Ok(0) => self.end_input(connection_id),
@@ -80,20 +79,20 @@ impl Worker {
 
     /// Resumes up to `STARVING_PER_TURN` sessions that waited for memory.
     pub(super) fn resume_starving(&mut self) {
-        let count = self.holdings.starving.len();
+        let count = self.memory.starving.len();
         if count == 0 {
             return;
         }
         for _ in 0..count.min(STARVING_PER_TURN) {
-            let connection_id = self.holdings.starving.pop_front().expect("counted above");
+            let connection_id = self.memory.starving.pop_front().expect("counted above");
             let Some(connection) = self.connections.find(connection_id) else { continue };
-            (connection.waits_for_memory, connection.listed_starving) = (false, false);
+            (connection.waits_for_memory, connection.is_queued_for_memory) = (false, false);
             // A session that still finds no memory goes to the end of the queue.
             self.resume(connection_id, |session, context, output| {
                 session.handle_resume(context, output)
             });
             self.reset_silence(connection_id);
         }
-        self.local.counters().starving.set(self.holdings.starving.len() as u64);
+        self.local.counters().starving.set(self.memory.starving.len() as u64);
     }
 }

@@ -19,8 +19,8 @@ use super::peer_connection::PeerConnection;
 use super::{Local, Worker};
 use crate::shared::WorkerShared;
 use crate::upstream::client::{ClientContext, UpstreamClient};
-use crate::upstream::fetches::Waiting;
-use crate::upstream::{Connected, LostConnection, UpstreamState};
+use crate::upstream::fetches::FetchWaiter;
+use crate::upstream::{LostConnection, UpstreamConnection, UpstreamState};
 
 /// A worker's connection to the upstream.
 pub(super) struct WorkerUpstream {
@@ -67,7 +67,7 @@ impl WorkerUpstream {
         ConnectionId::of_upstream(self.generation)
     }
 
-    fn request(&mut self, waiting: Waiting, local: &mut Local) {
+    fn request(&mut self, waiting: FetchWaiter, local: &mut Local) {
         self.client.request(waiting, &mut local.client_context(), &mut self.output.output.bytes);
     }
 
@@ -77,13 +77,13 @@ impl WorkerUpstream {
         self.has_more = false;
         match self.client.poll(&mut context) {
             Ok(has_more) => self.has_more = has_more,
-            Err(fault) => {
+            Err(error) => {
                 if let Some(connection) = &mut self.connection {
-                    connection.end(fault.to_string());
+                    connection.start_closing(error.to_string());
                 }
             }
         }
-        if self.connection.as_ref().is_none_or(PeerConnection::is_ending) {
+        if self.connection.as_ref().is_none_or(PeerConnection::is_closing) {
             self.client.disconnect(&mut context);
             self.output.clear();
         }
@@ -98,24 +98,24 @@ impl WorkerUpstream {
     fn update_connection(&mut self, local: &Local, driver: &mut Driver) {
         let connection_id = self.connection_id();
         let Some(connection) = &mut self.connection else { return };
-        if !connection.is_ending() {
-            connection.regulate(connection_id, self.client.is_full(), driver);
+        if !connection.is_closing() {
+            connection.apply_backpressure(connection_id, self.client.is_full(), driver);
             return connection.send(connection_id, &mut self.output, driver);
         }
-        if !connection.is_quiet(connection_id, driver) {
+        if !connection.cancel_requests(connection_id, driver) {
             return;
         }
         let reason = self.connection.take().expect("checked above").close(driver);
         local.counters().warm_errors.add(1);
         tracing::warn!(worker = local.number, "connection to the upstream closed: {reason}");
-        self.upstream_state.lose(LostConnection { worker: local.number });
+        self.upstream_state.report_lost(LostConnection { worker: local.number });
     }
 }
 
 impl Worker {
     /// Starts to use a new connection to the upstream.
-    pub(super) fn connect_upstream(&mut self, connected: Connected) {
-        let Connected { socket, dialect } = connected;
+    pub(super) fn connect_upstream(&mut self, connection: UpstreamConnection) {
+        let UpstreamConnection { socket, dialect } = connection;
         let Some(upstream) =
             self.upstream.as_mut().filter(|upstream| upstream.connection.is_none())
         else {
@@ -175,7 +175,7 @@ impl Worker {
     pub(super) fn poll_upstream(&mut self) {
         self.collect_requests();
         let Self { upstream: Some(upstream), local, .. } = self else { return };
-        local.give_up_as_replica();
+        local.stop_fetching_unless_primary();
         upstream.poll_client(local);
         for (worker, request) in upstream.client.take_complete() {
             if worker == self.local.number {
@@ -215,7 +215,7 @@ impl Local {
             shard: &mut self.shard,
             reader: &self.reader,
             written: &mut fetch_context.written,
-            gate: self.gate.writes.refusal(),
+            refusal: self.gate.writes.refusal(),
             options: &self.shared.sessions.options,
             counters: &self.shared.workers[usize::from(self.number)],
             now: self.now,
@@ -225,12 +225,12 @@ impl Local {
 
     /// Stops using the upstream while the node is not a primary. Writes from other nodes are not
     /// recorded key by key, so a fetched value could replace a newer one.
-    fn give_up_as_replica(&self) {
+    fn stop_fetching_unless_primary(&self) {
         let replicating = self.shared.replication.as_ref();
         if let Some(fetch_context) = &self.fetch_context
             && replicating.is_some_and(|replicating| replicating.role() != Role::Primary)
         {
-            fetch_context.written.note_all();
+            fetch_context.written.insert_all();
         }
     }
 }

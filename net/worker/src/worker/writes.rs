@@ -93,7 +93,7 @@ impl Worker {
         }
         let Local { shard, reader, outbox, gate, fetch_context, now, at, .. } = &mut self.local;
         if let Some(fetch_context) = fetch_context {
-            batch.writes().for_each(|(hash, op)| fetch_context.written.note(hash, op));
+            batch.writes().for_each(|(hash, op)| fetch_context.written.insert(hash, op));
         }
         if !batch.apply(shard, reader, gate.writes.refusal(), *now) {
             return self.inbox.put_back(worker, Message::Writes(batch));

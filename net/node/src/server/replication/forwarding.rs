@@ -22,12 +22,12 @@ impl ThreadContext {
             }
             Err(error) => {
                 tracing::info!(node = %owner.address, worker, "cannot forward commands: {error}");
-                context.request(worker, WorkerRequest::Undialled(owner.node));
+                context.request(worker, WorkerRequest::DialFailed(owner.node));
             }
         };
         if let Err(error) = start_thread("greeting", run) {
             tracing::warn!("cannot forward commands: {error}");
-            self.request(worker, WorkerRequest::Undialled(node));
+            self.request(worker, WorkerRequest::DialFailed(node));
         }
     }
 

@@ -110,10 +110,10 @@ impl Proxy {
             request.state != RequestState::Free && request.is_part && request.id() == id
         };
         let mut command = Vec::new();
-        for place in 0..self.requests.len() {
-            if is_part(&self.requests[place]) {
-                command.clone_from(&self.requests[place].command);
-                self.release(place as u32);
+        for index in 0..self.requests.len() {
+            if is_part(&self.requests[index]) {
+                command.clone_from(&self.requests[index].command);
+                self.release(index as u32);
             }
         }
         let (session_id, number) = id;

@@ -62,7 +62,7 @@ fn sent(proxy: &mut Proxy) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn each_command_has_one_reply_whatever_happens() {
+fn each_command_gets_one_reply_under_random_faults() {
     let mut random = 1_u64;
     let mut below = |bound: u64| {
         random =
@@ -70,7 +70,7 @@ fn each_command_has_one_reply_whatever_happens() {
         (random >> 33) % bound
     };
     let mut proxy = Proxy::new(Arc::new(routes()));
-    let (mut replies, mut on_their_way) = (HashMap::new(), Vec::new());
+    let (mut replies, mut in_flight) = (HashMap::new(), Vec::new());
     let mut at = Duration::ZERO;
     for step in 0..20_000_u32 {
         at += Duration::from_micros(below(3_000));
@@ -85,11 +85,10 @@ fn each_command_has_one_reply_whatever_happens() {
             forward(&mut proxy, (SessionId(7), step, target, below(2) == 0));
             replies.insert(step, 0);
         }
-        on_their_way.extend(sent(&mut proxy));
+        in_flight.extend(sent(&mut proxy));
         let mut complete = vec![];
-        if !on_their_way.is_empty() {
-            let (number, node) =
-                on_their_way.swap_remove(below(on_their_way.len() as u64) as usize);
+        if !in_flight.is_empty() {
+            let (number, node) = in_flight.swap_remove(below(in_flight.len() as u64) as usize);
             match below(20) {
                 0 => proxy.retry(number, Version(7)),
                 1 => proxy.handle_lost(NodeId(node)),
@@ -160,7 +159,7 @@ fn a_command_to_all_nodes_reports_the_error_of_any() {
 
 /// Goal: records that move between two nodes during a flush are deleted on one of them.
 #[test]
-fn a_flush_that_one_node_refuses_begins_again_on_all() {
+fn a_flush_that_one_node_refuses_restarts_on_all() {
     let mut proxy = Proxy::new(Arc::new(routes()));
     forward(&mut proxy, (SessionId(1), 1, Target::AllNodes, false));
     let versions = |proxy: &mut Proxy| {

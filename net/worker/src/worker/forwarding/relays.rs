@@ -29,7 +29,7 @@ pub(super) struct Origin {
 pub(super) struct Relays {
     commands: Table<(Box<RelayedCommand>, Origin)>,
     /// Commands that wait for memory.
-    later: Vec<u32>,
+    waiting_for_memory: Vec<u32>,
     #[expect(clippy::vec_box, reason = "the boxes themselves are reused")]
     spare: Vec<Box<RelayedCommand>>,
 }
@@ -80,29 +80,29 @@ impl Worker {
     pub(super) fn relay(&mut self, origin: Origin, command: &[u8]) -> Option<Box<RelayedCommand>> {
         let relays = &mut self.forwarding.as_mut()?.relays;
         self.local.counters().relayed.add(u64::from(origin.connection_id.is_some()));
-        let (place, generation) = relays.commands.reserve();
-        let connection_id = ConnectionId::of_relay(place, generation);
+        let (index, generation) = relays.commands.reserve();
+        let connection_id = ConnectionId::of_relay(index, generation);
         let mut relayed = relays.spare.pop().unwrap_or_default();
         let stage = relayed.begin(command, &mut self.local.context_of_relay(connection_id));
-        self.store_or_release(place, relayed, origin, stage)
+        self.store_or_release(index, relayed, origin, stage)
     }
 
     /// Stores the command if it must wait, or returns it if it is complete.
     fn store_or_release(
         &mut self,
-        place: u32,
+        index: u32,
         relayed: Box<RelayedCommand>,
         origin: Origin,
         stage: RelayStage,
     ) -> Option<Box<RelayedCommand>> {
         let relays = &mut self.forwarding.as_mut()?.relays;
         if stage == RelayStage::Done {
-            relays.commands.release(place);
+            relays.commands.release(index);
             return Some(relayed);
         }
-        *relays.commands.value(place) = Some((relayed, origin));
+        *relays.commands.value(index) = Some((relayed, origin));
         if stage == RelayStage::LaterTurn {
-            relays.later.push(place);
+            relays.waiting_for_memory.push(index);
         }
         None
     }
@@ -110,12 +110,12 @@ impl Worker {
     /// Passes the outcome of a write to the relayed command that sent it.
     pub(in crate::worker) fn handle_relay_outcome(
         &mut self,
-        place: u32,
+        index: u32,
         connection_id: ConnectionId,
         shard: ShardId,
         outcome: &Outcome,
     ) {
-        self.continue_relay(place, connection_id, |relayed, worker| {
+        self.continue_relay(index, connection_id, |relayed, worker| {
             relayed.handle_outcome(
                 shard,
                 outcome,
@@ -127,36 +127,36 @@ impl Worker {
     /// Resumes the commands that waited for memory.
     pub(super) fn resume_relays(&mut self) {
         let Some(forwarding) = &mut self.forwarding else { return };
-        for place in std::mem::take(&mut forwarding.relays.later) {
-            if self.return_unserved(place) {
+        for index in std::mem::take(&mut forwarding.relays.waiting_for_memory) {
+            if self.refuse_if_unserved(index) {
                 continue;
             }
             let generation =
-                self.forwarding.as_ref().map_or(0, |f| f.relays.commands.generation(place));
-            let connection_id = ConnectionId::of_relay(place, generation);
-            self.continue_relay(place, connection_id, |relayed, worker| {
+                self.forwarding.as_ref().map_or(0, |f| f.relays.commands.generation(index));
+            let connection_id = ConnectionId::of_relay(index, generation);
+            self.continue_relay(index, connection_id, |relayed, worker| {
                 relayed.resume(&mut worker.local.context_of_relay(connection_id))
             });
         }
         if let Some(forwarding) = &mut self.forwarding {
-            forwarding.has_more |= !forwarding.relays.later.is_empty();
+            forwarding.has_more |= !forwarding.relays.waiting_for_memory.is_empty();
         }
     }
 
     /// Refuses a waiting command if this node no longer serves its slot, so that the proxy retries
     /// it. Returns whether it was refused.
-    fn return_unserved(&mut self, place: u32) -> bool {
+    fn refuse_if_unserved(&mut self, index: u32) -> bool {
         let (Some(forwarding), Some(cluster)) = (&mut self.forwarding, &mut self.local.cluster)
         else {
             return false;
         };
         let relays = &mut forwarding.relays;
         let served = cluster.lend().served;
-        let command = relays.commands.value(place);
+        let command = relays.commands.value(index);
         let Some((_, origin)) = command.take_if(|(_, origin)| !served.has(origin.slot)) else {
             return false;
         };
-        relays.commands.release(place);
+        relays.commands.release(index);
         match origin.connection_id.map(|connection_id| forwarding.find(connection_id)) {
             None => cluster.proxy.retry(origin.number, Version::ZERO),
             Some(link) => {
@@ -172,16 +172,16 @@ impl Worker {
 
     fn continue_relay(
         &mut self,
-        place: u32,
+        index: u32,
         connection_id: ConnectionId,
         step: impl FnOnce(&mut RelayedCommand, &mut Self) -> RelayStage,
     ) {
         let forwarding = self.forwarding.as_mut().expect("only a cluster relays commands");
-        let command = forwarding.relays.commands.take(place, connection_id.generation);
+        let command = forwarding.relays.commands.take(index, connection_id.generation);
         let (mut relayed, origin) =
             command.expect("a command is kept until all outcomes have arrived");
         let stage = step(&mut relayed, self);
-        if let Some(relayed) = self.store_or_release(place, relayed, origin, stage) {
+        if let Some(relayed) = self.store_or_release(index, relayed, origin, stage) {
             self.finish_relay(origin, relayed);
         }
     }
@@ -189,7 +189,7 @@ impl Worker {
     /// Sends the reply to the command's origin.
     fn finish_relay(&mut self, origin: Origin, mut relayed: Box<RelayedCommand>) {
         let Origin { connection_id: Some(connection_id), number, .. } = origin else {
-            return self.finish_own(origin.number, relayed);
+            return self.finish_local_command(origin.number, relayed);
         };
         let epoch = self.local.cluster.as_ref().map_or(0, |cluster| cluster.routes.epoch);
         let forwarding = self.forwarding.as_mut().expect("only a cluster relays commands");
@@ -202,7 +202,7 @@ impl Worker {
     }
 
     /// Completes a command of this worker's own client: passes the reply to its session.
-    pub(super) fn finish_own(&mut self, number: u64, relayed: Box<RelayedCommand>) {
+    pub(super) fn finish_local_command(&mut self, number: u64, relayed: Box<RelayedCommand>) {
         let reply = relayed.reply.pieces().collect::<Vec<_>>().concat();
         let cluster = self.local.cluster.as_mut().expect("only a cluster relays commands");
         if let Some(command) = cluster.proxy.complete(number, Ok(&reply)) {

@@ -7,17 +7,17 @@ use ringcache_uring::driver::Outgoing;
 
 use crate::limits::LINK_TURN_BYTES;
 use crate::tls::ChannelError;
-use crate::tls::ends::EitherChannel;
+use crate::tls::ends::EstablishedChannel;
 
 /// The additional state of an encrypted connection.
-pub(super) struct Sealed {
-    channel: Box<dyn EitherChannel>,
+pub(super) struct PeerTls {
+    channel: Box<dyn EstablishedChannel>,
     /// Data that is only partly encrypted. Newer output follows it.
     plain: Box<Outgoing>,
 }
 
-impl Sealed {
-    pub fn new(channel: Box<dyn EitherChannel>) -> Self {
+impl PeerTls {
+    pub fn new(channel: Box<dyn EstablishedChannel>) -> Self {
         Self { channel, plain: Box::default() }
     }
 
@@ -29,7 +29,7 @@ impl Sealed {
     /// Decrypts received data in place and passes it to `take`.
     ///
     /// Errors: the reason why the connection must be closed, which can also come from `take`.
-    pub fn open(
+    pub fn decrypt(
         &mut self,
         received: &mut [u8],
         take: &mut dyn FnMut(&[u8]) -> Result<(), String>,
@@ -40,14 +40,14 @@ impl Sealed {
                 taken = take(plain);
             }
         };
-        self.channel.open(received, &mut take).map_err(|broken| broken.to_string())?;
+        self.channel.decrypt(received, &mut take).map_err(|error| error.to_string())?;
         let ended = || Err("closed by the other end".to_owned());
         taken.and_then(|()| if self.channel.has_ended() { ended() } else { Ok(()) })
     }
 
     /// Encrypts the next data to send: the rest of earlier output first, then `output`. Reuses the
     /// buffer `spare` if there is one.
-    pub fn seal(
+    pub fn encrypt(
         &mut self,
         output: &mut Box<Outgoing>,
         spare: &mut Option<Box<Outgoing>>,
@@ -58,13 +58,13 @@ impl Sealed {
         if self.plain.left() == 0 && !self.channel.has_unsent() {
             return Ok(None);
         }
-        let mut sealed = spare.take().unwrap_or_default();
-        self.channel.seal(&mut self.plain, LINK_TURN_BYTES, &mut sealed.output.bytes)?;
+        let mut encrypted = spare.take().unwrap_or_default();
+        self.channel.encrypt(&mut self.plain, LINK_TURN_BYTES, &mut encrypted.output.bytes)?;
         if self.plain.left() == 0 {
             // Releases pinned records as soon as they are encrypted.
             self.plain.reuse();
         }
-        Ok(Some(sealed))
+        Ok(Some(encrypted))
     }
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use ringcache_uring::driver::Outgoing;
     use rustls::version;
 
-    use super::Sealed;
+    use super::PeerTls;
     use crate::limits::{LINK_TURN_BYTES, TLS_RECORD_BYTES, TLS_RECORD_FRAME_BYTES};
     use crate::tls::tests::ends;
 
@@ -82,30 +82,30 @@ mod tests {
     fn output_is_encrypted_in_parts() {
         let (dialled, accepted) = ends(&version::TLS13);
         let (mut sender, mut receiver) =
-            (Sealed::new(Box::new(dialled)), Sealed::new(Box::new(accepted)));
+            (PeerTls::new(Box::new(dialled)), PeerTls::new(Box::new(accepted)));
         let (mut output, mut spare) = (Box::<Outgoing>::default(), None);
         assert!(
-            sender.seal(&mut output, &mut spare).unwrap().is_none(),
+            sender.encrypt(&mut output, &mut spare).unwrap().is_none(),
             "there is nothing to send"
         );
         let text: Vec<u8> = (0..3 * LINK_TURN_BYTES + 5).map(|at| (at * 31 % 251) as u8).collect();
         output.output.push(&text);
         let (mut received, mut sends) = (Vec::new(), 0);
-        while let Some(mut sealed) = sender.seal(&mut output, &mut spare).unwrap() {
+        while let Some(mut encrypted) = sender.encrypt(&mut output, &mut spare).unwrap() {
             let frames = (LINK_TURN_BYTES / TLS_RECORD_BYTES + 1) * TLS_RECORD_FRAME_BYTES;
-            assert!(sealed.left() <= LINK_TURN_BYTES + frames);
-            let mut bytes = sealed.output.bytes.clone();
+            assert!(encrypted.left() <= LINK_TURN_BYTES + frames);
+            let mut bytes = encrypted.output.bytes.clone();
             let mut take = |plain: &[u8]| {
                 received.extend_from_slice(plain);
                 Ok(())
             };
-            receiver.open(&mut bytes, &mut take).unwrap();
+            receiver.decrypt(&mut bytes, &mut take).unwrap();
             sends += 1;
             if sends == 2 {
                 output.output.push(b"and more");
             }
-            sealed.reuse();
-            spare = Some(sealed);
+            encrypted.reuse();
+            spare = Some(encrypted);
         }
         assert_eq!(sends, 5);
         assert!(!sender.has_unsent() && output.left() == 0);
