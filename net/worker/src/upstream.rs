@@ -27,8 +27,8 @@ use crate::limits::WARM_TIMEOUT_DEFAULT;
 
 pub mod client;
 pub mod fetches;
+pub mod redials;
 pub mod replies;
-pub mod worker_connections;
 pub mod written_keys;
 
 use replies::Dialect;

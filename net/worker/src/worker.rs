@@ -17,13 +17,13 @@ mod memory;
 pub mod message;
 mod observing;
 mod peer_connection;
-mod running;
 mod sending;
 mod serving;
 mod sleeping;
 mod spin;
 mod stopping;
 mod table;
+mod tasks;
 mod tls;
 mod uploads;
 mod upstream;
@@ -57,9 +57,9 @@ use links::Links;
 use local::Local;
 use memory::MemoryAccount;
 use message::{WorkerInbox, WorkerMeshEnd, WorkerMessage};
-pub use running::ThreadQueues;
 use spin::Spin;
 use stopping::Shutdown;
+pub use tasks::ThreadQueues;
 use upstream::WorkerUpstream;
 
 /// How far the kernel's coarse clock may lag behind the exact time, in milliseconds.

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use ringcache_uring::sys;
 use ringcache_worker::channel::{self, Receiver, RecvTimeoutError};
 use ringcache_worker::limits::WARM_LINE_BYTES_MAX;
+use ringcache_worker::upstream::redials::Redials;
 use ringcache_worker::upstream::replies::{Dialect, ReplyReader};
-use ringcache_worker::upstream::worker_connections::Redials;
 use ringcache_worker::upstream::{LostConnection, UpstreamConnection, UpstreamState};
 use ringcache_worker::worker::message::{RequestSender, WorkerRequest};
 
@@ -92,7 +92,10 @@ fn dial(upstream: &str) -> io::Result<UpstreamConnection> {
         let answer = connect().and_then(|stream| {
             match probe(&stream, Dialect::Meta) {
                 Ok(()) => {
-                    return Ok(UpstreamConnection { socket: stream.into(), dialect: Dialect::Meta });
+                    return Ok(UpstreamConnection {
+                        socket: stream.into(),
+                        dialect: Dialect::Meta,
+                    });
                 }
                 Err(error) if !is_not_understood(&error) => return Err(error),
                 Err(_) => {}

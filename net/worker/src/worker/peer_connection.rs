@@ -11,9 +11,9 @@ use ringcache_uring::sys;
 
 use super::connections::Receiving;
 use crate::tls::ends::EstablishedChannel;
-use sealed::PeerTls;
+use tls::PeerTls;
 
-mod sealed;
+mod tls;
 
 /// A connection to another node, independent of the protocol that runs on it. To close it, call
 /// [`PeerConnection::start_closing`], then [`PeerConnection::cancel_requests`] until it returns
