@@ -8,6 +8,15 @@ use super::Worker;
 use super::accepting::Acceptor;
 use crate::limits::WATCH_PAUSE_MILLIS;
 
+/// Longest sleep while a message waits for space in the queue to another worker.
+const FULL_MESH_PAUSE: Duration = Duration::from_micros(100);
+/// Longest sleep while the shard has maintenance work left.
+const MAINTENANCE_PAUSE: Duration = Duration::from_millis(1);
+/// Longest sleep during a shutdown, or while accepting is paused. No event signals their end.
+const STATE_CHECK_PAUSE: Duration = Duration::from_millis(10);
+/// Shortest sleep before a timeout.
+const TIMEOUT_PAUSE_MIN: Duration = Duration::from_millis(1);
+
 impl Worker {
     /// Ends the turn with its system call. The worker counts as asleep for other workers and for
     /// memory reclamation only during this call.
@@ -48,42 +57,46 @@ impl Worker {
     /// How long the worker may sleep. Without work it sleeps until the next second begins, when the
     /// coarse clock advances and `run_periodic` is due.
     fn wait(&self, shard_has_work: bool) -> Wait {
-        if !self.completions.is_empty() || self.schedule.has_work() {
+        if self.has_work() {
             return Wait::No;
         }
-        let has_unsent = self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_unsent());
-        let has_more = self.links.as_ref().is_some_and(|links| links.has_more());
-        let has_more =
-            has_more || self.upstream.as_ref().is_some_and(|upstream| upstream.has_more());
-        let has_more =
-            has_more || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_more());
-        if has_unsent || has_more || self.queues.has_work() {
-            return Wait::No;
-        }
-        if self.local.outbox.is_blocked() {
-            return Wait::UpTo(Duration::from_micros(100));
-        }
-        if shard_has_work {
-            return Wait::UpTo(Duration::from_millis(1));
-        }
-        if let Some(pause) = self.holders_pause() {
-            return Wait::UpTo(pause);
-        }
-        if self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused) {
-            return Wait::UpTo(Duration::from_millis(10));
-        }
+        self.sleep_limit(shard_has_work).map_or(Wait::Alarm, Wait::UpTo)
+    }
+
+    /// Whether work is left that does not wait for an event.
+    fn has_work(&self) -> bool {
+        !self.completions.is_empty()
+            || self.schedule.has_work()
+            || self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_unsent())
+            || self.links.as_ref().is_some_and(|links| links.has_more())
+            || self.upstream.as_ref().is_some_and(|upstream| upstream.has_more())
+            || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_more())
+            || self.queues.has_work()
+    }
+
+    /// The longest sleep if something must be checked without an event. The first reason that
+    /// applies decides.
+    fn sleep_limit(&self, shard_has_work: bool) -> Option<Duration> {
+        let waits_for_state =
+            || self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
+        let has_watchers = || !self.schedule.watching.is_empty();
+        let mesh_pause = self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE);
+        mesh_pause
+            .or_else(|| shard_has_work.then_some(MAINTENANCE_PAUSE))
+            .or_else(|| self.holders_pause())
+            .or_else(|| waits_for_state().then_some(STATE_CHECK_PAUSE))
+            .or_else(|| self.next_timeout())
+            .or_else(|| has_watchers().then_some(Duration::from_millis(WATCH_PAUSE_MILLIS)))
+    }
+
+    /// The time until a delayed reply, a fetch from the upstream or a forwarded command times out.
+    fn next_timeout(&self) -> Option<Duration> {
         let at = self.local.at;
         let timeouts = [
             self.local.gate.writes.next_timeout(at),
             self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)),
             self.local.cluster.as_ref().and_then(|cluster| cluster.next_timeout(at)),
         ];
-        if let Some(timeout) = timeouts.into_iter().flatten().min() {
-            return Wait::UpTo(timeout.max(Duration::from_millis(1)));
-        }
-        if !self.schedule.watching.is_empty() {
-            return Wait::UpTo(Duration::from_millis(WATCH_PAUSE_MILLIS));
-        }
-        Wait::Alarm
+        timeouts.into_iter().flatten().min().map(|timeout| timeout.max(TIMEOUT_PAUSE_MIN))
     }
 }
