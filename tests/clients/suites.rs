@@ -1,8 +1,8 @@
 //! The clients' own test suites, unchanged, as far as they use a server.
 //!
 //! They expect a memcached on port 11211. So each suite runs in its own network namespace, where
-//! that port is always free (`suites/alone.sh`). `.ci/run peers` unpacks the suites from Python's
-//! source distributions.
+//! that port is always free (`suites/isolated.sh`). `.ci/run peers` unpacks the suites from
+//! Python's source distributions.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -108,7 +108,7 @@ fn passed(command: &mut Command) -> usize {
 fn run_alone(suite: &mut Command) -> String {
     let directory = Directory::create();
     let mut command = unshare();
-    command.arg(script("suites/alone.sh")).arg(directory.path()).arg(ringcached_path());
+    command.arg(script("suites/isolated.sh")).arg(directory.path()).arg(ringcached_path());
     command.arg(suite.get_program()).args(suite.get_args());
     command.envs(suite.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let output = run_within(SUITE_TIMEOUT, &mut command);

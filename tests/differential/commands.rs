@@ -20,7 +20,7 @@
 //!   how the key was written, and loses that after an append.
 //! - Times to live of a few seconds, and flags that are newer than the version in Debian 12.
 
-mod wrong;
+mod invalid;
 
 use crate::exceptions::Exception;
 use crate::random::Random;

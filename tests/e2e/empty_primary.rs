@@ -1,7 +1,7 @@
 //! A primary that restarts without records: its replicas keep theirs until an operator decides. If
 //! no records would be lost, no decision is needed.
 
-use crate::interference::Proxy;
+use crate::proxy::Proxy;
 use crate::replication::{Node, await_complete_copy, await_equal, await_that, write_some};
 use crate::server::Directory;
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::admin::text;
 use crate::certificates::Authority;
-use crate::interference::Proxy;
+use crate::proxy::Proxy;
 use crate::replication::{Node, await_equal, await_that, write_some};
 use crate::server::REPLY_TIMEOUT;
 

@@ -27,8 +27,8 @@ mod binary;
 mod clocks;
 /// Nodes that form a cluster.
 mod cluster;
-/// Comparing the records of two nodes with `ringctl verify`.
-mod comparison;
+/// The memory limit for unfinished requests and unread replies.
+mod connection_memory;
 /// Dumps of all keys, which are complete and do not delay other clients.
 mod dumps;
 /// Primaries that restart without records, and their replicas.
@@ -43,14 +43,10 @@ mod etcd;
 mod failovers;
 /// The secret seed of key hashes.
 mod hash_seed;
-/// The memory limit for unfinished requests and unread replies.
-mod holdings;
 /// The port of `--http`: probes, access and attacks.
 mod http;
 /// Hot keys, lists of keys, and why a key is missing.
 mod inspection;
-/// A proxy that cuts links and corrupts their data.
-mod interference;
 /// Many connections, too many, idle ones, and ones that never read.
 mod limits;
 /// Malformed requests, which are derived from valid ones.
@@ -63,7 +59,7 @@ mod meta;
 /// `/metrics`, with a real Prometheus.
 mod metrics;
 /// Nodes of a cluster with a wrong secret, file, disk or clock.
-mod misfits;
+mod misconfigured_nodes;
 /// Slots that move between the nodes of a cluster while clients use them.
 mod moves;
 /// Certificates and keys as `openssl` writes them.
@@ -80,6 +76,8 @@ mod peers;
 mod placement;
 /// Ports that a test must know before its server starts.
 mod ports;
+/// A proxy that cuts links and corrupts their data.
+mod proxy;
 /// `ringctl` from another machine.
 mod remote_operators;
 /// Primaries and replicas: equal copies, promotions, semi-synchronous writes, and invalid
@@ -93,19 +91,21 @@ mod scrubbing;
 mod shutdown;
 /// Flags, exit codes, pid file, port file, socket mode.
 mod startup;
-/// Unauthorized connections to the replication port.
-mod strangers;
 /// The classic text commands.
 mod text;
 /// Encrypted connections.
 mod tls;
 /// Requests over UDP.
 mod udp;
+/// Unauthorized connections to the replication port.
+mod untrusted_peers;
 /// Nodes that replicate each other, and are stopped gracefully and restarted.
 mod upgrades;
-/// `-e`: records that survive a restart.
-mod warm;
 /// `--warm-from`: missing keys are fetched from another server.
-mod warming;
+mod upstream;
+/// Comparing the records of two nodes with `ringctl verify`.
+mod verify;
+/// `-e`: records that survive a restart.
+mod warm_restart;
 /// Streams of events, and counts per prefix of keys.
 mod watch;

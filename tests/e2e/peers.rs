@@ -2,8 +2,8 @@
 //! key wins.
 
 use crate::admin::text;
-use crate::interference::Proxy;
 use crate::ports::free_port;
+use crate::proxy::Proxy;
 use crate::replication::{Node, await_equal, await_that, write_some};
 
 fn free_ports<const COUNT: usize>() -> [u16; COUNT] {

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::admin::text;
 use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
-use crate::interference::Proxy;
 use crate::moves::{Client, await_records, fill, is_balanced, read_filled};
+use crate::proxy::Proxy;
 
 impl Nodes {
     /// The output of `ringctl cluster` at the first node, or its error.

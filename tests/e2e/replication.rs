@@ -7,8 +7,8 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use crate::admin::{ServerWithAdmin, text};
-use crate::interference::Proxy;
 use crate::ports::free_port;
+use crate::proxy::Proxy;
 use crate::server::{Connection, REPLY_TIMEOUT};
 
 const REPLICA: &str = "SERVER_ERROR this node is a replica: write to its primary";

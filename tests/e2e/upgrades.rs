@@ -1,7 +1,7 @@
 //! Nodes that are stopped gracefully and restarted with their memory, as for an upgrade: no node
 //! needs a full copy, and no record is lost.
 
-use crate::interference::Proxy;
+use crate::proxy::Proxy;
 use crate::replication::{Node, await_complete_copy, await_equal, await_that, write_some};
 use crate::server::Directory;
 

@@ -6,9 +6,9 @@ use ringcache_engine::{
 };
 use ringcache_replication::role::Role;
 
+use crate::event_counts::Seen;
 use crate::network::mix;
 use crate::random::Random;
-use crate::tally::Seen;
 use crate::world::{START_MILLIS, World};
 
 /// The buffer from which all values are cut.

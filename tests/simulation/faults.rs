@@ -10,9 +10,9 @@ use ringcache_replication::role::Role;
 use ringcache_replication::roles::RoleCommand;
 
 use crate::clients::PendingWrite;
+use crate::event_counts::Seen;
 use crate::network::Fault;
 use crate::node::{Node, PATIENCE};
-use crate::tally::Seen;
 use crate::world::World;
 
 /// Duration of a step during a failover.

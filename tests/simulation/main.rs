@@ -7,26 +7,26 @@
 //! last events and the command that repeats it. It fails in the same way every time.
 
 mod clients;
-mod comparison;
+mod event_counts;
 mod faults;
-mod judge;
-mod ledger;
 mod log;
 mod memory;
 mod network;
 mod node;
+mod oracle;
 mod peers;
 mod random;
-mod tally;
+mod verify;
 mod worker;
 mod world;
+mod write_history;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use tally::EventCounts;
+use event_counts::EventCounts;
 
 /// Seeds of an ordinary run of the tests.
 const SEEDS: u64 = 2_000;

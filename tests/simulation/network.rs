@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::event_counts::EventCounts;
 use crate::random::Random;
-use crate::tally::EventCounts;
 
 /// The faults of the simulation. Delays also occur without a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! A simulated node: real shards and the real state machines of replication, on a simulated
 //! network.
 
-mod opening;
+mod setup;
 
 use std::fmt;
 use std::fs::File;
@@ -23,14 +23,14 @@ use ringcache_replication::state::{LinkEnd, Replication, ReplicationOptions};
 use ringcache_replication::wire::greeting::{Greeting, Hello, Purpose};
 use ringcache_replication::wire::liveness::Moment;
 
-use crate::comparison::all_slots;
+use crate::event_counts::EventCounts;
 use crate::memory::{self, SavedNode};
 use crate::network::{End, Network};
 use crate::random::Random;
-use crate::tally::EventCounts;
+use crate::verify::all_slots;
 use crate::worker::{Worker, WorkerContext};
 use crate::world::START_MILLIS;
-use opening::{open, options_of};
+use setup::{open, options_of};
 
 /// The settings of a node.
 #[derive(Clone, Copy, Debug)]

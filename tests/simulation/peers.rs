@@ -10,10 +10,10 @@ use ringcache_replication::guarantee::AckMode;
 use ringcache_replication::history::OnNewHistory;
 
 use crate::clients::draw;
-use crate::comparison;
 use crate::network::{Fault, Network};
 use crate::node::{Node, PATIENCE, Plan, Shown};
 use crate::random::Random;
+use crate::verify;
 use crate::worker::VALUE_BYTES_MAX;
 use crate::world::START_MILLIS;
 
@@ -246,7 +246,7 @@ impl Peers {
             panic!("peers have different records: {differing:?}");
         }
         let left: Vec<&Node> = self.left().collect();
-        left.windows(2).for_each(|pair| comparison::assert_equal(pair[0], pair[1], now));
+        left.windows(2).for_each(|pair| verify::assert_equal(pair[0], pair[1], now));
         if !self.has_lost && !self.evicts {
             self.check_last_words(now);
         }

@@ -16,8 +16,8 @@ use ringcache_replication::log_receiver::shard_job::LinkId;
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::wire::liveness::Moment;
 
+use crate::event_counts::{EventCounts, Seen};
 use crate::network::{End, Network};
-use crate::tally::{EventCounts, Seen};
 
 /// Larger than any value that a client writes.
 pub const VALUE_BYTES_MAX: u32 = 64 << 10;

@@ -8,16 +8,16 @@ use ringcache_replication::guarantee::AckMode;
 use ringcache_replication::history::OnNewHistory;
 
 use crate::clients::PendingWrite;
-use crate::comparison;
+use crate::event_counts::EventCounts;
 use crate::faults::PendingCommand;
-use crate::judge::Judge;
-use crate::ledger::Ledger;
 use crate::log::Log;
 use crate::network::{Network, mix};
 use crate::node::{Node, PATIENCE, Plan};
+use crate::oracle::Judge;
 use crate::random::Random;
-use crate::tally::EventCounts;
+use crate::verify;
 use crate::worker::VALUE_BYTES_MAX;
+use crate::write_history::Ledger;
 
 pub const START_MILLIS: u64 = 1_800_000_000_000;
 /// Steps with faults.
@@ -241,7 +241,7 @@ impl World {
             // A clock that was ahead may have expired records, without a trace of their older
             // versions.
             if self.judge.skew_seconds == 0 && !self.refuses {
-                comparison::assert_equal(primary, replica, now);
+                verify::assert_equal(primary, replica, now);
             }
         }
     }

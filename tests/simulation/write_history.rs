@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use ringcache_engine::{KeyHash, Now, Version};
 
-use crate::judge::Judge;
 use crate::node::{Node, Shown};
+use crate::oracle::Judge;
 
 /// A key after a write.
 struct Entry {
