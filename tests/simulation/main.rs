@@ -125,6 +125,6 @@ fn tell(seed: u64, lines: usize) {
     story[story.len().saturating_sub(lines)..].iter().for_each(|line| println!("{line}"));
     println!(
         "again: RINGCACHE_SIMULATION_FROM={seed} RINGCACHE_SIMULATION_SEEDS=1 RINGCACHE_SIMULATION_STORY=1 \
-         cargo test -p ringcache-replication --test simulation copies -- --nocapture"
+         cargo test -p ringcache-replication --test simulation replicas_are_equal -- --nocapture"
     );
 }
