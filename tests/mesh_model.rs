@@ -9,7 +9,7 @@ mod queue;
 #[path = "../net/uring/src/sleep_flag.rs"]
 mod sleep_flag;
 
-/// Loom's replacements for what `net/uring/src/lib.rs` provides to both files.
+/// Loom's replacements for the types that `net/uring/src/lib.rs` provides to both files.
 mod sync {
     use std::ops::Deref;
 

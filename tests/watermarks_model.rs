@@ -1,5 +1,5 @@
-//! Explores every interleaving of a worker whose replies wait for replicas and the workers that
-//! receive acknowledgements with loom, on the server's own source file.
+//! A loom model of `Watermarks`, on the server's own source file. It explores every interleaving of
+//! a worker whose replies wait for replicas and the workers that receive acknowledgements.
 //!
 //! A lost wake-up appears as a deadlock. To see the model fail, remove the fence from
 //! `Watermarks::request` or `Watermarks::advance`.
@@ -8,7 +8,7 @@
 #[expect(dead_code, reason = "the model asks only once")]
 mod watermarks;
 
-/// Loom's replacements for what `net/replication/src/state.rs` provides to the file.
+/// Loom's replacements for the types that `net/replication/src/state.rs` provides to the file.
 mod sync {
     pub use loom::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 }

@@ -1,4 +1,4 @@
-//! Three nodes in place of one server.
+//! Runs a client's test against a single server and against a cluster of three nodes.
 
 use std::time::{Duration, Instant};
 

@@ -8,11 +8,11 @@
 #[path = "../e2e/server.rs"]
 mod server;
 
-/// Certificates made for a test.
+/// Test certificates and TLS clients.
 #[path = "../e2e/certificates.rs"]
 #[allow(dead_code, reason = "each test binary that includes this file uses its own part of it")]
 mod certificates;
-/// Three nodes in place of one server.
+/// Runs a test against a cluster of three nodes.
 mod cluster;
 /// Rust crates.
 mod crates;

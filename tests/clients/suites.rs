@@ -23,7 +23,7 @@ const SOCKETS: [&str; 2] = ["/tmp/memcached.sock", "/tmp/test-gomemcache-1.sock"
 #[test]
 fn suites_of_clients_pass() {
     // The suites run one after the other, because they share the sockets.
-    if !can_be_alone() {
+    if !can_isolate() {
         return;
     }
     let _sockets = Sockets::claim();
@@ -83,7 +83,7 @@ fn gomemcache() {
     if !build.is_ok_and(|output| output.status.success()) {
         return skip("no Go with gomemcache");
     }
-    let text = run_alone(Command::new(&program).arg("-test.v"));
+    let text = run_isolated(Command::new(&program).arg("-test.v"));
     assert_eq!(text.matches("--- PASS").count(), 2, "{text}");
 }
 
@@ -95,7 +95,7 @@ fn pytest(python: &Path) -> Command {
 
 /// Runs pytest and returns the number of passed tests. No test may fail.
 fn passed(command: &mut Command) -> usize {
-    let text = run_alone(command);
+    let text = run_isolated(command);
     let summary = text.lines().last().unwrap_or_default();
     let count = summary
         .split(" passed")
@@ -105,7 +105,7 @@ fn passed(command: &mut Command) -> usize {
 }
 
 /// Runs a suite and a server in a new network namespace, and returns the suite's output.
-fn run_alone(suite: &mut Command) -> String {
+fn run_isolated(suite: &mut Command) -> String {
     let directory = Directory::create();
     let mut command = unshare();
     command.arg(script("suites/isolated.sh")).arg(directory.path()).arg(ringcached_path());
@@ -128,7 +128,7 @@ fn unshare() -> Command {
     command
 }
 
-fn can_be_alone() -> bool {
+fn can_isolate() -> bool {
     if peer_program("ip").is_none() {
         return false;
     }

@@ -17,16 +17,16 @@
 
 use std::collections::HashMap;
 
-use crate::exceptions::{Exception, Met};
+use crate::exceptions::{Exception, ExceptionCounts};
 use crate::frames::{Frame, code};
 use crate::padding::{Numbers, Shrinking};
 use crate::random::Random;
 use crate::server::{Connection, Server};
-use crate::{STOCK_FLAGS, seed_of_today, variable};
+use crate::{STOCK_FLAGS, number_from_env, seed_from_clock};
 
-/// Frames of the short run, for each seed.
+/// Default number of frames for each seed.
 const FRAMES_SHORT: usize = 30_000;
-/// The seed that every run tries.
+/// The fixed seed. Each run also uses a random one.
 const SEED: u64 = 20_260_709;
 /// Connections that are used in turn, so that each worker handles every key.
 const CONNECTIONS: usize = 4;
@@ -60,12 +60,13 @@ const COUNTED: [&str; 16] = [
 fn ringcached_replies_to_random_frames_like_memcached() {
     let Some(stock) = Server::memcached(&STOCK_FLAGS) else { return };
     let ours = Server::ringcached(&["-m", "256", "-t", "4"]);
-    let count = variable("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(FRAMES_SHORT as u64) as usize;
-    match variable("RINGCACHE_DIFFERENTIAL_SEED") {
+    let count =
+        number_from_env("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(FRAMES_SHORT as u64) as usize;
+    match number_from_env("RINGCACHE_DIFFERENTIAL_SEED") {
         Some(seed) => run(&stock, &ours, Shrinking::Never, seed, count),
         None => {
             run(&stock, &ours, Shrinking::Never, SEED, count);
-            run(&stock, &ours, Shrinking::Never, seed_of_today(), count.min(FRAMES_SHORT));
+            run(&stock, &ours, Shrinking::Never, seed_from_clock(), count.min(FRAMES_SHORT));
         }
     }
 }
@@ -87,7 +88,7 @@ struct TestRequest {
     compare: Compare,
 }
 
-/// The CAS unique that a request has.
+/// The CAS unique to send with a request.
 #[derive(Clone, Copy, Debug)]
 enum Compare {
     Nothing,
@@ -102,14 +103,16 @@ fn run(stock: &Server, ours: &Server, shrinking: Shrinking, seed: u64, count: us
     println!("differential run of frames: seed {seed}, {count} frames");
     let mut random = Random::from_seed(seed);
     let mut pair = [Side::open(stock), Side::open(ours)];
-    let mut known =
-        Known { numbers: [Shrinking::Sometimes, shrinking].map(Numbers::new), met: Met::default() };
+    let mut known = KnownDifferences {
+        numbers: [Shrinking::Sometimes, shrinking].map(Numbers::new),
+        counts: ExceptionCounts::default(),
+    };
     let (mut done, mut batches) = (0, 0);
     while done < count {
         let mut batch: Vec<TestRequest> =
             (0..=random.below(60)).map(|_| request(&mut random)).collect();
-        for (number, asked) in batch.iter_mut().enumerate() {
-            asked.frame.opaque = number as u32;
+        for (number, sent) in batch.iter_mut().enumerate() {
+            sent.frame.opaque = number as u32;
         }
         let last =
             if random.once_in(10) { closing(&mut random) } else { Frame::request(code::NOOP) };
@@ -129,24 +132,24 @@ fn run(stock: &Server, ours: &Server, shrinking: Shrinking, seed: u64, count: us
     }
     let [stock, ours] = pair.map(|side| side.counted());
     assert_eq!(stock, ours, "seed {seed}: counters");
-    println!("{done} frames, 0 unexplained differences; exceptions met: {:?}", known.met);
+    println!("{done} frames, 0 unexplained differences; known differences: {:?}", known.counts);
 }
 
-/// The known differences.
-struct Known {
+/// The state that is needed to recognize and count the known differences.
+struct KnownDifferences {
     /// The values that the keys may have on each server.
     numbers: [Numbers; 2],
-    met: Met,
+    counts: ExceptionCounts,
 }
 
 fn compare(
     batch: &[TestRequest],
     last: &Frame,
     [stock, ours]: &[Vec<Frame>; 2],
-    known: &mut Known,
+    known: &mut KnownDifferences,
 ) -> Result<(), String> {
     let about = |opaque: u32| match batch.get(opaque as usize) {
-        Some(asked) => format!("{:?} compares with {:?}", asked.frame, asked.compare),
+        Some(sent) => format!("{:?} compares with {:?}", sent.frame, sent.compare),
         None => format!("the last one, {last:?}"),
     };
     let mut unanswered = batch.iter().enumerate().peekable();
@@ -186,19 +189,24 @@ fn compare(
     }
 }
 
-fn same(stock: &Frame, ours: &Frame, asked: Option<&TestRequest>, known: &mut Known) -> bool {
+fn same(
+    stock: &Frame,
+    ours: &Frame,
+    sent: Option<&TestRequest>,
+    known: &mut KnownDifferences,
+) -> bool {
     let without_value = |frame: &Frame| Frame { cas: 0, value: Vec::new(), ..frame.clone() };
     if (stock.cas == 0) != (ours.cas == 0) || without_value(stock) != without_value(ours) {
         return false;
     }
     let is_same = stock.value == ours.value;
-    let Some(asked) = asked.filter(|asked| stock.status == 0 && is_read(asked.frame.opcode)) else {
+    let Some(sent) = sent.filter(|sent| stock.status == 0 && is_read(sent.frame.opcode)) else {
         return is_same;
     };
     let [in_stock, in_ours] = &mut known.numbers;
-    let is_possible = in_stock.confirm(&asked.frame.key, &stock.value)
-        & in_ours.confirm(&asked.frame.key, &ours.value);
-    *known.met.entry(Exception::Padding).or_default() += u64::from(!is_same && is_possible);
+    let is_possible = in_stock.confirm(&sent.frame.key, &stock.value)
+        & in_ours.confirm(&sent.frame.key, &ours.value);
+    *known.counts.entry(Exception::Padding).or_default() += u64::from(!is_same && is_possible);
     is_same || is_possible
 }
 
@@ -209,7 +217,7 @@ fn is_read(opcode: u8) -> bool {
     get.contains(&opcode) || get_and_touch.contains(&opcode)
 }
 
-impl Known {
+impl KnownDifferences {
     fn observe(&mut self, request: &Frame, response: Option<&Frame>) {
         if response.is_none_or(|response| response.status == 0) {
             self.numbers.iter_mut().for_each(|numbers| numbers.observe(request, response));
@@ -245,12 +253,12 @@ impl<'a> Side<'a> {
         piece: usize,
     ) -> Vec<Frame> {
         let last = last.clone().opaque(END);
-        let requests = batch.iter().map(|asked| self.with_unique(asked).bytes());
+        let requests = batch.iter().map(|sent| self.with_unique(sent).bytes());
         let bytes: Vec<u8> = requests.chain([last.bytes()]).flatten().collect();
         let connection = &mut self.connections[turn];
-        let mut sender = connection.another_handle();
+        let mut sender = connection.duplicate();
         let mut replies = Vec::new();
-        let is_over = std::thread::scope(|scope| {
+        let is_closed = std::thread::scope(|scope| {
             // If the server closes the connection, replies are missing.
             scope.spawn(move || {
                 bytes.chunks(piece.min(bytes.len())).try_for_each(|part| sender.try_send(part))
@@ -264,24 +272,24 @@ impl<'a> Side<'a> {
                 }
             }
         });
-        if is_over {
+        if is_closed {
             self.connections[turn] = self.server.connect();
         }
         for reply in replies.iter().filter(|reply| reply.cas != 0) {
-            if let Some(asked) = batch.get(reply.opaque as usize) {
-                self.uniques.insert(asked.frame.key.clone(), reply.cas);
+            if let Some(sent) = batch.get(reply.opaque as usize) {
+                self.uniques.insert(sent.frame.key.clone(), reply.cas);
             }
         }
         replies
     }
 
-    fn with_unique(&self, asked: &TestRequest) -> Frame {
-        let cas = match asked.compare {
+    fn with_unique(&self, sent: &TestRequest) -> Frame {
+        let cas = match sent.compare {
             Compare::Nothing => 0,
-            Compare::LastSeen => self.uniques.get(&asked.frame.key).copied().unwrap_or(u64::MAX),
+            Compare::LastSeen => self.uniques.get(&sent.frame.key).copied().unwrap_or(u64::MAX),
             Compare::Other => u64::MAX,
         };
-        asked.frame.clone().cas(cas)
+        sent.frame.clone().cas(cas)
     }
 
     fn counted(&self) -> Vec<(&'static str, u64)> {
@@ -296,7 +304,7 @@ fn receive(connection: &mut Connection) -> Option<Frame> {
     Frame::read(&frame).map(|(frame, _)| frame)
 }
 
-/// Any request that leaves its connection open.
+/// A random request that leaves its connection open.
 fn request(random: &mut Random) -> TestRequest {
     let key = key(random);
     let counter = format!("counter{}", random.below(COUNTERS)).into_bytes();
@@ -376,7 +384,7 @@ fn request(random: &mut Random) -> TestRequest {
     TestRequest { frame, compare }
 }
 
-/// Any request that closes its connection. It has no value.
+/// A random request that closes its connection. It has no value.
 fn closing(random: &mut Random) -> Frame {
     let opcode = random.below(0x25) as u8;
     match random.below(5) {
@@ -402,7 +410,7 @@ fn closing(random: &mut Random) -> Frame {
     }
 }
 
-/// Keys may hold any byte.
+/// A random key. Keys of the binary protocol may contain any byte.
 fn key(random: &mut Random) -> Vec<u8> {
     match random.below(KEYS) {
         0 => vec![b'k'; 250],

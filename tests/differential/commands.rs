@@ -34,12 +34,12 @@ pub const KEYS: usize = 24;
 const ABSENT: &str = "absent";
 /// A key whose value is never fetched.
 const UNFETCHED: &str = "unfetched";
-/// Number of batches for which a key is, or is not, a counter.
+/// Number of batches after which other keys become the counters.
 const BATCHES_PER_ROLE: usize = 5;
 const BASE64_KEYS: [&str; 4] = ["AP8KDQ==", "aGVsbG8gd29ybGQ=", "Zm9v", "/////w=="];
 const VALUE_LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789 \r\n.-\xfe\x00";
 
-/// One command with its data block, and what may differ in its reply.
+/// One command with its data block, and the difference that is allowed in its reply.
 #[derive(Clone, Debug)]
 pub struct Command {
     /// The bytes to send; [`CAS_MARK`] is replaced for each server.
@@ -54,24 +54,28 @@ pub struct Command {
 pub struct Commands {
     random: Random,
     batches: usize,
-    peer: Peer,
+    peer: StockVersion,
 }
 
 /// The version of memcached, as far as its replies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Peer {
+pub enum StockVersion {
     /// 1.6.39 and earlier.
     Older,
     /// 1.6.40 and later, whose new parser deviates from ringcached where older versions do not.
     Newer,
 }
 
-impl Peer {
-    /// The version in the reply to `version`.
-    pub fn of_version(version: &str) -> Peer {
+impl StockVersion {
+    /// Parses the reply to `version`.
+    pub fn of_version(version: &str) -> StockVersion {
         let minor =
             version.strip_prefix("VERSION 1.6.").and_then(|minor| minor.parse::<u32>().ok());
-        if minor.is_some_and(|minor| minor < 40) { Peer::Older } else { Peer::Newer }
+        if minor.is_some_and(|minor| minor < 40) {
+            StockVersion::Older
+        } else {
+            StockVersion::Newer
+        }
     }
 }
 
@@ -86,7 +90,7 @@ pub fn key_name(number: usize) -> String {
 
 impl Commands {
     /// The commands of `seed`.
-    pub fn from_seed(seed: u64, peer: Peer) -> Commands {
+    pub fn from_seed(seed: u64, peer: StockVersion) -> Commands {
         Commands { random: Random::from_seed(seed), batches: 0, peer }
     }
 
@@ -114,7 +118,7 @@ impl Commands {
             60..75 => self.meta_set(),
             75..81 => self.meta_delete(),
             81..88 => self.meta_arithmetic(),
-            88..90 => self.meta_show(),
+            88..90 => self.meta_debug(),
             90..97 => self.bad_input(),
             97..99 => self.known_difference(),
             _ => self.rare(),
@@ -163,7 +167,7 @@ impl Commands {
         let key = self.key();
         let end = *self.random.pick(&["", "", "", " 0", " 10", " noreply", " 0 noreply"]);
         // Newer versions ignore what follows the key.
-        let end = if self.peer == Peer::Newer && end == " 10" { " 0" } else { end };
+        let end = if self.peer == StockVersion::Newer && end == " 10" { " 0" } else { end };
         self.plain(format!("delete {key}{end}"))
     }
 
@@ -271,7 +275,7 @@ impl Commands {
         Command { bytes, exception: None, batch: 0 }
     }
 
-    fn meta_show(&mut self) -> Command {
+    fn meta_debug(&mut self) -> Command {
         let key = self.key();
         self.plain(format!("me {key}"))
     }
@@ -382,7 +386,7 @@ impl Commands {
 
     fn key_to_change(&mut self) -> String {
         if self.batches.is_multiple_of(BATCHES_PER_ROLE) {
-            // Replies to the previous batch may still point to keys that were no counters then.
+            // Replies to the previous batch may still point to keys that were not counters then.
             return UNFETCHED.to_owned();
         }
         loop {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 const FORMAT: &[u8] = b"CLIENT_ERROR bad command line format\r\n";
 
-/// Why the reply to one command may differ.
+/// A known reason for different replies to one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exception {
     /// Too few arguments: `ERROR` before 1.6.40, and a format error since then.
@@ -25,26 +25,26 @@ pub enum Exception {
     /// The servers' versions.
     Version,
     /// `me`: size and class depend on the allocator.
-    ShownSize,
+    DebugSize,
     /// `me`: the remaining time had the wrong sign.
-    ShownExpiry,
+    DebugExpiry,
     /// `me`: the remaining time of a record that has just expired is shown as almost 2^32. Ours is
     /// 0.
-    ShownPast,
+    ExpiredTtl,
     /// Only one of the servers has padded a number that became shorter ([`crate::padding`]).
     Padding,
     /// The clock ticked between the replies of the servers.
     Tick,
     /// Times differ by more than a tick. On a busy machine, memcached's clock can be late by
-    /// seconds; the run repeats the commands to tell that from a real difference.
+    /// seconds; the run repeats the commands to distinguish that from a real difference.
     LateClock,
 }
 
 /// How often each exception occurred.
-pub type Met = BTreeMap<Exception, u64>;
+pub type ExceptionCounts = BTreeMap<Exception, u64>;
 
 impl Exception {
-    /// Whether `stock` and `ours` differ in exactly this way, or not at all.
+    /// Whether `stock` and `ours` differ in exactly this way.
     pub fn explains(self, stock: &[u8], ours: &[u8]) -> bool {
         match self {
             Exception::Arguments => stock == b"ERROR\r\n" && ours == FORMAT,
@@ -62,10 +62,10 @@ impl Exception {
             Exception::Version => {
                 stock.starts_with(b"VERSION 1.6.") && ours.starts_with(b"VERSION 1.6.")
             }
-            // These are found inside a reply, where the rest of it must agree.
-            Exception::ShownSize
-            | Exception::ShownExpiry
-            | Exception::ShownPast
+            // These affect only one field of a reply, and are checked when that field is compared.
+            Exception::DebugSize
+            | Exception::DebugExpiry
+            | Exception::ExpiredTtl
             | Exception::Padding
             | Exception::Tick
             | Exception::LateClock => false,

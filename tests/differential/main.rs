@@ -36,8 +36,8 @@ mod shrink;
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use commands::{Command, Commands, Peer};
-use exceptions::{Exception, Met};
+use commands::{Command, Commands, StockVersion};
+use exceptions::{Exception, ExceptionCounts};
 use random::Random;
 use replies::{Side, Uniques, compare};
 use server::{Connection, Server};
@@ -45,9 +45,9 @@ use server::{Connection, Server};
 /// Disables the threads that move items in the background. They hold references to items, and
 /// memcached pads a shorter number in place only if there are none.
 const STOCK_FLAGS: [&str; 4] = ["-m", "256", "-o", "no_lru_maintainer,no_lru_crawler"];
-/// Commands of the short run, for each seed.
+/// Default number of commands for each seed.
 const COMMANDS_SHORT: usize = 50_000;
-/// The seed that every run tries.
+/// The fixed seed. Each run also uses a random one.
 const SEED: u64 = 20_260_709;
 /// Connections that are used in turn, so that each worker handles every key.
 const CONNECTIONS: usize = 4;
@@ -60,14 +60,14 @@ const REPETITIONS: usize = 3;
 fn ringcached_replies_to_random_commands_like_memcached() {
     let Some(stock) = Server::memcached(&STOCK_FLAGS) else { return };
     let ours = Server::ringcached(&["-m", "256", "-t", "4"]);
-    let count =
-        variable("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(COMMANDS_SHORT as u64) as usize;
+    let count = number_from_env("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(COMMANDS_SHORT as u64)
+        as usize;
     let pair = Pair { stock: &stock, ours: &ours, exceptions: true };
-    match variable("RINGCACHE_DIFFERENTIAL_SEED") {
+    match number_from_env("RINGCACHE_DIFFERENTIAL_SEED") {
         Some(seed) => run(&pair, seed, count),
         None => {
             run(&pair, SEED, count);
-            run(&pair, seed_of_today(), count.min(COMMANDS_SHORT));
+            run(&pair, seed_from_clock(), count.min(COMMANDS_SHORT));
         }
     }
 }
@@ -80,8 +80,8 @@ fn memcached_agrees_with_itself() {
     else {
         return;
     };
-    let count =
-        variable("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(COMMANDS_SHORT as u64) as usize;
+    let count = number_from_env("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(COMMANDS_SHORT as u64)
+        as usize;
     run(&Pair { stock: &one, ours: &other, exceptions: false }, SEED, count);
 }
 
@@ -95,23 +95,23 @@ struct Pair<'a> {
 
 fn run(pair: &Pair<'_>, seed: u64, count: usize) {
     println!("differential run: seed {seed}, {count} commands");
-    let peer = Peer::of_version(&pair.stock.connect().ask("version"));
+    let peer = StockVersion::of_version(&pair.stock.connect().ask("version"));
     let mut commands = Commands::from_seed(seed, peer);
     let mut conversation = Conversation::open(pair, seed);
     let mut history: VecDeque<Vec<Command>> = VecDeque::new();
-    let (mut done, mut met) = (0, Met::default());
+    let (mut done, mut counts) = (0, ExceptionCounts::default());
     while done < count {
         let batch = commands.batch();
         done += batch.len();
-        let late_clocks = met.get(&Exception::LateClock).copied();
-        let result = conversation.exchange(&batch, &mut met);
+        let late_clocks = counts.get(&Exception::LateClock).copied();
+        let result = conversation.exchange(&batch, &mut counts);
         history.push_back(batch);
         if history.len() > HISTORY_BATCHES {
             history.pop_front();
         }
         if let Err(difference) = result {
             let commands: Vec<Command> = history.iter().flatten().cloned().collect();
-            let is_about_time = met.get(&Exception::LateClock).copied() != late_clocks;
+            let is_about_time = counts.get(&Exception::LateClock).copied() != late_clocks;
             let is_explained =
                 |_| clocks_disagree(pair) || differs(pair, seed, &commands).is_none();
             if is_about_time && (0..REPETITIONS).any(is_explained) {
@@ -129,7 +129,7 @@ fn run(pair: &Pair<'_>, seed: u64, count: usize) {
             );
         }
     }
-    println!("{done} commands, 0 unexplained differences; exceptions met: {met:?}");
+    println!("{done} commands, 0 unexplained differences; known differences: {counts:?}");
 }
 
 /// Whether the clocks of the servers differ by more than a tick during the next second. memcached
@@ -145,10 +145,10 @@ fn clocks_disagree(pair: &Pair<'_>) -> bool {
 fn differs(pair: &Pair<'_>, seed: u64, commands: &[Command]) -> Option<String> {
     let mut conversation = Conversation::open(pair, seed);
     let mut batches = commands.chunk_by(|one, next| one.batch == next.batch);
-    batches.find_map(|batch| conversation.exchange(batch, &mut Met::default()).err())
+    batches.find_map(|batch| conversation.exchange(batch, &mut ExceptionCounts::default()).err())
 }
 
-/// Connections to both servers and what was learned from their replies.
+/// Connections to both servers and the CAS uniques in their replies.
 struct Conversation {
     stock: Vec<Connection>,
     ours: Vec<Connection>,
@@ -179,7 +179,7 @@ impl Conversation {
     }
 
     /// Sends one batch to both servers, and compares the replies.
-    fn exchange(&mut self, batch: &[Command], met: &mut Met) -> Result<(), String> {
+    fn exchange(&mut self, batch: &[Command], counts: &mut ExceptionCounts) -> Result<(), String> {
         let groups: Vec<&[Command]> = batch
             .chunk_by(|one, next| one.exception.is_none() && next.exception.is_none())
             .collect();
@@ -199,7 +199,7 @@ impl Conversation {
             let ours = from_ours
                 .get(at)
                 .ok_or_else(|| format!("no reply to group {at}: connection closed or timeout"))?;
-            self.compare_group(group, stock, ours, met)?;
+            self.compare_group(group, stock, ours, counts)?;
         }
         Ok(())
     }
@@ -209,15 +209,15 @@ impl Conversation {
         group: &[Command],
         stock: &[u8],
         ours: &[u8],
-        met: &mut Met,
+        counts: &mut ExceptionCounts,
     ) -> Result<(), String> {
         if let (true, Some(exception)) = (self.exceptions, group[0].exception)
             && exception.explains(stock, ours)
         {
-            *met.entry(exception).or_default() += 1;
+            *counts.entry(exception).or_default() += 1;
             return Ok(());
         }
-        compare(stock, ours, &mut self.uniques, met)
+        compare(stock, ours, &mut self.uniques, counts)
     }
 
     /// A marker follows each group of commands, to separate its reply from the next one.
@@ -233,7 +233,7 @@ impl Conversation {
 
 /// Sends `request` in pieces, and receives `markers` markers. Returns the replies between them.
 fn ask(connection: &mut Connection, request: &[u8], markers: usize, piece: usize) -> Vec<Vec<u8>> {
-    let mut sender = connection.another_handle();
+    let mut sender = connection.duplicate();
     std::thread::scope(|scope| {
         // If the server closes the connection, replies are missing.
         scope.spawn(move || {
@@ -251,12 +251,12 @@ fn ask(connection: &mut Connection, request: &[u8], markers: usize, piece: usize
     })
 }
 
-fn variable(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name)
         .ok()
         .map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is not a number: {value}")))
 }
 
-fn seed_of_today() -> u64 {
+fn seed_from_clock() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_nanos() as u64
 }

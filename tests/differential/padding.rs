@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, HashMap};
 use crate::frames::{Frame, code};
 
 /// Longest value that is tracked. A longer one will not become a number again soon.
-const FOLLOWED_BYTES_MAX: usize = 4096;
+const TRACKED_BYTES_MAX: usize = 4096;
 
 /// Whether a number that becomes shorter may also lose its padding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Numbers {
 }
 
 impl Numbers {
-    /// No value is known to be a number.
+    /// Starts without tracked keys.
     pub fn new(shrinking: Shrinking) -> Self {
         Self { shrinking, possible: HashMap::new() }
     }
@@ -60,8 +60,10 @@ impl Numbers {
             }
             code::FLUSH | code::FLUSHQ => self.possible.clear(),
             // A quiet get-and-touch without a response has found nothing, and changed nothing.
-            code::TOUCH | code::GAT | code::GATK if is_over(request) => self.forget(key),
-            code::GATQ | code::GATKQ if is_over(request) && response.is_some() => self.forget(key),
+            code::TOUCH | code::GAT | code::GATK if is_expired(request) => self.forget(key),
+            code::GATQ | code::GATKQ if is_expired(request) && response.is_some() => {
+                self.forget(key)
+            }
             _ => {}
         }
     }
@@ -73,7 +75,7 @@ impl Numbers {
     fn change(&mut self, key: &[u8], change: impl Fn(&[u8]) -> Vec<u8>) {
         let Some(possible) = self.possible.get_mut(key) else { return };
         *possible = possible.iter().map(|old| change(old)).collect();
-        if possible.iter().any(|value| value.len() > FOLLOWED_BYTES_MAX) {
+        if possible.iter().any(|value| value.len() > TRACKED_BYTES_MAX) {
             self.forget(key);
         }
     }
@@ -101,7 +103,7 @@ impl Numbers {
             possible.insert(text);
         }
         if possible.is_empty() {
-            // Values that are not tracked are no numbers, so the key did not exist.
+            // Values that are not tracked are not numbers, so the key did not exist.
             possible.insert(initial.to_string().into_bytes());
         }
         self.possible.insert(request.key.clone(), possible);
@@ -115,7 +117,7 @@ fn leading_number(value: &[u8]) -> Option<u64> {
 }
 
 /// Whether the extras, which are only an exptime, have a time in the past.
-fn is_over(request: &Frame) -> bool {
+fn is_expired(request: &Frame) -> bool {
     const RELATIVE_SECONDS_MAX: u32 = 60 * 60 * 24 * 30;
     const LONG_PAST: u32 = 1_600_000_000;
     let exptime = u32::from_be_bytes(request.extras[..4].try_into().expect("four bytes"));
@@ -182,7 +184,7 @@ mod tests {
         let history = [counted(code::INCREMENT, 0), counted(code::DECREMENT, 1)];
         let touch =
             |exptime: u32| Frame::request(code::TOUCH).extras(exptime.to_be_bytes()).key("key");
-        for (last, is_followed) in [
+        for (last, is_tracked) in [
             (Frame::store(code::SETQ, "key", 0, 0, "v"), false),
             (Frame::request(code::DELETE).key("key"), false),
             (Frame::request(code::FLUSHQ), false),
@@ -193,7 +195,7 @@ mod tests {
         ] {
             let mut numbers = numbers(Shrinking::Sometimes, &history);
             numbers.observe(&last, None);
-            assert_eq!(numbers.confirm(b"key", b"99"), is_followed, "{last:?}");
+            assert_eq!(numbers.confirm(b"key", b"99"), is_tracked, "{last:?}");
         }
     }
 }

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use crate::commands::{CAS_MARK, KEYS, key_name};
-use crate::exceptions::{Exception, Met};
+use crate::exceptions::{Exception, ExceptionCounts};
 
 /// Seconds by which two times may differ.
 const TICK_SECONDS: i64 = 1;
@@ -23,7 +23,7 @@ pub struct Uniques {
     of_key: HashMap<Vec<u8>, (u64, u64)>,
 }
 
-/// Which of the two servers.
+/// One of the two servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// The stock memcached.
@@ -71,23 +71,23 @@ pub fn compare(
     stock: &[u8],
     ours: &[u8],
     uniques: &mut Uniques,
-    met: &mut Met,
+    counts: &mut ExceptionCounts,
 ) -> Result<(), String> {
     let (mut stock_left, mut ours_left) = (stock, ours);
     while !stock_left.is_empty() || !ours_left.is_empty() {
         let (stock_line, stock_after) = line(stock_left);
         let (ours_line, ours_after) = line(ours_left);
-        compare_lines(stock_line, ours_line, uniques, met).map_err(|reason| {
+        compare_lines(stock_line, ours_line, uniques, counts).map_err(|reason| {
             format!(
                 "{reason}\n  memcached: {}\n  ours:      {}",
-                shown(stock_left),
-                shown(ours_left)
+                printable(stock_left),
+                printable(ours_left)
             )
         })?;
         let block = data_bytes(stock_line);
         let (stock_data, ours_data) = (stock_after.get(..block), ours_after.get(..block));
         if stock_data != ours_data || stock_data.is_none() {
-            return Err(format!("values differ after {}", shown(stock_line)));
+            return Err(format!("values differ after {}", printable(stock_line)));
         }
         (stock_left, ours_left) = (&stock_after[block..], &ours_after[block..]);
     }
@@ -98,7 +98,7 @@ fn compare_lines(
     stock: &[u8],
     ours: &[u8],
     uniques: &mut Uniques,
-    met: &mut Met,
+    counts: &mut ExceptionCounts,
 ) -> Result<(), &'static str> {
     let stock: Vec<&[u8]> = stock.split(|byte| *byte == b' ').collect();
     let ours: Vec<&[u8]> = ours.split(|byte| *byte == b' ').collect();
@@ -114,21 +114,24 @@ fn compare_lines(
         b"HD" | b"VA" | b"EN" | b"NF" | b"NS" | b"EX" => {
             let key = stock.iter().find_map(|token| token.strip_prefix(b"k"));
             let tokens = || stock.iter().zip(&ours).skip(1);
-            tokens().all(|(stock, ours)| same_flag(stock, ours, key, uniques, met))
+            tokens().all(|(stock, ours)| same_flag(stock, ours, key, uniques, counts))
         }
-        b"ME" => stock.iter().zip(&ours).all(|(stock, ours)| same_shown(stock, ours, uniques, met)),
+        b"ME" => stock
+            .iter()
+            .zip(&ours)
+            .all(|(stock, ours)| same_debug_field(stock, ours, uniques, counts)),
         _ => stock == ours,
     };
     if is_same { Ok(()) } else { Err("different lines") }
 }
 
-/// A flag that a meta command returned.
+/// Compares a flag that a meta command returned.
 fn same_flag(
     stock: &[u8],
     ours: &[u8],
     key: Option<&[u8]>,
     uniques: &mut Uniques,
-    met: &mut Met,
+    counts: &mut ExceptionCounts,
 ) -> bool {
     let letters = (stock.first(), ours.first());
     match letters {
@@ -136,18 +139,23 @@ fn same_flag(
         (Some(b't'), Some(b't'))
             if number(&stock[1..]).is_some_and(|ttl| ttl > i64::from(i32::MAX)) =>
         {
-            *met.entry(Exception::ShownPast).or_default() += 1;
-            ours == b"t0" || same_seconds(&stock[1..], &ours[1..], met)
+            *counts.entry(Exception::ExpiredTtl).or_default() += 1;
+            ours == b"t0" || same_seconds(&stock[1..], &ours[1..], counts)
         }
         (Some(b't'), Some(b't')) | (Some(b'l'), Some(b'l')) => {
-            same_seconds(&stock[1..], &ours[1..], met)
+            same_seconds(&stock[1..], &ours[1..], counts)
         }
         _ => stock == ours,
     }
 }
 
 /// Compares a `name=value` pair of `me`.
-fn same_shown(stock: &[u8], ours: &[u8], uniques: &mut Uniques, met: &mut Met) -> bool {
+fn same_debug_field(
+    stock: &[u8],
+    ours: &[u8],
+    uniques: &mut Uniques,
+    counts: &mut ExceptionCounts,
+) -> bool {
     let name = |token: &[u8]| token.split(|byte| *byte == b'=').next().unwrap_or_default().to_vec();
     let value =
         |token: &[u8]| token.splitn(2, |byte| *byte == b'=').nth(1).unwrap_or_default().to_vec();
@@ -157,16 +165,16 @@ fn same_shown(stock: &[u8], ours: &[u8], uniques: &mut Uniques, met: &mut Met) -
     }
     match name(stock).as_slice() {
         b"cas" => same_unique(&stock_value, &ours_value, None, uniques),
-        b"la" => same_seconds(&stock_value, &ours_value, met),
+        b"la" => same_seconds(&stock_value, &ours_value, counts),
         b"exp" => {
             let (stock, ours) = (without_sign(&stock_value), without_sign(&ours_value));
             if stock.len() != stock_value.len() && ours.len() == ours_value.len() {
-                *met.entry(Exception::ShownExpiry).or_default() += 1;
+                *counts.entry(Exception::DebugExpiry).or_default() += 1;
             }
-            same_seconds(stock, ours, met)
+            same_seconds(stock, ours, counts)
         }
         b"cls" | b"size" => {
-            *met.entry(Exception::ShownSize).or_default() += 1;
+            *counts.entry(Exception::DebugSize).or_default() += 1;
             number(&stock_value).is_some() && number(&ours_value).is_some()
         }
         _ => stock_value == ours_value,
@@ -188,13 +196,13 @@ fn same_unique(stock: &[u8], ours: &[u8], key: Option<&[u8]>, uniques: &mut Uniq
     }
 }
 
-fn same_seconds(stock: &[u8], ours: &[u8], met: &mut Met) -> bool {
+fn same_seconds(stock: &[u8], ours: &[u8], counts: &mut ExceptionCounts) -> bool {
     if stock == ours {
         return true;
     }
     let (Some(stock), Some(ours)) = (number(stock), number(ours)) else { return false };
     let is_tick = stock >= 0 && ours >= 0 && (stock - ours).abs() <= TICK_SECONDS;
-    *met.entry(if is_tick { Exception::Tick } else { Exception::LateClock }).or_default() += 1;
+    *counts.entry(if is_tick { Exception::Tick } else { Exception::LateClock }).or_default() += 1;
     is_tick
 }
 
@@ -202,7 +210,7 @@ fn number(digits: &[u8]) -> Option<i64> {
     std::str::from_utf8(digits).ok()?.trim_end().parse().ok()
 }
 
-/// A line without its end, and what follows.
+/// Splits off the first line. Returns it without its line end, and the remaining bytes.
 fn line(bytes: &[u8]) -> (&[u8], &[u8]) {
     let end = bytes.windows(2).position(|pair| pair == b"\r\n");
     end.map_or((bytes, &[]), |end| (&bytes[..end], &bytes[end + 2..]))
@@ -220,7 +228,7 @@ fn data_bytes(line: &[u8]) -> usize {
 }
 
 /// The first bytes in printable form.
-pub fn shown(bytes: &[u8]) -> String {
+pub fn printable(bytes: &[u8]) -> String {
     const SHOWN_MAX: usize = 300;
     let text = bytes[..bytes.len().min(SHOWN_MAX)].escape_ascii().to_string();
     if bytes.len() > SHOWN_MAX { format!("{text}... ({} bytes)", bytes.len()) } else { text }
@@ -230,9 +238,9 @@ const _: () = assert!(KEYS < 60, "a key's number is one printable byte after the
 
 #[test]
 fn cas_uniques_are_matched_not_compared() {
-    let (mut uniques, mut met) = (Uniques::default(), Met::default());
+    let (mut uniques, mut counts) = (Uniques::default(), ExceptionCounts::default());
     let mut same = |stock: &str, ours: &str| {
-        compare(stock.as_bytes(), ours.as_bytes(), &mut uniques, &mut met).is_ok()
+        compare(stock.as_bytes(), ours.as_bytes(), &mut uniques, &mut counts).is_ok()
     };
     assert!(same("VALUE k 0 1 5\r\na\r\nEND\r\n", "VALUE k 0 1 900\r\na\r\nEND\r\n"));
     assert!(same("HD c5\r\n", "HD c900\r\n"));
@@ -243,9 +251,9 @@ fn cas_uniques_are_matched_not_compared() {
 
 #[test]
 fn every_other_byte_counts() {
-    let (mut uniques, mut met) = (Uniques::default(), Met::default());
+    let (mut uniques, mut counts) = (Uniques::default(), ExceptionCounts::default());
     let mut same = |stock: &str, ours: &str| {
-        compare(stock.as_bytes(), ours.as_bytes(), &mut uniques, &mut met).is_ok()
+        compare(stock.as_bytes(), ours.as_bytes(), &mut uniques, &mut counts).is_ok()
     };
     assert!(!same("STORED\r\n", "NOT_STORED\r\n"));
     assert!(!same("VALUE k 0 1\r\na\r\nEND\r\n", "VALUE k 0 1\r\nb\r\nEND\r\n"));

@@ -2,7 +2,7 @@
 //! of the history.
 
 use crate::commands::Command;
-use crate::replies::shown;
+use crate::replies::printable;
 
 /// Maximum number of replays. Each starts with an empty cache.
 const REPLAYS_MAX: usize = 400;
@@ -14,11 +14,11 @@ pub fn shrink(
     differs: impl Fn(&[Command]) -> Option<String>,
 ) -> Vec<Command> {
     let mut replays = 0;
-    let mut still = |commands: &[Command]| {
+    let mut still_differs = |commands: &[Command]| {
         replays += 1;
         replays <= REPLAYS_MAX && differs(commands).is_some()
     };
-    let mut kept = match shortest_end(&history, &mut still) {
+    let mut kept = match shortest_suffix(&history, &mut still_differs) {
         Some(end) => end.to_vec(),
         None => return history,
     };
@@ -31,7 +31,7 @@ pub fn shrink(
                 .chain(kept[(at + part).min(kept.len())..].iter())
                 .cloned()
                 .collect();
-            if !without.is_empty() && still(&without) {
+            if !without.is_empty() && still_differs(&without) {
                 kept = without;
             } else {
                 at += part;
@@ -46,21 +46,23 @@ pub fn shrink(
 pub fn listing(commands: &[Command], differs: impl Fn(&[Command]) -> Option<String>) -> String {
     const LISTED_MAX: usize = 60;
     let first = commands.len().saturating_sub(LISTED_MAX);
-    let lines: Vec<String> =
-        commands[first..].iter().map(|command| format!("  {}", shown(&command.bytes))).collect();
+    let lines: Vec<String> = commands[first..]
+        .iter()
+        .map(|command| format!("  {}", printable(&command.bytes)))
+        .collect();
     let difference = differs(commands)
         .unwrap_or_else(|| "it does not occur again with an empty cache".to_owned());
     format!("{}\n{difference}", lines.join("\n"))
 }
 
-fn shortest_end<'a>(
+fn shortest_suffix<'a>(
     history: &'a [Command],
-    still: &mut impl FnMut(&[Command]) -> bool,
+    still_differs: &mut impl FnMut(&[Command]) -> bool,
 ) -> Option<&'a [Command]> {
     let mut length = 200;
     loop {
         let end = &history[history.len().saturating_sub(length)..];
-        if still(end) {
+        if still_differs(end) {
             return Some(end);
         }
         if length >= history.len() {

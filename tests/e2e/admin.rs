@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::replication::await_that;
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, ringctl_path};
 
-/// A server, and `ringctl` for it.
+/// A server with an admin socket for `ringctl`.
 pub struct ServerWithAdmin {
     /// The server.
     pub server: Server,
@@ -21,7 +21,7 @@ pub struct ServerWithAdmin {
 }
 
 impl ServerWithAdmin {
-    /// A server with these flags.
+    /// Starts a server with these flags.
     pub fn start(flags: &[&str]) -> Self {
         let directory = Directory::create();
         let socket = directory.path().join("admin");

@@ -37,9 +37,9 @@ fn sasl_logins() {
     let expect: Vec<u8> = expect.iter().flat_map(Frame::bytes).collect();
     assert_eq!(connection.receive(expect.len()), expect);
 
-    let mut stranger = server.connect();
-    stranger.send(Frame::request(code::GET).key("k").bytes());
-    assert_eq!(stranger.receive_to_end(), Frame::error(code::GET, status::AUTH).bytes());
+    let mut untrusted = server.connect();
+    untrusted.send(Frame::request(code::GET).key("k").bytes());
+    assert_eq!(untrusted.receive_to_end(), Frame::error(code::GET, status::AUTH).bytes());
     let mut text = server.connect();
     text.send("version\r\n");
     assert_eq!(text.receive_to_end(), b"", "the text protocol is off");

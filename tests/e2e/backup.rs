@@ -1,6 +1,6 @@
 //! Backups of a running server: a restore returns the same records with any number of workers.
-//! Corrupted files are refused with the place of the damage, and nothing of them is loaded. However
-//! a process ends, no file is restored incorrectly.
+//! Corrupted files are refused with the offset of the corruption, and none of their records is
+//! loaded. Killing the server never leads to a wrong restore.
 
 use std::collections::HashMap;
 use std::fs;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::admin::{ServerWithAdmin, text};
 use crate::server::{Connection, Directory, Server, ringcached_path, ringctl_path, run_ringcached};
 
-/// What the server should hold: flags and value by key.
+/// The expected flags and value of each key.
 type Model = HashMap<String, (u32, String)>;
 
 /// A server, and a directory for its backups.
@@ -67,7 +67,7 @@ impl BackupTest {
 }
 
 /// Starts a server with these backups.
-fn begin_with(files: &[&Path], flags: &[&str]) -> Server {
+fn start_from_backups(files: &[&Path], flags: &[&str]) -> Server {
     let mut all: Vec<&str> = flags.to_vec();
     files.iter().for_each(|file| all.extend(["--restore", file.to_str().expect("UTF-8")]));
     Server::ringcached(&all)
@@ -99,88 +99,94 @@ fn fetch(connection: &mut Connection, key: &str) -> Option<(u32, String)> {
 
 #[test]
 fn a_backup_is_restored_with_any_number_of_workers() {
-    let mut bed = BackupTest::start(&["-t", "2", "-m", "128"]);
-    bed.fill(0..3_000, 1);
-    let taken = bed.backup("whole", &[]);
+    let mut fixture = BackupTest::start(&["-t", "2", "-m", "128"]);
+    fixture.fill(0..3_000, 1);
+    let taken = fixture.backup("whole", &[]);
     assert_eq!((taken["records"].as_u64(), taken["kind"].as_str()), (Some(3_000), Some("whole")));
     assert_eq!(
-        fs::metadata(bed.path("whole")).expect("the file exists").permissions().mode() & 0o777,
+        fs::metadata(fixture.path("whole")).expect("the file exists").permissions().mode() & 0o777,
         0o600
     );
-    let compressed = bed.backup("compressed", &["--compress"]);
+    let compressed = fixture.backup("compressed", &["--compress"]);
     assert_eq!(compressed["digest"], taken["digest"], "the same records");
     assert!(compressed["file_bytes"].as_u64() < taken["file_bytes"].as_u64());
     for (name, workers) in [("whole", "1"), ("whole", "2"), ("compressed", "3")] {
-        check(&begin_with(&[&bed.path(name)], &["-t", workers, "-m", "128"]), &bed.model);
+        check(
+            &start_from_backups(&[&fixture.path(name)], &["-t", workers, "-m", "128"]),
+            &fixture.model,
+        );
     }
     // Half of the slots has about half of the keys.
-    bed.backup("low", &["--slots", "0-8191"]);
-    bed.backup("high", &["--slots", "8192-16383"]);
-    let low = begin_with(&[&bed.path("low")], &["-m", "128"]).stat_number("curr_items");
+    fixture.backup("low", &["--slots", "0-8191"]);
+    fixture.backup("high", &["--slots", "8192-16383"]);
+    let low = start_from_backups(&[&fixture.path("low")], &["-m", "128"]).stat_number("curr_items");
     assert!((1_200..1_800).contains(&low), "{low}");
-    check(&begin_with(&[&bed.path("low"), &bed.path("high")], &["-m", "128"]), &bed.model);
-    let status = text(&bed.node.ringctl(&["status"]).stdout);
+    check(
+        &start_from_backups(&[&fixture.path("low"), &fixture.path("high")], &["-m", "128"]),
+        &fixture.model,
+    );
+    let status = text(&fixture.node.ringctl(&["status"]).stdout);
     assert!(status.contains("last_backup.path"), "{status}");
 }
 
 /// Goal: if one shard fills the memory, shards that come later in the file still get some.
 #[test]
 fn a_backup_that_exceeds_the_memory_is_restored_as_far_as_it_fits() {
-    let bed = BackupTest::start(&["-t", "2", "-m", "256"]);
-    let mut connection = bed.node.server.connect();
+    let fixture = BackupTest::start(&["-t", "2", "-m", "256"]);
+    let mut connection = fixture.node.server.connect();
     let value = "x".repeat(100_000);
     for key in 0..1_500 {
         connection.send(format!("set key{key} 0 0 100000 noreply\r\n{value}\r\n"));
     }
     assert_eq!(connection.ask("mn"), "MN");
-    bed.backup("large", &[]);
-    let records =
-        begin_with(&[&bed.path("large")], &["-t", "2", "-m", "32"]).stat_number("curr_items");
+    fixture.backup("large", &[]);
+    let records = start_from_backups(&[&fixture.path("large")], &["-t", "2", "-m", "32"])
+        .stat_number("curr_items");
     assert!(records > 100, "{records}");
 }
 
 #[test]
 fn a_restore_into_a_running_node_keeps_newer_records() {
-    let mut bed = BackupTest::start(&["-t", "2"]);
-    bed.fill(0..500, 1);
-    bed.backup("whole", &[]);
-    let mut connection = bed.node.server.connect();
+    let mut fixture = BackupTest::start(&["-t", "2"]);
+    fixture.fill(0..500, 1);
+    fixture.backup("whole", &[]);
+    let mut connection = fixture.node.server.connect();
     assert_eq!(connection.ask("set key1 9 0 5\r\nnewer"), "STORED");
-    bed.model.insert("key1".into(), (9, "newer".into()));
+    fixture.model.insert("key1".into(), (9, "newer".into()));
     assert_eq!(connection.ask("delete key2"), "DELETED");
-    let output = bed.restore(&["whole"]);
+    let output = fixture.restore(&["whole"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
-    check(&bed.node.server, &bed.model);
+    check(&fixture.node.server, &fixture.model);
 }
 
 #[test]
 fn an_incremental_backup_continues_a_full_one() {
-    let mut bed = BackupTest::start(&["-t", "2", "--log-changes"]);
-    bed.fill(0..1_000, 1);
-    bed.backup("whole", &[]);
-    bed.fill(900..1_100, 2);
-    let mut connection = bed.node.server.connect();
+    let mut fixture = BackupTest::start(&["-t", "2", "--log-changes"]);
+    fixture.fill(0..1_000, 1);
+    fixture.backup("whole", &[]);
+    fixture.fill(900..1_100, 2);
+    let mut connection = fixture.node.server.connect();
     for key in 0..50 {
         assert_eq!(connection.ask(&format!("delete key{key}")), "DELETED");
-        bed.model.remove(&format!("key{key}"));
+        fixture.model.remove(&format!("key{key}"));
     }
     assert_eq!(connection.ask("touch key60 0"), "TOUCHED");
     assert_eq!(connection.ask("touch key61 -1"), "TOUCHED");
-    bed.model.remove("key61");
-    let base = bed.path("whole");
+    fixture.model.remove("key61");
+    let base = fixture.path("whole");
     let since = |path: &Path| ["--since".to_owned(), path.to_str().expect("UTF-8").to_owned()];
     let [flag, path] = since(&base);
-    let first = bed.backup("first", &[&flag, &path]);
+    let first = fixture.backup("first", &[&flag, &path]);
     let records = first["records"].as_u64().expect("a number");
     assert!((250..400).contains(&records), "{records} records, not only the changed ones");
-    bed.fill(2_000..2_010, 3);
-    let [flag, path] = since(&bed.path("first"));
-    bed.backup("second", &[&flag, &path]);
-    let files = ["whole", "first", "second"].map(|name| bed.path(name));
+    fixture.fill(2_000..2_010, 3);
+    let [flag, path] = since(&fixture.path("first"));
+    fixture.backup("second", &[&flag, &path]);
+    let files = ["whole", "first", "second"].map(|name| fixture.path(name));
     let all: Vec<&Path> = files.iter().map(PathBuf::as_path).collect();
     for workers in ["1", "2", "3"] {
-        let server = begin_with(&all, &["-t", workers]);
-        check_values(&server, &bed.model);
+        let server = start_from_backups(&all, &["-t", workers]);
+        check_values(&server, &fixture.model);
         let mut connection = server.connect();
         (0..50).for_each(|key| {
             assert_eq!(fetch(&mut connection, &format!("key{key}")), None, "deleted")
@@ -199,7 +205,7 @@ fn an_incremental_backup_continues_a_full_one() {
     {
         let other = ServerWithAdmin::start(flags);
         let [flag, path] = since(&base);
-        let target = bed.path("other");
+        let target = fixture.path("other");
         let output = other.ringctl(&["backup", target.to_str().expect("UTF-8"), &flag, &path]);
         assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
         assert!(!target.exists());
@@ -208,39 +214,39 @@ fn an_incremental_backup_continues_a_full_one() {
 
 #[test]
 fn a_flush_between_two_backups_is_restored() {
-    let mut bed = BackupTest::start(&["-t", "2", "--log-changes"]);
-    bed.fill(0..300, 1);
-    bed.backup("whole", &[]);
-    assert_eq!(bed.node.server.connect().ask("flush_all"), "OK");
-    bed.model.clear();
-    bed.fill(100..110, 2);
-    let whole = bed.path("whole");
-    bed.backup("changes", &["--since", whole.to_str().expect("UTF-8")]);
-    let server = begin_with(&[&whole, &bed.path("changes")], &["-t", "3"]);
+    let mut fixture = BackupTest::start(&["-t", "2", "--log-changes"]);
+    fixture.fill(0..300, 1);
+    fixture.backup("whole", &[]);
+    assert_eq!(fixture.node.server.connect().ask("flush_all"), "OK");
+    fixture.model.clear();
+    fixture.fill(100..110, 2);
+    let whole = fixture.path("whole");
+    fixture.backup("changes", &["--since", whole.to_str().expect("UTF-8")]);
+    let server = start_from_backups(&[&whole, &fixture.path("changes")], &["-t", "3"]);
     let mut connection = server.connect();
     assert_eq!(fetch(&mut connection, "key1"), None);
-    assert_eq!(fetch(&mut connection, "key105").as_ref(), bed.model.get("key105"));
+    assert_eq!(fetch(&mut connection, "key105").as_ref(), fixture.model.get("key105"));
 }
 
-/// Only the second backup has the delayed flush, which also ends the records of the first one.
+/// Only the second backup has the delayed flush, which also expires the records of the first one.
 #[test]
 fn a_delayed_flush_applies_to_all_restored_backups() {
-    let bed = BackupTest::start(&["-t", "2", "--log-changes"]);
-    let mut connection = bed.node.server.connect();
+    let fixture = BackupTest::start(&["-t", "2", "--log-changes"]);
+    let mut connection = fixture.node.server.connect();
     for key in ["old", "touched"] {
         assert_eq!(connection.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     }
-    bed.backup("whole", &[]);
+    fixture.backup("whole", &[]);
     assert_eq!(connection.ask("flush_all 1000"), "OK");
     assert_eq!(connection.ask("touch touched 5000"), "TOUCHED");
     assert_eq!(connection.ask("set new 0 0 1\r\nx"), "STORED");
-    let whole = bed.path("whole");
-    bed.backup("changes", &["--since", whole.to_str().expect("UTF-8")]);
-    let server = begin_with(&[&whole, &bed.path("changes")], &["-t", "3"]);
+    let whole = fixture.path("whole");
+    fixture.backup("changes", &["--since", whole.to_str().expect("UTF-8")]);
+    let server = start_from_backups(&[&whole, &fixture.path("changes")], &["-t", "3"]);
     for key in ["old", "touched", "new"] {
         let reply = server.connect().ask(&format!("mg {key} t"));
-        let left = reply.strip_prefix("HD t").and_then(|left| left.parse::<i32>().ok());
-        assert!(left.is_some_and(|left| (500..=1000).contains(&left)), "{key}: {reply}");
+        let ttl = reply.strip_prefix("HD t").and_then(|ttl| ttl.parse::<i32>().ok());
+        assert!(ttl.is_some_and(|ttl| (500..=1000).contains(&ttl)), "{key}: {reply}");
     }
 }
 
@@ -248,13 +254,13 @@ fn a_delayed_flush_applies_to_all_restored_backups() {
 /// the file too, and does not change.
 #[test]
 fn a_damaged_backup_is_refused_with_the_offset() {
-    let mut bed = BackupTest::start(&["-t", "2"]);
-    bed.fill(0..1_200, 1);
-    let records = bed.backup("whole", &[])["records"].as_u64().expect("a number");
-    let whole = fs::read(bed.path("whole")).expect("the file exists");
+    let mut fixture = BackupTest::start(&["-t", "2"]);
+    fixture.fill(0..1_200, 1);
+    let records = fixture.backup("whole", &[])["records"].as_u64().expect("a number");
+    let whole = fs::read(fixture.path("whole")).expect("the file exists");
     let other = ServerWithAdmin::start(&[]);
     let refused = |name: &str, bytes: &[u8], reason: &str| {
-        let path = bed.path(name);
+        let path = fixture.path(name);
         fs::write(&path, bytes).expect("writable");
         let output =
             run_ringcached(&["-p", "0", "-t", "1", "--restore", path.to_str().expect("UTF-8")]);
@@ -280,22 +286,22 @@ fn a_damaged_backup_is_refused_with_the_offset() {
         &[&whole[..], b"x"].concat(),
         &format!("damaged at byte {}: bytes follow", whole.len()),
     );
-    for place in (0..20).map(|part| whole.len() / 20 * part + 17) {
+    for offset in (0..20).map(|part| whole.len() / 20 * part + 17) {
         let mut flipped = whole.clone();
-        flipped[place] ^= 0x10;
+        flipped[offset] ^= 0x10;
         refused("flipped", &flipped, "damaged at byte ");
     }
     assert_eq!(other.server.stat_number("curr_items"), 0, "no record was loaded");
-    salvage(&bed, &other, &whole, records);
+    salvage(&fixture, &other, &whole, records);
 }
 
 /// Intact records are restored, and the damage is reported.
-fn salvage(bed: &BackupTest, other: &ServerWithAdmin, whole: &[u8], records: u64) {
+fn salvage(fixture: &BackupTest, other: &ServerWithAdmin, whole: &[u8], records: u64) {
     let mut damaged = whole.to_vec();
     damaged[whole.len() / 2] ^= 1;
     // Also a large region, including headers of blocks.
     damaged[whole.len() / 4..whole.len() / 4 + 100_000].fill(0);
-    let path = bed.path("salvaged");
+    let path = fixture.path("salvaged");
     fs::write(&path, &damaged).expect("writable");
     let output = other.ringctl(&["--json", "restore", "--salvage", path.to_str().expect("UTF-8")]);
     let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -308,51 +314,51 @@ fn salvage(bed: &BackupTest, other: &ServerWithAdmin, whole: &[u8], records: u64
     );
     let mut connection = other.server.connect();
     let mut found = 0;
-    for (key, expected) in &bed.model {
+    for (key, expected) in &fixture.model {
         if let Some(value) = fetch(&mut connection, key) {
             assert_eq!(&value, expected, "{key}");
             found += 1;
         }
     }
     assert_eq!(found, applied);
-    let start = begin_with(&[&path], &["--salvage"]);
+    let start = start_from_backups(&[&path], &["--salvage"]);
     assert_eq!(start.stat_number("curr_items"), applied);
     assert!(start.stderr().contains("damaged at byte"), "{}", start.stderr());
 }
 
 #[test]
 fn a_full_disk_does_not_harm_the_earlier_backup() {
-    let mut bed = BackupTest::start(&["-t", "1"]);
-    bed.fill(0..200, 1);
-    bed.backup("file", &[]);
-    let before = fs::read(bed.path("file")).expect("the file exists");
-    bed.fill(200..3_000, 2);
-    let pid = bed.node.server.pid().to_string();
+    let mut fixture = BackupTest::start(&["-t", "1"]);
+    fixture.fill(0..200, 1);
+    fixture.backup("file", &[]);
+    let before = fs::read(fixture.path("file")).expect("the file exists");
+    fixture.fill(200..3_000, 2);
+    let pid = fixture.node.server.pid().to_string();
     let limited = Command::new("prlimit").args(["--pid", &pid, "--fsize=300000:"]).status();
     assert!(limited.expect("util-linux is installed").success());
-    let path = bed.path("file");
-    let output = bed.node.ringctl(&["backup", path.to_str().expect("UTF-8")]);
+    let path = fixture.path("file");
+    let output = fixture.node.ringctl(&["backup", path.to_str().expect("UTF-8")]);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains("File too large"), "{}", text(&output.stderr));
     assert_eq!(fs::read(&path).expect("the file exists"), before);
     assert_eq!(
-        fs::read_dir(bed.directory.path()).expect("readable").count(),
+        fs::read_dir(fixture.directory.path()).expect("readable").count(),
         1,
         "no temporary file remains"
     );
-    check(&bed.node.server, &bed.model);
-    let nowhere = bed.path("no/such/directory");
-    let output = bed.node.ringctl(&["backup", nowhere.to_str().expect("UTF-8")]);
+    check(&fixture.node.server, &fixture.model);
+    let nowhere = fixture.path("no/such/directory");
+    let output = fixture.node.ringctl(&["backup", nowhere.to_str().expect("UTF-8")]);
     assert!(text(&output.stderr).contains("No such file or directory"), "{}", text(&output.stderr));
 }
 
 #[test]
 fn a_file_that_is_no_backup_is_not_replaced() {
-    let bed = BackupTest::start(&[]);
-    let path = bed.path("notes");
+    let fixture = BackupTest::start(&[]);
+    let path = fixture.path("notes");
     fs::write(&path, "not to be lost").expect("writable");
-    for target in [path.as_path(), bed.directory.path(), Path::new("/dev/null")] {
-        let output = bed.node.ringctl(&["backup", target.to_str().expect("UTF-8")]);
+    for target in [path.as_path(), fixture.directory.path(), Path::new("/dev/null")] {
+        let output = fixture.node.ringctl(&["backup", target.to_str().expect("UTF-8")]);
         assert!(text(&output.stderr).contains("and is not replaced"), "{}", text(&output.stderr));
     }
     assert_eq!(fs::read_to_string(&path).expect("the file exists"), "not to be lost");
@@ -364,48 +370,50 @@ fn a_file_that_is_no_backup_is_not_replaced() {
 fn a_killed_server_never_leaves_a_wrong_backup() {
     let kills: u64 =
         std::env::var("RINGCACHE_KILLS").map_or(6, |kills| kills.parse().expect("a number"));
-    let (mut finished, mut halves) = (0, 0);
+    let (mut finished, mut leftovers) = (0, 0);
     for kill in 0..kills {
-        let mut bed = BackupTest::start(&["-t", "2", "-m", "256"]);
-        bed.fill(0..4_000, kill as u32);
-        let path = bed.path("file");
-        let begun = Instant::now();
-        bed.backup("file", &[]);
-        let took = begun.elapsed();
+        let mut fixture = BackupTest::start(&["-t", "2", "-m", "256"]);
+        fixture.fill(0..4_000, kill as u32);
+        let path = fixture.path("file");
+        let started = Instant::now();
+        fixture.backup("file", &[]);
+        let took = started.elapsed();
         let mut child = Command::new(ringctl_path())
             .arg("--socket")
-            .arg(&bed.node.socket)
+            .arg(&fixture.node.socket)
             .args(["backup", path.to_str().expect("UTF-8")])
             .stderr(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
             .expect("ringctl was built");
         std::thread::sleep(took * ((kill * 37 + 11) % 100) as u32 / 80);
-        bed.node.server.signal("KILL");
-        bed.node.server.wait();
+        fixture.node.server.signal("KILL");
+        fixture.node.server.wait();
         finished += u32::from(child.wait().expect("the process exits").success());
         // Either the earlier file or the later one. Both are complete.
-        check(&begin_with(&[&path], &["-t", "1", "-m", "256"]), &bed.model);
-        let beside = fs::read_dir(bed.directory.path())
+        check(&start_from_backups(&[&path], &["-t", "1", "-m", "256"]), &fixture.model);
+        let files = fs::read_dir(fixture.directory.path())
             .expect("readable")
             .map(|found| found.expect("readable").path());
-        for half in beside.filter(|found| *found != path) {
-            halves += 1;
+        for leftover in files.filter(|found| *found != path) {
+            leftovers += 1;
             let other = ServerWithAdmin::start(&["-m", "256"]);
-            let output = other.ringctl(&["restore", half.to_str().expect("UTF-8")]);
+            let output = other.ringctl(&["restore", leftover.to_str().expect("UTF-8")]);
             let error = text(&output.stderr);
             match output.status.success() {
                 // The file was complete, but not renamed yet.
-                true => check(&other.server, &bed.model),
+                true => check(&other.server, &fixture.model),
                 false => assert!(
                     error.contains("damaged at") || error.contains("not a backup"),
                     "{error}"
                 ),
             }
         }
-        kill_a_restore(&path, &bed.model, Duration::from_millis(kill * 13 % 60));
+        kill_a_restore(&path, &fixture.model, Duration::from_millis(kill * 13 % 60));
     }
-    eprintln!("{kills} kills: {finished} backups had finished, {halves} temporary files remained");
+    eprintln!(
+        "{kills} kills: {finished} backups had finished, {leftovers} temporary files remained"
+    );
 }
 
 fn kill_a_restore(path: &Path, model: &Model, after: Duration) {
@@ -420,5 +428,5 @@ fn kill_a_restore(path: &Path, model: &Model, after: Duration) {
     server.kill().expect("the process is running");
     server.wait().expect("the process exits");
     assert_eq!(fs::read(path).expect("the file exists"), before, "the file is unchanged");
-    check(&begin_with(&[path], &["-t", "2", "-m", "256"]), model);
+    check(&start_from_backups(&[path], &["-t", "2", "-m", "256"]), model);
 }

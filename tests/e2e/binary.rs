@@ -118,7 +118,7 @@ fn play(server: &Server) {
     let sent: Vec<u8> = steps.iter().flat_map(|(send, _)| send.bytes()).collect();
     for piece in [usize::MAX, 60_000, 1000, 25] {
         let mut connection = server.connect();
-        let mut sender = connection.another_handle();
+        let mut sender = connection.duplicate();
         std::thread::scope(|scope| {
             scope.spawn(|| sent.chunks(piece.min(sent.len())).for_each(|part| sender.send(part)));
             check(&mut connection, &steps);
@@ -126,7 +126,7 @@ fn play(server: &Server) {
     }
 }
 
-/// Receives the expected frames, and then the response to a `noop`, which reveals surplus frames.
+/// Receives the expected frames and compares them, except for their CAS uniques.
 fn check(connection: &mut Connection, steps: &[Step]) {
     for (send, expect) in steps {
         for frame in expect {

@@ -95,7 +95,7 @@ impl Authority {
         self.directory.path().join(name)
     }
 
-    /// Starts a server with the installed certificate; `more` is added to the list of `-o`.
+    /// Starts a server with the installed certificate; `more` has additional options for `-o`.
     pub fn server(&self, more: &str, flags: &[&str]) -> Server {
         let options = self.options(more);
         let all: Vec<&str> = ["-Z", "-o", &options].iter().chain(flags).copied().collect();
@@ -130,20 +130,20 @@ impl Authority {
     }
 
     /// The settings of a client that trusts this authority.
-    pub fn client(&self) -> Client<'_> {
-        Client { authority: self, version: None, identity: None }
+    pub fn client(&self) -> TlsSettings<'_> {
+        TlsSettings { authority: self, version: None, identity: None }
     }
 }
 
-/// The settings of a client.
+/// The settings of a TLS client.
 #[derive(Clone, Copy)]
-pub struct Client<'a> {
+pub struct TlsSettings<'a> {
     authority: &'a Authority,
     version: Option<&'static SupportedProtocolVersion>,
     identity: Option<&'a Identity>,
 }
 
-impl<'a> Client<'a> {
+impl<'a> TlsSettings<'a> {
     /// Allows only this version of TLS.
     pub fn version(self, version: &'static SupportedProtocolVersion) -> Self {
         Self { version: Some(version), ..self }
@@ -155,7 +155,7 @@ impl<'a> Client<'a> {
     }
 
     /// The TLS state of a new connection.
-    pub fn begin(self) -> ClientConnection {
+    pub fn new_session(self) -> ClientConnection {
         let versions = self.version.map_or(vec![&version::TLS12, &version::TLS13], |one| vec![one]);
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.issuer.der().clone()).expect("it is a valid authority");
@@ -179,19 +179,19 @@ impl<'a> Client<'a> {
     }
 
     /// Connects, without sending anything yet.
-    pub fn connect(self, port: u16) -> Encrypted {
+    pub fn connect(self, port: u16) -> TlsClient {
         let socket = TcpStream::connect(("127.0.0.1", port)).expect("a running server accepts");
         socket.set_nodelay(true).expect("a fresh socket");
         socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a positive time");
         socket.set_write_timeout(Some(REPLY_TIMEOUT)).expect("a positive time");
-        Encrypted(BufReader::new(StreamOwned::new(self.begin(), socket)))
+        TlsClient(BufReader::new(StreamOwned::new(self.new_session(), socket)))
     }
 }
 
 /// One encrypted connection.
-pub struct Encrypted(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+pub struct TlsClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
-impl Encrypted {
+impl TlsClient {
     /// Sends one command and receives its reply line, without the line end. The error is a
     /// description.
     pub fn try_ask(&mut self, command: &str) -> Result<String, String> {
@@ -205,7 +205,7 @@ impl Encrypted {
         }
     }
 
-    /// Like [`Encrypted::try_ask`], but panics on errors.
+    /// Like [`TlsClient::try_ask`], but panics on errors.
     pub fn ask(&mut self, command: &str) -> String {
         self.try_ask(command).unwrap_or_else(|error| panic!("{command}: {error}"))
     }
@@ -235,15 +235,15 @@ impl Encrypted {
         bytes
     }
 
-    /// Receives until the server ends the TLS session. Panics if the connection is closed without
-    /// that.
+    /// Receives until the server ends the TLS session. Panics if the connection is closed without a
+    /// `close_notify`.
     pub fn receive_to_end(&mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.0.read_to_end(&mut bytes).expect("the server sends close_notify");
         bytes
     }
 
-    /// The value of `name` in a kind of statistics.
+    /// The value of `name` in the reply to a statistics command.
     pub fn stat(&mut self, command: &str, name: &str) -> Option<String> {
         self.send(format!("{command}\r\n"));
         let prefix = format!("STAT {name} ");

@@ -18,15 +18,15 @@ fn start(ahead: i64, flags: &[&str]) -> Server {
     Server::ringcached_with_file("RINGCACHE_CLOCK_AHEAD", Path::new(&ahead.to_string()), &flags)
 }
 
-fn debug(connection: &mut Connection, what: &str) {
+fn debugtime(connection: &mut Connection, what: &str) {
     assert_eq!(connection.ask(&format!("debugtime {what}")), "OK");
 }
 
 /// The remaining time to live of a key in seconds.
-fn left(server: &Server, key: &str) -> i64 {
+fn ttl(server: &Server, key: &str) -> i64 {
     let reply = server.connect().ask(&format!("mg {key} t"));
-    let left = reply.strip_prefix("HD t").and_then(|left| left.parse().ok());
-    left.unwrap_or_else(|| panic!("{key}: {reply}"))
+    let ttl = reply.strip_prefix("HD t").and_then(|ttl| ttl.parse().ok());
+    ttl.unwrap_or_else(|| panic!("{key}: {reply}"))
 }
 
 #[test]
@@ -38,23 +38,23 @@ fn a_step_changes_no_duration() {
             let mut idle = server.connect();
             assert_eq!(idle.ask("mn"), "MN");
             let mut connection = server.connect();
-            debug(&mut connection, "p");
+            debugtime(&mut connection, "p");
             assert_eq!(connection.ask("set session 0 600 1\r\nx"), "STORED");
             assert_eq!(connection.ask("add lock 0 80 1\r\nx"), "STORED");
             let before = server.stat_number("time").cast_signed();
-            debug(&mut connection, &format!("w{while_running}"));
+            debugtime(&mut connection, &format!("w{while_running}"));
             // Absolute expiry times follow a clock that is set forward after a minute.
-            debug(&mut connection, "61");
+            debugtime(&mut connection, "61");
             let followed = server.stat_number("time").cast_signed() - before - 61;
             assert!(
                 (followed - while_running).abs() <= 1,
                 "{case}: the wall clock has moved by {followed}"
             );
-            debug(&mut connection, "18");
+            debugtime(&mut connection, "18");
             assert_eq!(connection.ask("add lock 0 80 1\r\nx"), "NOT_STORED", "{case}");
-            debug(&mut connection, "2");
+            debugtime(&mut connection, "2");
             assert_eq!(connection.ask("add lock 0 80 1\r\nx"), "STORED", "{case}");
-            assert_eq!(left(&server, "session"), 519, "{case}");
+            assert_eq!(ttl(&server, "session"), 519, "{case}");
             // A worker closes idle connections at the end of its turn.
             assert_eq!((idle.ask("mn"), idle.ask("mn")), ("MN".into(), "MN".into()), "{case}");
         }
@@ -72,8 +72,8 @@ fn store(server: &Server, name: &str) {
 fn check(server: &Server, case: &str, expected: RangeInclusive<i64>) {
     await_that(case, || server.stat_number("curr_items") == 20);
     for key in ["before0", "after9"] {
-        let left = left(server, key);
-        assert!(expected.contains(&left), "{case}: {key} has {left} seconds left");
+        let ttl = ttl(server, key);
+        assert!(expected.contains(&ttl), "{case}: {key} has {ttl} seconds left");
     }
 }
 
@@ -86,7 +86,7 @@ fn ringctl(socket: &str, command: [&str; 2]) {
 /// takes would count as a part of their difference.
 fn start_stopped(ahead: i64, port: u16, socket: &str) -> Server {
     let server = start(ahead, &["--replication-port", &port.to_string(), "--admin-socket", socket]);
-    debug(&mut server.connect(), "p");
+    debugtime(&mut server.connect(), "p");
     server
 }
 
@@ -107,7 +107,7 @@ fn replicas_and_backups_accept_the_records_of_a_wrong_clock() {
             };
             let early = start_replica("early");
             store(&primary, "before");
-            debug(&mut primary.connect(), &format!("w{}", -ahead));
+            debugtime(&mut primary.connect(), &format!("w{}", -ahead));
             store(&primary, "after");
             check(&early, &case, 600..=600);
             check(&start_replica("late"), &case, 600..=600);

@@ -15,11 +15,11 @@ use crate::server::{Connection, Directory, Server};
 /// Longest wait for a change of the cluster. A passing test waits for a second at most.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Nodes on loopback, by their place in the list of `--cluster`.
+/// The nodes of a cluster on loopback, indexed like the list of `--cluster`.
 pub struct Nodes {
     pub nodes: Vec<Option<ServerWithAdmin>>,
     pub ports: Vec<u16>,
-    /// `etcd://...`: takes the place of the list.
+    /// An `etcd://` URL that replaces the list.
     pub etcd: Option<String>,
     pub flags: Vec<String>,
     directory: Directory,
@@ -38,7 +38,7 @@ impl Nodes {
         }
     }
 
-    /// A formed cluster of `count` nodes.
+    /// Starts `count` nodes, and waits until they have formed a cluster.
     pub fn formed(count: usize, flags: &[&str]) -> Self {
         let mut nodes = Self::new(count, flags);
         nodes.form();
@@ -60,7 +60,7 @@ impl Nodes {
         });
     }
 
-    /// The first `count` addresses.
+    /// The value of `--cluster`: the first `count` addresses, or the URL of etcd.
     pub fn list(&self, count: usize) -> String {
         if let Some(etcd) = &self.etcd {
             return etcd.clone();
@@ -106,12 +106,12 @@ impl Nodes {
     }
 
     /// Waits until all running nodes see the cluster in this state.
-    pub fn await_that(&self, what: &str, holds: impl Fn(&Value) -> bool) {
+    pub fn await_that(&self, what: &str, condition: impl Fn(&Value) -> bool) {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
-        while !self.running().all(|node| holds(&status(node))) {
+        while !self.running().all(|node| condition(&status(node))) {
             assert!(
                 Instant::now() < deadline,
-                "{what}: never; {}",
+                "timed out waiting until {what}; {}",
                 status(self.running().next().expect("a node is running"))
             );
             std::thread::sleep(Duration::from_millis(20));
@@ -225,7 +225,8 @@ impl Nodes {
     }
 }
 
-/// Goal: in `stop` mode, a node that may have been replaced returns no record, which could be old.
+/// Goal: in `stop` mode, a node that may have been replaced returns no records, because they could
+/// be stale.
 #[test]
 fn a_node_without_a_majority_can_stop_to_serve() {
     let mut nodes = Nodes::formed(3, &["--without-majority", "stop"]);
@@ -244,14 +245,15 @@ fn a_node_without_a_majority_can_stop_to_serve() {
     assert!(!is_returned(), "it serves again");
 }
 
-/// Goal: nobody is told that all records are flushed while a node may return with its records.
+/// Goal: `flush_all` does not succeed while an unreachable node could return with its records.
 #[test]
 fn a_flush_fails_while_a_node_is_suspended() {
     let nodes = Nodes::formed(3, &[]);
     let (key, mut client) = (nodes.key_of(2), nodes.node(0).server.connect());
     assert_eq!(client.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     nodes.node(2).server.signal("STOP");
-    // The first one notices that the node is silent, the second one knows it.
+    // The first flush discovers that the node does not reply. The second one starts with that
+    // knowledge.
     for _ in 0..2 {
         let reply = client.ask("flush_all");
         assert!(reply.starts_with("SERVER_ERROR"), "{reply}");
@@ -319,9 +321,9 @@ impl Writer {
     fn start(mut client: Connection, name: &'static str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let replies = Arc::new(AtomicU32::new(0));
-        let (is_over, count) = (Arc::clone(&stop), Arc::clone(&replies));
+        let (should_stop, count) = (Arc::clone(&stop), Arc::clone(&replies));
         let thread = std::thread::spawn(move || {
-            let numbers = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
+            let numbers = (0..).take_while(|_| !should_stop.load(Ordering::Relaxed));
             let is_stored = |number: &u32| {
                 let reply = client.ask(&format!("set {name}{number} 0 0 6\r\n{number:06}"));
                 count.fetch_add(1, Ordering::Relaxed);
@@ -332,11 +334,11 @@ impl Writer {
         Self { stop, replies, thread }
     }
 
-    /// Waits for some more writes, however busy the machine is.
+    /// Waits for the replies to 150 more writes.
     fn await_writes(&self) {
-        let (before, begun) = (self.replies.load(Ordering::Relaxed), Instant::now());
+        let (before, started) = (self.replies.load(Ordering::Relaxed), Instant::now());
         while self.replies.load(Ordering::Relaxed) < before + 150 {
-            assert!(begun.elapsed() < CHANGE_TIMEOUT, "the client gets no replies");
+            assert!(started.elapsed() < CHANGE_TIMEOUT, "the client gets no replies");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -357,32 +359,36 @@ fn check_written(client: &mut Connection, name: &str, numbers: &[u32]) {
 }
 
 impl Nodes {
-    /// A primary other than the first node, if there are two.
+    /// The primary with the highest index. With two groups, it is never the first node.
     pub fn primary(&self) -> usize {
         let status = status(self.running().next().expect("a node is running"));
         let groups = status["groups"].as_array().expect("a list");
-        let places = groups.iter().filter_map(|group| self.place(group["primary"].as_str()?));
-        places.max().expect("there is a primary")
+        let indexes = groups.iter().filter_map(|group| self.index_of(group["primary"].as_str()?));
+        indexes.max().expect("there is a primary")
     }
 
-    pub fn place(&self, address: &str) -> Option<usize> {
+    /// The index of the node with this address.
+    pub fn index_of(&self, address: &str) -> Option<usize> {
         self.ports.iter().position(|port| address == format!("127.0.0.1:{port}"))
     }
 
-    /// Waits until all groups have a primary, and with `whole` also their replicas.
-    pub fn await_groups(&self, what: &str, gone: Option<usize>, whole: bool) {
-        let gone = gone.map(|at| format!("127.0.0.1:{}", self.ports[at]));
+    /// Waits until no group has the node `failed` as its primary. With `with_replicas`, also waits
+    /// until no group is degraded.
+    pub fn await_groups(&self, what: &str, failed: Option<usize>, with_replicas: bool) {
+        let failed = failed.map(|at| format!("127.0.0.1:{}", self.ports[at]));
         self.await_that(what, |status| {
             let groups = status["groups"].as_array().expect("a list");
             let is_served =
-                |group: &Value| gone.as_deref().is_none_or(|gone| group["primary"] != gone);
-            groups.iter().all(|group| is_served(group) && (!whole || group["is_degraded"] == false))
+                |group: &Value| failed.as_deref().is_none_or(|failed| group["primary"] != failed);
+            groups
+                .iter()
+                .all(|group| is_served(group) && (!with_replicas || group["is_degraded"] == false))
         });
     }
 }
 
-/// Goal: acknowledged writes survive the failure of any node, and then of another one, also if this
-/// one is started again before the others have noticed.
+/// Goal: acknowledged writes survive the failure of any node, and then of another one, even if that
+/// node restarts before the others notice its failure.
 #[test]
 fn a_replica_takes_over_with_every_acknowledged_write() {
     let flags = ["-t", "2", "-m", "64", "--replicas", "1", "--replication-mode", "semi-sync"];
@@ -472,7 +478,7 @@ fn a_node_can_be_drained() {
     }
 }
 
-/// Goal: a list with nodes of two clusters does not join them, or some keys of one would be lost.
+/// Goal: a list with nodes of two clusters does not merge them, because that would lose keys.
 #[test]
 fn two_clusters_stay_apart() {
     let mut nodes = Nodes::new(3, &[]);

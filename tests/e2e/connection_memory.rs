@@ -8,12 +8,12 @@ const MEMORY_MIB: u64 = 64;
 const FLAGS: [&str; 6] = ["-m", "64", "-t", "2", "-c", "4000"];
 const VALUE_BYTES: usize = 1_000_000;
 
-/// Memory that the server may use in addition to `-m`, whatever its clients do.
-const BEYOND_MIB: u64 = 64;
+/// Memory that the server may use in addition to `-m`, regardless of its clients.
+const OVERHEAD_MIB: u64 = 64;
 
 fn assert_memory(server: &Server) {
     let mib = server.resident_bytes() >> 20;
-    assert!(mib <= MEMORY_MIB + BEYOND_MIB, "{mib} MiB are resident");
+    assert!(mib <= MEMORY_MIB + OVERHEAD_MIB, "{mib} MiB are resident");
 }
 
 fn set(key: usize, value_bytes: usize) -> Vec<u8> {
@@ -24,8 +24,8 @@ fn set(key: usize, value_bytes: usize) -> Vec<u8> {
 }
 
 /// Sends from a separate thread, because the server may delay the data or close the connection.
-fn send_aside(connection: &Connection, bytes: Vec<u8>) -> std::thread::JoinHandle<()> {
-    let mut connection = connection.another_handle();
+fn send_in_background(connection: &Connection, bytes: Vec<u8>) -> std::thread::JoinHandle<()> {
+    let mut connection = connection.duplicate();
     std::thread::spawn(move || {
         // This fails if the server closes the idle connection.
         let _ = connection.try_send(bytes);
@@ -42,10 +42,10 @@ fn silent_uploads_release_their_memory() {
         .map(|(key, connection)| {
             let mut command = set(key, VALUE_BYTES);
             command.truncate(VALUE_BYTES);
-            send_aside(connection, command)
+            send_in_background(connection, command)
         })
         .collect();
-    await_that("they need more memory than there is", || {
+    await_that("a silent upload is closed for lack of memory", || {
         server.stat_number("ringcache_silent_kicks") > 0
     });
     let mut honest = server.connect();
@@ -88,7 +88,7 @@ fn unread_replies_are_limited() {
         .iter()
         .enumerate()
         .map(|(number, connection)| {
-            send_aside(connection, format!("mg key{} v\r\n", number % 2).repeat(600).into())
+            send_in_background(connection, format!("mg key{} v\r\n", number % 2).repeat(600).into())
         })
         .collect();
     for _ in 0..1_000 {

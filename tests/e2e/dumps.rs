@@ -19,11 +19,12 @@ fn a_dump_under_writes_shows_every_stable_key_exactly_once() {
         let server = Server::ringcached(&["-t", workers, "-m", "256"]);
         let mut connection = server.connect();
         fill(&mut connection, "stable", 0..STABLE);
-        let is_over = AtomicBool::new(false);
+        let should_stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for writer in 0..2 {
-                let (server, is_over) = (&server, &is_over);
-                scope.spawn(move || write_until(&mut server.connect(), writer, STABLE, is_over));
+                let (server, should_stop) = (&server, &should_stop);
+                scope
+                    .spawn(move || write_until(&mut server.connect(), writer, STABLE, should_stop));
             }
             for form in ["metadump", "mgdump"] {
                 let keys = dumped_keys(&mut connection, form);
@@ -32,15 +33,20 @@ fn a_dump_under_writes_shows_every_stable_key_exactly_once() {
                 let twice = keys.iter().find(|(_, count)| **count != 1);
                 assert_eq!(twice, None, "{workers} workers, {form}");
             }
-            is_over.store(true, Ordering::Relaxed);
+            should_stop.store(true, Ordering::Relaxed);
         });
         assert_eq!(connection.ask("mn"), "MN", "the connection accepts commands again");
     }
 }
 
-fn write_until(connection: &mut Connection, writer: usize, stable: usize, is_over: &AtomicBool) {
+fn write_until(
+    connection: &mut Connection,
+    writer: usize,
+    stable: usize,
+    should_stop: &AtomicBool,
+) {
     let mut round = writer;
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         let mut send = String::new();
         for step in 0..50 {
             let key = (round * 50 + step) * 7 % stable;
@@ -102,7 +108,7 @@ fn a_client_that_closes_its_sending_side_gets_the_whole_dump() {
     fill(&mut server.connect(), "key", 0..5_000);
     let mut connection = server.connect();
     connection.send("lru_crawler mgdump all\r\n");
-    connection.end_sending();
+    connection.shutdown_write();
     let all = connection.receive_to_end();
     assert_eq!(all.iter().filter(|byte| **byte == b'\n').count(), 5_000 + 2);
     assert!(all.ends_with(b"EN\r\n"));

@@ -27,7 +27,7 @@ impl Pair {
         self.primary.node.server.signal("KILL");
         self.primary.node.server.wait();
         self.primary = Node::primary(&[&["-t", "2"], flags].concat());
-        self.proxy.lead_to(self.primary.port());
+        self.proxy.set_target(self.primary.port());
     }
 
     fn address(&self) -> String {
@@ -69,7 +69,7 @@ fn a_replica_keeps_its_records_if_its_primary_restarts_empty() {
 }
 
 /// An operator's decision is valid for one history. If the primary loses its records again, the
-/// replica waits for another one.
+/// replica waits for a new decision.
 #[test]
 fn an_operator_can_give_up_the_records() {
     let mut pair = Pair::start(&[]);
@@ -86,9 +86,9 @@ fn an_operator_can_give_up_the_records() {
 
 #[test]
 fn no_operator_is_needed_if_nothing_is_lost() {
-    let mut careless = Pair::start(&["--on-new-history", "copy"]);
-    careless.lose_primary(&[]);
-    await_equal(&careless.primary, &careless.replica);
+    let mut copying = Pair::start(&["--on-new-history", "copy"]);
+    copying.lose_primary(&[]);
+    await_equal(&copying.primary, &copying.replica);
 
     let directory = Directory::create();
     let backup = directory.path().join("backup");
@@ -108,7 +108,7 @@ fn no_operator_is_needed_if_nothing_is_lost() {
     });
     drop(primary);
     let primary = Node::primary(&[]);
-    proxy.lead_to(primary.port());
+    proxy.set_target(primary.port());
     assert_eq!(primary.ask("set first 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &replica);
 }

@@ -13,8 +13,9 @@ use crate::server::REPLY_TIMEOUT;
 /// Waits until a node's log has all of these words on one line.
 fn await_log(node: &Node, words: &[&str]) {
     let deadline = Instant::now() + REPLY_TIMEOUT;
-    let says_it = || node.stderr().lines().any(|line| words.iter().all(|word| line.contains(word)));
-    while !says_it() {
+    let is_logged =
+        || node.stderr().lines().any(|line| words.iter().all(|word| line.contains(word)));
+    while !is_logged() {
         assert!(Instant::now() < deadline, "{words:?} is not in\n{}", node.stderr());
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -78,13 +79,13 @@ fn a_changed_byte_only_ends_an_encrypted_link() {
     let replica = Node::replica_of(proxy.port(), &flags(&tls, &["-t", "1"]));
     write_some(&mut primary.connect(), 0, 1_000);
     await_equal(&primary, &replica);
-    proxy.damage_every(10_000);
+    proxy.corrupt_every(10_000);
     let mut connection = primary.connect();
     for round in 0..20 {
         write_some(&mut connection, round * 300, 500);
     }
     await_log(&replica, &["link closed"]);
-    proxy.damage_every(0);
+    proxy.corrupt_every(0);
     await_equal(&primary, &replica);
     assert_eq!(
         replica.connect().stat("stats replication", "damaged_batches").as_deref(),
@@ -94,22 +95,22 @@ fn a_changed_byte_only_ends_an_encrypted_link() {
 
 #[test]
 fn nodes_without_a_valid_certificate_are_refused() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+    let (authority, untrusted) = (Authority::new(), Authority::new());
     let tls = authority.link_flags();
     let primary = Node::primary(&flags(&tls, &[]));
     let of = primary.port();
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
-    // Each node ends before the next one starts, because the primary logs only one refusal per
+    // Each node stops before the next one starts, because the primary logs only one refusal per
     // second.
     let serves =
         |node: Node| assert_eq!(node.ask("get k"), "END", "it serves clients, but has no records");
 
     // A replica that trusts another authority refuses the primary's certificate.
-    let other = Node::replica_of(of, &flags(&stranger.link_flags(), &[]));
+    let other = Node::replica_of(of, &flags(&untrusted.link_flags(), &[]));
     await_log(&other, &["cannot connect", "TLS handshake failed: invalid peer certificate"]);
     serves(other);
     // A replica with a certificate of another authority is refused.
-    let foreign = stranger.peer_flags("--replication-tls", &authority);
+    let foreign = untrusted.peer_flags("--replication-tls", &authority);
     let foreign = Node::replica_of(of, &flags(&foreign, &[]));
     await_log(&primary, &["link refused", "TLS handshake failed: invalid peer certificate"]);
     await_log(&foreign, &["cannot connect", "received fatal alert"]);
@@ -124,8 +125,8 @@ fn nodes_without_a_valid_certificate_are_refused() {
     serves(late_replica);
 
     // No certificate at all. This needs a special client, because a node always sends one.
-    let mut nameless = authority.client().connect(of);
-    assert!(nameless.try_ask("RINGLINK").is_err());
+    let mut anonymous = authority.client().connect(of);
+    assert!(anonymous.try_ask("RINGLINK").is_err());
     await_log(&primary, &["link refused", "peer sent no certificates"]);
 
     let clear = Node::replica_of(of, &[]);
@@ -193,7 +194,7 @@ fn new_certificates_apply_to_new_links() {
     let replica = Node::replica_of(proxy.port(), &flags(&tls, &[]));
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &replica);
-    let shown = || {
+    let served_certificate = || {
         let own = authority.sign();
         let mut connection = authority.client().identity(&own).connect(primary.port());
         // The client is not a node, and is refused after the handshake.
@@ -202,12 +203,12 @@ fn new_certificates_apply_to_new_links() {
     };
     let next = authority.sign();
     authority.install(&next);
-    assert!(shown() != next.certificate, "it was not read yet");
+    assert!(served_certificate() != next.certificate, "it was not read yet");
     for node in [&primary, &replica] {
         node.node.server.signal("HUP");
         await_log(node, &["SIGHUP: certificates for other nodes read"]);
     }
-    assert!(shown() == next.certificate);
+    assert!(served_certificate() == next.certificate);
     assert_eq!(primary.ask("set k 0 0 1\r\ny"), "STORED");
     await_equal(&primary, &replica);
     assert!(!replica.stderr().contains("link closed"), "an existing link remains");
@@ -218,5 +219,5 @@ fn new_certificates_apply_to_new_links() {
     authority.write("chain.pem", "no certificate");
     primary.node.server.signal("HUP");
     await_log(&primary, &["SIGHUP", "no certificate in it", "stay in use"]);
-    assert!(shown() == next.certificate);
+    assert!(served_certificate() == next.certificate);
 }

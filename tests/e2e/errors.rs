@@ -136,7 +136,7 @@ fn an_incomplete_command_before_a_close_has_no_effect() {
         let server = Server::ringcached(&["-t", "2"]);
         let mut connection = server.connect();
         connection.send(half);
-        connection.end_sending();
+        connection.shutdown_write();
         assert_eq!(connection.receive_to_end(), b"", "{half:?}");
         let mut other = server.connect();
         assert_eq!(other.ask("get k"), "END", "{half:?}");

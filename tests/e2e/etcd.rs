@@ -28,7 +28,7 @@ struct EtcdServer {
     port: u16,
     peer_port: u16,
     directory: Directory,
-    /// More flags of etcd, and the credentials that they make necessary.
+    /// Additional flags for etcd. They may require `credentials`.
     flags: Vec<String>,
     credentials: EtcdCredentials,
 }
@@ -129,15 +129,16 @@ fn free_ports() -> [u16; 2] {
     [(); 2].map(|()| crate::ports::free_port())
 }
 
-fn await_that(what: &str, mut holds: impl FnMut() -> bool) {
+fn await_that(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}: never");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Goal: nodes that know nothing but etcd become one cache, and find it again without any file.
+/// Goal: nodes that only have the address of etcd form a cluster, and rejoin it after a restart
+/// without a voter file.
 #[test]
 fn nodes_find_each_other_in_etcd() {
     let Some(etcd) = EtcdServer::started() else { return };
@@ -193,7 +194,7 @@ fn the_last_node_takes_over() {
     }
 }
 
-/// Goal: an outage of etcd stops only those who have asked for it, and nobody loses a record.
+/// Goal: an outage of etcd stops only nodes with `--without-majority stop`, and loses no record.
 #[test]
 fn an_outage_of_etcd_is_survived() {
     let Some(mut etcd) = EtcdServer::started() else { return };
@@ -232,7 +233,7 @@ fn nodes_wait_for_etcd() {
     let Some(mut etcd) = EtcdServer::prepare() else { return };
     let mut nodes = etcd.nodes(2, &[]);
     (0..2).for_each(|at| nodes.start(at));
-    await_that("the log tells the reason", || {
+    await_that("the log has the reason", || {
         nodes.running().all(|node| node.server.stderr().contains("no answer from etcd"))
     });
     assert_eq!(status(nodes.node(0))["waits_for"], "etcd does not answer");
@@ -291,7 +292,8 @@ fn one_of_two_leaders_succeeds() {
     assert_eq!(etcd.ask("race", &READ), content);
 }
 
-/// Goal: what `etcdctl` needs to connect is enough for a node, and an error says what is missing.
+/// Goal: a node connects with the same credentials as `etcdctl`, and errors name the wrong or
+/// missing one.
 #[test]
 fn etcd_can_require_certificates_and_a_login() {
     let Some(mut etcd) = EtcdServer::started() else { return };
@@ -315,7 +317,7 @@ fn etcd_can_require_certificates_and_a_login() {
     etcd.flags = server.into_iter().chain(clients).map(Into::into).collect();
     etcd.start();
     let refusal = |etcd: &EtcdServer| {
-        etcd.client("any").carry_out(&READ).expect_err("it lacks something").to_string()
+        etcd.client("any").carry_out(&READ).expect_err("the credentials are invalid").to_string()
     };
     authority.install(&authority.sign());
     await_value(|| refusal(&etcd), |reason| reason.contains("CommonName"));

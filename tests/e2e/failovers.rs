@@ -85,10 +85,10 @@ fn a_replica_reports_its_primary_and_connection_errors() {
 fn a_promoted_replica_keeps_the_mode_of_its_primary() {
     let primary = Node::primary(&["--replication-mode", "semi-sync", "-t", "2"]);
     let start = |flags: &[&str]| Node::replica_of(primary.port(), flags);
-    let (first, second, careless) =
+    let (first, second, asynchronous) =
         (start(&["-t", "2"]), start(&[]), start(&["--replication-mode", "async"]));
     await_that("writes are acknowledged", || primary.ask("set k 0 0 1\r\nx") == "STORED");
-    for replica in [&first, &second, &careless] {
+    for replica in [&first, &second, &asynchronous] {
         await_equal(&primary, replica);
         await_that("its copy is complete", || {
             !replica.status()["replication"]["position"].is_null()
@@ -101,8 +101,8 @@ fn a_promoted_replica_keeps_the_mode_of_its_primary() {
     for key in 0..4 {
         assert_eq!(first.ask(&format!("set k{key} 0 0 1\r\ny")), TOO_FEW);
     }
-    careless.ringctl(&["promote"]);
-    assert_eq!(careless.ask("set k 0 0 1\r\ny"), "STORED", "its own flag has priority");
+    asynchronous.ringctl(&["promote"]);
+    assert_eq!(asynchronous.ask("set k 0 0 1\r\ny"), "STORED", "its own flag has priority");
     second.ringctl(&["replicate", &address(first.port())]);
     await_that("writes are acknowledged", || {
         (0..4).all(|key| first.ask(&format!("set k{key} 0 0 1\r\ny")) == "STORED")

@@ -113,7 +113,7 @@ impl Frame {
         Frame::request(opcode).extras(extras).key(key).value(value)
     }
 
-    /// Arithmetic by `delta` that begins with `initial`.
+    /// An increment or decrement by `delta`. A missing key is created with `initial`.
     pub fn count(
         opcode: u8,
         key: impl AsRef<[u8]>,

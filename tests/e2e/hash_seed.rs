@@ -40,15 +40,16 @@ fn fill(connection: &mut Connection) {
 }
 
 /// The position of each key in a dump, which lists keys in the order of their hashes.
-fn places(connection: &mut Connection) -> Vec<usize> {
+fn positions(connection: &mut Connection) -> Vec<usize> {
     connection.send("lru_crawler metadump hash\r\n");
     let dump = String::from_utf8(connection.receive_until(b"END\r\n")).expect("a dump is text");
-    let mut places = vec![0; KEYS];
-    for (place, line) in dump.lines().filter_map(|line| line.strip_prefix("key=key")).enumerate() {
+    let mut positions = vec![0; KEYS];
+    for (position, line) in dump.lines().filter_map(|line| line.strip_prefix("key=key")).enumerate()
+    {
         let (key, _) = line.split_once(' ').expect("more fields follow");
-        places[key.parse::<usize>().expect("a number")] = place;
+        positions[key.parse::<usize>().expect("a number")] = position;
     }
-    places
+    positions
 }
 
 /// Whether two dumps are from nodes with the same seed. Keys with similar hashes may change places.
@@ -62,12 +63,12 @@ fn a_replica_uses_the_hash_seed_of_its_primary() {
     fill(&mut primary.connect());
     let replica = Node::replica_of(primary.port(), &["-t", "1"]);
     await_equal(&primary, &replica);
-    let expected = places(&mut primary.connect());
-    assert!(have_same_seed(&expected, &places(&mut replica.connect())));
+    let expected = positions(&mut primary.connect());
+    assert!(have_same_seed(&expected, &positions(&mut replica.connect())));
 
-    let stranger = Node::primary(&["-t", "1"]);
-    fill(&mut stranger.connect());
-    assert!(!have_same_seed(&expected, &places(&mut stranger.connect())), "seeds are random");
+    let unrelated = Node::primary(&["-t", "1"]);
+    fill(&mut unrelated.connect());
+    assert!(!have_same_seed(&expected, &positions(&mut unrelated.connect())), "seeds are random");
 }
 
 #[test]
@@ -81,10 +82,10 @@ fn a_memory_file_keeps_its_records_under_another_seed() {
     };
     let first = start(&[]);
     fill(&mut first.connect());
-    let before = places(&mut first.connect());
+    let before = positions(&mut first.connect());
     stop(first);
     let second = start(&[]);
-    assert!(have_same_seed(&before, &places(&mut second.connect())));
+    assert!(have_same_seed(&before, &positions(&mut second.connect())));
     stop(second);
     let third = start(&["--hash-seed", "7"]);
     let mut connection = third.connect();

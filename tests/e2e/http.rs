@@ -1,4 +1,4 @@
-//! The port of `--http`: probes, who may read what, and attacks.
+//! The port of `--http`: probes, access control, and attacks.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use crate::server::{REPLY_TIMEOUT, Server};
 
 /// The HTTP port of a server that was started with `--http -1`.
 pub fn http_port(server: &Server) -> u16 {
-    server.udp_ports("HTTP INET: ")[0]
+    server.listed_ports("HTTP INET: ")[0]
 }
 
 fn connect(port: u16) -> TcpStream {
@@ -41,18 +41,18 @@ pub fn get(server: &Server, path: &str, headers: &[&str]) -> (u16, String) {
     exchange(http_port(server), &format!("GET {path} HTTP/1.0\r\n{headers}\r\n"))
 }
 
-/// Repeats `read` until its result is as wanted, and returns that result.
+/// Repeats `read` until its result satisfies the condition, and returns that result.
 pub fn await_value<T: std::fmt::Debug>(
     mut read: impl FnMut() -> T,
-    holds: impl Fn(&T) -> bool,
+    condition: impl Fn(&T) -> bool,
 ) -> T {
     let deadline = Instant::now() + 2 * CHANGE_TIMEOUT;
     loop {
         let value = read();
-        if holds(&value) {
+        if condition(&value) {
             return value;
         }
-        assert!(Instant::now() < deadline, "it remains {value:?}");
+        assert!(Instant::now() < deadline, "timed out; the last value was {value:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -129,7 +129,7 @@ fn secrets_and_users_are_asked_for() {
 fn certificates_are_asked_for() {
     let authority = Authority::new();
     authority.install(&authority.sign());
-    let (known, stranger) = (authority.sign(), Authority::new().sign());
+    let (known, untrusted) = (authority.sign(), Authority::new().sign());
     let links = authority.link_flags();
     let links =
         [&["--http", "-1", "--replication-port", "-1"][..], &links.each_ref().map(String::as_str)]
@@ -143,7 +143,7 @@ fn certificates_are_asked_for() {
     ] {
         assert_eq!(statuses(&server, "Accept: */*"), [200, metrics, 403, 403]);
         let client = authority.client();
-        let served = [client.identity(&known), client.identity(&stranger), client].map(|client| {
+        let served = [client.identity(&known), client.identity(&untrusted), client].map(|client| {
             let reply =
                 client.connect(http_port(&server)).try_ask("GET /api/overview HTTP/1.1\r\n");
             reply.is_ok_and(|line| line.ends_with("200 OK"))

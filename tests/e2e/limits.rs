@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::server::{Connection, Server, Transport};
 
-/// As many as the usual limit on open files allows.
+/// The number of connections to open, if the limit on open files allows it.
 const CONNECTIONS: usize = 10_000;
 
 /// Without CAS uniques, an item is eight bytes smaller. This applies to every command and every
@@ -168,7 +168,7 @@ fn the_server_survives_a_storm_of_connections() {
     });
     assert!(server.is_running(), "{}", server.stderr());
     assert!(eventually(|| server.connect().ask("mn") == "MN"));
-    // The connection that asks is counted too.
+    // The connection that requests the statistics is counted too.
     assert!(
         eventually(|| server.stat_number("curr_connections") <= 5),
         "{}",
@@ -181,7 +181,7 @@ fn the_server_survives_a_lack_of_descriptors() {
     let mut server = Server::ringcached(&["-t", "2"]);
     let mut early = server.connect();
     assert_eq!(early.ask("mn"), "MN");
-    // The files that the server has open, and five more, as if something else used the rest.
+    // Only five descriptors remain, as if something else had used the rest.
     let held =
         std::fs::read_dir(format!("/proc/{}/fd", server.pid())).expect("the server runs").count();
     server.limit_descriptors(held + 5);
@@ -191,7 +191,7 @@ fn the_server_survives_a_lack_of_descriptors() {
     std::thread::sleep(Duration::from_millis(200));
     assert!(server.is_running(), "{}", server.stderr());
     drop(connections);
-    assert!(eventually(|| asks_in_time(&server)), "new connections are served again");
+    assert!(eventually(|| replies_in_time(&server)), "new connections are served again");
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn stable_bytes(server: &Server) -> u64 {
     last
 }
 
-fn asks_in_time(server: &Server) -> bool {
+fn replies_in_time(server: &Server) -> bool {
     let Ok(mut connection) = Connection::open(server.address()) else { return false };
     connection.set_timeouts(Duration::from_millis(500));
     connection.try_send("mn\r\n").is_ok() && connection.receive_line() == "MN"

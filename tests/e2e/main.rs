@@ -12,7 +12,7 @@ mod transcript;
 /// Frames of the binary protocol.
 mod frames;
 
-/// Certificates made for a test, and clients that speak TLS.
+/// Test certificates and TLS clients.
 mod certificates;
 
 /// The admin socket and `ringctl`.
@@ -51,14 +51,13 @@ mod inspection;
 mod limits;
 /// Malformed requests, which are derived from valid ones.
 mod malformed;
-/// Live records remain below three quarters of the memory, and the memory of expired ones is
-/// reused.
+/// Eviction, the memory limit, and the reclaiming of expired records.
 mod memory;
 /// The meta commands and their flags.
 mod meta;
 /// `/metrics`, with a real Prometheus.
 mod metrics;
-/// Nodes of a cluster with a wrong secret, file, disk or clock.
+/// Nodes of a cluster with a wrong secret, voter file or clock.
 mod misconfigured_nodes;
 /// Slots that move between the nodes of a cluster while clients use them.
 mod moves;
@@ -72,7 +71,7 @@ mod page;
 mod panic;
 /// Several nodes that all accept writes.
 mod peers;
-/// Operators who move slots, and hot slots that move without them.
+/// Manual moves of slots, and automatic balancing by load.
 mod placement;
 /// Ports that a test must know before its server starts.
 mod ports;

@@ -19,11 +19,12 @@ use crate::frames::{Frame, code};
 use crate::server::{Connection, Server};
 use crate::transcript::is_before_1_6_40;
 
-/// One of this many malformed lines is sent, and one of this many frames.
+/// Sampling intervals: only every n-th generated line or frame is sent.
 const LINES_ONE_IN: usize = 3;
 const FRAMES_ONE_IN: usize = 2;
 /// Commands that are sent before each request.
-const BEFORE: &str = "flush_all\r\nset k 5 0 2\r\n10\r\ncache_memlimit 64\r\nlru_crawler enable\r\nstats detail off\r\n";
+const SETUP: &str = "flush_all\r\nset k 5 0 2\r\n10\r\ncache_memlimit 64\r\n\
+                      lru_crawler enable\r\nstats detail off\r\n";
 /// Lines with their data blocks. No reply contains a CAS unique or a time.
 const LINES: &[(&str, &str)] = &[
     ("get k", ""),
@@ -110,7 +111,7 @@ fn deviation(request: &[u8]) -> Option<&'static str> {
     } else if starts("delete") && words.len() > 2 {
         Some("delete with more words")
     } else if (is_get || starts("touch") || starts("flush_all"))
-        && words.iter().any(|word| is_wide(word))
+        && words.iter().any(|word| exceeds_32_bits(word))
     {
         Some("an exptime of more than 32 bits")
     } else if is_get && has_long_word {
@@ -132,7 +133,7 @@ fn has_impossible_lengths(request: &[u8]) -> bool {
     key_bytes + u32::from(*extras) > u32::from_be_bytes(*body)
 }
 
-fn is_wide(word: &str) -> bool {
+fn exceeds_32_bits(word: &str) -> bool {
     word.parse::<i64>().is_ok_and(|number| i32::try_from(number).is_err())
 }
 
@@ -153,7 +154,7 @@ fn replies_to_malformed_requests_match_memcached() {
     }
     let Some(peer) = Server::memcached(&[]) else { return };
     if is_before_1_6_40(&peer.connect().ask("version")) {
-        return eprintln!("skipped: the memcached here has the texts of before 1.6.40");
+        return eprintln!("skipped: the memcached here is older than 1.6.40");
     }
     compare(&peer, &requests, &recorded, false);
 }
@@ -181,10 +182,10 @@ fn ask(server: &Server, request: &[u8]) -> Vec<u8> {
     let exchange = |bytes: &[u8]| {
         let mut connection: Connection = server.connect();
         connection.send(bytes);
-        connection.end_sending();
+        connection.shutdown_write();
         connection.receive_to_end()
     };
-    exchange(BEFORE.as_bytes());
+    exchange(SETUP.as_bytes());
     let mut answer = exchange(request);
     let mut at = 0;
     while answer.get(at) == Some(&0x81) && answer.len() >= at + 24 {
@@ -250,7 +251,7 @@ fn changed_lines(line: &str, data: &str) -> Vec<Vec<u8>> {
     requests
 }
 
-/// Frames of every command whose parts have other lengths, each followed by a `noop`.
+/// Frames of every command with wrong or unusual field lengths, each followed by a `noop`.
 fn frames() -> Vec<Vec<u8>> {
     let mut requests = Vec::new();
     // Unknown commands with a body, and frames after an invalid one, differ: see
@@ -264,7 +265,7 @@ fn frames() -> Vec<Vec<u8>> {
         code::GATKQ,
     ]);
     for opcode in known.filter(|opcode| *opcode != code::STAT) {
-        let whole = whole_frame(opcode);
+        let whole = valid_frame(opcode);
         let Frame { extras, key, value, .. } = whole.clone();
         let variants = [
             whole.clone(),
@@ -280,11 +281,11 @@ fn frames() -> Vec<Vec<u8>> {
             Frame::request(opcode).value(if value.is_empty() { vec![] } else { b"v".to_vec() }),
         ];
         requests.extend(variants.iter().map(Frame::bytes));
-        for (place, number) in
+        for (offset, number) in
             [(3, 1), (3, 255), (4, 1), (4, 255), (8, 0x40), (8, 0x7f), (11, 0), (5, 1)]
         {
             let mut bytes = whole.bytes();
-            bytes[place] = number;
+            bytes[offset] = number;
             requests.push(bytes);
         }
     }
@@ -292,7 +293,7 @@ fn frames() -> Vec<Vec<u8>> {
     requests.into_iter().map(|request| [request, noop.clone()].concat()).collect()
 }
 
-fn whole_frame(opcode: u8) -> Frame {
+fn valid_frame(opcode: u8) -> Frame {
     match opcode {
         code::SET..=code::REPLACE | code::SETQ..=code::REPLACEQ => {
             Frame::store(opcode, "k", 5, 0, "10")

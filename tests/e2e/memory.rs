@@ -64,7 +64,7 @@ fn a_full_cache_without_evictions_reports_errors() {
             (reply != "STORED").then_some(reply)
         });
     assert_eq!(refused.as_deref(), Some("SERVER_ERROR out of memory storing object"));
-    assert_eq!(connection.ask("mg k0 s"), "HD s10000", "what was stored before is still there");
+    assert_eq!(connection.ask("mg k0 s"), "HD s10000", "earlier records remain");
     assert_eq!(connection.ask("delete k0"), "DELETED");
 }
 
@@ -104,7 +104,7 @@ fn values_up_to_the_item_limit_are_exact() {
         assert_eq!(connection.receive_line(), "STORED", "{bytes} bytes");
         connection.send("get big\r\n");
         assert_eq!(connection.receive_line(), format!("VALUE big 0 {bytes}"));
-        assert!(connection.receive(bytes) == value, "{bytes} bytes come back as they were");
+        assert!(connection.receive(bytes) == value, "{bytes} bytes are returned unchanged");
         assert_eq!(connection.receive(7), b"\r\nEND\r\n");
     }
     connection.send(format!("set big 0 0 {}\r\n", 32 << 20));
@@ -198,7 +198,7 @@ fn a_raised_limit_is_used() {
         connection.send(sets);
         assert!(
             connection.receive(100 * 8) == "STORED\r\n".repeat(100).as_bytes(),
-            "from {first} on"
+            "the batch that starts at {first}"
         );
     }
     assert_eq!(server.stat_number("curr_items"), 18_000);
@@ -237,7 +237,10 @@ fn check(connection: &mut Connection, key: u64, round: u32) {
     let line = connection.receive_until(b"\r\n");
     assert_ne!(line, b"END\r\n", "key{key} is lost");
     let rest = connection.receive(expected.len() - line.len());
-    assert!([line, rest].concat() == expected.as_bytes(), "key{key} is not of round {round}");
+    assert!(
+        [line, rest].concat() == expected.as_bytes(),
+        "key{key} does not have the value of round {round}"
+    );
 }
 
 fn value(key: u64, round: u32) -> String {

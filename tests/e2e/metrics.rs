@@ -16,12 +16,14 @@ use crate::server::{Connection, Directory, Server, peer_program};
 const RULES: &str = include_str!("../../docs/monitoring/rules.yml");
 const DASHBOARD: &str = include_str!("../../docs/monitoring/grafana.json");
 
-/// What dashboards and alerts for memcached_exporter read, such as Grafana's memcached mixin.
-const EXPORTER_SERIES: &str = r#"up uptime_seconds version{version="1.6.45"} current_bytes limit_bytes
-    commands_total{command="get",status="hit"} commands_total{command="set"} current_items items_total
+/// The series that dashboards and alerts for memcached_exporter read, such as Grafana's memcached
+/// mixin.
+const EXPORTER_SERIES: &str = r#"up uptime_seconds version{version="1.6.45"} current_bytes
+    limit_bytes commands_total{command="get",status="hit"} commands_total{command="set"}
+    current_items items_total
     items_evicted_total items_reclaimed_total current_connections max_connections connections_total
-    read_bytes_total written_bytes_total process_user_cpu_seconds_total process_system_cpu_seconds_total
-    slab_items_outofmemory_total{slab="1"}"#;
+    read_bytes_total written_bytes_total process_user_cpu_seconds_total 
+    process_system_cpu_seconds_total slab_items_outofmemory_total{slab="1"}"#;
 
 /// The values of all series.
 fn scrape(server: &Server) -> HashMap<String, f64> {
@@ -83,7 +85,7 @@ fn latency_includes_the_wait_for_another_node() {
     assert!(scrape(server)[r#"ringcache_command_duration_seconds_sum{command="get"}"#] >= 0.1);
 }
 
-/// Goal: no source in the table is misspelled, which would only leave its series out.
+/// Goal: no statistic in the table of metrics is misspelled. Its series would be omitted silently.
 #[test]
 fn every_series_of_the_table_exists() {
     let nodes = Nodes::formed(1, &["--http", "-1"]);
@@ -109,7 +111,8 @@ impl Prometheus {
     fn start(nodes: &Nodes) -> Self {
         let directory = Directory::create();
         let targets = nodes.running().map(|node| format!("127.0.0.1:{}", http_port(&node.server)));
-        let job = json!({ "job_name": "cache", "static_configs": [{ "targets": targets.collect::<Vec<_>>() }] });
+        let targets: Vec<_> = targets.collect();
+        let job = json!({ "job_name": "cache", "static_configs": [{ "targets": targets }] });
         let global = json!({ "scrape_interval": "2s", "evaluation_interval": "1s" });
         let config =
             json!({ "global": global, "rule_files": ["rules.yml"], "scrape_configs": [job] });

@@ -11,7 +11,8 @@ use crate::server::Directory;
 
 const KEYS: u64 = 300;
 
-/// Three nodes of `count`, of which the first one has all records.
+/// Forms a cluster of the first three of `count` nodes, and stores all records on the first one.
+/// Also returns the records.
 fn filled(count: usize, flags: &[&str]) -> (Nodes, Vec<String>) {
     let mut nodes = Nodes::new(count, &[&["-t", "1"], flags].concat());
     nodes.form_first(3);

@@ -12,17 +12,17 @@ use crate::admin::{ServerWithAdmin, text};
 use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
 use crate::server::Connection;
 
-/// Keys of one client.
+/// Number of keys of one client.
 const KEYS: u64 = 500;
 
-/// A client that changes its own keys all the time, and knows what each of them may be.
+/// A client that continuously changes its own keys, and checks each reply against a model.
 pub struct Client {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Ledger>,
+    thread: JoinHandle<KeyModel>,
 }
 
-/// What a client has written.
-pub struct Ledger {
+/// The expected state of a client's keys.
+pub struct KeyModel {
     name: char,
     /// The values that each key may have, or `None` for no value. More than one if the outcome of a
     /// write is unknown.
@@ -34,26 +34,26 @@ pub struct Ledger {
 impl Client {
     pub fn start(mut connection: Connection, name: char) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let is_over = Arc::clone(&stop);
+        let should_stop = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let mut ledger = Ledger { name, keys: HashMap::new(), commands: 0, errors: vec![] };
-            while !is_over.load(Ordering::Relaxed) {
-                ledger.step(&mut connection);
+            let mut model = KeyModel { name, keys: HashMap::new(), commands: 0, errors: vec![] };
+            while !should_stop.load(Ordering::Relaxed) {
+                model.step(&mut connection);
             }
-            ledger
+            model
         });
         Self { stop, thread }
     }
 
-    pub fn finish(self) -> Ledger {
+    pub fn finish(self) -> KeyModel {
         self.stop.store(true, Ordering::Relaxed);
-        let ledger = self.thread.join().expect("every reply was possible");
-        assert!(ledger.commands > 100, "only {} commands", ledger.commands);
-        ledger
+        let model = self.thread.join().expect("every reply was possible");
+        assert!(model.commands > 100, "only {} commands", model.commands);
+        model
     }
 }
 
-impl Ledger {
+impl KeyModel {
     /// Executes one command, and checks its reply.
     fn step(&mut self, connection: &mut Connection) {
         self.commands += 1;
@@ -100,7 +100,7 @@ impl Ledger {
         }
     }
 
-    /// Reads a key.
+    /// Reads a key, and checks that its value is possible.
     fn check(&mut self, key: u64, connection: &mut Connection) {
         let name = self.name;
         connection.send(format!("get {name}{key}\r\n"));
@@ -118,7 +118,7 @@ impl Ledger {
         assert!(possible.contains(&value), "{name}{key} is {value:?}, not one of {possible:?}");
     }
 
-    /// Reads all keys.
+    /// Checks all keys. No read may fail.
     pub fn check_all(&mut self, connection: &mut Connection) {
         let errors = self.errors.len();
         let keys: Vec<u64> = self.keys.keys().copied().collect();
@@ -131,23 +131,23 @@ impl Ledger {
     }
 }
 
-/// Stores this many keys that nobody changes.
+/// Stores `keys` records that no [`Client`] changes.
 pub fn fill(connection: &mut Connection, keys: u64) {
     for key in 0..keys {
         let value = format!("{key:0100}");
-        connection.send(format!("set still{key} {key} 5000 100 noreply\r\n{value}\r\n"));
+        connection.send(format!("set fixed{key} {key} 5000 100 noreply\r\n{value}\r\n"));
     }
-    assert_eq!(connection.ask(&format!("touch still{} 5000", keys - 1)), "TOUCHED");
+    assert_eq!(connection.ask(&format!("touch fixed{} 5000", keys - 1)), "TOUCHED");
 }
 
 /// Value, flags, CAS unique and time to live of the keys of [`fill`].
 pub fn read_filled(connection: &mut Connection, keys: u64) -> Vec<String> {
     let read = |key| {
-        connection.send(format!("mg still{key} v f c t\r\n"));
+        connection.send(format!("mg fixed{key} v f c t\r\n"));
         let line = connection.receive_line();
-        let (head, left) = line.rsplit_once(" t").unwrap_or_else(|| panic!("still{key}: {line}"));
+        let (head, left) = line.rsplit_once(" t").unwrap_or_else(|| panic!("fixed{key}: {line}"));
         let left: u64 = left.parse().expect("seconds");
-        assert!((4000..=5000).contains(&left), "still{key} expires in {left} s");
+        assert!((4000..=5000).contains(&left), "fixed{key} expires in {left} s");
         format!("{head} {}", connection.receive_line())
     };
     (0..keys).map(read).collect()
@@ -177,47 +177,47 @@ pub fn await_records(nodes: &[&ServerWithAdmin], expected: u64) {
 /// Goal: a cluster grows while clients use it. They see no error, and no record is lost or returns.
 #[test]
 fn a_node_that_joins_receives_slots_with_their_records() {
-    const STILL: u64 = 5_000;
+    const FIXED_KEYS: u64 = 5_000;
     let mut nodes = Nodes::new(4, &["-t", "2", "-m", "64"]);
     nodes.form_first(3);
     let mut connection = nodes.node(0).server.connect();
-    fill(&mut connection, STILL);
-    let before = read_filled(&mut connection, STILL);
+    fill(&mut connection, FIXED_KEYS);
+    let before = read_filled(&mut connection, FIXED_KEYS);
     let clients = ['a', 'b', 'c']
         .map(|name| Client::start(nodes.node(name as usize % 3).server.connect(), name));
     let list = nodes.list(3);
     nodes.start_with(3, &list);
     nodes.await_that("the new node has its share", |status| is_balanced(status, 4));
-    let mut ledgers = clients.map(Client::finish);
+    let mut models = clients.map(Client::finish);
     let mut connection = nodes.node(3).server.connect();
-    for ledger in &mut ledgers {
-        assert_eq!(ledger.errors, [""; 0]);
-        ledger.check_all(&mut connection);
+    for model in &mut models {
+        assert_eq!(model.errors, [""; 0]);
+        model.check_all(&mut connection);
     }
-    assert_eq!(read_filled(&mut connection, STILL), before);
-    let live = STILL + ledgers.iter().map(Ledger::live_keys).sum::<u64>();
+    assert_eq!(read_filled(&mut connection, FIXED_KEYS), before);
+    let live = FIXED_KEYS + models.iter().map(KeyModel::live_keys).sum::<u64>();
     await_records(&nodes.running().collect::<Vec<_>>(), live);
-    assert!(nodes.node(3).server.stat_number("curr_items") > STILL / 5);
+    assert!(nodes.node(3).server.stat_number("curr_items") > FIXED_KEYS / 5);
 }
 
 /// Goal: a node without replicas can be removed without losing a record.
 #[test]
 fn a_drained_node_hands_its_records_over() {
-    const STILL: u64 = 3_000;
+    const FIXED_KEYS: u64 = 3_000;
     let mut nodes = Nodes::formed(3, &["-t", "2", "-m", "64"]);
     let mut connection = nodes.node(0).server.connect();
-    fill(&mut connection, STILL);
-    let before = read_filled(&mut connection, STILL);
+    fill(&mut connection, FIXED_KEYS);
+    let before = read_filled(&mut connection, FIXED_KEYS);
     let clients = ['a', 'b'].map(|name| Client::start(nodes.node(0).server.connect(), name));
     let drained = nodes.node(2).ringctl(&["cluster", "drain"]);
     assert!(drained.status.success(), "{}", text(&drained.stderr));
     await_records(&[nodes.node(2)], 0);
     nodes.kill(2);
-    for mut ledger in clients.map(Client::finish) {
-        assert_eq!(ledger.errors, [""; 0]);
-        ledger.check_all(&mut connection);
+    for mut model in clients.map(Client::finish) {
+        assert_eq!(model.errors, [""; 0]);
+        model.check_all(&mut connection);
     }
-    assert_eq!(read_filled(&mut connection, STILL), before);
+    assert_eq!(read_filled(&mut connection, FIXED_KEYS), before);
     let status = status(nodes.node(0));
     assert_eq!(status["slots_without_group"], 0, "{status}");
 }
@@ -234,7 +234,8 @@ impl Nodes {
             let groups = status["groups"].as_array().expect("a list");
             let group = transfer
                 .and_then(|transfer| groups.iter().find(|group| group["group"] == transfer[end]));
-            if let Some(primary) = group.and_then(|group| self.place(group["primary"].as_str()?)) {
+            if let Some(primary) = group.and_then(|group| self.index_of(group["primary"].as_str()?))
+            {
                 return primary;
             }
             assert!(Instant::now() < deadline, "no slots move: {status}");
@@ -252,7 +253,7 @@ impl Nodes {
         let status = status(self.node(0));
         let nodes = status["nodes"].as_array().expect("a list");
         let replica = nodes.iter().find(|node| node["role"] == "replica").expect("there is one");
-        self.node(self.place(replica["address"].as_str().expect("an address")).expect("listed"))
+        self.node(self.index_of(replica["address"].as_str().expect("an address")).expect("listed"))
     }
 }
 
@@ -276,26 +277,25 @@ fn fail_during_move(end: &str) {
     let victim = nodes.await_move(end);
     nodes.kill(victim);
     nodes.await_that("all groups have their share", |status| is_balanced(status, 3));
-    for mut ledger in clients.map(Client::finish) {
-        ledger.check_all(&mut connection);
+    for mut model in clients.map(Client::finish) {
+        model.check_all(&mut connection);
     }
     assert_eq!(read_filled(&mut connection, 5_000), before);
 }
 
-/// Goal: no acknowledged write is lost, and no deleted key returns, if the primary fails that has
-/// the slots.
+/// Goal: no acknowledged write is lost, and no deleted key returns, if the source of a move fails.
 #[test]
 fn slots_move_although_their_node_fails() {
     fail_during_move("from_group");
 }
 
-/// Goal: the same if the primary fails that receives them.
+/// Goal: no acknowledged write is lost, and no deleted key returns, if the target of a move fails.
 #[test]
 fn slots_move_although_the_new_node_fails() {
     fail_during_move("to_group");
 }
 
-/// Goal: a flush deletes records that are on their way to another node.
+/// Goal: a flush deletes records that are in transit to another node.
 #[test]
 fn a_flush_misses_no_record_that_moves() {
     let mut nodes = Nodes::new(4, &["-t", "2", "-m", "64"]);
@@ -311,7 +311,7 @@ fn a_flush_misses_no_record_that_moves() {
             assert!(Instant::now() < deadline, "it never succeeds");
         }
         for key in (0..5_000).step_by(if round == 0 { 1 } else { 100 }) {
-            assert_eq!(connection.ask(&format!("get still{key}")), "END", "round {round}");
+            assert_eq!(connection.ask(&format!("get fixed{key}")), "END", "round {round}");
         }
         fill(&mut connection, 1_000);
     }

@@ -12,7 +12,7 @@ const PAIRS_PER_BATCH: usize = 500;
 fn a_get_after_a_set_reads_the_new_value() {
     let server = Server::ringcached(&["-t", "2"]);
     let mut connection = server.connect();
-    let mut sender = connection.another_handle();
+    let mut sender = connection.duplicate();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             (0..PAIRS)

@@ -38,7 +38,7 @@ fn a_panic_in_one_worker_ends_the_process() {
     }
 }
 
-/// The mapping for records is longer than this, all others are shorter.
+/// Only the mapping for records is larger than this.
 const RECORDS_BYTES_MIN: u64 = 1 << 30;
 
 /// Sets the number of live records in the slab to zero. That number is 1, and is stored near the
@@ -62,7 +62,7 @@ fn forget_record(pid: u32) -> usize {
     changed
 }
 
-/// Every readable anonymous mapping of a process, with its address. Excludes the address space of
+/// Every writable anonymous mapping of a process, with its address. Excludes the address space of
 /// the records, which is many times larger than the machine's memory.
 fn writable_mappings(pid: u32, memory: &File) -> Vec<(u64, Vec<u8>)> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("the process runs");

@@ -64,23 +64,23 @@ fn after_a_partition_the_last_write_wins() {
         assert_eq!(first.ask(&format!("set {key} 0 0 1\r\n5")), "STORED");
     }
     await_equal(&first, &second);
-    proxies.iter().for_each(|proxy| proxy.keep_apart(true));
-    let say = |node: &Node, line: &str, answer: &str| {
+    proxies.iter().for_each(|proxy| proxy.set_blocked(true));
+    let write = |node: &Node, line: &str, answer: &str| {
         assert_eq!(node.ask(line), answer, "{line}");
         // The kernel's clock advances in ticks. Two writes within the same tick have no defined
         // order.
         std::thread::sleep(std::time::Duration::from_millis(20));
     };
-    say(&second, "set deleted 0 0 1\r\nx", "STORED");
-    say(&first, "delete deleted", "DELETED");
-    say(&first, "delete revived", "DELETED");
-    say(&second, "set revived 0 0 1\r\ny", "STORED");
-    say(&second, "set both 0 0 1\r\na", "STORED");
-    say(&first, "set both 0 0 1\r\nb", "STORED");
-    say(&first, "incr count 1", "6");
-    say(&second, "incr count 2", "7");
-    say(&second, "set alone 0 0 1\r\nz", "STORED");
-    proxies.iter().for_each(|proxy| proxy.keep_apart(false));
+    write(&second, "set deleted 0 0 1\r\nx", "STORED");
+    write(&first, "delete deleted", "DELETED");
+    write(&first, "delete revived", "DELETED");
+    write(&second, "set revived 0 0 1\r\ny", "STORED");
+    write(&second, "set both 0 0 1\r\na", "STORED");
+    write(&first, "set both 0 0 1\r\nb", "STORED");
+    write(&first, "incr count 1", "6");
+    write(&second, "incr count 2", "7");
+    write(&second, "set alone 0 0 1\r\nz", "STORED");
+    proxies.iter().for_each(|proxy| proxy.set_blocked(false));
     await_that("both nodes have the same records", || {
         first.records() == second.records() && first.records().contains_key("alone")
     });
@@ -106,13 +106,13 @@ fn incompatible_peers_report_the_reason() {
     let first = start(1, ports[0], &ports[1..], &[]);
     let same_number = start(1, ports[1], &ports[..1], &[]);
     let primary = Node::started(&["--replication-port", &ports[2].to_string()]);
-    let says = |node: &Node, why: &str| node.node.server.stderr().contains(why);
+    let has_logged = |node: &Node, why: &str| node.node.server.stderr().contains(why);
     await_that("equal node numbers are reported", || {
-        says(&first, "both nodes have the number 1")
-            && says(&same_number, "both nodes have the number 1")
+        has_logged(&first, "both nodes have the number 1")
+            && has_logged(&same_number, "both nodes have the number 1")
     });
     await_that("a primary is not accepted as a peer", || {
-        says(&first, "do not agree on who accepts writes")
+        has_logged(&first, "do not agree on who accepts writes")
     });
     let refused = first.node.ringctl(&["promote"]);
     assert!(

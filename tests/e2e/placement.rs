@@ -50,14 +50,14 @@ impl Nodes {
 /// Two nodes. The second one has all slots, and the first one reaches it through the proxy.
 fn source_behind_proxy() -> (Nodes, Proxy) {
     let mut nodes = Nodes::new(2, &["-t", "2", "-m", "64"]);
-    let way = Proxy::start(nodes.ports[1]);
-    let source = format!("127.0.0.1:{}", way.port());
+    let proxy = Proxy::start(nodes.ports[1]);
+    let source = format!("127.0.0.1:{}", proxy.port());
     nodes.form_first(1);
     nodes.flags.extend(["--advertise".to_owned(), source.clone()]);
     nodes.start_with(1, &nodes.list(1));
     nodes.await_that("the new node has a group", |status| status["groups"][1].is_object());
     nodes.json(&format!("move 0-16383 {source}"));
-    (nodes, way)
+    (nodes, proxy)
 }
 
 #[test]
@@ -82,9 +82,9 @@ fn an_operator_plans_and_moves_slots() {
     nodes.assert_refuses(&format!("move 16384 {}", nodes.address(1)), "slots are 0 to 16383");
     nodes.json("unpin");
     nodes.await_that("all groups have their share again", |status| is_balanced(status, 3));
-    let mut ledger = client.finish();
-    assert_eq!(ledger.errors, [""; 0]);
-    ledger.check_all(&mut connection);
+    let mut model = client.finish();
+    assert_eq!(model.errors, [""; 0]);
+    model.check_all(&mut connection);
     assert_eq!(read_filled(&mut connection, 1_000), before);
 }
 
@@ -131,24 +131,24 @@ fn a_small_node_gets_only_what_fits() {
     assert_eq!(nodes.json("drain --evict")["groups"][0]["slots"], 16384);
 }
 
-/// Goal: a copy survives broken connections and a new limit, and misses no change meanwhile.
+/// Goal: a move survives broken connections and a new rate limit, and misses no change meanwhile.
 #[test]
 fn an_interrupted_move_resumes() {
-    let (nodes, way) = source_behind_proxy();
+    let (nodes, proxy) = source_behind_proxy();
     nodes.fill_megabytes(20);
     let client = Client::start(nodes.node(1).server.connect(), 'a');
     std::thread::scope(|scope| {
         scope.spawn(|| nodes.json(&format!("move 0-16000 {} --move-rate 1", nodes.address(0))));
         for bytes in [500_000, 1_500_000] {
             nodes.await_received(bytes);
-            way.cut();
+            proxy.cut();
         }
         nodes.await_received(2_500_000);
         nodes.set("move-rate", "0");
     });
-    let mut ledger = client.finish();
-    ledger.check_all(&mut nodes.node(0).server.connect());
-    await_records(&nodes.running().collect::<Vec<_>>(), 2_000 + ledger.live_keys());
+    let mut model = client.finish();
+    model.check_all(&mut nodes.node(0).server.connect());
+    await_records(&nodes.running().collect::<Vec<_>>(), 2_000 + model.live_keys());
     assert!(nodes.node(0).server.stderr().contains("a move resumes"));
     assert_eq!(
         nodes.node(1).server.stderr().matches("starting a full copy").count(),
@@ -159,9 +159,9 @@ fn an_interrupted_move_resumes() {
 
 #[test]
 fn a_move_ends_although_writes_are_faster_than_its_link() {
-    let (nodes, way) = source_behind_proxy();
+    let (nodes, proxy) = source_behind_proxy();
     nodes.fill_megabytes(1);
-    way.limit(2_000_000);
+    proxy.limit(2_000_000);
     let (mut connection, value) = (nodes.node(1).server.connect(), "x".repeat(10_000));
     let (deadline, mut rounds) = (Instant::now() + CHANGE_TIMEOUT, 0);
     let mut stored = [0; 100];
@@ -187,7 +187,7 @@ fn a_move_ends_although_writes_are_faster_than_its_link() {
 /// Goal: a flush also removes the copies on a node that has no slots yet, and so gets no flush.
 #[test]
 fn a_flush_removes_records_that_were_already_copied() {
-    let (nodes, _way) = source_behind_proxy();
+    let (nodes, _proxy) = source_behind_proxy();
     nodes.fill_megabytes(20);
     let mut connection = nodes.node(1).server.connect();
     std::thread::scope(|scope| {
@@ -198,8 +198,8 @@ fn a_flush_removes_records_that_were_already_copied() {
     (0..2_000).for_each(|key| assert_eq!(connection.ask(&format!("mg large{key}")), "EN"));
 }
 
-/// Goal: of two hot keys on one node, one moves away. Each is still too much for a third of the
-/// cluster, and the operator is told so.
+/// Goal: of two hot keys on one node, one moves away. Each key alone still overloads a node, and
+/// `ringctl cluster hot` reports that.
 #[test]
 fn hot_keys_are_separated_and_named() {
     let nodes = Nodes::formed(3, &["-t", "1", "-m", "64"]);

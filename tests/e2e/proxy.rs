@@ -1,4 +1,5 @@
-//! A proxy between two nodes that cuts their links or changes their data.
+//! A TCP proxy that injects faults between two nodes: it cuts or throttles their links, or corrupts
+//! their data.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -19,12 +20,12 @@ struct State {
     target: AtomicU16,
     streams: Mutex<Vec<TcpStream>>,
     /// A bit is flipped about once in this number of bytes; 0: never.
-    damage_every: AtomicU64,
-    /// Of each connection; 0: no limit.
+    corrupt_every: AtomicU64,
+    /// The bandwidth limit of each connection; 0: no limit.
     bytes_per_second: AtomicU64,
     flips: AtomicU64,
     /// Whether all connections are refused.
-    is_apart: AtomicBool,
+    is_blocked: AtomicBool,
 }
 
 impl Proxy {
@@ -36,7 +37,7 @@ impl Proxy {
         let shared = Arc::clone(&state);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if shared.is_apart.load(Ordering::Relaxed) {
+                if shared.is_blocked.load(Ordering::Relaxed) {
                     continue;
                 }
                 let target = shared.target.load(Ordering::Relaxed);
@@ -55,7 +56,7 @@ impl Proxy {
     }
 
     /// Forwards new connections to this port.
-    pub fn lead_to(&self, target: u16) {
+    pub fn set_target(&self, target: u16) {
         self.state.target.store(target, Ordering::Relaxed);
     }
 
@@ -67,14 +68,14 @@ impl Proxy {
     }
 
     /// Closes all connections, and refuses new ones until it is called with `false`.
-    pub fn keep_apart(&self, is_apart: bool) {
-        self.state.is_apart.store(is_apart, Ordering::Relaxed);
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.state.is_blocked.store(is_blocked, Ordering::Relaxed);
         self.cut();
     }
 
     /// Flips a bit about once in this number of bytes, in both directions; 0 stops that.
-    pub fn damage_every(&self, bytes: u64) {
-        self.state.damage_every.store(bytes, Ordering::Relaxed);
+    pub fn corrupt_every(&self, bytes: u64) {
+        self.state.corrupt_every.store(bytes, Ordering::Relaxed);
     }
 
     /// Limits the speed of each connection.
@@ -98,7 +99,7 @@ fn forward(from: &TcpStream, to: &TcpStream, state: &Arc<State>) {
         let mut buffer = [0; 16 * 1024];
         let mut seed = 0x9e37_79b9_7f4a_7c15u64;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
-            let every = state.damage_every.load(Ordering::Relaxed);
+            let every = state.corrupt_every.load(Ordering::Relaxed);
             seed = seed
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);

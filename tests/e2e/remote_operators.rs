@@ -35,7 +35,7 @@ fn fail(port: u16, arguments: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), text(&output.stderr))
 }
 
-/// A file with a secret in it.
+/// Writes a secret to a file, and returns the file's path.
 fn secret(directory: &Directory, name: &str, secret: &str) -> String {
     let path = directory.path().join(name);
     std::fs::write(&path, secret).expect("the directory is writable");
@@ -126,17 +126,17 @@ fn remote_operators_need_a_secret_or_certificate() {
     ] {
         assert_eq!(fail(port, arguments).0, Some(2), "{arguments:?}");
     }
-    let lonely = Command::new(ringctl_path())
+    let without_host = Command::new(ringctl_path())
         .args(["status", "--secret", &right])
         .output()
         .expect("ringctl was built");
-    assert_eq!(lonely.status.code(), Some(2), "a secret without a host");
+    assert_eq!(without_host.status.code(), Some(2), "a secret without a host");
     assert_eq!(guarded.ask("set k 0 0 1\r\nx"), "STORED");
 }
 
 #[test]
 fn a_certificate_admits_a_remote_operator() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+    let (authority, untrusted) = (Authority::new(), Authority::new());
     let tls = authority.link_flags();
     let node = Node::primary(&tls.each_ref().map(String::as_str));
     let port = node.port();
@@ -146,11 +146,15 @@ fn a_certificate_admits_a_remote_operator() {
     };
     let good = with(authority.peer_flags("--tls", &authority), "status");
     assert_eq!(good.status.code(), Some(0), "{}", text(&good.stderr));
-    let foreign = with(stranger.peer_flags("--tls", &authority), "status");
+    let foreign = with(untrusted.peer_flags("--tls", &authority), "status");
     assert_eq!(foreign.status.code(), Some(1));
     assert!(text(&foreign.stderr).contains("received fatal alert"), "{}", text(&foreign.stderr));
-    let fooled = with(authority.peer_flags("--tls", &stranger), "status");
-    assert!(text(&fooled.stderr).contains("invalid peer certificate"), "{}", text(&fooled.stderr));
+    let wrong_authority = with(authority.peer_flags("--tls", &untrusted), "status");
+    assert!(
+        text(&wrong_authority.stderr).contains("invalid peer certificate"),
+        "{}",
+        text(&wrong_authority.stderr)
+    );
     let (code, error) = fail(port, &["status"]);
     assert!(code == Some(1) && error.contains("closed the connection"), "{error}");
 }
@@ -160,7 +164,7 @@ fn a_certificate_admits_a_remote_operator() {
 fn a_node_without_a_socket_for_operators_takes_no_commands() {
     let directory = Directory::create();
     let key = secret(&directory, "secret", "open sesame");
-    // The port must be chosen in advance, because nobody can ask the node for it.
+    // The port must be chosen in advance, because `ringctl status` can't report it.
     let port = free_port();
     let flags = [
         "--admin-socket",
@@ -200,7 +204,7 @@ fn invalid_remote_requests_get_an_error() {
         stream.set_timeout(Some(REPLY_TIMEOUT)).expect("a positive time");
         stream
     };
-    let say = |request: &[u8]| {
+    let send = |request: &[u8]| {
         let mut stream = dial(0);
         // The node may close a refused connection before the request is complete.
         let _ = stream.write_all(request);
@@ -212,13 +216,13 @@ fn invalid_remote_requests_get_an_error() {
         [&b"status\n"[..], b"\n", b"{}\n", b"\xff\xfe\n", b"{\"command\":\"status\",\"x\":1}\n"]
     {
         assert!(
-            say(garbage).starts_with(r#"{"event":"failed","reason":"not a request"#),
+            send(garbage).starts_with(r#"{"event":"failed","reason":"not a request"#),
             "{}",
-            say(garbage)
+            send(garbage)
         );
     }
-    assert!(say(&vec![b'x'; 300_000]).contains("at most 65536 bytes"));
-    let is_served = || say(b"{\"command\":\"status\"}\n").starts_with(r#"{"event":"done""#);
+    assert!(send(&vec![b'x'; 300_000]).contains("at most 65536 bytes"));
+    let is_served = || send(b"{\"command\":\"status\"}\n").starts_with(r#"{"event":"done""#);
     await_that("their connections are released", is_served);
     let silent = admitted_operators(dial);
     await_that("one more is refused", || {

@@ -13,7 +13,7 @@ use crate::server::{Connection, REPLY_TIMEOUT};
 
 const REPLICA: &str = "SERVER_ERROR this node is a replica: write to its primary";
 
-/// A node that replicates.
+/// A primary, replica or peer.
 pub struct Node {
     /// The server with its admin socket.
     pub node: ServerWithAdmin,
@@ -54,7 +54,7 @@ impl Node {
         self.status()["replication"]["port"].as_u64().expect("a replication port") as u16
     }
 
-    /// A client's connection.
+    /// Opens a client connection.
     pub fn connect(&self) -> Connection {
         self.node.server.connect()
     }
@@ -92,10 +92,10 @@ impl Node {
     }
 }
 
-/// Waits until `is_so` returns true.
-pub fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Waits until `condition` returns true.
+pub fn await_that(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + REPLY_TIMEOUT;
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}: not within {REPLY_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -186,15 +186,15 @@ fn a_replica_answers_reads_and_refuses_every_write() {
     assert_eq!(primary.records(), replica.records());
 }
 
-/// Also if the nodes hash keys with different seeds, so that their shards have different keys.
+/// This must also work with different hash seeds, which assign keys to different shards.
 #[test]
 fn after_a_promotion_siblings_resume_without_a_full_copy() {
     for seeds in [["1", "1"], ["100", "200"]] {
-        siblings_go_on(seeds);
+        assert_siblings_resume(seeds);
     }
 }
 
-fn siblings_go_on(seeds: [&str; 2]) {
+fn assert_siblings_resume(seeds: [&str; 2]) {
     let primary = Node::primary(&["-t", "2", "--hash-seed", "1"]);
     write_some(&mut primary.connect(), 0, 500);
     let [first, second] =
@@ -265,7 +265,7 @@ fn status_shows_lag_and_traffic() {
     assert!(number(&primary, "sent_bytes") >= sent, "heartbeats can only add to this one");
 }
 
-/// Operators choose by the position which replica to promote. Without a primary, no link shows it.
+/// Operators need the position to choose a replica for promotion, when all its links are closed.
 #[test]
 fn a_replica_reports_its_position_without_its_primary() {
     let primary = Node::primary(&["-t", "2"]);
@@ -328,7 +328,7 @@ fn an_interrupted_link_resumes_at_its_position() {
 fn data_damaged_on_a_link_is_detected_and_repeated() {
     let primary = Node::primary(&["-t", "2"]);
     let proxy = Proxy::start(primary.port());
-    proxy.damage_every(40_000);
+    proxy.corrupt_every(40_000);
     let replica = Node::replica_of(proxy.port(), &["-t", "1"]);
     let mut connection = primary.connect();
     for round in 0..20 {
@@ -337,7 +337,7 @@ fn data_damaged_on_a_link_is_detected_and_repeated() {
     let large = "y".repeat(600_000);
     assert_eq!(connection.ask(&format!("set large 0 0 {}\r\n{large}", large.len())), "STORED");
     await_that("bits are flipped", || proxy.flips() > 20);
-    proxy.damage_every(0);
+    proxy.corrupt_every(0);
     await_equal(&primary, &replica);
 }
 
@@ -452,8 +452,8 @@ fn invalid_replication_clients_are_refused() {
     });
     // A server that accepts connections, but never replies.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let lonely = Node::replica_of(silent.local_addr().expect("the socket is bound").port(), &[]);
-    assert_eq!(lonely.ask("get k"), "END");
+    let waiting = Node::replica_of(silent.local_addr().expect("the socket is bound").port(), &[]);
+    assert_eq!(waiting.ask("get k"), "END");
     assert_eq!(primary.ask("set k 0 0 1\r\ny"), "STORED");
 }
 

@@ -64,7 +64,7 @@ fn a_port_in_use_is_an_error_that_names_it() {
     );
 }
 
-/// Goal: a worker resumes at whichever system call it has lost its CPU.
+/// Goal: a worker still serves if it is descheduled after any of its system calls.
 #[test]
 fn a_worker_survives_a_delay_after_each_system_call() {
     let Some(strace) = peer_program("strace") else { return };

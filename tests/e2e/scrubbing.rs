@@ -1,5 +1,5 @@
 //! Corrupted memory in a running node: the record becomes a miss, never a wrong value, and nodes
-//! that replicate each other end equal.
+//! that replicate each other converge.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -11,9 +11,9 @@ use crate::server::{Directory, Server};
 
 /// The value that [`damage`] searches for.
 pub const VALUE: &str = "nobody else has such bytes";
-/// Bytes before the key in a record without client flags, and bytes before the length of the key.
-const HEADER: u64 = 28;
-const KEY_LENGTH: u64 = 24;
+/// Offsets of the key and of the key's length in a record without client flags.
+const KEY_OFFSET: u64 = 28;
+const KEY_LENGTH_OFFSET: u64 = 24;
 
 /// Flips a bit in a memory file, `before` bytes before the [`VALUE`] that was stored there.
 pub fn damage(memory: &Path, before: u64) {
@@ -21,8 +21,8 @@ pub fn damage(memory: &Path, before: u64) {
     // The file is sparse, and the few slabs in use are at its front.
     let mut bytes = vec![0; 8 << 20];
     file.read_exact_at(&mut bytes, 0).expect("the file is longer than the node's memory");
-    let place = bytes.windows(VALUE.len()).position(|bytes| bytes == VALUE.as_bytes());
-    let at = place.expect("a record is in the file") as u64 - before;
+    let offset = bytes.windows(VALUE.len()).position(|bytes| bytes == VALUE.as_bytes());
+    let at = offset.expect("a record is in the file") as u64 - before;
     file.write_all_at(&[bytes[at as usize] ^ 4], at).expect("the file is writable");
 }
 
@@ -38,9 +38,9 @@ fn a_corrupted_record_is_a_miss_and_is_logged() {
     let server = Server::ringcached(&in_file(&memory));
     let mut connection = server.connect();
     write_some(&mut connection, 0, 500);
-    // In the value, in the key, in the length of the key.
+    // The flipped bit is in the value, then in the key, and then in the key's length.
     for (number, before) in
-        [0, 1, "victim".len() as u64 + HEADER - KEY_LENGTH].into_iter().enumerate()
+        [0, 1, "victim".len() as u64 + KEY_OFFSET - KEY_LENGTH_OFFSET].into_iter().enumerate()
     {
         assert_eq!(connection.ask(&format!("set victim 0 0 {}\r\n{VALUE}", VALUE.len())), "STORED");
         damage(&memory, before);
@@ -129,8 +129,11 @@ fn a_backup_reports_a_corrupted_record_and_the_next_succeeds() {
         let value = format!("{VALUE}{}", "x".repeat(length));
         assert_eq!(connection.ask(&format!("set victim 0 0 {}\r\n{value}", value.len())), "STORED");
         damage(&memory, 0);
-        let met = node.ringctl(&["backup", backup]);
-        assert!(text(&met.stderr).contains("removed the corrupted record of victim"), "{met:?}");
+        let failed = node.ringctl(&["backup", backup]);
+        assert!(
+            text(&failed.stderr).contains("removed the corrupted record of victim"),
+            "{failed:?}"
+        );
         await_that("the record is removed", || connection.ask("get victim") == "END");
         assert_eq!(node.ringctl(&["backup", backup]).status.code(), Some(0));
     }

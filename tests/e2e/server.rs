@@ -37,7 +37,7 @@ pub enum Address {
     Unix(PathBuf),
 }
 
-/// How a server listens.
+/// The kind of socket on which a server listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// `-p -1`: a port that the kernel chooses.
@@ -59,7 +59,7 @@ impl Server {
         Server::ringcached_on(Transport::Tcp, flags)
     }
 
-    /// Starts `ringcached` with `flags`, listening as `transport` says.
+    /// Starts `ringcached` with `flags`, listening on `transport`.
     pub fn ringcached_on(transport: Transport, flags: &[&str]) -> Server {
         Server::start(Command::new(ringcached_path()), transport, None, flags)
     }
@@ -160,12 +160,12 @@ impl Server {
 
     /// The port for datagrams of its first IPv4 address.
     pub fn udp_port(&self) -> u16 {
-        self.udp_ports("UDP INET: ")[0]
+        self.listed_ports("UDP INET: ")[0]
     }
 
-    /// The ports in the lines of the port file that start with `lines`.
-    pub fn udp_ports(&self, lines: &str) -> Vec<u16> {
-        ports(&self.directory.path().join("ports"), lines)
+    /// The ports in the lines of the port file that start with `prefix`.
+    pub fn listed_ports(&self, prefix: &str) -> Vec<u16> {
+        ports(&self.directory.path().join("ports"), prefix)
     }
 
     /// Its process id.
@@ -194,7 +194,7 @@ impl Server {
         value.parse().unwrap_or_else(|_| panic!("{name} is {value}"))
     }
 
-    /// Sends a signal by its name, as `kill` spells it.
+    /// Sends a signal such as `TERM`. For `STOP`, waits until the process has stopped.
     pub fn signal(&self, name: &str) {
         let pid = self.pid().to_string();
         let status =
@@ -222,14 +222,14 @@ impl Server {
         assert!(status.success(), "prlimit {limit}");
     }
 
-    /// Waits for the end of the process.
+    /// Waits for the process to exit. Panics after [`START_TIMEOUT`].
     pub fn wait(&mut self) -> ExitStatus {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().expect("it is a child process") {
                 return status;
             }
-            assert!(Instant::now() < deadline, "the server does not end: {}", self.stderr());
+            assert!(Instant::now() < deadline, "the server does not exit: {}", self.stderr());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -317,7 +317,7 @@ impl Connection {
     }
 
     /// A second handle of the same connection, for a thread that sends while another receives.
-    pub fn another_handle(&self) -> Connection {
+    pub fn duplicate(&self) -> Connection {
         let stream = match self.stream.get_ref() {
             Stream::Tcp(stream) => stream.try_clone().map(Stream::Tcp),
             Stream::Unix(stream) => stream.try_clone().map(Stream::Unix),
@@ -326,7 +326,7 @@ impl Connection {
     }
 
     /// Ends the sending direction: the server sees the end of the stream.
-    pub fn end_sending(&self) {
+    pub fn shutdown_write(&self) {
         match self.stream.get_ref() {
             Stream::Tcp(stream) => stream.shutdown(Shutdown::Write),
             Stream::Unix(stream) => stream.shutdown(Shutdown::Write),
@@ -394,7 +394,7 @@ impl Connection {
         String::from_utf8_lossy(line.strip_suffix(b"\r\n").unwrap_or(&line)).into_owned()
     }
 
-    /// The value of `name` in a kind of statistics (`stats`, `stats settings`).
+    /// The value of `name` in the reply to a statistics command (`stats`, `stats settings`).
     pub fn stat(&mut self, command: &str, name: &str) -> Option<String> {
         self.send(format!("{command}\r\n"));
         let all = String::from_utf8_lossy(&self.receive_until(b"END\r\n")).into_owned();
@@ -433,7 +433,7 @@ pub fn run(command: &mut Command) -> Output {
     run_within(RUN_TIMEOUT, command)
 }
 
-/// Like [`run`], with the time that it may take.
+/// Like [`run`], with a custom timeout.
 pub fn run_within(timeout: Duration, command: &mut Command) -> Output {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =
@@ -443,14 +443,15 @@ pub fn run_within(timeout: Duration, command: &mut Command) -> Output {
         if Instant::now() > deadline {
             child.kill().expect("it is a child process");
             let output = child.wait_with_output().expect("it is a child process");
-            panic!("{command:?} does not end: {}", String::from_utf8_lossy(&output.stderr));
+            panic!("{command:?} does not exit: {}", String::from_utf8_lossy(&output.stderr));
         }
         std::thread::sleep(Duration::from_millis(5));
     }
     child.wait_with_output().expect("it is a child process")
 }
 
-/// The path of a peer program. Returns `None` if it is not installed, which is an error in CI.
+/// Finds a third-party program in `PATH`. Returns `None` if it is not installed, which is an error
+/// in CI.
 pub fn peer_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path)
@@ -462,7 +463,8 @@ pub fn peer_program(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// Reports that a part of the tests is skipped because a peer is missing. This is an error in CI.
+/// Reports that a part of the tests is skipped because a requirement is missing. This is an error
+/// in CI.
 pub fn skip(reason: &str) {
     assert!(std::env::var_os("CI").is_none(), "{reason}, and CI must have it");
     eprintln!("skipped: {reason}");
@@ -477,9 +479,9 @@ fn tcp_ports(port_file: &Path) -> Vec<u16> {
     ports(port_file, "TCP INET: ")
 }
 
-fn ports(port_file: &Path, lines: &str) -> Vec<u16> {
+fn ports(port_file: &Path, prefix: &str) -> Vec<u16> {
     let text = fs::read_to_string(port_file).unwrap_or_default();
-    text.lines().filter_map(|line| line.strip_prefix(lines)?.trim().parse().ok()).collect()
+    text.lines().filter_map(|line| line.strip_prefix(prefix)?.trim().parse().ok()).collect()
 }
 
 /// Whether a server replies. The probe is a version request in the binary protocol, and an error in

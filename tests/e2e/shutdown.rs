@@ -58,7 +58,7 @@ fn pending_replies_are_sent_before_the_server_exits() {
     assert_eq!(connection.receive_line(), "STORED");
     connection.send("get k\r\n".repeat(2));
     let reply = format!("VALUE k 0 {BYTES}\r\n{value}\r\nEND\r\n");
-    assert_eq!(connection.receive(reply.len()).len(), reply.len(), "the first answer is under way");
+    assert_eq!(connection.receive(reply.len()).len(), reply.len(), "the first reply arrives");
     server.signal("TERM");
     assert_eq!(connection.receive(reply.len()).len(), reply.len(), "the second one is sent");
     assert_eq!(connection.receive_to_end(), b"", "then the connection is closed");
@@ -73,7 +73,7 @@ fn pending_replies_are_sent_before_the_server_exits() {
     server.signal("TERM");
     let received = connection.receive_to_end();
     let expected = reply.repeat(GETS);
-    assert!(expected.as_bytes().starts_with(&received), "what was sent is right");
+    assert!(expected.as_bytes().starts_with(&received), "the received bytes are correct");
 }
 
 #[test]

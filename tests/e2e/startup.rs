@@ -81,8 +81,9 @@ fn a_unix_socket_has_the_requested_mode() {
         let Address::Unix(path) = server.address() else {
             unreachable!("the server has a Unix socket")
         };
-        let is = fs::metadata(path).expect("the server listens there").permissions().mode() & 0o777;
-        assert_eq!(is, mode, "{flags:?}");
+        let actual =
+            fs::metadata(path).expect("the server listens there").permissions().mode() & 0o777;
+        assert_eq!(actual, mode, "{flags:?}");
     }
 }
 
@@ -121,8 +122,8 @@ fn a_daemon_detaches_and_removes_its_pid_file() {
         assert_eq!(run(&mut command).status.code(), Some(0), "the first process ends");
         assert!(wait_for(|| ports.exists() && pid_file.exists()), "the daemon starts");
         let pid = fs::read_to_string(&pid_file).expect("written").trim().to_owned();
-        let place = fs::read_link(format!("/proc/{pid}/cwd")).expect("the process is running");
-        assert_eq!(place, if stays { directory.path() } else { Path::new("/") }, "{flags}");
+        let cwd = fs::read_link(format!("/proc/{pid}/cwd")).expect("the process is running");
+        assert_eq!(cwd, if stays { directory.path() } else { Path::new("/") }, "{flags}");
         assert!(run(Command::new("kill").args(["-s", "TERM", &pid])).status.success());
         assert!(wait_for(|| !pid_file.exists()), "the pid file is removed");
     }
@@ -152,10 +153,10 @@ fn a_closed_log_pipe_does_not_end_the_server() {
     let hangup = run(Command::new("kill").args(["-s", "HUP", &child.id().to_string()]));
     // The server logs another line. If that caused a panic, the process would end slightly later.
     std::thread::sleep(Duration::from_millis(200));
-    let goes_on = answers();
+    let still_serves = answers();
     child.kill().expect("it is a child process");
     child.wait().expect("it is a child process");
-    assert!(starts && hangup.status.success() && goes_on);
+    assert!(starts && hangup.status.success() && still_serves);
 }
 
 #[test]
@@ -210,16 +211,16 @@ fn a_listener_can_have_its_own_protocol() {
         "-l",
         "proto[ascii]:127.0.0.2,tag[x]:127.0.0.3,proto[binary]:127.0.0.4",
     ]);
-    let question = Frame::request(code::VERSION);
+    let request = Frame::request(code::VERSION);
     let mut answers = Vec::new();
     for (host, port) in [2, 3, 4].into_iter().zip(&server.ports()[1..]) {
         let address = Address::Tcp(([127, 0, 0, host], *port).into());
         let mut connection = Connection::open(&address).expect("the server listens there");
-        connection.send([&question.bytes(), &b"\r\n"[..]].concat());
+        connection.send([&request.bytes(), &b"\r\n"[..]].concat());
         answers.push(connection.receive(1));
         let mut connection = Connection::open(&address).expect("the server listens there");
         connection.send("mn\r\n");
-        connection.end_sending();
+        connection.shutdown_write();
         answers.push(connection.receive_to_end());
     }
     let expected: [&[u8]; 6] = [b"E", b"MN\r\n", b"\x81", b"MN\r\n", b"\x81", b""];
@@ -228,8 +229,9 @@ fn a_listener_can_have_its_own_protocol() {
 
 #[test]
 fn memcacheds_options_are_accepted() {
-    let options = "maxconns_fast,hashpower=16,slab_reassign,slab_automove=1,lru_crawler,lru_maintainer,modern,\
-                   idle_timeout=0,hash_algorithm=murmur3,slab_chunk_max=512,no_inline_ascii_resp,tail_repair_time=60";
+    let options = "maxconns_fast,hashpower=16,slab_reassign,slab_automove=1,lru_crawler,\
+                   lru_maintainer,modern,idle_timeout=0,hash_algorithm=murmur3,\
+                   slab_chunk_max=512,no_inline_ascii_resp,tail_repair_time=60";
     let server = Server::ringcached(&[
         "-o", options, "-v", "-n", "48", "-f", "1.25", "-b", "1024", "-R", "20",
     ]);

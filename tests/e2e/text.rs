@@ -155,8 +155,8 @@ fn retrieval() -> Transcript {
 }
 
 fn retrieval_of_large_values() -> Transcript {
-    // Larger than a receive buffer, than a send buffer's fair share, and the largest that -I 1m
-    // takes.
+    // The first value exceeds a receive buffer, and the second a send buffer's fair share. The
+    // third is the largest that -I 1m accepts.
     let mut transcript = Transcript::new("large values");
     for (key, bytes) in [("l1", 20_000), ("l2", 300_000), ("l3", 1_048_517 - 2)] {
         let value = pattern(bytes);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustls::version;
 
-use crate::certificates::{Authority, Client};
+use crate::certificates::{Authority, TlsSettings};
 use crate::frames::{Frame, code};
 use crate::server::{Address, Connection, Server, run_ringcached};
 
@@ -92,8 +92,8 @@ fn values_of_every_size_are_returned_unchanged() {
 #[test]
 fn certificates_of_clients() {
     let authority = Authority::new();
-    let stranger = Authority::new();
-    let (good, expired, foreign) = (authority.sign(), authority.sign_until(2001), stranger.sign());
+    let untrusted = Authority::new();
+    let (good, expired, foreign) = (authority.sign(), authority.sign_until(2001), untrusted.sign());
     let clients = [
         ("none", authority.client()),
         ("good", authority.client().identity(&good)),
@@ -107,7 +107,7 @@ fn certificates_of_clients() {
         (2, &["good"]),
         (3, &["good"]),
     ];
-    for (mode, let_in) in table {
+    for (mode, accepted) in table {
         let options = format!("{},ssl_verify_mode={mode}", authority.trust());
         let server = authority.server(&options, &[]);
         for (name, client) in clients {
@@ -115,7 +115,7 @@ fn certificates_of_clients() {
                 let reply = client.version(version).connect(server.port()).try_ask("mn");
                 assert_eq!(
                     reply.is_ok(),
-                    let_in.contains(&name),
+                    accepted.contains(&name),
                     "mode {mode}, {name}, {version:?}: {reply:?}"
                 );
             }
@@ -138,7 +138,7 @@ fn listeners_of_every_kind() {
     let [flags, plain, server_only, mutual] = server.ports()[..] else {
         panic!("{:?}", server.ports())
     };
-    let works = |client: Client<'_>, port| client.connect(port).try_ask("mn").is_ok();
+    let works = |client: TlsSettings<'_>, port| client.connect(port).try_ask("mn").is_ok();
     assert!(works(authority.client(), flags) && works(authority.client(), server_only));
     assert!(!works(authority.client(), mutual));
     assert!(works(authority.client().identity(&good), mutual));
@@ -244,7 +244,7 @@ fn an_invalid_tls_record_ends_only_its_connection() {
 
     // Half of a ClientHello.
     let mut hello = Vec::new();
-    authority.client().begin().write_tls(&mut hello).expect("writing to a Vec can't fail");
+    authority.client().new_session().write_tls(&mut hello).expect("writing to a Vec can't fail");
     let mut half = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
     half.write_all(&hello[..hello.len() / 2]).unwrap();
     drop(half);
@@ -270,7 +270,9 @@ fn an_invalid_tls_record_ends_only_its_connection() {
     wait_for("half of a ClientHello is not counted", &server, || {
         stat("ssl_handshake_errors").as_deref() == Some("1")
     });
-    wait_for("connections stay", &server, || stat("curr_connections").as_deref() == Some("2"));
+    wait_for("closed connections are still counted", &server, || {
+        stat("curr_connections").as_deref() == Some("2")
+    });
 }
 
 #[test]
@@ -295,7 +297,7 @@ fn limits_hold_for_encrypted_connections() {
     wait_until("there is no room again", &server, connect);
 }
 
-/// Goal: `-R` counts the requests of a receive, not those of a record.
+/// Goal: `-R` counts the requests per receive, not per TLS record.
 #[test]
 fn many_tls_records_do_not_bypass_the_request_limit() {
     let authority = Authority::new();

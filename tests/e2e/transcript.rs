@@ -15,11 +15,11 @@ const FRAGMENTS: [usize; 6] = [1, 2, 5, 10, 100, usize::MAX];
 /// Number of workers in each run.
 const WORKERS: [&str; 3] = ["1", "2", "4"];
 
-/// One conversation.
+/// A named sequence of requests with their expected replies.
 pub struct Transcript {
     name: &'static str,
     steps: Vec<Step>,
-    /// Why memcached's pipelined replies depend on timing here.
+    /// The reason why this transcript is not pipelined on memcached, if there is one.
     step_by_step: Option<&'static str>,
 }
 
@@ -111,14 +111,14 @@ impl Transcript {
         let sent: Vec<u8> = self.steps.iter().flat_map(|step| step.send.iter().copied()).collect();
         let expected: Vec<u8> =
             self.steps.iter().flat_map(|step| step.expected(is_older).iter().copied()).collect();
-        let mut sender = connection.another_handle();
+        let mut sender = connection.duplicate();
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut rest = &sent[..];
                 while !rest.is_empty() {
-                    let (piece, behind) = rest.split_at(piece_bytes(rest, fragment));
+                    let (piece, remainder) = rest.split_at(piece_bytes(rest, fragment));
                     sender.send(piece);
-                    rest = behind;
+                    rest = remainder;
                 }
                 sender.send("mn\r\n");
             });
@@ -134,10 +134,10 @@ impl Transcript {
         panic!(
             "transcript `{}` {how}\nsent     {}\nexpected {}\nreplied  {}\nfrom     {}",
             self.name,
-            shown(sent),
-            shown(expected),
-            shown(replied),
-            shown(&replied[at.min(replied.len())..]),
+            printable(sent),
+            printable(expected),
+            printable(replied),
+            printable(&replied[at.min(replied.len())..]),
         );
     }
 }
@@ -195,13 +195,13 @@ pub fn is_before_1_6_40(version: &str) -> bool {
     version.starts_with("VERSION 1.6.") && patch < 40
 }
 
-/// How much of `rest` is sent at once: at least `fragment`, but more in the middle of a long value,
-/// because a million system calls test no more than a thousand.
+/// The number of bytes of `rest` to send at once. This is `fragment`, but at least 4 KiB in the
+/// middle of a long value, where small fragments would only slow the test down.
 fn piece_bytes(rest: &[u8], fragment: usize) -> usize {
-    const AMID_BYTES: usize = 4096;
-    let ahead = rest.get(..2 * AMID_BYTES);
-    let is_amid = ahead.is_some_and(|ahead| memchr::memchr(b'\n', ahead).is_none());
-    fragment.max(if is_amid { AMID_BYTES } else { 1 }).min(rest.len())
+    const MID_VALUE_BYTES: usize = 4096;
+    let ahead = rest.get(..2 * MID_VALUE_BYTES);
+    let is_mid_value = ahead.is_some_and(|ahead| memchr::memchr(b'\n', ahead).is_none());
+    fragment.max(if is_mid_value { MID_VALUE_BYTES } else { 1 }).min(rest.len())
 }
 
 fn flush(server: &Server) {
@@ -281,14 +281,14 @@ fn has_names(sent: &[u8]) -> bool {
     (0..sent.len()).any(|at| name_at(&sent[at..]).is_some())
 }
 
-/// `{name}` at the front: the name and what follows it.
+/// If `bytes` starts with `{name}`, returns the name and the remaining bytes.
 fn name_at(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let inner = bytes.strip_prefix(b"{")?;
     let end = inner.iter().position(|byte| !byte.is_ascii_lowercase())?;
     (end > 0 && inner[end] == b'}').then(|| (&inner[..end], &inner[end + 1..]))
 }
 
-fn shown(bytes: &[u8]) -> String {
+fn printable(bytes: &[u8]) -> String {
     const SHOWN_MAX: usize = 2000;
     let text = bytes[..bytes.len().min(SHOWN_MAX)].escape_ascii().to_string();
     if bytes.len() > SHOWN_MAX { format!("{text}... ({} bytes)", bytes.len()) } else { text }

@@ -10,7 +10,7 @@ use crate::ports::free_port;
 use crate::replication::await_that;
 use crate::server::{REPLY_TIMEOUT, Server, run_ringcached};
 
-/// If nothing arrives for this time, nothing more is expected.
+/// A reply counts as absent if nothing arrives for this long.
 const SILENCE: Duration = Duration::from_millis(300);
 /// Payload of a full datagram.
 const PART_BYTES: usize = 1392;
@@ -116,7 +116,7 @@ fn every_command_is_answered_from_every_worker() {
             let expected = format!("VALUE {key} 7 {length}\r\n{value}\r\nEND\r\n");
             assert_eq!(client.ask(format!("get {key}\r\n")), expected);
             assert_eq!(client.ask(format!("get none {key} {key}\r\n")), {
-                let one = expected.strip_suffix("END\r\n").expect("it ends so");
+                let one = expected.strip_suffix("END\r\n").expect("the reply ends with END");
                 format!("{one}{expected}")
             });
             assert_eq!(
@@ -161,7 +161,8 @@ fn commands_of_one_datagram_are_executed_in_order() {
             .iter()
             .map(|key| {
                 format!(
-                    "set {key} 0 0 1\r\n1\r\nincr {key} 4\r\nset {key} 0 0 1 noreply\r\n7\r\nget {key}\r\n"
+                    "set {key} 0 0 1\r\n1\r\nincr {key} 4\r\n\
+                     set {key} 0 0 1 noreply\r\n7\r\nget {key}\r\n"
                 )
             })
             .collect();
@@ -319,7 +320,7 @@ fn both_families_are_served() {
         return eprintln!("skipped: this machine has no IPv6");
     }
     let server = Server::ringcached(&[&FLAGS[..], &["-l", "::1"]].concat());
-    let mut client = Client::at("::1", server.udp_ports("UDP INET6: ")[0]);
+    let mut client = Client::at("::1", server.listed_ports("UDP INET6: ")[0]);
     assert_eq!(client.ask("set k 0 0 1\r\nv\r\n"), "STORED\r\n");
     assert_eq!(Client::of(&server).ask("get k\r\n"), "VALUE k 0 1\r\nv\r\nEND\r\n");
 }

@@ -65,14 +65,14 @@ fn a_public_replication_port_needs_a_secret() {
         }
         let mut server = command.spawn().expect("the program was built");
         await_that("it listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        // An address of this machine, but not the one that a loopback listener has.
+        // A listener on 127.0.0.1 does not accept connections to this address.
         assert_eq!(TcpStream::connect(("127.0.0.2", port)).is_ok(), has_secret);
         server.kill().expect("it is a child process");
         server.wait().expect("it is a child process");
     }
 }
 
-/// Goal: connections that do not get beyond their handshake delay no replica, leave enough file
+/// Goal: connections that stall in or after their handshake delay no replica, leave enough file
 /// descriptors for clients, and do not fill the log.
 #[test]
 fn unfinished_handshakes_do_not_block_others() {
@@ -80,9 +80,9 @@ fn unfinished_handshakes_do_not_block_others() {
     write_some(&mut primary.connect(), 0, 300);
     let port = primary.port();
     let connect = || TcpStream::connect(("127.0.0.1", port)).expect("it is listening");
-    let mut strangers: Vec<TcpStream> = (0..400).map(|_| connect()).collect();
-    // Some have not even started the handshake, and others have completed it and stay silent.
-    strangers[..200].iter_mut().for_each(|stream| drop(stream.write_all(b"RINGLINK")));
+    let mut stalled: Vec<TcpStream> = (0..400).map(|_| connect()).collect();
+    // Half of these stall within the handshake. Those in `idle` complete it and stay silent.
+    stalled[..200].iter_mut().for_each(|stream| drop(stream.write_all(b"RINGLINK")));
     let address = format!("127.0.0.1:{port}");
     let credentials = Credentials::default();
     let idle: Vec<PeerStream> = (0..100)
@@ -98,7 +98,7 @@ fn unfinished_handshakes_do_not_block_others() {
     assert_eq!(primary.ask("mn"), "MN");
     let replicas = primary.connect().stat("stats replication", "replicas");
     assert_eq!(replicas.as_deref(), Some("1"), "a silent connection is not a replica");
-    drop((strangers, idle, clients));
+    drop((stalled, idle, clients));
     let refusals = primary.stderr().matches("link refused").count();
     assert!(refusals < 40, "{refusals} lines");
 }
@@ -164,7 +164,7 @@ fn a_hostile_primary_uses_little_memory() {
         frame::push(&mut bytes, FrameKind::Welcome, 0, 0, &welcome.to_bytes());
         stream.write_all(&bytes).expect("it is listening");
         let mut sent = 0;
-        let begun = Instant::now();
+        let started = Instant::now();
         for sequence in 1.. {
             bytes.clear();
             // Each frame has a position, but no records. It is applied and acknowledged.
@@ -173,7 +173,7 @@ fn a_hostile_primary_uses_little_memory() {
             sent += bytes.len();
             if stream.write_all(&bytes).is_err()
                 || sent > FLOOD_BYTES / 8
-                || begun.elapsed().as_secs() > 5
+                || started.elapsed().as_secs() > 5
             {
                 break;
             }

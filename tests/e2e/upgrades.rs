@@ -15,19 +15,19 @@ struct PersistentNode {
 impl PersistentNode {
     fn start(flags: &[&str]) -> Self {
         let directory = Directory::create();
-        let node = begin(&directory, flags);
+        let node = start_node(&directory, flags);
         let proxy = Proxy::start(node.port());
         Self { node, directory, proxy }
     }
 
     /// Stops the node, calls `meanwhile`, and starts the node again with these flags.
-    fn begin_again(&mut self, flags: &[&str], meanwhile: impl FnOnce()) {
+    fn restart(&mut self, flags: &[&str], meanwhile: impl FnOnce()) {
         self.node.node.server.signal("USR1");
         assert_eq!(self.node.node.server.wait().code(), Some(0), "{}", self.node.stderr());
         meanwhile();
-        self.node = begin(&self.directory, flags);
+        self.node = start_node(&self.directory, flags);
         assert!(self.node.stderr().contains("loaded the records"), "{}", self.node.stderr());
-        self.proxy.lead_to(self.node.port());
+        self.proxy.set_target(self.node.port());
     }
 
     fn address(&self) -> String {
@@ -35,7 +35,7 @@ impl PersistentNode {
     }
 }
 
-fn begin(directory: &Directory, flags: &[&str]) -> Node {
+fn start_node(directory: &Directory, flags: &[&str]) -> Node {
     let file = directory.path().join("memory");
     Node::primary(&[&["-t", "2", "-e", file.to_str().expect("UTF-8")], flags].concat())
 }
@@ -66,14 +66,14 @@ fn nodes_restarted_with_their_memory_resume_replication() {
     await_complete_copy(&primary.node, &replica.node);
 
     write_some(&mut primary.node.connect(), 2_000, 3_000);
-    primary.begin_again(&[], || ());
+    primary.restart(&[], || ());
     await_that("the replica follows again", || is_followed(&primary.node, "2"));
     write_some(&mut primary.node.connect(), 5_000, 100);
     await_equal(&primary.node, &replica.node);
     assert_eq!(copies(&primary.node), 0, "{}", primary.node.stderr());
     assert!(primary.node.records().len() > 2_000);
 
-    replica.begin_again(&["--replica-of", &source], || {
+    replica.restart(&["--replica-of", &source], || {
         write_some(&mut primary.node.connect(), 6_000, 500);
     });
     await_equal(&primary.node, &replica.node);
@@ -90,7 +90,7 @@ fn roles_are_exchanged_without_a_full_copy() {
     await_equal(&former.node, &next.node);
     write_some(&mut former.node.connect(), 2_000, 2_000);
     let address = next.address();
-    former.begin_again(&["--replica-of", &address], || {
+    former.restart(&["--replica-of", &address], || {
         next.node.ringctl(&["promote"]);
         write_some(&mut next.node.connect(), 4_000, 500);
     });
@@ -112,8 +112,8 @@ fn a_replica_with_its_memory_does_not_copy_an_empty_primary() {
     let before = replica.node.records();
     drop(primary);
     let empty = Node::primary(&[]);
-    proxy.lead_to(empty.port());
-    replica.begin_again(&["--replica-of", &source], || ());
+    proxy.set_target(empty.port());
+    replica.restart(&["--replica-of", &source], || ());
     await_that("the replica waits for an operator", || {
         replica.node.status()["replication"]["refuses_empty_primary"] == true
     });

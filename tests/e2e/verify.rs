@@ -26,16 +26,16 @@ fn equal_nodes_are_found_equal_from_both_sides_while_they_are_written() {
         write_some(&mut primary.connect(), 0, 3_000);
         let replica = Node::replica_of(primary.port(), &["-t", theirs, "--hash-seed", seed]);
         await_equal(&primary, &replica);
-        let (is_over, writers) = (AtomicBool::new(false), [0, 1]);
+        let (should_stop, writers) = (AtomicBool::new(false), [0, 1]);
         std::thread::scope(|scope| {
             // The writers also end if the comparison fails.
-            let _ending = SetOnDrop(&is_over);
+            let _ending = SetOnDrop(&should_stop);
             for writer in writers {
-                let (primary, is_over) = (&primary, &is_over);
+                let (primary, should_stop) = (&primary, &should_stop);
                 scope.spawn(move || {
                     let mut connection = primary.connect();
                     for round in 0.. {
-                        if is_over.load(Ordering::Relaxed) {
+                        if should_stop.load(Ordering::Relaxed) {
                             break;
                         }
                         write_some(&mut connection, (round * 2 + writer) * 37 % 4_000, 200);
@@ -97,27 +97,27 @@ fn a_node_without_a_primary_needs_an_address_to_compare() {
     let secret = directory.path().join("secret");
     std::fs::write(&secret, "open sesame").expect("the directory is writable");
     let primary = Node::primary(&["--replication-secret", secret.to_str().expect("UTF-8")]);
-    let stranger = Node::primary(&[]);
+    let unrelated = Node::primary(&[]);
     let failed = |node: &Node, arguments: &[&str], reason: &str| {
         let (code, report) = verify(node, arguments);
         assert_eq!(code, 1, "{report:#}");
         let error = report["error"].as_str().expect("a reason");
         assert!(error.contains(reason), "{error}");
     };
-    failed(&stranger, &[], "--with HOST:PORT");
-    failed(&stranger, &["--with", &format!("127.0.0.1:{}", primary.port())], "secret");
+    failed(&unrelated, &[], "--with HOST:PORT");
+    failed(&unrelated, &["--with", &format!("127.0.0.1:{}", primary.port())], "secret");
     let third = Node::primary(&[]);
     failed(
-        &stranger,
+        &unrelated,
         &["--with", &format!("127.0.0.1:{}", third.port())],
         "neither node follows the other",
     );
     failed(
-        &stranger,
-        &["--with", &format!("127.0.0.1:{}", stranger.port())],
+        &unrelated,
+        &["--with", &format!("127.0.0.1:{}", unrelated.port())],
         "this node connected to itself",
     );
-    assert_eq!(stranger.ask("set k 0 0 1\r\nx"), "STORED");
+    assert_eq!(unrelated.ask("set k 0 0 1\r\nx"), "STORED");
 }
 
 /// Sets a flag at the end of its scope, also after a panic.

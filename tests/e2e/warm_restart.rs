@@ -1,5 +1,5 @@
-//! `-e`: a start after a graceful stop has the former records. A start after any other end has
-//! none, and no value is ever wrong.
+//! Warm restarts with `-e`. After a graceful stop, a node starts with all its records. After any
+//! other exit it starts empty, and it never returns a wrong value.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -52,27 +52,27 @@ fn fill(connection: &mut Connection, keys: usize, round: usize) {
 
 /// The output of `mg` for every key: value, flags, CAS unique, remaining time, and whether it was
 /// fetched.
-fn show(connection: &mut Connection, keys: usize) -> Vec<String> {
-    let questions: String = (0..keys).map(|key| format!("mg key{key} v f c t h u\r\n")).collect();
-    connection.send(questions + "mn\r\n");
+fn read_all(connection: &mut Connection, keys: usize) -> Vec<String> {
+    let requests: String = (0..keys).map(|key| format!("mg key{key} v f c t h u\r\n")).collect();
+    connection.send(requests + "mn\r\n");
     let text = String::from_utf8(connection.receive_until(b"MN\r\n")).expect("values are text");
     let mut lines = text.lines();
-    let mut shown = Vec::new();
+    let mut reply = Vec::new();
     while let Some(line) = lines.next().filter(|line| *line != "MN") {
         let value =
             if line.starts_with("VA") { lines.next().expect("a value follows") } else { "" };
-        shown.push(format!("{line} {value}"));
+        reply.push(format!("{line} {value}"));
     }
-    assert_eq!(shown.len(), keys);
-    shown
+    assert_eq!(reply.len(), keys);
+    reply
 }
 
 #[test]
 fn a_graceful_stop_keeps_every_record() {
     for workers in ["1", "3"] {
-        let place = MemoryDirectory::new();
+        let files = MemoryDirectory::new();
         let flags = ["-t", workers, "-A", "-m", "32"];
-        let mut server = place.start(&flags);
+        let mut server = files.start(&flags);
         let mut connection = server.connect();
         fill(&mut connection, 5_000, 0);
         assert_eq!(connection.ask("touch key7 5000"), "TOUCHED");
@@ -81,18 +81,18 @@ fn a_graceful_stop_keeps_every_record() {
         connection.send(format!("set large 0 0 {}\r\n{large}\r\n", large.len()));
         assert_eq!(connection.receive_line(), "STORED");
         for round in 0..4 {
-            let before = show(&mut server.connect(), 5_000);
+            let before = read_all(&mut server.connect(), 5_000);
             if round % 2 == 0 {
                 stop(server, "USR1");
             } else {
                 server.connect().send("shutdown graceful\r\n");
                 assert_eq!(server.wait().code(), Some(0));
             }
-            assert!(place.metadata().exists());
-            server = place.start(&flags);
-            assert!(!place.metadata().exists(), "the metadata is removed before the first request");
+            assert!(files.metadata().exists());
+            server = files.start(&flags);
+            assert!(!files.metadata().exists(), "the metadata is removed before the first request");
             let mut connection = server.connect();
-            let after = show(&mut connection, 5_000);
+            let after = read_all(&mut connection, 5_000);
             for (before, after) in before.iter().zip(&after) {
                 // The remaining time has changed.
                 assert_eq!(
@@ -111,27 +111,27 @@ fn a_graceful_stop_keeps_every_record() {
             let reply = format!("VALUE large 0 {}\r\n{large}\r\nEND\r\n", large.len());
             assert!(
                 connection.receive(reply.len()) == reply.as_bytes(),
-                "the large value is as it was"
+                "the large value is unchanged"
             );
             assert_eq!(connection.ask("set key9 0 0 5\r\nagain"), "STORED");
         }
     }
 }
 
-fn without_time(shown: &str) -> String {
-    shown.split(' ').filter(|word| !word.starts_with('t')).collect::<Vec<_>>().join(" ")
+fn without_time(reply: &str) -> String {
+    reply.split(' ').filter(|word| !word.starts_with('t')).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn other_exits_do_not_keep_the_memory() {
     for signal in ["TERM", "INT", "KILL"] {
-        let place = MemoryDirectory::new();
-        let mut server = place.start(&["-t", "2"]);
+        let files = MemoryDirectory::new();
+        let mut server = files.start(&["-t", "2"]);
         fill(&mut server.connect(), 100, 0);
         server.signal(signal);
         server.wait();
-        assert!(!place.metadata().exists(), "{signal}");
-        let server = place.start(&["-t", "2"]);
+        assert!(!files.metadata().exists(), "{signal}");
+        let server = files.start(&["-t", "2"]);
         assert_eq!(server.stat_number("curr_items"), 0, "{signal}");
         assert!(server.stderr().contains("the cache starts empty"), "{}", server.stderr());
     }
@@ -139,19 +139,19 @@ fn other_exits_do_not_keep_the_memory() {
 
 #[test]
 fn a_crash_after_a_restart_leaves_an_empty_cache() {
-    let place = MemoryDirectory::new();
-    let server = place.start(&[]);
+    let files = MemoryDirectory::new();
+    let server = files.start(&[]);
     fill(&mut server.connect(), 1_000, 0);
     stop(server, "USR1");
-    let saved = fs::read(place.metadata()).expect("the metadata file exists");
-    let mut server = place.start(&[]);
+    let saved = fs::read(files.metadata()).expect("the metadata file exists");
+    let mut server = files.start(&[]);
     assert_eq!(server.stat_number("curr_items"), 1_000);
     fill(&mut server.connect(), 500, 1);
     server.signal("KILL");
     server.wait();
     // Even if somebody has restored the old metadata.
-    fs::write(place.metadata(), saved).expect("writable");
-    let server = place.start(&[]);
+    fs::write(files.metadata(), saved).expect("writable");
+    let server = files.start(&[]);
     assert_eq!(server.stat_number("curr_items"), 0);
     assert!(server.stderr().contains("another memory file"), "{}", server.stderr());
 }
@@ -161,10 +161,10 @@ fn a_crash_after_a_restart_leaves_an_empty_cache() {
 #[test]
 fn a_killed_server_never_leaves_wrong_records() {
     const KEYS: usize = 20_000;
-    let place = MemoryDirectory::new();
+    let files = MemoryDirectory::new();
     let flags = ["-t", "2", "-m", "64"];
-    let (mut adopted, mut round) = (0, 0);
-    let mut server = place.start(&flags);
+    let (mut loaded, mut round) = (0, 0);
+    let mut server = files.start(&flags);
     fill(&mut server.connect(), KEYS, round);
     let rounds = std::env::var("RINGCACHE_KILL_ROUNDS").ok().and_then(|rounds| rounds.parse().ok());
     let rounds = rounds.unwrap_or(40);
@@ -176,25 +176,25 @@ fn a_killed_server_never_leaves_wrong_records() {
         }
         server.wait();
         if kill % 4 == 3 {
-            kill_while_it_starts(&place, &flags, Duration::from_micros(500 * (kill % 60)));
+            kill_while_it_starts(&files, &flags, Duration::from_micros(500 * (kill % 60)));
         }
-        server = place.start(&flags);
+        server = files.start(&flags);
         let mut connection = server.connect();
         let items = server.stat_number("curr_items") as usize;
         assert!(items == 0 || items == KEYS, "{items} records after kill {kill}");
         if items == KEYS {
-            adopted += 1;
+            loaded += 1;
             check(&mut connection, KEYS, round);
         }
         round += 1;
         fill(&mut connection, KEYS, round);
     }
-    assert!(adopted >= rounds / 4, "{adopted} of {rounds}");
+    assert!(loaded >= rounds / 4, "{loaded} of {rounds}");
 }
 
-fn kill_while_it_starts(place: &MemoryDirectory, flags: &[&str], delay: Duration) {
+fn kill_while_it_starts(files: &MemoryDirectory, flags: &[&str], delay: Duration) {
     let mut child = std::process::Command::new(crate::server::ringcached_path())
-        .args(["-l", "127.0.0.1", "-p", "-1", "-e", &place.file])
+        .args(["-l", "127.0.0.1", "-p", "-1", "-e", &files.file])
         .args(flags)
         .stderr(std::process::Stdio::null())
         .spawn()
@@ -205,9 +205,9 @@ fn kill_while_it_starts(place: &MemoryDirectory, flags: &[&str], delay: Duration
 }
 
 fn check(connection: &mut Connection, keys: usize, round: usize) {
-    for (key, shown) in show(connection, keys).into_iter().enumerate() {
+    for (key, reply) in read_all(connection, keys).into_iter().enumerate() {
         let value = format!("{key}-{round}-").repeat(1 + key % 20);
-        assert!(shown.ends_with(&format!(" {value}")), "key{key} of round {round} shows {shown}");
+        assert!(reply.ends_with(&format!(" {value}")), "key{key} of round {round} shows {reply}");
     }
 }
 
@@ -217,30 +217,30 @@ type Damage = (&'static str, fn(&MemoryDirectory));
 #[test]
 fn truncated_files_or_metadata_are_refused_with_a_reason() {
     let damage: [Damage; 5] = [
-        ("truncated", |place| {
-            let metadata = fs::read(place.metadata()).expect("the file exists");
-            fs::write(place.metadata(), &metadata[..metadata.len() / 2]).expect("writable");
+        ("truncated", |files| {
+            let metadata = fs::read(files.metadata()).expect("the file exists");
+            fs::write(files.metadata(), &metadata[..metadata.len() / 2]).expect("writable");
         }),
-        ("unknown format", |place| {
-            fs::write(place.metadata(), "nonsense and more of it").expect("writable")
+        ("unknown format", |files| {
+            fs::write(files.metadata(), "nonsense and more of it").expect("writable")
         }),
-        ("unknown format", |place| fs::write(place.metadata(), "").expect("writable")),
-        ("another memory file", |place| fs::write(place.memory(), "").expect("writable")),
-        ("cannot read the metadata", |place| {
-            fs::remove_file(place.metadata()).expect("the file exists");
-            std::os::unix::fs::symlink(place.memory(), place.metadata()).expect("a link");
+        ("unknown format", |files| fs::write(files.metadata(), "").expect("writable")),
+        ("another memory file", |files| fs::write(files.memory(), "").expect("writable")),
+        ("cannot read the metadata", |files| {
+            fs::remove_file(files.metadata()).expect("the file exists");
+            std::os::unix::fs::symlink(files.memory(), files.metadata()).expect("a link");
         }),
     ];
     for (reason, damage) in damage {
-        let place = MemoryDirectory::new();
-        let server = place.start(&["-t", "2"]);
+        let files = MemoryDirectory::new();
+        let server = files.start(&["-t", "2"]);
         fill(&mut server.connect(), 1_000, 0);
         stop(server, "USR1");
-        damage(&place);
-        let server = place.start(&["-t", "2"]);
+        damage(&files);
+        let server = files.start(&["-t", "2"]);
         assert!(server.stderr().contains(reason), "{reason}: {}", server.stderr());
         assert_eq!(server.stat_number("curr_items"), 0, "{reason}");
-        assert!(!place.metadata().exists(), "{reason}");
+        assert!(!files.metadata().exists(), "{reason}");
         fill(&mut server.connect(), 1_000, 1);
         check(&mut server.connect(), 1_000, 1);
     }
@@ -251,8 +251,8 @@ fn truncated_files_or_metadata_are_refused_with_a_reason() {
 #[test]
 fn a_start_that_fails_for_lack_of_threads_keeps_every_record() {
     const NOBODY: u32 = 65_534;
-    let place = MemoryDirectory::new();
-    let server = place.start(&["-t", "2"]);
+    let files = MemoryDirectory::new();
+    let server = files.start(&["-t", "2"]);
     fill(&mut server.connect(), 1_000, 0);
     stop(server, "USR1");
     let mut limited = std::process::Command::new("prlimit");
@@ -262,12 +262,12 @@ fn a_start_that_fails_for_lack_of_threads_keeps_every_record() {
         "-p",
         "-1",
         "-e",
-        &place.file,
+        &files.file,
     ]);
     if is_root() {
         // This limit does not apply to root.
         limited.args(["-u", "nobody"]);
-        for path in [place.memory(), &place.metadata(), place.directory.path()] {
+        for path in [files.memory(), &files.metadata(), files.directory.path()] {
             chown(path, Some(NOBODY), None).expect("root may change the owner");
         }
     }
@@ -276,20 +276,20 @@ fn a_start_that_fails_for_lack_of_threads_keeps_every_record() {
     assert_eq!(failed.status.code(), Some(71), "{reason}");
     assert!(reason.contains("cannot start a worker"), "{reason}");
     if is_root() {
-        for path in [place.memory(), &place.metadata()] {
+        for path in [files.memory(), &files.metadata()] {
             chown(path, Some(0), None).expect("root may change the owner");
         }
     }
-    let server = place.start(&["-t", "2"]);
+    let server = files.start(&["-t", "2"]);
     check(&mut server.connect(), 1_000, 0);
 }
 
 #[test]
 fn two_servers_do_not_share_a_file() {
-    let place = MemoryDirectory::new();
-    let server = place.start(&[]);
+    let files = MemoryDirectory::new();
+    let server = files.start(&[]);
     fill(&mut server.connect(), 10, 0);
-    let second = run_ringcached(&["-e", &place.file, "-p", "-1", "-l", "127.0.0.1"]);
+    let second = run_ringcached(&["-e", &files.file, "-p", "-1", "-l", "127.0.0.1"]);
     assert_eq!(second.status.code(), Some(71));
     assert!(String::from_utf8_lossy(&second.stderr).contains("another process uses it"));
     check(&mut server.connect(), 10, 0);
@@ -297,20 +297,20 @@ fn two_servers_do_not_share_a_file() {
 
 #[test]
 fn invalid_memory_files_are_refused() {
-    let place = MemoryDirectory::new();
-    let missing = place.directory.path().join("missing/memory");
+    let files = MemoryDirectory::new();
+    let missing = files.directory.path().join("missing/memory");
     let status =
-        std::process::Command::new("mkfifo").arg(place.directory.path().join("pipe")).status();
+        std::process::Command::new("mkfifo").arg(files.directory.path().join("pipe")).status();
     assert!(status.expect("coreutils are installed").success());
-    let pipe = place.directory.path().join("pipe");
+    let pipe = files.directory.path().join("pipe");
     let [victim, link, foreign] =
-        ["victim", "link", "foreign"].map(|name| place.directory.path().join(name));
+        ["victim", "link", "foreign"].map(|name| files.directory.path().join(name));
     std::fs::write(&victim, "data").expect("the directory is writable");
     std::fs::write(&foreign, "").expect("the directory is writable");
     std::os::unix::fs::symlink(&victim, &link).expect("the directory is writable");
     let mut cases = vec![
         (missing.to_str().expect("UTF-8"), "No such file"),
-        (place.directory.path().to_str().expect("UTF-8"), "directory"),
+        (files.directory.path().to_str().expect("UTF-8"), "directory"),
         (pipe.to_str().expect("UTF-8"), "not a regular file"),
         ("/dev/null", "not a regular file"),
         (link.to_str().expect("UTF-8"), "symbolic link"),
@@ -332,24 +332,24 @@ fn invalid_memory_files_are_refused() {
 /// time later.
 #[test]
 fn a_file_system_without_space_is_refused() {
-    let place = MemoryDirectory::new();
+    let files = MemoryDirectory::new();
     let output =
-        run_ringcached(&["-e", &place.file, "-m", "60000000", "-p", "-1", "-l", "127.0.0.1"]);
+        run_ringcached(&["-e", &files.file, "-m", "60000000", "-p", "-1", "-l", "127.0.0.1"]);
     assert_eq!(output.status.code(), Some(71));
     assert!(String::from_utf8_lossy(&output.stderr).contains("bytes are free there, but -m needs"));
 }
 
 #[test]
 fn a_daemon_keeps_its_records_too() {
-    let place = MemoryDirectory::new();
-    let pid_file = place.directory.path().join("pid");
-    let port_file = place.directory.path().join("ports");
+    let files = MemoryDirectory::new();
+    let pid_file = files.directory.path().join("pid");
+    let port_file = files.directory.path().join("ports");
     let start = || {
         let status = std::process::Command::new(crate::server::ringcached_path())
             .args(["-d", "-l", "127.0.0.1", "-p", "-1", "-e", "memory", "-P"])
             .arg(&pid_file)
             .env("MEMCACHED_PORT_FILENAME", &port_file)
-            .current_dir(place.directory.path())
+            .current_dir(files.directory.path())
             .status();
         assert!(status.expect("the binary was just built").success());
         wait_for(|| pid_file.exists() && port_file.exists());

@@ -58,10 +58,12 @@ fn every_command_is_streamed() {
                     };
                     next(&format!("type=item_get key={key} status=not_found clsid=0 cfd=N size=0"));
                     next(&format!(
-                        "type=item_store key={key} status=stored cmd=set ttl=100 clsid=1 cfd=N size=2"
+                        "type=item_store key={key} status=stored cmd=set ttl=100 \
+                         clsid=1 cfd=N size=2"
                     ));
                     next(&format!(
-                        "type=item_store key={key} status=stored cmd=append ttl=0 clsid=1 cfd=N size=1"
+                        "type=item_store key={key} status=stored cmd=append ttl=0 \
+                         clsid=1 cfd=N size=1"
                     ));
                     next(&format!("type=item_get key={key} status=found clsid=1 cfd=N size=3"));
                     next(&format!("type=deleted key={key} cmd=delete clsid=1 size=3"));
@@ -254,7 +256,7 @@ fn a_watcher_does_not_delay_the_exit() {
     let begun = Instant::now();
     server.signal("TERM");
     assert_eq!(server.wait().code(), Some(0));
-    assert!(begun.elapsed() < Duration::from_secs(4), "it did not wait for the end of the watch");
+    assert!(begun.elapsed() < Duration::from_secs(4), "the watcher delayed the exit");
     let _ = watcher.receive_to_end();
 }
 
@@ -276,7 +278,8 @@ fn prefixes_are_counted_over_all_workers() {
         }
         connections[0].send("stats detail dump\r\n");
         let dump = String::from_utf8(connections[0].receive_until(b"END\r\n")).expect("text");
-        let expected = "PREFIX none get 30 hit 0 set 0 del 0\r\nPREFIX p get 30 hit 30 set 30 del 0\r\n\
+        let expected = "PREFIX none get 30 hit 0 set 0 del 0\r\n\
+                        PREFIX p get 30 hit 30 set 30 del 0\r\n\
                         PREFIX q get 0 hit 0 set 30 del 30\r\nEND\r\n";
         assert_eq!(dump, expected, "{workers} workers");
         assert_eq!(connections[0].stat("stats settings", "detail_enabled").as_deref(), Some("yes"));

@@ -22,7 +22,7 @@ const PHONE = { width: 375, height: 1100 };
 const cluster = new Cluster(options.ringcached, founders);
 const see = (page, selector, text) => page.locator(selector, { hasText: text }).first().waitFor();
 
-/** Returns when the text appears, and at which time. Playwright's own waits look too seldom. */
+/** Waits until the text appears, and returns the time. Playwright's own waits poll too rarely. */
 async function timeOf(page, id, text) {
   const appears = ([id, text]) => new Promise((resolve, reject) => {
     setInterval(() => document.getElementById(id).textContent.includes(text) && resolve(Date.now()), 10);

@@ -1,4 +1,5 @@
-//! The simulated clients: their writes and the replies that they receive.
+//! The simulated clients. They send random writes, and report each write and its reply to the
+//! oracle.
 
 use ringcache_engine::{
     Arithmetic, Delete, Expiry, KeyHash, Op, Outcome, Seconds, Status, Store, Version, Write,
@@ -6,12 +7,12 @@ use ringcache_engine::{
 };
 use ringcache_replication::role::Role;
 
-use crate::event_counts::Seen;
+use crate::event_counts::Event;
 use crate::network::mix;
 use crate::random::Random;
 use crate::world::{START_MILLIS, World};
 
-/// The buffer from which all values are cut.
+/// Every value is a slice of this buffer.
 static VALUES: [u8; 12_288] = {
     let mut bytes = [0; 12_288];
     let mut at = 0;
@@ -31,10 +32,11 @@ pub enum PendingWrite {
 }
 
 impl World {
+    /// Handles the replies that no longer wait for replicas.
     pub fn handle_replies(&mut self) {
-        for place in 0..self.nodes.len() {
-            for worker in 0..self.nodes[place].workers.len() {
-                let released = std::mem::take(&mut self.nodes[place].workers[worker].released);
+        for index in 0..self.nodes.len() {
+            for worker in 0..self.nodes[index].workers.len() {
+                let released = std::mem::take(&mut self.nodes[index].workers[worker].released);
                 for (number, outcome) in released {
                     self.handle_reply(number as usize, &outcome);
                 }
@@ -46,16 +48,16 @@ impl World {
     fn handle_reply(&mut self, number: usize, outcome: &Outcome) {
         self.report.trace = mix(self.report.trace, number as u64 ^ outcome.cas);
         if let Status::Refused(why) = outcome.status {
-            let seen = if why == WriteRefusal::InDoubt { Seen::InDoubt } else { Seen::Refused };
-            return self.report.tally.see(seen);
+            let event = if why == WriteRefusal::InDoubt { Event::InDoubt } else { Event::Refused };
+            return self.report.counts.record(event);
         }
-        self.report.tally.see(Seen::Acknowledged);
+        self.report.counts.record(Event::Acknowledged);
         match &self.issued[number] {
             PendingWrite::Store(key) if outcome.status == Status::Stored => {
-                self.judge.acknowledge_store(key, Version(outcome.cas));
+                self.oracle.acknowledge_store(key, Version(outcome.cas));
             }
-            PendingWrite::Delete(key, version) => self.judge.acknowledge_delete(key, *version),
-            PendingWrite::Flush(version) => self.judge.acknowledge_flush(*version),
+            PendingWrite::Delete(key, version) => self.oracle.acknowledge_delete(key, *version),
+            PendingWrite::Flush(version) => self.oracle.acknowledge_flush(*version),
             _ => {}
         }
     }
@@ -65,11 +67,10 @@ impl World {
         self.write_to(self.primary);
     }
 
-    /// Executes one random write at `place`. If that is a former primary, which the client still
-    /// considers the current one, the write guarantees nothing.
-    pub fn write_to(&mut self, place: usize) {
-        let node = &mut self.nodes[place];
-        if node.paused > self.at || node.role() == Role::Replica {
+    /// Executes one random write on node `index`. A write to a former primary guarantees nothing.
+    pub fn write_to(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        if node.paused_until > self.at || node.role() == Role::Replica {
             return;
         }
         let moment = node.moment(START_MILLIS + self.at.as_millis() as u64, self.at);
@@ -79,45 +80,49 @@ impl World {
             if random.one_in(16) { 3_000 + random.below(9_000) } else { random.below(120) };
         let first = usize::from(random.next() as u8);
         let value = &VALUES[first..first + length as usize];
-        let op = draw(random, value, moment.now.seconds);
+        let op = random_op(random, value, moment.now.seconds);
         let is_flush = matches!(op, Op::Flush { .. });
         let key = if is_flush { Vec::new() } else { key };
         let write = Write { hash: KeyHash::of(&key), key: &key, op };
         let number = self.issued.len();
-        let shard = if is_flush { 0 } else { usize::from(write.hash.shard(node.plan.shards).0) };
+        let shard = if is_flush { 0 } else { usize::from(write.hash.shard(node.config.shards).0) };
         let before = node.workers[shard].shard.latest();
-        let answer = node.write(number as u32, &write, moment);
-        if let Some(Outcome { status: Status::Refused(_), .. }) = answer {
+        let reply = node.write(number as u32, &write, moment);
+        if let Some(Outcome { status: Status::Refused(_), .. }) = reply {
             self.issued.push(PendingWrite::Other);
-            return self.report.tally.see(Seen::Refused);
+            return self.report.counts.record(Event::Refused);
         }
-        self.report.tally.see(Seen::Write);
+        self.report.counts.record(Event::Write);
         let latest = node.workers[shard].shard.latest();
         let flushed = node.workers[0].shard.flushed();
-        self.tell(|| {
+        self.log_event(|| {
             let key = String::from_utf8_lossy(&key);
             format!("write {number}: {} {key} {length} bytes up to {}", name(&write.op), latest.0)
         });
-        if place != self.primary {
+        if index != self.primary {
             if !is_flush {
-                self.judge.know(&key);
+                self.oracle.track(&key);
             }
             return self.issued.push(PendingWrite::Other);
         }
         if is_flush {
-            self.ledger.enter_flush(flushed);
+            self.write_history.record_flush(flushed);
         } else if latest != before {
-            self.ledger.enter(&key, latest, self.nodes[self.primary].show(&key, moment.now));
+            self.write_history.record_write(
+                &key,
+                latest,
+                self.nodes[self.primary].get(&key, moment.now),
+            );
         }
-        let issued = self.note(&write, latest, latest != before, flushed);
+        let issued = self.notify_oracle(&write, latest, latest != before, flushed);
         self.issued.push(issued);
-        if let Some(outcome) = answer {
+        if let Some(outcome) = reply {
             self.handle_reply(number, &outcome);
         }
     }
 
-    /// Tells the judge about an accepted write.
-    fn note(
+    /// Reports an accepted write to the oracle.
+    fn notify_oracle(
         &mut self,
         write: &Write<'_>,
         latest: Version,
@@ -126,24 +131,24 @@ impl World {
     ) -> PendingWrite {
         let key = write.key;
         if !key.is_empty() {
-            self.judge.know(key);
+            self.oracle.track(key);
         }
         match &write.op {
             // The key did not exist.
             Op::Delete(_) if !has_changed => PendingWrite::Other,
             Op::Delete(_) => {
-                self.judge.note_delete(key, latest);
+                self.oracle.note_delete(key, latest);
                 PendingWrite::Delete(key.to_vec(), latest)
             }
             Op::Flush { .. } => {
-                self.report.tally.see(Seen::Flush);
-                self.judge.note_flush(flushed);
+                self.report.counts.record(Event::Flush);
+                self.oracle.note_flush(flushed);
                 PendingWrite::Flush(flushed)
             }
             Op::Store(store) if store.expiry == Expiry::NEVER => PendingWrite::Store(key.to_vec()),
             Op::Arithmetic(_) => PendingWrite::Other,
             _ => {
-                self.judge.may_be_gone(key, latest);
+                self.oracle.note_possible_removal(key, latest);
                 PendingWrite::Other
             }
         }
@@ -151,9 +156,9 @@ impl World {
 }
 
 /// A random operation on a key.
-pub fn draw<'v>(random: &mut Random, value: &'v [u8], now: Seconds) -> Op<'v> {
-    let ending = Expiry::at(Seconds(now.0 + 2 + random.below(6) as u32));
-    let expiry = if random.one_in(4) { ending } else { Expiry::NEVER };
+pub fn random_op<'v>(random: &mut Random, value: &'v [u8], now: Seconds) -> Op<'v> {
+    let soon = Expiry::at(Seconds(now.0 + 2 + random.below(6) as u32));
+    let expiry = if random.one_in(4) { soon } else { Expiry::NEVER };
     let flags = random.below(4) as u32;
     match random.below(20) {
         0..4 => Op::Delete(Delete::default()),

@@ -9,7 +9,7 @@ use crate::network::Fault;
 
 /// Events other than faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum Event {
     /// A client's write was accepted.
     Write,
     /// A write was acknowledged.
@@ -24,16 +24,16 @@ pub enum Seen {
     Nack,
     /// A replica was promoted.
     Promotion,
-    /// No replica had everything that the others had, and none was promoted.
-    Undecided,
+    /// A failover was skipped, because no replica was fit for promotion.
+    NoCandidate,
     /// The best replica was promoted, although its copy was not complete.
-    Forced,
+    ForcedPromotion,
     /// A full copy was interrupted, and its replica was not promoted.
-    TooEarly,
-    /// A replica was promoted that had kept the records which its primary had lost.
-    Kept,
+    PromotionRefused,
+    /// A primary restarted without records, and a replica that had kept them was promoted.
+    RecordsKept,
     /// Replicas were told to follow a primary that had restarted without records.
-    GivenUp,
+    RecordsDiscarded,
     /// A primary became a replica.
     Demotion,
     /// All records were flushed.
@@ -42,23 +42,23 @@ pub enum Seen {
     Upgrade,
 }
 
-impl Seen {
-    const ALL: [Seen; 15] = [
-        Seen::Write,
-        Seen::Acknowledged,
-        Seen::InDoubt,
-        Seen::Refused,
-        Seen::Resume,
-        Seen::Nack,
-        Seen::Promotion,
-        Seen::Undecided,
-        Seen::Forced,
-        Seen::TooEarly,
-        Seen::Kept,
-        Seen::GivenUp,
-        Seen::Demotion,
-        Seen::Flush,
-        Seen::Upgrade,
+impl Event {
+    const ALL: [Event; 15] = [
+        Event::Write,
+        Event::Acknowledged,
+        Event::InDoubt,
+        Event::Refused,
+        Event::Resume,
+        Event::Nack,
+        Event::Promotion,
+        Event::NoCandidate,
+        Event::ForcedPromotion,
+        Event::PromotionRefused,
+        Event::RecordsKept,
+        Event::RecordsDiscarded,
+        Event::Demotion,
+        Event::Flush,
+        Event::Upgrade,
     ];
 }
 
@@ -66,24 +66,24 @@ impl Seen {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventCounts {
     faults: [u64; Fault::ALL.len()],
-    seen: [u64; Seen::ALL.len()],
+    events: [u64; Event::ALL.len()],
     copies: [u64; Cause::ALL.len()],
 }
 
 impl EventCounts {
-    pub fn fault(&mut self, fault: Fault) {
+    pub fn record_fault(&mut self, fault: Fault) {
         self.faults[fault as usize] += 1;
     }
 
-    pub fn see(&mut self, seen: Seen) {
-        self.see_many(seen, 1);
+    pub fn record(&mut self, event: Event) {
+        self.record_many(event, 1);
     }
 
-    pub fn see_many(&mut self, seen: Seen, times: u64) {
-        self.seen[seen as usize] += times;
+    pub fn record_many(&mut self, event: Event, times: u64) {
+        self.events[event as usize] += times;
     }
 
-    pub fn copy(&mut self, cause: Cause, times: u64) {
+    pub fn record_copies(&mut self, cause: Cause, times: u64) {
         self.copies[cause.number()] += times;
     }
 
@@ -92,19 +92,20 @@ impl EventCounts {
             sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
         };
         add(&mut self.faults, &other.faults);
-        add(&mut self.seen, &other.seen);
+        add(&mut self.events, &other.events);
         add(&mut self.copies, &other.copies);
     }
 
     fn rows(&self) -> impl Iterator<Item = (String, u64)> {
         let faults =
             Fault::ALL.iter().map(|fault| (format!("{fault:?}"), self.faults[*fault as usize]));
-        let seen = Seen::ALL.iter().map(|seen| (format!("{seen:?}"), self.seen[*seen as usize]));
+        let events =
+            Event::ALL.iter().map(|event| (format!("{event:?}"), self.events[*event as usize]));
         // No operator asks for a copy here.
         let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Asked);
         let copies =
             causes.map(|cause| (format!("Copy of {cause:?}"), self.copies[cause.number()]));
-        faults.chain(seen).chain(copies)
+        faults.chain(events).chain(copies)
     }
 
     /// Checks that every event has occurred.

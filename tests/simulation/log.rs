@@ -1,4 +1,5 @@
-//! Collects what simulated nodes log, for the story of a seed.
+//! Captures the log lines of simulated nodes, so that they can be printed with the events of a
+//! seed.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,7 +26,7 @@ impl io::Write for Writer {
 }
 
 impl Log {
-    /// Collects the log of this thread from now on.
+    /// Starts to collect the log of this thread.
     pub fn start() -> Self {
         let bytes = Arc::<Mutex<Vec<u8>>>::default();
         let shared = Arc::clone(&bytes);
@@ -35,7 +36,7 @@ impl Log {
         Self { bytes, _subscribed: tracing::subscriber::set_default(subscriber) }
     }
 
-    /// Removes the lines since the last call.
+    /// Returns the lines that were logged since the last call.
     pub fn take(&self) -> Vec<String> {
         let bytes = std::mem::take(&mut *self.bytes.lock().unwrap_or_else(PoisonError::into_inner));
         String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect()

@@ -28,16 +28,16 @@ use std::thread;
 
 use event_counts::EventCounts;
 
-/// Seeds of an ordinary run of the tests.
+/// Default number of seeds.
 const SEEDS: u64 = 2_000;
 /// With this number of seeds, every event must occur at least once.
-const SEEDS_FOR_ALL: u64 = 2_000;
-/// How much of a failed seed's story is shown.
-const STORY_LINES: usize = 60;
+const SEEDS_FOR_ALL_EVENTS: u64 = 2_000;
+/// Number of events that are printed for a failed seed.
+const PRINTED_EVENTS: usize = 60;
 /// Maximum number of failed seeds that are shown.
 const FAILURES_MAX: usize = 20;
 
-fn asked(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number of seeds"))
 }
 
@@ -48,15 +48,15 @@ fn replicas_are_equal_after_any_faults() {
     let sum = Mutex::new(EventCounts::default());
     let Run { first, count, failed } = run_seeds(1, |seed| {
         let report = world::run(seed, None);
-        sum.lock().expect("no thread has panicked").add(&report.tally);
+        sum.lock().expect("no thread has panicked").add(&report.counts);
     });
     println!("{count} seeds from {first}: {}", sum.lock().expect("no thread has panicked"));
-    failed.iter().for_each(|seed| tell(*seed, STORY_LINES));
+    failed.iter().for_each(|seed| print_events(*seed, PRINTED_EVENTS));
     if std::env::var_os("RINGCACHE_SIMULATION_STORY").is_some() {
-        tell(first, usize::MAX);
+        print_events(first, usize::MAX);
     }
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    if count >= SEEDS_FOR_ALL {
+    if count >= SEEDS_FOR_ALL_EVENTS {
         sum.into_inner().expect("no thread has panicked").assert_all();
     }
 }
@@ -84,10 +84,10 @@ struct Run {
     failed: Vec<u64>,
 }
 
-/// Runs one of `share` requested seeds, on all CPUs.
-fn run_seeds(share: u64, run: impl Fn(u64) + Sync) -> Run {
-    let first = asked("RINGCACHE_SIMULATION_FROM").unwrap_or(0);
-    let count = asked("RINGCACHE_SIMULATION_SEEDS").unwrap_or(SEEDS).div_ceil(share);
+/// Runs the requested number of seeds divided by `divisor`, on all CPUs.
+fn run_seeds(divisor: u64, run: impl Fn(u64) + Sync) -> Run {
+    let first = number_from_env("RINGCACHE_SIMULATION_FROM").unwrap_or(0);
+    let count = number_from_env("RINGCACHE_SIMULATION_SEEDS").unwrap_or(SEEDS).div_ceil(divisor);
     let (next, failed) = (AtomicU64::new(first), Mutex::new(Vec::new()));
     let run_some = || {
         loop {
@@ -117,14 +117,15 @@ fn a_seed_determines_the_whole_run() {
     }
 }
 
-/// Runs a seed once more, and prints its events.
-fn tell(seed: u64, lines: usize) {
-    let mut story = Vec::new();
-    let outcome = catch_unwind(AssertUnwindSafe(|| world::run(seed, Some(&mut story))));
-    println!("seed {seed} {}", if outcome.is_ok() { "holds" } else { "fails" });
-    story[story.len().saturating_sub(lines)..].iter().for_each(|line| println!("{line}"));
+/// Runs a seed again, and prints its last `lines` events.
+fn print_events(seed: u64, lines: usize) {
+    let mut event_log = Vec::new();
+    let outcome = catch_unwind(AssertUnwindSafe(|| world::run(seed, Some(&mut event_log))));
+    println!("seed {seed} {}", if outcome.is_ok() { "passes" } else { "fails" });
+    event_log[event_log.len().saturating_sub(lines)..].iter().for_each(|line| println!("{line}"));
     println!(
-        "again: RINGCACHE_SIMULATION_FROM={seed} RINGCACHE_SIMULATION_SEEDS=1 RINGCACHE_SIMULATION_STORY=1 \
+        "to repeat it: RINGCACHE_SIMULATION_FROM={seed} RINGCACHE_SIMULATION_SEEDS=1 \
+         RINGCACHE_SIMULATION_STORY=1 \
          cargo test -p ringcache-replication --test simulation replicas_are_equal -- --nocapture"
     );
 }

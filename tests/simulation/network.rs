@@ -23,7 +23,7 @@ pub enum Fault {
     /// Two pieces are swapped.
     Reorder,
     /// Some nodes can't reach some others.
-    Rift,
+    NetworkSplit,
     /// A replica restarts without its memory.
     ReplicaCrash,
     /// A primary loses its memory; the most advanced replica is promoted.
@@ -47,7 +47,7 @@ impl Fault {
         Fault::Truncate,
         Fault::Duplicate,
         Fault::Reorder,
-        Fault::Rift,
+        Fault::NetworkSplit,
         Fault::ReplicaCrash,
         Fault::Failover,
         Fault::Demotion,
@@ -69,120 +69,129 @@ struct Connection {
     nodes: [usize; 2],
     pipes: [Pipe; 2],
     is_cut: bool,
-    /// What happens to the next bytes.
+    /// The corruption to apply to the next send.
     damage: Option<Fault>,
     slow_until: Duration,
 }
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct End {
-    wire: usize,
+pub struct Endpoint {
+    connection: usize,
     side: usize,
 }
 
 /// All connections.
 #[derive(Default)]
 pub struct Network {
-    wires: Vec<Connection>,
+    connections: Vec<Connection>,
     /// Pairs of nodes that can't reach each other, and until when.
     separations: Vec<([usize; 2], Duration)>,
-    pub tally: EventCounts,
+    pub counts: EventCounts,
     /// A hash of everything that was sent, in order.
     pub trace: u64,
     pub random: Random,
 }
 
-const LATE_MICROS: u64 = 2_000;
-const VERY_LATE_MICROS: u64 = 200_000;
+/// Maximum latency of a connection, without and with [`Fault::Delay`].
+const LATENCY_MICROS_MAX: u64 = 2_000;
+const DELAYED_LATENCY_MICROS_MAX: u64 = 200_000;
 
 impl Network {
     pub fn new(seed: u64) -> Self {
         Self { random: Random(seed), ..Self::default() }
     }
 
-    pub fn is_apart(&self, nodes: [usize; 2], at: Duration) -> bool {
+    pub fn is_separated(&self, nodes: [usize; 2], at: Duration) -> bool {
         let same = |pair: [usize; 2]| pair == nodes || pair == [nodes[1], nodes[0]];
         self.separations.iter().any(|(pair, until)| same(*pair) && at < *until)
     }
 
-    pub fn part(&mut self, nodes: [usize; 2], until: Duration) {
+    /// Blocks all traffic between two nodes until the given time.
+    pub fn separate(&mut self, nodes: [usize; 2], until: Duration) {
         self.separations.push((nodes, until));
     }
 
+    /// Ends all separations, delays and pending corruptions.
     pub fn heal(&mut self) {
         self.separations.clear();
-        self.wires.iter_mut().for_each(|wire| {
-            wire.damage = None;
-            wire.slow_until = Duration::ZERO;
+        self.connections.iter_mut().for_each(|connection| {
+            connection.damage = None;
+            connection.slow_until = Duration::ZERO;
         });
     }
 
     /// Opens a connection. Returns the end of the node that dials, and then that of the other one.
-    pub fn connect(&mut self, nodes: [usize; 2]) -> (End, End) {
+    pub fn connect(&mut self, nodes: [usize; 2]) -> (Endpoint, Endpoint) {
         let pipes = Default::default();
-        self.wires.push(Connection {
+        self.connections.push(Connection {
             nodes,
             pipes,
             is_cut: false,
             damage: None,
             slow_until: Duration::ZERO,
         });
-        let wire = self.wires.len() - 1;
-        (End { wire, side: 0 }, End { wire, side: 1 })
+        let connection = self.connections.len() - 1;
+        (Endpoint { connection, side: 0 }, Endpoint { connection, side: 1 })
     }
 
     /// Closes every connection of a node.
     pub fn cut_all(&mut self, node: usize) {
-        let of_node = self.wires.iter_mut().filter(|wire| wire.nodes.contains(&node));
+        let of_node =
+            self.connections.iter_mut().filter(|connection| connection.nodes.contains(&node));
         of_node.for_each(Connection::cut);
     }
 
-    pub fn cut(&mut self, end: End) {
-        self.wires[end.wire].cut();
+    pub fn cut(&mut self, end: Endpoint) {
+        self.connections[end.connection].cut();
     }
 
     /// Applies a fault to one open connection. Returns false if there is none.
     pub fn apply_fault(&mut self, fault: Fault, at: Duration) -> bool {
-        let open: Vec<usize> =
-            (0..self.wires.len()).filter(|wire| !self.wires[*wire].is_cut).collect();
+        let open: Vec<usize> = (0..self.connections.len())
+            .filter(|connection| !self.connections[*connection].is_cut)
+            .collect();
         if open.is_empty() {
             return false;
         }
-        let wire = &mut self.wires[open[self.random.below(open.len() as u64) as usize]];
+        let connection = &mut self.connections[open[self.random.below(open.len() as u64) as usize]];
         match fault {
-            Fault::Cut => wire.cut(),
-            Fault::Delay => wire.slow_until = at + Duration::from_millis(500),
+            Fault::Cut => connection.cut(),
+            Fault::Delay => connection.slow_until = at + Duration::from_millis(500),
             damage => {
                 // It is counted when it affects data.
-                wire.damage = Some(damage);
+                connection.damage = Some(damage);
                 return true;
             }
         }
-        self.tally.fault(fault);
+        self.counts.record_fault(fault);
         true
     }
 
-    pub fn send(&mut self, end: End, bytes: &[u8], at: Duration) {
+    pub fn send(&mut self, end: Endpoint, bytes: &[u8], at: Duration) {
         self.trace = mix(
-            mix(self.trace, end.wire as u64 * 2 + end.side as u64),
+            mix(self.trace, end.connection as u64 * 2 + end.side as u64),
             u64::from(crc32c::crc32c(bytes)),
         );
-        let Self { wires, random, tally, .. } = self;
-        let wire = &mut wires[end.wire];
-        if wire.is_cut {
+        let Self { connections, random, counts, .. } = self;
+        let connection = &mut connections[end.connection];
+        if connection.is_cut {
             return;
         }
         let mut bytes = bytes.to_vec();
-        if let Some(fault) = wire.damage.take() {
+        if let Some(fault) = connection.damage.take() {
             let before = bytes.clone();
             damage(fault, &mut bytes, random);
             if bytes != before {
-                tally.fault(fault);
+                counts.record_fault(fault);
             }
         }
-        let most = if at < wire.slow_until { VERY_LATE_MICROS } else { LATE_MICROS };
-        let pipe = &mut wire.pipes[end.side];
+        let latency_max = if at < connection.slow_until {
+            DELAYED_LATENCY_MICROS_MAX
+        } else {
+            LATENCY_MICROS_MAX
+        };
+        let pipe = &mut connection.pipes[end.side];
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let length = if random.one_in(4) {
@@ -190,23 +199,26 @@ impl Network {
             } else {
                 rest.len()
             };
-            let (piece, behind) = rest.split_at(length);
-            pipe.last_due = pipe.last_due.max(at + Duration::from_micros(random.below(most)));
+            let (piece, remainder) = rest.split_at(length);
+            pipe.last_due =
+                pipe.last_due.max(at + Duration::from_micros(random.below(latency_max)));
             pipe.pieces.push_back((pipe.last_due, piece.to_vec()));
-            rest = behind;
+            rest = remainder;
         }
     }
 
     /// The data that has arrived; `None` if the connection is closed.
-    pub fn receive(&mut self, end: End, at: Duration) -> Option<Vec<u8>> {
-        if self.wires[end.wire].is_cut {
+    pub fn receive(&mut self, end: Endpoint, at: Duration) -> Option<Vec<u8>> {
+        if self.connections[end.connection].is_cut {
             return None;
         }
         let mut bytes = Vec::new();
-        if !self.separations.is_empty() && self.is_apart(self.wires[end.wire].nodes, at) {
+        if !self.separations.is_empty()
+            && self.is_separated(self.connections[end.connection].nodes, at)
+        {
             return Some(bytes);
         }
-        let pieces = &mut self.wires[end.wire].pipes[1 - end.side].pieces;
+        let pieces = &mut self.connections[end.connection].pipes[1 - end.side].pieces;
         while pieces.front().is_some_and(|(due, _)| *due <= at) {
             bytes.extend(pieces.pop_front().expect("checked before").1);
         }
@@ -223,8 +235,8 @@ impl Connection {
 
 fn damage(fault: Fault, bytes: &mut Vec<u8>, random: &mut Random) {
     let length = bytes.len() as u64;
-    let mut place = || random.below(length) as usize;
-    let (one, two) = (place(), place());
+    let mut offset = || random.below(length) as usize;
+    let (one, two) = (offset(), offset());
     // Data is sent in whole frames. If all of it is lost or duplicated, no checksum detects that.
     let is_whole = matches!(fault, Fault::Truncate | Fault::Duplicate) && random.one_in(3);
     let (from, to) = if is_whole { (0, bytes.len()) } else { (one.min(two), one.max(two)) };

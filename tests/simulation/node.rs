@@ -25,7 +25,7 @@ use ringcache_replication::wire::liveness::Moment;
 
 use crate::event_counts::EventCounts;
 use crate::memory::{self, SavedNode};
-use crate::network::{End, Network};
+use crate::network::{Endpoint, Network};
 use crate::random::Random;
 use crate::verify::all_slots;
 use crate::worker::{Worker, WorkerContext};
@@ -34,8 +34,9 @@ use setup::{open, options_of};
 
 /// The settings of a node.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
-    pub place: usize,
+pub struct NodeConfig {
+    /// The node's index in the simulation, which is also its address.
+    pub index: usize,
     pub shards: u16,
     pub memory_bytes: u64,
     /// Number of nodes that accept writes, including this one; 0 if there is a single primary.
@@ -51,23 +52,23 @@ pub struct Plan {
 }
 
 /// Timeout of a link.
-pub const PATIENCE: Duration = Duration::from_millis(400);
+pub const LINK_TIMEOUT: Duration = Duration::from_millis(400);
 /// A write that waits longer for replicas is in doubt.
 pub const SYNC_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout of a handshake.
-const GREETING_TIME: Duration = Duration::from_millis(500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a client sees of a key.
+/// A record as a client sees it.
 #[derive(Clone, PartialEq)]
-pub struct Shown {
+pub struct VisibleRecord {
     pub value: Vec<u8>,
     pub flags: u32,
     pub expiry: Expiry,
     pub version: Version,
 }
 
-impl fmt::Debug for Shown {
-    /// Without the value, which may be long.
+impl fmt::Debug for VisibleRecord {
+    /// Omits the value, which may be long.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { value, flags, expiry, version } = self;
         write!(f, "{} bytes, flags {flags}, {expiry:?}, {version:?}", value.len())
@@ -77,14 +78,14 @@ impl fmt::Debug for Shown {
 /// A handshake between two nodes.
 struct PendingHandshake {
     greeting: Greeting,
-    end: End,
+    end: Endpoint,
     until: Duration,
     /// The source and its shard; `None` if the other node has dialled.
     source: Option<(SourceId, u16)>,
 }
 
 pub struct Node {
-    pub plan: Plan,
+    pub config: NodeConfig,
     pub replication: Arc<Replication>,
     pub engine: Engine,
     reader: Reader,
@@ -92,41 +93,41 @@ pub struct Node {
     roles: Roles,
     events: mpsc::Receiver<RoleRequest>,
     commands: PendingCommands,
-    meetings: Vec<PendingHandshake>,
+    handshakes: Vec<PendingHandshake>,
     /// Dialled links whose handshake is complete, until it is decided whether they are opened.
     dialled: Vec<(PendingHandshake, Hello)>,
     nonces: Random,
     memory: Option<File>,
-    /// Wall clock minus the world's, in milliseconds.
-    pub skew: i64,
+    /// Offset of the node's wall clock from the simulated time.
+    pub skew_millis: i64,
     /// The node is paused until this time.
-    pub paused: Duration,
+    pub paused_until: Duration,
     pub turns: u64,
 }
 
 impl Node {
-    /// An empty node, a replica of `source` or a primary.
-    pub fn start(plan: Plan, source: Option<usize>, random: &mut Random) -> Self {
-        Self::begin(plan, source, None, Now::from_unix_millis(START_MILLIS), random)
+    /// Starts an empty node as a replica of `source`, or as a primary without one.
+    pub fn start(config: NodeConfig, source: Option<usize>, random: &mut Random) -> Self {
+        Self::start_from(config, source, None, Now::from_unix_millis(START_MILLIS), random)
     }
 
-    /// Starts a node with the state that a stopped one has left.
-    pub fn begin(
-        plan: Plan,
+    /// Like [`Node::start`], with the saved state of a stopped node if there is one.
+    pub fn start_from(
+        config: NodeConfig,
         source: Option<usize>,
-        left: Option<SavedNode>,
+        saved: Option<SavedNode>,
         now: Now,
         random: &mut Random,
     ) -> Self {
-        let (memory, engine, shards) = open(&plan, left.as_ref(), now);
-        let options = options_of(&plan, source);
+        let (memory, engine, shards) = open(&config, saved.as_ref(), now);
+        let options = options_of(&config, source);
         let sources = options.sources();
         let names = u128::from(random.next()) << 64 | u128::from(random.next());
         let replication =
-            Arc::new(Replication::new(options, plan.shards, plan.place as u128 + 1, 1, names));
+            Arc::new(Replication::new(options, config.shards, config.index as u128 + 1, 1, names));
         let (sender, events) = mpsc::channel();
         replication.listen(sender);
-        let state = left.map(|left| left.state).unwrap_or_default();
+        let state = saved.map(|saved| saved.state).unwrap_or_default();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
         replication.begin(state, positions.is_empty());
         let histories = replication.histories().clone();
@@ -134,19 +135,19 @@ impl Node {
         let next_name =
             move || u128::from(history_names.next()) << 64 | u128::from(history_names.next());
         let roles =
-            Roles::new(replication.role(), histories, sources, plan.on_new_history, next_name);
+            Roles::new(replication.role(), histories, sources, config.on_new_history, next_name);
         let moment = Moment { now, at: Duration::ZERO };
-        let worker = |shard| Worker::new(shard, &replication, plan.value_bytes_max, moment);
+        let worker = |shard| Worker::new(shard, &replication, config.value_bytes_max, moment);
         let mut workers: Vec<Worker> = shards.into_iter().map(worker).collect();
         if replication.role() == Role::Replica {
             for (shard, position) in (0..).zip(positions) {
-                workers[usize::from(shard) % usize::from(plan.shards)]
+                workers[usize::from(shard) % usize::from(config.shards)]
                     .positions
                     .push((shard, position));
             }
         }
         Self {
-            plan,
+            config,
             reader: engine.reader(),
             engine,
             workers,
@@ -154,18 +155,18 @@ impl Node {
             roles,
             events,
             commands: PendingCommands::default(),
-            meetings: Vec::new(),
+            handshakes: Vec::new(),
             dialled: Vec::new(),
             nonces: Random(random.next()),
             memory,
-            skew: 0,
-            paused: Duration::ZERO,
+            skew_millis: 0,
+            paused_until: Duration::ZERO,
             turns: 0,
         }
     }
 
     /// Stops the node gracefully. Its replicas have already had time to receive the last writes.
-    pub fn leave(mut self, moment: Moment, network: &mut Network) -> SavedNode {
+    pub fn stop(mut self, moment: Moment, network: &mut Network) -> SavedNode {
         self.workers.iter_mut().for_each(|worker| worker.close_links(false, true));
         self.turn(moment, network, &mut Vec::new());
         while let Ok(event) = self.events.try_recv() {
@@ -187,15 +188,18 @@ impl Node {
         self.replication.role()
     }
 
+    /// The node's clocks at the simulated time `at`, which is `wall` in Unix milliseconds.
     pub fn moment(&self, wall: u64, at: Duration) -> Moment {
         let steady = Now::from_unix_millis(wall).seconds;
         // The steady clock can't be set.
-        let now =
-            Now { seconds: steady, ..Now::from_unix_millis(wall.wrapping_add_signed(self.skew)) };
+        let now = Now {
+            seconds: steady,
+            ..Now::from_unix_millis(wall.wrapping_add_signed(self.skew_millis))
+        };
         Moment { now, at }
     }
 
-    /// Gives the node a command, like an operator.
+    /// Sends an operator's command to the node. Returns the channel for the reply.
     pub fn command(
         &mut self,
         command: RoleCommand,
@@ -211,16 +215,17 @@ impl Node {
         self.roles.state()
     }
 
+    /// The latest version of each shard.
     pub fn written(&self) -> Vec<Version> {
         self.workers.iter().map(|worker| worker.shard.latest()).collect()
     }
 
-    /// Runs one turn of the whole node. New connections to other nodes are added to `arrivals`.
+    /// Runs one turn of the whole node. New connections to other nodes are added to `incoming`.
     pub fn turn(
         &mut self,
         moment: Moment,
         network: &mut Network,
-        arrivals: &mut Vec<(usize, End)>,
+        incoming: &mut Vec<(usize, Endpoint)>,
     ) {
         self.turns += 1;
         while let Ok(event) = self.events.try_recv() {
@@ -228,21 +233,21 @@ impl Node {
         }
         self.replication.update_exchanged(moment.at);
         while let Some(action) = self.roles.poll(moment.at) {
-            self.act(action, moment, network, arrivals);
+            self.act(action, moment, network, incoming);
         }
-        self.meet(moment, network);
+        self.advance_handshakes(moment, network);
         let count = self.workers.len();
         for number in 0..count {
-            let mut mail = Vec::new();
-            let around = WorkerContext {
+            let mut messages = Vec::new();
+            let worker_context = WorkerContext {
                 replication: &self.replication,
                 reader: &self.reader,
-                mail: &mut mail,
+                messages: &mut messages,
                 network,
             };
-            self.workers[number].turn(around, moment);
-            for (receiver, letter) in mail {
-                self.workers[usize::from(receiver)].mail.push_back((number as u16, letter));
+            self.workers[number].turn(worker_context, moment);
+            for (receiver, message) in messages {
+                self.workers[usize::from(receiver)].messages.push_back((number as u16, message));
             }
             if self.turns.is_multiple_of(16) {
                 self.workers[number].shard.maintain(moment.now);
@@ -256,7 +261,7 @@ impl Node {
         action: RoleAction,
         moment: Moment,
         network: &mut Network,
-        arrivals: &mut Vec<(usize, End)>,
+        incoming: &mut Vec<(usize, Endpoint)>,
     ) {
         match action {
             RoleAction::SetRole(role) => {
@@ -275,45 +280,45 @@ impl Node {
             // The simulated operator reads the replies from its channel.
             RoleAction::Answer(result) => self.commands.answer(result),
             RoleAction::Dial { source, address, shard } => {
-                let to: usize = address.parse().expect("addresses are places");
-                if network.is_apart([self.plan.place, to], moment.at) {
+                let to: usize = address.parse().expect("an address is a node's index");
+                if network.is_separated([self.config.index, to], moment.at) {
                     let result = Err("cannot connect".to_owned());
                     return self
                         .roles
                         .handle(RoleEvent::Dialled { source, shard, result }, moment.at);
                 }
-                let (end, far) = network.connect([self.plan.place, to]);
-                arrivals.push((to, far));
+                let (end, remote_end) = network.connect([self.config.index, to]);
+                incoming.push((to, remote_end));
                 let greeting = Greeting::dial(self.hello(shard), None);
-                let (until, source) = (moment.at + GREETING_TIME, Some((source, shard)));
-                self.meetings.push(PendingHandshake { greeting, end, until, source });
+                let (until, source) = (moment.at + HANDSHAKE_TIMEOUT, Some((source, shard)));
+                self.handshakes.push(PendingHandshake { greeting, end, until, source });
             }
             RoleAction::Open { source, shard, state, progress, is_peer, refuse_empty } => {
-                let (meeting, peer) = self.take_dialled((source, shard));
-                let place = usize::from(shard) % self.workers.len();
+                let (handshake, peer) = self.take_dialled((source, shard));
+                let index = usize::from(shard) % self.workers.len();
                 let end =
                     LinkEnd::Receiver { source, shard, state, progress, is_peer, refuse_empty };
-                self.open_link(place, meeting, peer, end, moment);
+                self.open_link(index, handshake, peer, end, moment);
             }
             RoleAction::Discard { source, shard } => {
-                let (meeting, _) = self.take_dialled((source, shard));
-                network.cut(meeting.end);
+                let (handshake, _) = self.take_dialled((source, shard));
+                network.cut(handshake.end);
             }
         }
     }
 
     fn take_dialled(&mut self, source: (SourceId, u16)) -> (PendingHandshake, Hello) {
-        let place = self.dialled.iter().position(|(meeting, _)| meeting.source == Some(source));
-        self.dialled.remove(place.expect("a dialled link is stored before it is reported"))
+        let index = self.dialled.iter().position(|(handshake, _)| handshake.source == Some(source));
+        self.dialled.remove(index.expect("a dialled link is stored before it is reported"))
     }
 
     /// Accepts a connection from another node.
-    pub fn accept(&mut self, end: End, at: Duration) {
+    pub fn accept(&mut self, end: Endpoint, at: Duration) {
         let greeting = Greeting::accept(self.hello(0), None);
-        self.meetings.push(PendingHandshake {
+        self.handshakes.push(PendingHandshake {
             greeting,
             end,
-            until: at + GREETING_TIME,
+            until: at + HANDSHAKE_TIMEOUT,
             source: None,
         });
     }
@@ -324,24 +329,24 @@ impl Node {
         Hello {
             node: self.replication.node,
             incarnation: self.replication.incarnation,
-            number: self.plan.place as u8,
+            number: self.config.index as u8,
             purpose: Purpose::Link,
-            shards: self.plan.shards,
+            shards: self.config.shards,
             shard,
             nonce,
         }
     }
 
     /// Continues all handshakes.
-    fn meet(&mut self, moment: Moment, network: &mut Network) {
-        for mut meeting in std::mem::take(&mut self.meetings) {
-            let outcome = meeting.resume(moment.at, network);
+    fn advance_handshakes(&mut self, moment: Moment, network: &mut Network) {
+        for mut handshake in std::mem::take(&mut self.handshakes) {
+            let outcome = handshake.resume(moment.at, network);
             match outcome {
-                Ok(None) => self.meetings.push(meeting),
-                Ok(Some(peer)) => self.join(meeting, peer, moment),
+                Ok(None) => self.handshakes.push(handshake),
+                Ok(Some(peer)) => self.finish_handshake(handshake, peer, moment),
                 Err(reason) => {
-                    network.cut(meeting.end);
-                    if let Some((source, shard)) = meeting.source {
+                    network.cut(handshake.end);
+                    if let Some((source, shard)) = handshake.source {
                         let result = Err(reason);
                         self.roles.handle(RoleEvent::Dialled { source, shard, result }, moment.at);
                     }
@@ -350,28 +355,28 @@ impl Node {
         }
     }
 
-    fn join(&mut self, meeting: PendingHandshake, peer: Hello, moment: Moment) {
-        let Some((source, shard)) = meeting.source else {
-            let place = usize::from(peer.shard);
-            return self.open_link(place, meeting, peer, LinkEnd::Sender, moment);
+    fn finish_handshake(&mut self, handshake: PendingHandshake, peer: Hello, moment: Moment) {
+        let Some((source, shard)) = handshake.source else {
+            let index = usize::from(peer.shard);
+            return self.open_link(index, handshake, peer, LinkEnd::Sender, moment);
         };
         let result = Ok(peer.shards);
-        self.dialled.push((meeting, peer));
+        self.dialled.push((handshake, peer));
         self.roles.handle(RoleEvent::Dialled { source, shard, result }, moment.at);
     }
 
     fn open_link(
         &mut self,
-        place: usize,
-        meeting: PendingHandshake,
+        index: usize,
+        handshake: PendingHandshake,
         peer: Hello,
         end: LinkEnd,
         moment: Moment,
     ) {
-        let early = meeting.greeting.into_early();
+        let early = handshake.greeting.into_early();
         // The address that was dialled.
         let link = GreetedLink { address: (peer.node - 1).to_string(), peer, end, early };
-        self.workers[place].open_link(meeting.end, link, moment, &self.replication);
+        self.workers[index].open_link(handshake.end, link, moment, &self.replication);
     }
 
     /// Executes a client's write. `None`: the reply waits for replicas.
@@ -379,16 +384,16 @@ impl Node {
         let shard = if write.key.is_empty() {
             0
         } else {
-            usize::from(write.hash.shard(self.plan.shards).0)
+            usize::from(write.hash.shard(self.config.shards).0)
         };
         let outcome = self.workers[shard].write(number, write, moment);
         self.reader.end_turn();
         outcome
     }
 
-    pub fn show(&self, key: &[u8], now: Now) -> Option<Shown> {
+    pub fn get(&self, key: &[u8], now: Now) -> Option<VisibleRecord> {
         match self.reader.get(KeyHash::of(key), key, now) {
-            Lookup::Hit(record) => Some(Shown {
+            Lookup::Hit(record) => Some(VisibleRecord {
                 value: record.value().to_vec(),
                 flags: record.flags(),
                 expiry: record.expiry(),
@@ -403,13 +408,12 @@ impl Node {
         self.workers.iter().map(|worker| self.engine.stats(worker.shard.id()).evictions).sum()
     }
 
-    /// The position in each shard of its primary, which has this number of shards; zero without a
-    /// position.
+    /// The node's position in each of the `shards` shards of its primary; zero if it has none.
     pub fn positions(&self, shards: usize) -> Vec<Version> {
         let mut positions = vec![Version::ZERO; shards];
         for (shard, position) in self.workers.iter().flat_map(|worker| &worker.positions) {
-            if let Some(place) = positions.get_mut(usize::from(*shard)) {
-                *place = *position;
+            if let Some(entry) = positions.get_mut(usize::from(*shard)) {
+                *entry = *position;
             }
         }
         positions
@@ -448,26 +452,26 @@ impl Node {
         records
     }
 
-    /// Adds the counts of its links.
-    pub fn report(&self, tally: &mut EventCounts) {
-        self.workers.iter().for_each(|worker| worker.report(tally));
+    /// Adds the event counts of the node's links to `counts`.
+    pub fn report(&self, counts: &mut EventCounts) {
+        self.workers.iter().for_each(|worker| worker.report(counts));
     }
 
     pub fn forget_positions(&mut self) {
         self.workers.iter_mut().for_each(Worker::forget_positions);
     }
 
-    pub fn forget_begun(&mut self) {
-        self.workers.iter_mut().for_each(|worker| worker.begun.clear());
+    pub fn clear_full_copies(&mut self) {
+        self.workers.iter_mut().for_each(|worker| worker.full_copies.clear());
     }
 
     /// Checks that no replica got a second full copy for the same reason.
     pub fn assert_no_loop(&self) {
-        for begun in self.workers.iter().map(|worker| &worker.begun) {
-            let is_again = |at: usize| begun[..at].contains(&begun[at]);
+        for full_copies in self.workers.iter().map(|worker| &worker.full_copies) {
+            let is_repeated = |at: usize| full_copies[..at].contains(&full_copies[at]);
             assert!(
-                !(0..begun.len()).any(is_again),
-                "full copies while nothing went wrong: {begun:?}"
+                !(0..full_copies.len()).any(is_repeated),
+                "repeated full copies without a fault: {full_copies:?}"
             );
         }
     }

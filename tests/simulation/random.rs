@@ -1,6 +1,6 @@
 //! The source of all randomness in a run.
 
-/// SplitMix64: small, seeded, good enough for choosing.
+/// The SplitMix64 generator.
 #[derive(Default)]
 pub struct Random(pub u64);
 

@@ -1,5 +1,5 @@
-//! `ringctl verify` between two simulated nodes: it reports equal nodes as equal, whatever faults
-//! they have had.
+//! Runs the comparison of `ringctl verify` on two simulated nodes. It must report equal nodes as
+//! equal after any faults.
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{
@@ -11,19 +11,18 @@ use ringcache_replication::verify::{List, NodePosition, Side, Tell, VerifyError,
 
 use crate::node::Node;
 
-/// Compares two nodes at one moment.
+/// Panics if the comparison finds a difference between two nodes at the time `now`.
 pub fn assert_equal(one: &Node, other: &Node, now: Now) {
-    let places = [one.plan.place, other.plan.place];
+    let indexes = [one.config.index, other.config.index];
     let [mut one, mut other] = [one, other].map(|node| Snapshot::of(node, now));
-    let report =
-        compare(&mut one, &mut other, &mut |_| Ok(())).expect("both have everything of each other");
+    let report = compare(&mut one, &mut other, &mut |_| Ok(())).expect("both nodes have caught up");
     assert!(
         report.is_equal(),
-        "verify finds differences between the equal nodes {places:?}: {report:?}"
+        "verify finds differences between the equal nodes {indexes:?}: {report:?}"
     );
 }
 
-/// What a node holds, tombstones included.
+/// The position and records of a node, including its tombstones.
 struct Snapshot {
     position: NodePosition,
     records: Vec<RecordDigest>,
@@ -54,7 +53,7 @@ impl Snapshot {
     }
 }
 
-/// For each node, up to which version its shards are applied, as the server reports it.
+/// For each node that `node` follows, the applied position in each of its shards.
 fn follows(node: &Node) -> Vec<(u128, Vec<Version>)> {
     let mut follows: Vec<(u128, Vec<Version>)> = Vec::new();
     for entry in node.replication.entries() {
@@ -62,8 +61,10 @@ fn follows(node: &Node) -> Vec<(u128, Vec<Version>)> {
         if follows.iter().all(|(followed, _)| *followed != node) {
             follows.push((node, vec![Version::ZERO; usize::from(shards)]));
         }
-        let (_, applied) =
-            follows.iter_mut().find(|(followed, _)| *followed == node).expect("just entered");
+        let (_, applied) = follows
+            .iter_mut()
+            .find(|(followed, _)| *followed == node)
+            .expect("it was inserted above");
         applied[usize::from(shard)] =
             Version(counters.position.load(std::sync::atomic::Ordering::Relaxed));
     }

@@ -16,22 +16,22 @@ use ringcache_replication::log_receiver::shard_job::LinkId;
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::wire::liveness::Moment;
 
-use crate::event_counts::{EventCounts, Seen};
-use crate::network::{End, Network};
+use crate::event_counts::{Event, EventCounts};
+use crate::network::{Endpoint, Network};
 
 /// Larger than any value that a client writes.
 pub const VALUE_BYTES_MAX: u32 = 64 << 10;
-/// About what a link of a quiet server sends in one turn.
+/// Approximate number of bytes that a link of an idle server may send in one turn.
 const TURN_BYTES: usize = 256 << 10;
 /// One record may be larger than the window.
 const WINDOW_SLACK_BYTES: usize = 64 << 10;
 
-/// What a worker uses in addition to its own state.
+/// The parts of its node and the network that a worker borrows for a turn.
 pub struct WorkerContext<'a> {
     pub replication: &'a Replication,
     pub reader: &'a Reader,
     /// Messages for other workers, with their receivers.
-    pub mail: &'a mut Vec<(u16, LinkMessage)>,
+    pub messages: &'a mut Vec<(u16, LinkMessage)>,
     pub network: &'a mut Network,
 }
 
@@ -40,41 +40,41 @@ pub struct Worker {
     links: WorkerLinks,
     writes: WriteAdmission<(u32, Outcome)>,
     /// The connections of the links.
-    ends: Vec<(LinkId, End)>,
+    ends: Vec<(LinkId, Endpoint)>,
     /// Larger values of a primary are refused.
     value_bytes_max: u32,
-    /// Messages of other workers, with their senders.
-    pub mail: VecDeque<(u16, LinkMessage)>,
-    /// Replies that have waited for replicas: the write, its outcome.
+    /// Messages from other workers, with their senders.
+    pub messages: VecDeque<(u16, LinkMessage)>,
+    /// Replies that no longer wait for replicas, each with the number of its write.
     pub released: Vec<(u32, Outcome)>,
     /// By shard of the primary that this worker follows: the position that operators see.
     pub positions: Vec<(u16, Version)>,
     /// Full copies by replica and cause.
-    pub begun: Vec<(u128, Cause)>,
+    pub full_copies: Vec<(u128, Cause)>,
     /// All links to replicas that were ever open.
-    sent: Vec<Sent>,
+    sender_links: Vec<SenderLink>,
     /// The latest link for each followed shard.
-    received: Vec<(u16, Arc<ReceiverCounters>)>,
+    receiver_links: Vec<(u16, Arc<ReceiverCounters>)>,
 }
 
-struct Sent {
+struct SenderLink {
     replica: u128,
     counters: Arc<SenderCounters>,
-    has_begun: bool,
+    is_copy_recorded: bool,
 }
 
-/// The network as links use it, for one call.
+/// Connects the links of a worker to the simulated network for one turn.
 struct Host<'a> {
-    ends: &'a mut Vec<(LinkId, End)>,
-    mail: &'a mut Vec<(u16, LinkMessage)>,
+    ends: &'a mut Vec<(LinkId, Endpoint)>,
+    messages: &'a mut Vec<(u16, LinkMessage)>,
     network: &'a mut Network,
     at: Duration,
-    /// The link that has sent something in this step.
+    /// The link that sent last in this turn.
     last: Option<LinkId>,
 }
 
 impl Host<'_> {
-    fn end(&self, link: LinkId) -> End {
+    fn end(&self, link: LinkId) -> Endpoint {
         self.ends.iter().find(|(open, _)| *open == link).expect("a link stays until it is closed").1
     }
 }
@@ -94,7 +94,7 @@ impl LinkHost for Host<'_> {
     }
 
     fn close(&mut self, link: LinkId) -> bool {
-        // What a link sends just before it closes still arrives. Then the other end closes too.
+        // The last bytes of a link must still arrive. The other end closes after it has read them.
         if self.last != Some(link) {
             self.network.cut(self.end(link));
         }
@@ -103,7 +103,7 @@ impl LinkHost for Host<'_> {
     }
 
     fn send(&mut self, worker: u16, message: LinkMessage) {
-        self.mail.push((worker, message));
+        self.messages.push((worker, message));
     }
 }
 
@@ -120,19 +120,19 @@ impl Worker {
             links: WorkerLinks::new(Arc::clone(replication)),
             ends: Vec::new(),
             value_bytes_max,
-            mail: VecDeque::new(),
+            messages: VecDeque::new(),
             released: Vec::new(),
             positions: Vec::new(),
-            begun: Vec::new(),
-            sent: Vec::new(),
-            received: Vec::new(),
+            full_copies: Vec::new(),
+            sender_links: Vec::new(),
+            receiver_links: Vec::new(),
         }
     }
 
-    /// Takes a link whose handshake is complete.
+    /// Opens a link whose handshake is complete.
     pub fn open_link(
         &mut self,
-        end: End,
+        end: Endpoint,
         link: GreetedLink,
         moment: Moment,
         replication: &Replication,
@@ -141,12 +141,16 @@ impl Worker {
         self.ends.push((opened.expect("the node is running"), end));
         match replication.entries().pop().expect("the link was just added") {
             LinkInfo::Sender { node, counters, .. } => {
-                self.sent.push(Sent { replica: node, counters, has_begun: false });
+                self.sender_links.push(SenderLink {
+                    replica: node,
+                    counters,
+                    is_copy_recorded: false,
+                });
             }
             LinkInfo::Subscriber { .. } => {}
             LinkInfo::Receiver { shard, counters, .. } => {
-                self.received.retain(|(followed, _)| *followed != shard);
-                self.received.push((shard, counters));
+                self.receiver_links.retain(|(followed, _)| *followed != shard);
+                self.receiver_links.push((shard, counters));
             }
         }
     }
@@ -155,7 +159,7 @@ impl Worker {
         self.links.close(to_replicas, to_sources);
     }
 
-    /// A client's write. `None`: the reply waits for replicas.
+    /// Executes a client's write. `None`: the reply waits for replicas.
     pub fn write(&mut self, number: u32, write: &Write<'_>, moment: Moment) -> Option<Outcome> {
         if let Some(refusal) = self.writes.refusal() {
             return Some(Outcome::bare(Status::Refused(refusal)));
@@ -163,9 +167,9 @@ impl Worker {
         self.writes.apply(&mut self.shard, write, moment, |outcome| (number, outcome))
     }
 
-    /// Does what the worker of a server does with its links in a turn.
-    pub fn turn(&mut self, around: WorkerContext<'_>, moment: Moment) {
-        let WorkerContext { replication, reader, mail, network } = around;
+    /// Runs the replication part of a real worker's turn.
+    pub fn turn(&mut self, worker_context: WorkerContext<'_>, moment: Moment) {
+        let WorkerContext { replication, reader, messages, network } = worker_context;
         for (link, end) in &self.ends {
             match network.receive(*end, moment.at) {
                 Some(bytes) if bytes.is_empty() => {}
@@ -173,9 +177,9 @@ impl Worker {
                 None => self.links.handle_failure(*link, "the connection is cut"),
             }
         }
-        let mut host = Host { ends: &mut self.ends, mail, network, at: moment.at, last: None };
+        let mut host = Host { ends: &mut self.ends, messages, network, at: moment.at, last: None };
         let mut context = LinkContext { shard: &mut self.shard, reader, host: &mut host, moment };
-        while let Some((worker, message)) = self.mail.pop_front() {
+        while let Some((worker, message)) = self.messages.pop_front() {
             self.links.handle_message(worker, message, &mut context);
         }
         self.links.poll(&mut self.writes, &mut context, TURN_BYTES);
@@ -187,27 +191,27 @@ impl Worker {
             }
             self.released.push((number, outcome));
         }
-        let most = replication.options.window_bytes + WINDOW_SLACK_BYTES;
+        let limit = replication.options.window_bytes + WINDOW_SLACK_BYTES;
         assert!(
-            self.links.senders().all(|(_, sender)| sender.unacknowledged() <= most),
+            self.links.senders().all(|(_, sender)| sender.unacknowledged() <= limit),
             "the link exceeds its window"
         );
         self.note_progress();
     }
 
-    /// Reads what the counters of the links show.
+    /// Updates the full copies and positions from the counters of the links.
     fn note_progress(&mut self) {
-        for Sent { replica, counters, has_begun } in &mut self.sent {
-            if !*has_begun {
-                let begun = Cause::ALL
+        for SenderLink { replica, counters, is_copy_recorded } in &mut self.sender_links {
+            if !*is_copy_recorded {
+                let full_copies = Cause::ALL
                     .into_iter()
                     .filter(|cause| counters.copies[cause.number()].value() > 0);
-                let before = self.begun.len();
-                self.begun.extend(begun.map(|cause| (*replica, cause)));
-                *has_begun = self.begun.len() > before;
+                let before = self.full_copies.len();
+                self.full_copies.extend(full_copies.map(|cause| (*replica, cause)));
+                *is_copy_recorded = self.full_copies.len() > before;
             }
         }
-        for (shard, counters) in &self.received {
+        for (shard, counters) in &self.receiver_links {
             let position = Version(counters.position.load(Ordering::Relaxed));
             // Before the primary accepts the link, both are zero.
             if position != Version::ZERO || counters.copying.load(Ordering::Relaxed) != 0 {
@@ -217,31 +221,31 @@ impl Worker {
         }
     }
 
-    /// The node follows another one: all links to the former ones are closed.
+    /// Forgets the positions in the former source, after all links to it are closed.
     pub fn forget_positions(&mut self) {
         self.positions.clear();
-        self.received.clear();
+        self.receiver_links.clear();
     }
 
-    /// Adds what the links to replicas have done.
+    /// Adds the full copies, NACKs and resumptions of the links to replicas to `sum`.
     pub fn report(&self, sum: &mut EventCounts) {
-        for Sent { counters, .. } in &self.sent {
-            Cause::ALL
-                .iter()
-                .for_each(|cause| sum.copy(*cause, counters.copies[cause.number()].value()));
-            sum.see_many(Seen::Nack, counters.nacks.value());
-            sum.see_many(Seen::Resume, counters.resumes.value());
+        for SenderLink { counters, .. } in &self.sender_links {
+            Cause::ALL.iter().for_each(|cause| {
+                sum.record_copies(*cause, counters.copies[cause.number()].value())
+            });
+            sum.record_many(Event::Nack, counters.nacks.value());
+            sum.record_many(Event::Resume, counters.resumes.value());
         }
     }
 
-    /// Up to where a replica is known to have everything.
+    /// The position that a replica has acknowledged; zero if it does not follow this shard.
     pub fn position_of(&self, replica: u128) -> Version {
         let of_replica =
             self.links.senders().filter(|(node, sender)| *node == replica && sender.is_following());
         of_replica.map(|(_, sender)| sender.position()).max().unwrap_or_default()
     }
 
-    /// Whether this number of replicas follow the shard and have everything.
+    /// Whether this number of replicas follow the shard and have caught up.
     pub fn is_followed_by(&self, replicas: usize) -> bool {
         let level =
             self.links.senders().filter(|(_, sender)| sender.is_following() && sender.is_level());

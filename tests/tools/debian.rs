@@ -59,8 +59,8 @@ fn the_configuration_of_memcached_starts_it() {
     assert!(text.contains("limit_maxbytes: 67108864"), "{text}");
 }
 
-/// Debian's configuration, except for what is missing in a namespace without root: another user,
-/// and the folder of the pid file.
+/// Debian's configuration, without `-u` and with another pid file. The namespace has neither that
+/// user nor the original folder.
 fn configuration(pid: &Path) -> String {
     let original = fs::read_to_string(CONFIGURATION).expect("the file is readable by everyone");
     let lines = original.lines().filter(|line| !line.starts_with("-u ")).map(|line| {

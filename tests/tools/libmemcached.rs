@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::server::{Directory, Server, peer_program, run};
 use crate::{KEYS, filled};
 
-/// The cases that memccapable has for each protocol.
+/// Number of memccapable's test cases for each protocol.
 const MEMCCAPABLE_CASES: usize = 27;
 
 /// The commands to run, in this order, with both protocols. `memccp` stores the file `greeting`
@@ -91,7 +91,7 @@ fn each_tool_prints_the_same_as_with_memcached() {
     }
 }
 
-/// Exit code and output of a tool, without the figures of how long it took.
+/// Exit code and output of a tool, without its timings.
 fn outcome(
     server: &Server,
     command: &str,

@@ -25,22 +25,25 @@ const MEMCACHED_TOOL: &str = "/usr/share/memcached/scripts/memcached-tool";
 const KEYS: usize = 50;
 
 /// Statistics in `stats` that `memcached_exporter` requires.
-const EXPORTED: &str = "uptime time get_hits get_misses delete_hits delete_misses incr_hits incr_misses decr_hits \
-    decr_misses cas_hits cas_misses cas_badval touch_hits touch_misses cmd_flush cmd_set bytes limit_maxbytes \
-    curr_items total_items bytes_read bytes_written curr_connections total_connections rejected_connections \
-    conn_yields listen_disabled_num evictions reclaimed store_too_large store_no_memory lru_crawler_starts \
-    direct_reclaims crawler_items_checked crawler_reclaimed moves_to_cold moves_to_warm moves_within_lru \
+const EXPORTED: &str = "uptime time get_hits get_misses delete_hits delete_misses incr_hits \
+    incr_misses decr_hits decr_misses cas_hits cas_misses cas_badval touch_hits touch_misses \
+    cmd_flush cmd_set bytes limit_maxbytes curr_items total_items bytes_read bytes_written \
+    curr_connections total_connections rejected_connections conn_yields listen_disabled_num \
+    evictions reclaimed store_too_large store_no_memory lru_crawler_starts direct_reclaims \
+    crawler_items_checked crawler_reclaimed moves_to_cold moves_to_warm moves_within_lru \
     accepting_conns rusage_user rusage_system";
 /// Statistics in `stats settings`.
-const EXPORTED_SETTINGS: &str = "maxconns lru_crawler_sleep lru_crawler_tocrawl hot_lru_pct warm_lru_pct \
-    hot_max_factor warm_max_factor";
+const EXPORTED_SETTINGS: &str = "maxconns lru_crawler_sleep lru_crawler_tocrawl hot_lru_pct \
+    warm_lru_pct hot_max_factor warm_max_factor";
 /// Statistics of a class in `stats items`.
-const EXPORTED_ITEMS: &str = "number age hits_to_hot hits_to_warm hits_to_cold hits_to_temp crawler_reclaimed \
-    evicted evicted_nonzero evicted_time evicted_unfetched expired_unfetched outofmemory reclaimed tailrepairs \
-    mem_requested moves_to_cold moves_to_warm moves_within_lru number_hot number_warm number_cold age_hot age_warm";
+const EXPORTED_ITEMS: &str = "number age hits_to_hot hits_to_warm hits_to_cold hits_to_temp \
+    crawler_reclaimed evicted evicted_nonzero evicted_time evicted_unfetched expired_unfetched \
+    outofmemory reclaimed tailrepairs mem_requested moves_to_cold moves_to_warm moves_within_lru \
+    number_hot number_warm number_cold age_hot age_warm";
 /// Statistics of a class in `stats slabs`.
-const EXPORTED_SLABS: &str = "get_hits delete_hits incr_hits decr_hits cas_hits touch_hits cas_badval cmd_set \
-    chunk_size chunks_per_page total_pages total_chunks used_chunks free_chunks free_chunks_end";
+const EXPORTED_SLABS: &str = "get_hits delete_hits incr_hits decr_hits cas_hits touch_hits \
+    cas_badval cmd_set chunk_size chunks_per_page total_pages total_chunks used_chunks \
+    free_chunks free_chunks_end";
 /// Statistics that `mtop` requires in addition to these.
 const NEEDED_BY_MTOP: &str =
     "pid threads max_connections cmd_get cmd_touch cmd_meta get_expired get_flushed";

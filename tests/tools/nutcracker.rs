@@ -71,7 +71,7 @@ fn each_command_arrives(connection: &mut Connection) {
     assert_eq!(connection.ask(&format!("cas key7 7 0 5 {unique}\r\nother")), "EXISTS");
 }
 
-/// How many of all keys one `get` finds.
+/// Requests all keys with one `get`, and returns the number of hits.
 fn found(connection: &mut Connection) -> usize {
     let keys: Vec<String> = (0..KEYS).map(|key| format!("key{key}")).collect();
     connection.send(format!("get {}\r\n", keys.join(" ")));
@@ -86,9 +86,9 @@ fn found(connection: &mut Connection) -> usize {
     }
 }
 
-fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT;
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < deadline, "waited too long for {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -109,8 +109,9 @@ impl Proxy {
     fn start(program: &Path, directory: &Path, first: u16, second: &Path) -> Proxy {
         let (socket, file) = (directory.join("proxy"), directory.join("nutcracker.yml"));
         let pool = format!(
-            "ringcache:\n  listen: {} 0600\n  hash: fnv1a_64\n  distribution: ketama\n  timeout: 10000\n  \
-             auto_eject_hosts: true\n  server_retry_timeout: 100\n  server_failure_limit: 1\n  servers:\n   \
+            "ringcache:\n  listen: {} 0600\n  hash: fnv1a_64\n  distribution: ketama\n  \
+             timeout: 10000\n  auto_eject_hosts: true\n  server_retry_timeout: 100\n  \
+             server_failure_limit: 1\n  servers:\n   \
              - 127.0.0.1:{first}:1 first\n   - {}:1 second\n",
             socket.display(),
             second.display()

@@ -1,4 +1,4 @@
-// Uses gomemcache against the server on the port given, and prints ok.
+// Uses gomemcache against the server on the given port, and prints ok.
 package main
 
 import (
@@ -48,7 +48,7 @@ func counters(client *memcache.Client) {
 	value, err = client.Decrement("counter", 20)
 	expect(err == nil && value == 0, "decrement")
 	_, err = client.Increment("none", 1)
-	expect(err == memcache.ErrCacheMiss, "a counter that is not there")
+	expect(err == memcache.ErrCacheMiss, "a missing counter")
 }
 
 // Many goroutines share one client and its connections.

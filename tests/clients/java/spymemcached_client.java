@@ -25,7 +25,7 @@ class SpymemcachedClient {
         expect(!client.replace("none", 0, "x").get() && client.replace("key", 0, "-").get(), "replace");
         expect(client.append(client.gets("key").getCas(), "key", "+").get(), "append");
         expect(client.prepend(client.gets("key").getCas(), "key", "/").get(), "prepend");
-        expect(client.get("key").equals("/-+"), "what was joined");
+        expect(client.get("key").equals("/-+"), "the value after append and prepend");
         expect(client.touch("key", 100).get(), "touch");
         byte[] large = new byte[900_000];
         new Random(1).nextBytes(large);
@@ -45,7 +45,7 @@ class SpymemcachedClient {
         client.set("counter", 0, "10").get();
         expect(client.incr("counter", 5) == 15 && client.decr("counter", 20) == 0, "counting");
         expect(client.incr("first", 1, 7) == 7 && client.incr("first", 1, 7) == 8, "a first value");
-        expect(client.incr("nothing", 1) == -1, "a counter that is not there");
+        expect(client.incr("nothing", 1) == -1, "a missing counter");
     }
 
     static void many(MemcachedClient client) throws Exception {

@@ -1,4 +1,4 @@
-// Uses memcache-client against the server on the port given, and prints ok.
+// Uses memcache-client against the server on the given port, and prints ok.
 
 const assert = require("node:assert");
 const { MemcacheClient } = require("memcache-client");

@@ -1,4 +1,4 @@
-// Uses memcache-plus against the server on the port given, and prints ok.
+// Uses memcache-plus against the server on the given port, and prints ok.
 
 const assert = require("node:assert");
 const MemcachePlus = require("memcache-plus");

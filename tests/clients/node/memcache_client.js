@@ -1,4 +1,4 @@
-// Uses memcache, the package of that name, against the server on the port given, and prints ok.
+// Uses memcache, the package of that name, against the server on the given port, and prints ok.
 //
 // Arguments: port, `text` or `binary`, and for `binary` also user and password, because this client then requires a login.
 

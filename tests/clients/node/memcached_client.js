@@ -1,4 +1,4 @@
-// Uses memcached, the package of that name, against the server on the port given, and prints ok.
+// Uses memcached, the package of that name, against the server on the given port, and prints ok.
 
 const assert = require("node:assert");
 const { promisify } = require("node:util");

@@ -1,4 +1,4 @@
-// Uses memjs (binary protocol) against the server on the port given, and prints ok. Optional further arguments: user and password.
+// Uses memjs (binary protocol) against the server on the given port, and prints ok. Optional further arguments: user and password.
 
 const assert = require("node:assert");
 const memjs = require("memjs");

@@ -1,4 +1,4 @@
-# Uses Cache::Memcached and Cache::Memcached::Fast against the server on the port given, and prints ok.
+# Uses Cache::Memcached and Cache::Memcached::Fast against the server on the given port, and prints ok.
 
 use strict;
 use warnings;
@@ -18,7 +18,7 @@ sub use_both {
     expect(!$client->add('key', 'other') && $client->add('new', 'first'), "$name: add");
     expect(!$client->replace('none', 'x') && $client->replace('key', '-'), "$name: replace");
     expect($client->append('key', '+') && $client->prepend('key', '/'), "$name: append and prepend");
-    expect($client->get('key') eq '/-+', "$name: what was joined");
+    expect($client->get('key') eq '/-+', "$name: the value after append and prepend");
     expect($client->set('kind', { a => [1, 2] }) && $client->get('kind')->{a}[1] == 2, "$name: a structure");
     my $large = "\x00\r\n\xff" x 100_000;
     expect($client->set('large', $large) && $client->get('large') eq $large, "$name: a large value");
@@ -27,7 +27,7 @@ sub use_both {
     expect(keys %$found == 200 && $found->{many7} == 7, "$name: get_multi");
     $client->set('counter', 10);
     expect($client->incr('counter', 5) == 15 && $client->decr('counter', 20) == 0, "$name: counting");
-    expect(!$client->incr('nothing'), "$name: a counter that is not there");
+    expect(!$client->incr('nothing'), "$name: a missing counter");
     # If the result is not used, both clients send noreply. A surplus reply would be read as that of the next command.
     $client->set("silent$_", $_) for 0 .. 99;
     expect($client->get('silent99') == 99, "$name: without replies");

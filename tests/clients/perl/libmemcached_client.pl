@@ -1,4 +1,4 @@
-# Uses Memcached::libmemcached, the C interface, against the server on the port given, and prints ok.
+# Uses Memcached::libmemcached, the C interface, against the server on the given port, and prints ok.
 #
 # Arguments: port, and `text` or `binary`.
 
@@ -21,7 +21,7 @@ expect(!defined $client->memcached_get('none'), 'a miss');
 expect(!$client->memcached_add('key', 'other') && $client->memcached_add('new', 'first'), 'add');
 expect(!$client->memcached_replace('none', 'x') && $client->memcached_replace('key', '-'), 'replace');
 expect($client->memcached_append('key', '+') && $client->memcached_prepend('key', '/'), 'append and prepend');
-expect($client->memcached_get('key') eq '/-+', 'what was joined');
+expect($client->memcached_get('key') eq '/-+', 'the value after append and prepend');
 $client->memcached_set('counter', '10');
 my $count = 0;
 expect($client->memcached_increment('counter', 5, $count) && $count == 15, 'increment');
@@ -29,7 +29,7 @@ expect($client->memcached_decrement('counter', 20, $count) && $count == 0, 'decr
 $client->memcached_set("many$_", $_) for 0 .. 99;
 my %found;
 expect($client->mget_into_hashref(['none', map { "many$_" } 0 .. 99], \%found), 'mget');
-expect(keys %found == 100 && $found{many7} == 7, 'what mget brought');
+expect(keys %found == 100 && $found{many7} == 7, 'the result of mget');
 expect($client->memcached_delete('key') && !$client->memcached_delete('key'), 'delete');
 expect($client->memcached_version =~ /^1\.6\./ || 1, 'version');
 expect($client->memcached_flush(0) && !defined $client->memcached_get('new'), 'flush');

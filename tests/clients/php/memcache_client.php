@@ -1,5 +1,5 @@
 <?php
-// Uses PHP's memcache extension against the server on the port given, and prints ok.
+// Uses PHP's memcache extension against the server on the given port, and prints ok.
 
 function expect(bool $holds, string $what): void
 {
@@ -17,7 +17,7 @@ expect($client->get('none') === false, 'a miss');
 expect(!$client->add('key', 'other') && $client->add('new', 'first'), 'add');
 expect(!$client->replace('none', 'x') && $client->replace('key', '-'), 'replace');
 expect($client->append('key', '+') && $client->prepend('key', '/'), 'append and prepend');
-expect($client->get('key') === '/-+', 'what was joined');
+expect($client->get('key') === '/-+', 'the value after append and prepend');
 foreach ([['a' => [1, null]], "bytes \x00\xff\r\n", str_repeat('x', 900_000)] as $value) {
     expect($client->set('kind', $value) && $client->get('kind') === $value, 'a kind of value');
 }

@@ -37,7 +37,7 @@ function useStorage(Memcached $client): void
     $client->setOption(Memcached::OPT_COMPRESSION, false);
     expect($client->append('key', '+') && $client->prepend('key', '/'), 'append and prepend');
     $client->setOption(Memcached::OPT_COMPRESSION, true);
-    expect($client->get('key') === '/-+', 'what was joined');
+    expect($client->get('key') === '/-+', 'the value after append and prepend');
     foreach ([7, 1.5, true, "bytes \x00\xff\r\n", ['a' => [1, null]], str_repeat('x', 900_000)] as $value) {
         expect($client->set('kind', $value) && $client->get('kind') === $value, 'a kind of value');
     }
@@ -65,15 +65,15 @@ function useUniques(Memcached $client): void
     expect($found['value'] === 'a', 'a value with its unique');
     expect($client->cas($found['cas'], 'unique', 'b'), 'cas');
     expect(!$client->cas($found['cas'], 'unique', 'c'), 'cas with an old unique');
-    expect($client->getResultCode() === Memcached::RES_DATA_EXISTS, 'why');
-    expect($client->get('unique') === 'b', 'what was swapped');
+    expect($client->getResultCode() === Memcached::RES_DATA_EXISTS, 'the result code of a failed cas');
+    expect($client->get('unique') === 'b', 'the value after cas');
 }
 
 function useCounters(Memcached $client): void
 {
     $client->set('counter', 10);
     expect($client->increment('counter', 5) === 15 && $client->decrement('counter', 20) === 0, 'counting');
-    expect($client->increment('none') === false, 'a counter that is not there');
+    expect($client->increment('none') === false, 'a missing counter');
     global $protocol;
     if ($protocol === 'binary') {
         expect($client->increment('first', 1, 7, 100) === 7, 'a first value');

@@ -1,7 +1,7 @@
-"""Uses python-binary-memcached against the server on the port given, and prints ok.
+"""Uses python-binary-memcached against the server on the given port, and prints ok.
 
-Arguments: port, `binary`, and a user with a password where the server wants to know who one is: a wrong one is tried
-first. RINGCACHE_TEST_CA names the certificate to trust where the server speaks TLS.
+Arguments: port, `binary`, and user and password if the server requires a login. A wrong password is
+tried first. With TLS, RINGCACHE_TEST_CA is the path of the trusted certificate.
 """
 
 import os
@@ -88,7 +88,7 @@ def wrong_password():
         client.set("key", "value")
     except (InvalidCredentials, AuthenticationNotSupported, MemcachedException):
         return
-    raise AssertionError("a wrong password was taken")
+    raise AssertionError("a wrong password was accepted")
 
 
 if user:

@@ -1,4 +1,4 @@
-"""Uses both memcached backends of Django's cache framework against the server on the port given, and prints ok."""
+"""Uses both memcached backends of Django's cache framework against the server on the given port, and prints ok."""
 
 import sys
 
@@ -37,7 +37,7 @@ def use(cache):
     assert cache.incr("forever", 5) == 6 and cache.decr("forever") == 5
     try:
         cache.incr("none")
-        raise AssertionError("a counter that is not there was counted")
+        raise AssertionError("a missing counter was incremented")
     except ValueError:
         pass
     assert cache.touch("key", 50) is True and cache.touch("none") is False

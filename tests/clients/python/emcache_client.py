@@ -1,7 +1,7 @@
-"""Uses emcache against the server on the port given, and prints ok.
+"""Uses emcache against the server on the given port, and prints ok.
 
-Arguments: port, `text`, and a user with a password where the server wants to know who one is. RINGCACHE_TEST_CA names
-the certificate to trust where it speaks TLS.
+Arguments: port, `text`, and user and password if the server requires a login. With TLS, RINGCACHE_TEST_CA
+is the path of the trusted certificate.
 """
 
 import asyncio

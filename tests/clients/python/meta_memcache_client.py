@@ -1,4 +1,4 @@
-"""Uses meta-memcache against the server on the port given, and prints ok."""
+"""Uses meta-memcache against the server on the given port, and prints ok."""
 
 import sys
 

@@ -1,6 +1,6 @@
 """Uses pylibmc, which is libmemcached in Python, and prints ok.
 
-Arguments: port, `text` or `binary`, and a user with a password where the server wants to know who one is.
+Arguments: port, `text` or `binary`, and user and password if the server requires a login.
 """
 
 import sys
@@ -93,7 +93,7 @@ def administration(client):
 if user:
     try:
         connect(password + "x").set("key", "value")
-        raise AssertionError("a wrong password was taken")
+        raise AssertionError("a wrong password was accepted")
     except pylibmc.Error:
         pass
 client = connect(password)

@@ -1,6 +1,6 @@
-"""Uses pymemcache against the server on the port given, and prints ok.
+"""Uses pymemcache against the server on the given port, and prints ok.
 
-RINGCACHE_TEST_CA names the certificate to trust where the server speaks TLS.
+With TLS, RINGCACHE_TEST_CA is the path of the trusted certificate.
 """
 
 import os

@@ -1,4 +1,4 @@
-# Uses Dalli (binary protocol) against the server on the port given, and prints ok.
+# Uses Dalli (binary protocol) against the server on the given port, and prints ok.
 #
 # Arguments: port, `binary`, and user and password if the server requires a login.
 # With TLS, RINGCACHE_TEST_CA is the path of the trusted certificate.
@@ -29,9 +29,9 @@ def storage(client)
   client.replace("none", "x")
   expect client.get("none").nil? && client.replace("new", "-", nil, raw: true), "replace"
   expect client.append("new", "+") && client.prepend("new", "/"), "append and prepend"
-  expect client.get("new", raw: true) == "/-+", "what was joined"
+  expect client.get("new", raw: true) == "/-+", "the value after append and prepend"
   expect client.fetch("made", 100) { "value" } == "value", "fetch"
-  expect client.fetch("made", 100) { "other" } == "value", "fetch of what is there"
+  expect client.fetch("made", 100) { "other" } == "value", "fetch of an existing key"
   expect client.touch("key", 100) && !client.touch("none", 100), "touch"
   expect client.gat("key", 200) == { "a" => [1, 2] }, "gat"
   large = "x" * 900_000
@@ -52,7 +52,7 @@ end
 def uniques(client)
   client.set("unique", 1)
   expect client.cas("unique") { |value| value + 1 }, "cas"
-  expect client.get("unique") == 2, "what was swapped"
+  expect client.get("unique") == 2, "the value after cas"
   lost = client.cas("unique") do |value|
     client.set("unique", 10)
     value + 1
@@ -63,7 +63,7 @@ end
 def counters(client)
   expect client.incr("counter", 5, 100, 10) == 10 && client.incr("counter", 5) == 15, "incr"
   expect client.decr("counter", 20) == 0, "decr"
-  expect client.incr("nothing").nil?, "a counter that is not there"
+  expect client.incr("nothing").nil?, "a missing counter"
 end
 
 def node(client)
@@ -77,7 +77,7 @@ end
 if USER
   begin
     connect("#{PASSWORD}x").set("key", "value")
-    abort "a wrong password was taken"
+    abort "a wrong password was accepted"
   rescue Dalli::DalliError, Dalli::RingError
     # The server must refuse this.
   end

@@ -107,8 +107,8 @@ fn value(key: u8) -> Vec<u8> {
 fn changed(bytes: &[u8], data: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for change in data.chunks_exact(3) {
-        let place = usize::from(u16::from_le_bytes([change[0], change[1]])) % bytes.len();
-        bytes[place] ^= change[2];
+        let offset = usize::from(u16::from_le_bytes([change[0], change[1]])) % bytes.len();
+        bytes[offset] ^= change[2];
     }
     bytes
 }

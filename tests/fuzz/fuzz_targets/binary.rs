@@ -11,7 +11,7 @@ use ringcache_node::config::Config;
 use world::World;
 
 const HEADER_BYTES: usize = 24;
-/// Its replies contain the time and the number of shards.
+/// The opcode of `stat`, whose replies contain the time and the number of shards.
 const STAT: u8 = 0x10;
 const CODES: u8 = 0x26;
 
@@ -19,10 +19,10 @@ fuzz_target!(|data: &[u8]| {
     let Some((&pieces, data)) = data.split_first() else { return };
     let (input, is_comparable) = frames(data);
     let whole = World::new(1, Config::default()).play(&input, usize::MAX);
-    let pieced = World::new(3, Config::default()).play(&input, 1 + usize::from(pieces));
+    let split = World::new(3, Config::default()).play(&input, 1 + usize::from(pieces));
     if is_comparable {
-        let (whole, pieced) = (without_uniques(whole), without_uniques(pieced));
-        assert_eq!(whole.escape_ascii().to_string(), pieced.escape_ascii().to_string());
+        let (whole, split) = (without_uniques(whole), without_uniques(split));
+        assert_eq!(whole.escape_ascii().to_string(), split.escape_ascii().to_string());
     }
 });
 
@@ -47,9 +47,9 @@ fn frames(data: &[u8]) -> (Vec<u8>, bool) {
             matches!(code, 0x01..=0x03 | 0x0e | 0x0f | 0x11..=0x13 | 0x19 | 0x1a | 0x21 | 0x22);
         let value =
             if has_value || shape & 0x20 != 0 { vec![value; usize::from(value)] } else { vec![] };
-        let prefetched = extras.len() + key.len() + value.len() + usize::from(shape & 0x80 != 0);
+        let body_bytes = extras.len() + key.len() + value.len() + usize::from(shape & 0x80 != 0);
         let mut frame = vec![0x80, code, 0, key.len() as u8, extras.len() as u8, 0, 0, 0];
-        frame.extend((prefetched as u32).to_be_bytes());
+        frame.extend((body_bytes as u32).to_be_bytes());
         frame.extend([shape; 4]);
         // Either no CAS unique, or one that never matches, because the real ones are not known
         // here.

@@ -30,7 +30,7 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// The engine and what it should hold.
+/// The engine and a model of its records.
 struct Pair {
     shards: Vec<Shard>,
     reader: Reader,

@@ -29,11 +29,11 @@ const RUN_MARGIN: u64 = 64;
 
 fuzz_target!(|data: &[u8]| {
     let Some((&mode, data)) = data.split_first() else { return };
-    let (file, metadata) = left();
+    let (file, metadata) = saved_memory();
     let options = options(1 + u16::from(mode >> 4 & 1));
     match mode % 4 {
         0 => {
-            let (node, outcome) = Node::begin(&options, file, data);
+            let (node, outcome) = Node::start(&options, file, data);
             assert!(
                 !matches!(outcome, StartOutcome::Adopted(_)) || data == metadata,
                 "{outcome:?}"
@@ -42,18 +42,18 @@ fuzz_target!(|data: &[u8]| {
         }
         1 => {
             let damaged = changed(&metadata, data);
-            let (node, _) = Node::begin(&options, file, &damaged);
+            let (node, _) = Node::start(&options, file, &damaged);
             node.check();
         }
         2 => {
             change_file(&file, data);
-            let (node, _) = Node::begin(&options, file, &metadata);
+            let (node, _) = Node::start(&options, file, &metadata);
             node.check();
         }
         _ => {
             change_file(&file, &data[data.len() / 2..]);
             let forged = forged(changed(&metadata, &data[..data.len() / 2]), &file);
-            Node::begin(&options, file, &forged).0.exercise();
+            Node::start(&options, file, &forged).0.exercise();
         }
     }
 });
@@ -81,9 +81,9 @@ fn file() -> File {
 }
 
 /// A memory file with some records, and its metadata.
-fn left() -> (File, Vec<u8>) {
+fn saved_memory() -> (File, Vec<u8>) {
     let file = file();
-    let (mut node, _) = Node::begin(&options(1), file.try_clone().expect("a descriptor"), b"");
+    let (mut node, _) = Node::start(&options(1), file.try_clone().expect("a descriptor"), b"");
     for round in 0..2 {
         for key in (0..KEYS).filter(|key| round == 0 || key % 3 == 0) {
             node.set(key);
@@ -105,8 +105,8 @@ fn value(key: u8) -> Vec<u8> {
 fn changed(bytes: &[u8], data: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for change in data.chunks_exact(3) {
-        let place = usize::from(u16::from_le_bytes([change[0], change[1]])) % bytes.len();
-        bytes[place] ^= change[2];
+        let offset = usize::from(u16::from_le_bytes([change[0], change[1]])) % bytes.len();
+        bytes[offset] ^= change[2];
     }
     bytes
 }
@@ -114,11 +114,11 @@ fn changed(bytes: &[u8], data: &[u8]) -> Vec<u8> {
 /// Changes bytes in the slabs of the file in the same way.
 fn change_file(file: &File, data: &[u8]) {
     for change in data.chunks_exact(3) {
-        let place =
+        let offset =
             SLAB_BYTES + u64::from(u16::from_le_bytes([change[0], change[1]])) % (20 * SLAB_BYTES);
         let mut byte = [0];
-        file.read_exact_at(&mut byte, place).expect("inside");
-        file.write_all_at(&[byte[0] ^ change[2]], place).expect("inside");
+        file.read_exact_at(&mut byte, offset).expect("the offset is within the file");
+        file.write_all_at(&[byte[0] ^ change[2]], offset).expect("the offset is within the file");
     }
 }
 
@@ -186,7 +186,7 @@ struct Node {
 }
 
 impl Node {
-    fn begin(options: &EngineOptions, file: File, metadata: &[u8]) -> (Self, StartOutcome) {
+    fn start(options: &EngineOptions, file: File, metadata: &[u8]) -> (Self, StartOutcome) {
         let memory = MemoryFile { file: file.into(), identity: [1; 16] };
         let now = Now::from_unix_millis(START_MILLIS);
         let (engine, shards, outcome) =
@@ -226,7 +226,7 @@ impl Node {
         }
     }
 
-    /// Whatever the engine has loaded, it must continue to work.
+    /// Reads, writes and saves. Nothing that the engine has loaded may cause a panic.
     fn exercise(mut self) {
         for round in 0..3u8 {
             for key in 0..=u8::MAX {

@@ -10,15 +10,15 @@ use libfuzzer_sys::fuzz_target;
 use ringcache_node::config::Config;
 use world::World;
 
-/// Longer lines may be cut off or not, depending on how they arrive.
+/// Whether a longer line is truncated depends on how the input is split.
 const COMPARABLE_LINE_BYTES: usize = 1_000;
 
 fuzz_target!(|data: &[u8]| {
     let Some((&pieces, input)) = data.split_first() else { return };
     let whole = World::new(1, Config::default()).play(input, usize::MAX);
-    let pieced = World::new(3, Config::default()).play(input, 1 + usize::from(pieces));
+    let split = World::new(3, Config::default()).play(input, 1 + usize::from(pieces));
     if is_comparable(input) {
-        assert_eq!(whole.escape_ascii().to_string(), pieced.escape_ascii().to_string());
+        assert_eq!(whole.escape_ascii().to_string(), split.escape_ascii().to_string());
     }
 });
 
@@ -26,12 +26,12 @@ fuzz_target!(|data: &[u8]| {
 /// truncated lines. Another target tests frames.
 fn is_comparable(input: &[u8]) -> bool {
     let has = |part: &[u8]| input.windows(part.len()).any(|window| window == part);
-    let is_told_apart =
+    let depends_on_node =
         [&b"gets"[..], b"dump", b"gats", b"cas", b"stats", b"me", b" c", b" E", b" C"]
             .into_iter()
             .any(has);
     let is_frames = input.first() == Some(&0x80);
-    !is_told_apart
+    !depends_on_node
         && !is_frames
         && input.split(|byte| *byte == b'\n').all(|line| line.len() < COMPARABLE_LINE_BYTES)
 }

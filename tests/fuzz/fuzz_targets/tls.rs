@@ -27,14 +27,14 @@ fuzz_target!(|data: &[u8]| {
     let Some((&how, rest)) = data.split_first() else { return };
     let configs = if how & 1 == 0 { &*TLS12 } else { &*TLS13 };
     if how & 2 == 0 {
-        greet(configs, usize::from(how >> 2), rest);
+        fuzz_handshake(configs, usize::from(how >> 2), rest);
     } else {
-        converse(configs, rest);
+        fuzz_connection(configs, rest);
     }
 });
 
 /// Sends the first `kept * 8` bytes of a ClientHello, and then `rest`.
-fn greet((client, server): &Configs, kept: usize, rest: &[u8]) {
+fn fuzz_handshake((client, server): &Configs, kept: usize, rest: &[u8]) {
     let mut client = new_client(client);
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes).expect("writing to a Vec can't fail");
@@ -53,10 +53,10 @@ fn greet((client, server): &Configs, kept: usize, rest: &[u8]) {
 
 /// Executes a script on an established connection. Each step has two bytes: the action and an
 /// amount.
-fn converse((client, server): &Configs, script: &[u8]) {
+fn fuzz_connection((client, server): &Configs, script: &[u8]) {
     let mut client = new_client(client);
-    let mut channel = shake(&mut client, server);
-    let (mut said, mut heard) = (Vec::new(), Vec::new());
+    let mut channel = establish(&mut client, server);
+    let (mut written, mut received) = (Vec::new(), Vec::new());
     let mut is_damaged = false;
     for step in script.chunks_exact(2) {
         let (what, amount) = (step[0] & 7, usize::from(step[1]));
@@ -66,7 +66,7 @@ fn converse((client, server): &Configs, script: &[u8]) {
             0..=4 => {
                 let text: Vec<u8> = (0..amount * 97 % 20_000).map(|at| (at % 251) as u8).collect();
                 client.writer().write_all(&text).expect("the client accepts plaintext");
-                said.extend_from_slice(&text);
+                written.extend_from_slice(&text);
                 let mut bytes = sent(&mut client);
                 match what {
                     0..=2 => {}
@@ -82,7 +82,7 @@ fn converse((client, server): &Configs, script: &[u8]) {
                     }
                 }
                 let piece = [usize::MAX, 1, 3, 16 * 1024, 1000][usize::from(what)];
-                if !hear(&mut channel, &mut bytes, piece, &mut heard) {
+                if !feed(&mut channel, &mut bytes, piece, &mut received) {
                     assert!(is_damaged, "a valid client is refused");
                     break;
                 }
@@ -90,7 +90,7 @@ fn converse((client, server): &Configs, script: &[u8]) {
             5 => {
                 let mut bytes = vec![step[1]; amount + 1];
                 is_damaged = true;
-                if !hear(&mut channel, &mut bytes, 7, &mut heard) {
+                if !feed(&mut channel, &mut bytes, 7, &mut received) {
                     break;
                 }
             }
@@ -101,18 +101,18 @@ fn converse((client, server): &Configs, script: &[u8]) {
             _ => answer(&mut channel, &mut client, amount * 89, is_damaged),
         }
         if !is_damaged {
-            assert_eq!(said.len(), heard.len(), "all complete records are received");
+            assert_eq!(written.len(), received.len(), "all complete records are received");
         }
     }
     // A changed byte in an unused part of a header has no effect, and then everything is received.
-    assert!(said.starts_with(&heard), "no plaintext is received that was not sent");
+    assert!(written.starts_with(&received), "no plaintext is received that was not sent");
     let _ = channel.send_close_notify(&mut Vec::new());
 }
 
 /// Passes bytes to the channel in pieces. Returns false if the channel fails.
-fn hear(channel: &mut Channel, bytes: &mut [u8], piece: usize, heard: &mut Vec<u8>) -> bool {
+fn feed(channel: &mut Channel, bytes: &mut [u8], piece: usize, received: &mut Vec<u8>) -> bool {
     bytes.chunks_mut(piece).all(|part| {
-        let result = channel.handle_bytes(part, |plain| heard.extend_from_slice(plain));
+        let result = channel.handle_bytes(part, |plain| received.extend_from_slice(plain));
         assert!(
             channel.incomplete_bytes() <= 64 * 1024,
             "only one record or handshake message is buffered"
@@ -136,7 +136,7 @@ fn answer(channel: &mut Channel, client: &mut ClientConnection, bytes: usize, is
     }
 }
 
-fn shake(client: &mut ClientConnection, server: &Arc<ServerConfig>) -> Channel {
+fn establish(client: &mut ClientConnection, server: &Arc<ServerConfig>) -> Channel {
     let mut handshake =
         Handshake::accept(Arc::clone(server)).expect("the configuration is complete");
     while client.is_handshaking() || !handshake.is_done() {

@@ -31,17 +31,17 @@ fuzz_target!(|data: &[u8]| {
 fn ask(world: &mut World, request: &DatagramRequest<'_>) -> Vec<Vec<u8>> {
     let mut datagram = Datagram::new();
     let mut answers = Vec::new();
-    let mut tell = |answer: DatagramReply<'_>| match answer {
+    let mut collect = |answer: DatagramReply<'_>| match answer {
         DatagramReply::Whole(output) => {
             answers.push(joined(request.id, ReplyDatagrams::of(request.id, output)))
         }
         DatagramReply::TooLarge => answers.push(b"too large".to_vec()),
     };
-    let mut stage = world.turn(|context| datagram.begin(request.commands, context, &mut tell));
+    let mut stage = world.turn(|context| datagram.begin(request.commands, context, &mut collect));
     while stage == DatagramStage::Waiting {
         stage = world
             .deliver(|shard, outcome, context| {
-                datagram.handle_outcome(shard, outcome, context, &mut tell)
+                datagram.handle_outcome(shard, outcome, context, &mut collect)
             })
             .expect("a pending reply has a write in flight");
     }
@@ -63,10 +63,11 @@ fn joined<'o>(id: u16, mut parts: ReplyDatagrams<'o, impl Iterator<Item = &'o [u
 /// Whether the replies of two nodes must be equal, as for sessions. Another target tests frames.
 fn is_comparable(commands: &[u8]) -> bool {
     let has = |part: &[u8]| commands.windows(part.len()).any(|window| window == part);
-    let told_apart = [&b"gets"[..], b"dump", b"gats", b"cas", b"stats", b"me", b" c", b" E", b" C"]
-        .into_iter()
-        .any(has);
-    !told_apart && commands.first() != Some(&0x80)
+    let depends_on_node =
+        [&b"gets"[..], b"dump", b"gats", b"cas", b"stats", b"me", b" c", b" E", b" C"]
+            .into_iter()
+            .any(has);
+    !depends_on_node && commands.first() != Some(&0x80)
 }
 
 fn shown(answers: &[Vec<u8>]) -> Vec<String> {

@@ -27,10 +27,10 @@ pub struct World {
     received: Vec<u8>,
     shards: Vec<Shard>,
     reader: Reader,
-    away: Away,
+    outbox: QueuedOutbox,
 }
 
-struct Away {
+struct QueuedOutbox {
     writes: Vec<VecDeque<OwnedWrite>>,
     step: Option<(ShardId, Box<DumpStep>)>,
 }
@@ -43,7 +43,7 @@ struct OwnedWrite {
     op: Op<'static>,
 }
 
-impl SendAway for Away {
+impl SendAway for QueuedOutbox {
     fn send_away(
         &mut self,
         shard: ShardId,
@@ -105,7 +105,10 @@ impl World {
             output: SendBuffer::default(),
             progress: SessionProgress::Receive,
             received: Vec::new(),
-            away: Away { writes: (0..shards).map(|_| VecDeque::new()).collect(), step: None },
+            outbox: QueuedOutbox {
+                writes: (0..shards).map(|_| VecDeque::new()).collect(),
+                step: None,
+            },
             shards: opened,
             reader,
         }
@@ -127,20 +130,20 @@ impl World {
     /// Completes everything that needs no more input.
     fn complete_all(&mut self) {
         loop {
-            while let Some(at) = self.away.writes.iter().position(|queue| !queue.is_empty()) {
-                let write = self.away.writes[at].pop_front().expect("the queue is not empty");
+            while let Some(at) = self.outbox.writes.iter().position(|queue| !queue.is_empty()) {
+                let write = self.outbox.writes[at].pop_front().expect("the queue is not empty");
                 let outcome = write.apply(&mut self.shards[at]);
                 let shard = ShardId(at as u16);
                 self.call(|session, context, output| {
                     session.handle_outcome(shard, &outcome, context, output)
                 });
             }
-            if let Some((shard, mut step)) = self.away.step.take() {
+            if let Some((shard, mut step)) = self.outbox.step.take() {
                 step.run(&self.shards[usize::from(shard.0)], NOW);
                 self.call(|session, context, output| session.handle_step(step, context, output));
             }
             if self.output.is_empty()
-                && self.away.step.is_none()
+                && self.outbox.step.is_none()
                 && self.progress != SessionProgress::Hold
             {
                 break;
@@ -168,8 +171,8 @@ impl World {
         &mut self,
         take: impl FnOnce(ShardId, &Outcome, &mut SessionContext<'_>) -> R,
     ) -> Option<R> {
-        let at = self.away.writes.iter().position(|queue| !queue.is_empty())?;
-        let write = self.away.writes[at].pop_front().expect("the queue is not empty");
+        let at = self.outbox.writes.iter().position(|queue| !queue.is_empty())?;
+        let write = self.outbox.writes[at].pop_front().expect("the queue is not empty");
         let outcome = write.apply(&mut self.shards[at]);
         Some(self.turn(|context| take(ShardId(at as u16), &outcome, context)))
     }
@@ -190,7 +193,7 @@ impl World {
         let result = turn(&mut SessionContext {
             shard: own,
             reader: &self.reader,
-            outbox: &mut self.away,
+            outbox: &mut self.outbox,
             gate: None,
             upstream: None,
             cluster: None,

@@ -2,20 +2,21 @@
 
 pub type Epoch = u8;
 
-/// Nodes, one bit each.
-pub type Set = u8;
+/// A set of nodes, with one bit for each.
+pub type NodeSet = u8;
 
-pub fn has(set: Set, node: usize) -> bool {
+pub fn has(set: NodeSet, node: usize) -> bool {
     set >> node & 1 != 0
 }
 
-/// A precondition of a step.
-pub fn need(holds: bool) -> Option<()> {
-    holds.then_some(())
+/// A precondition of a step. Returns `None` if it does not hold.
+pub fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
 }
 
-pub fn spend(left: &mut u8) -> Option<()> {
-    left.checked_sub(1).map(|less| *left = less)
+/// Takes one from a budget. Returns `None` if it is exhausted.
+pub fn spend(budget: &mut u8) -> Option<()> {
+    budget.checked_sub(1).map(|less| *budget = less)
 }
 
 /// A wrong rule that the checker must find.

@@ -51,21 +51,24 @@ pub enum Action {
     MarkDown(usize),
     Readmit(usize),
     Promote(usize),
-    Take(Report),
+    HandleReport(Report),
     Cancel,
     GiveUp(usize),
     Reassign,
     ChangeMembership(usize),
 }
 
-/// `absent`: nodes that do not exist. `faulty`: nodes that can fail. `delete`: the write that
-/// deletes the key. `leases`: whether leases matter, as with `--without-majority stop`.
+/// One scenario for the model checker.
 #[derive(Clone, Copy)]
 pub struct Cluster {
-    pub left: Left,
-    pub absent: Set,
-    pub faulty: Set,
+    pub budget: Budget,
+    /// Nodes that do not exist.
+    pub absent: NodeSet,
+    /// Nodes that can fail.
+    pub faulty: NodeSet,
+    /// The number of the write that deletes the key.
     pub delete: u8,
+    /// Whether a node needs a lease to serve, as with `--without-majority stop`.
     pub leases: bool,
     pub mistake: Mistake,
 }
@@ -74,7 +77,7 @@ impl Model for Cluster {
     type State = State;
     type Action = Action;
     fn init_states(&self) -> Vec<State> {
-        let groups = [(0, 0b00110), (3, 0b10000)].map(|(p, others): (usize, Set)| Group {
+        let groups = [(0, 0b00110), (3, 0b10000)].map(|(p, others): (usize, NodeSet)| Group {
             primary: (!has(self.absent, p)).then_some(p),
             in_sync: others & !self.absent,
             term: 0,
@@ -92,7 +95,7 @@ impl Model for Cluster {
             written: 0,
             acknowledged: 0,
             given_up: 0,
-            left: self.left,
+            budget: self.budget,
         }]
     }
 
@@ -128,13 +131,13 @@ impl Model for Cluster {
             }
         }
         actions.extend([Move, Cancel, GiveUp(0), GiveUp(1), Reassign]);
-        actions.extend(state.reports.iter().map(|report| Take(*report)));
+        actions.extend(state.reports.iter().map(|report| HandleReport(*report)));
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         self.step(&mut state, action)?;
-        state.tidy(self.mistake != Nothing);
+        state.canonicalize(self.mistake != Nothing);
         (state != *last).then_some(state)
     }
 
@@ -195,10 +198,10 @@ impl Cluster {
                 self.mark_up_or_down(s, latest, &mut next, action, n)
             }
             Promote(r) => self.promote(s, latest, &mut next, r),
-            Take(Report::InSync(group, term, set)) => {
+            HandleReport(Report::InSync(group, term, set)) => {
                 self.take_in_sync(latest, &mut next, group, term, set)
             }
-            Take(Report::Ready(Token(token))) => self.commit(latest, &mut next, token),
+            HandleReport(Report::Ready(Token(token))) => self.commit(latest, &mut next, token),
             Move | Reassign => self.begin_move(s, latest, &mut next, action),
             ChangeMembership(r) => self.change_membership(s, latest, &mut next, r),
             Switch(r) => self.begin_switch(s, latest, &mut next, r),
@@ -215,13 +218,13 @@ impl Cluster {
 /// Counts the states that cannot recover to a serving node while the two groups cannot reach each
 /// other.
 pub fn count_stuck(model: &Cluster) -> usize {
-    let (mut places, mut before, mut states) = (HashMap::new(), vec![vec![]], model.init_states());
-    places.insert(states[0].clone(), 0);
+    let (mut indexes, mut before, mut states) = (HashMap::new(), vec![vec![]], model.init_states());
+    indexes.insert(states[0].clone(), 0);
     for at in 0.. {
         let Some(state) = states.get(at).cloned() else { break };
         for (action, next) in model.next_steps(&state) {
-            let place = *places.entry(next.clone()).or_insert(states.len());
-            if place == states.len() {
+            let index = *indexes.entry(next.clone()).or_insert(states.len());
+            if index == states.len() {
                 states.push(next);
                 before.push(vec![]);
             }
@@ -230,7 +233,7 @@ pub fn count_stuck(model: &Cluster) -> usize {
                 Crash(_) | Suspect(_) | DropHealthy(..) | Write(_) | Move | Switch(_)
             );
             if is_certain && !matches!(action, Import(_) | Fence(_)) {
-                before[place].push(at);
+                before[index].push(at);
             }
         }
     }

@@ -16,7 +16,7 @@ use std::time::Instant;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use basics::Mistake::*;
-use cluster::state::Left;
+use cluster::state::Budget;
 use cluster::{Cluster, count_stuck};
 use register::Register;
 
@@ -45,44 +45,52 @@ fn main() {
 }
 
 fn scenarios() -> [(&'static str, Cluster); 14] {
-    let world =
+    let model =
         |[writes, moves, switches, crashes, suspicions, drops]: [u8; 6], absent, faulty| Cluster {
-            left: Left { writes, moves, switches, crashes, suspicions, drops, ..Left::default() },
+            budget: Budget {
+                writes,
+                moves,
+                switches,
+                crashes,
+                suspicions,
+                drops,
+                ..Budget::default()
+            },
             absent,
             faulty,
             delete: 2,
             leases: true,
             mistake: Nothing,
         };
-    let mut with_removal = world([1, 0, 0, 1, 0, 1], 0b11100, 0b00001);
-    with_removal.left.removals = 1;
-    let mut with_restart = world([2, 1, 0, 1, 0, 0], 0b00110, 0b01000);
-    with_restart.left.restarts = 1;
+    let mut with_removal = model([1, 0, 0, 1, 0, 1], 0b11100, 0b00001);
+    with_removal.budget.removals = 1;
+    let mut with_restart = model([2, 1, 0, 1, 0, 0], 0b00110, 0b01000);
+    with_restart.budget.restarts = 1;
     [
-        ("move, source primary crashes", world([2, 1, 0, 1, 0, 0], 0b00100, 0b00001)),
-        ("move, target primary crashes", world([2, 1, 0, 1, 0, 0], 0b00100, 0b01000)),
-        ("move, both primaries crash", world([2, 1, 0, 2, 0, 0], 0b00100, 0b01001)),
-        ("move, replicas crash or are dropped", world([2, 1, 0, 1, 0, 1], 0b00100, 0b10010)),
-        ("move, source primary is suspected", world([1, 1, 0, 0, 1, 0], 0b10100, 0b00001)),
-        ("move, target primary is suspected", world([1, 1, 0, 0, 1, 0], 0b00110, 0b01000)),
+        ("move, source primary crashes", model([2, 1, 0, 1, 0, 0], 0b00100, 0b00001)),
+        ("move, target primary crashes", model([2, 1, 0, 1, 0, 0], 0b00100, 0b01000)),
+        ("move, both primaries crash", model([2, 1, 0, 2, 0, 0], 0b00100, 0b01001)),
+        ("move, replicas crash or are dropped", model([2, 1, 0, 1, 0, 1], 0b00100, 0b10010)),
+        ("move, source primary is suspected", model([1, 1, 0, 0, 1, 0], 0b10100, 0b00001)),
+        ("move, target primary is suspected", model([1, 1, 0, 0, 1, 0], 0b00110, 0b01000)),
         (
             "move there and back, source primary crashes",
-            world([2, 2, 0, 1, 0, 0], 0b10100, 0b00001),
+            model([2, 2, 0, 1, 0, 0], 0b10100, 0b00001),
         ),
-        ("move, the whole source group crashes", world([2, 1, 0, 2, 0, 0], 0b10100, 0b00011)),
+        ("move, the whole source group crashes", model([2, 1, 0, 2, 0, 0], 0b10100, 0b00011)),
         (
             "planned changes of the primary, with crashes",
-            world([2, 0, 1, 1, 0, 0], 0b11000, 0b00011),
+            model([2, 0, 1, 1, 0, 0], 0b11000, 0b00011),
         ),
         (
             "a suspected primary returns, another crashes",
-            world([2, 0, 0, 1, 1, 0], 0b11100, 0b00011),
+            model([2, 0, 0, 1, 1, 0], 0b11100, 0b00011),
         ),
         (
             "an in-sync set changes, then the primary crashes",
-            world([2, 0, 0, 1, 0, 1], 0b11100, 0b00001),
+            model([2, 0, 0, 1, 0, 1], 0b11100, 0b00001),
         ),
-        ("two replicas: suspicion, drop, crash", world([2, 0, 0, 2, 0, 1], 0b11000, 0b00011)),
+        ("two replicas: suspicion, drop, crash", model([2, 0, 0, 2, 0, 1], 0b11000, 0b00011)),
         ("a replica leaves its group and returns", with_removal),
         ("move, the copy begins again", with_restart),
     ]
@@ -92,13 +100,13 @@ fn check_cluster() {
     let scenarios = scenarios();
     scenarios
         .iter()
-        .for_each(|(name, world)| assert!(!fails!(name, *world), "the protocol is unsafe"));
-    for (name, world) in [4, 5, 8, 9].map(|at| scenarios[at]) {
-        let world = Cluster { leases: false, ..world };
-        assert!(!fails!(format!("{name}, without leases"), world), "the protocol is unsafe");
+        .for_each(|(name, model)| assert!(!fails!(name, *model), "the protocol is unsafe"));
+    for (name, model) in [4, 5, 8, 9].map(|at| scenarios[at]) {
+        let model = Cluster { leases: false, ..model };
+        assert!(!fails!(format!("{name}, without leases"), model), "the protocol is unsafe");
     }
     assert!(
-        scenarios[..4].iter().all(|(_, world)| count_stuck(world) == 0),
+        scenarios[..4].iter().all(|(_, model)| count_stuck(model) == 0),
         "a hand-over or a failover never ends"
     );
     for (mistake, scenario) in [
@@ -123,10 +131,13 @@ fn check_cluster() {
                 format!("seeded mistake {mistake:?}"),
                 Cluster { mistake, ..scenarios[scenario].1 }
             ),
-            "not found"
+            "the mistake was not detected"
         );
     }
-    assert!(count_stuck(&Cluster { mistake: NeverCancels, ..scenarios[0].1 }) > 0, "not found");
+    assert!(
+        count_stuck(&Cluster { mistake: NeverCancels, ..scenarios[0].1 }) > 0,
+        "the mistake was not detected"
+    );
 }
 
 fn check_register() {
@@ -156,7 +167,7 @@ fn check_register() {
     ] {
         assert!(
             fails!(format!("seeded mistake {mistake:?}"), Register { mistake, ..registers[0].1 }),
-            "not found"
+            "the mistake was not detected"
         );
     }
 }

@@ -9,15 +9,15 @@ use crate::basics::Mistake::*;
 use crate::basics::*;
 use PaxosStep::*;
 
-/// A record is identified by its epoch and the ballot of its author. `up`: whether it shows the
-/// observed node as up in its first term.
+/// A record is identified by its epoch and the ballot of its author.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Entry {
     pub epoch: Epoch,
     pub author: u8,
     pub parent: u8,
-    pub voters: Set,
+    pub voters: NodeSet,
     pub voters_term: Epoch,
+    /// Whether the record shows the observed node as up in its first term.
     pub up: bool,
 }
 
@@ -30,35 +30,36 @@ pub struct Voter {
     pub accepted: Option<(u8, Entry)>,
 }
 
-/// "Prepare", or "accept" if there is a proposal. `base`: the committed record that the proposal
-/// replaces.
+/// A Paxos request: "accept" if it has a proposal, otherwise "prepare".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Request {
     pub ballot: u8,
+    /// The committed record that the proposal replaces.
     pub base: Entry,
     pub proposal: Option<Entry>,
 }
 
-/// `may_propose`: the prepare phase has ended, and no voter has accepted a proposal for the next
-/// epoch.
+/// A proposer with its current request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Proposer {
     pub request: Request,
-    pub replies: Set,
+    pub replies: NodeSet,
     pub highest: Option<(u8, Entry)>,
+    /// The prepare phase has ended, and no voter has accepted a proposal for the next epoch.
     pub may_propose: bool,
 }
 
-/// `committed`: all records that a proposer has seen as committed. `heartbeats`: voters that
-/// answered a heartbeat of the observed node after this node had been marked down, by the voters'
-/// term that the heartbeat names.
+/// The state of the whole model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Paxos {
     pub voters: [Voter; 4],
     pub proposers: [Proposer; 2],
     pub sent: Vec<Request>,
+    /// All records that a proposer has seen as committed.
     pub committed: Vec<Entry>,
-    pub heartbeats: [Set; 4],
+    /// Voters that answered a heartbeat of the observed node after it was marked down, indexed by
+    /// the voters' term in the heartbeat.
+    pub heartbeats: [NodeSet; 4],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,17 +78,18 @@ pub enum Change {
     Other,
 }
 
-/// `voters`: the first set, and another one that can replace it. The number of ballots is for both
-/// proposers together.
+/// One scenario for the model checker.
 #[derive(Clone, Copy)]
 pub struct Register {
     pub epochs: Epoch,
+    /// Number of ballots of both proposers together.
     pub ballots: u8,
-    pub voters: [Set; 2],
+    /// The initial voters, and the set that can replace them.
+    pub voters: [NodeSet; 2],
     pub mistake: Mistake,
 }
 
-pub fn is_majority(set: Set, of: Set) -> bool {
+pub fn is_majority(set: NodeSet, of: NodeSet) -> bool {
     (set & of).count_ones() > of.count_ones() / 2
 }
 
@@ -186,7 +188,7 @@ impl Register {
             0 => p as u8 + 1,
             last => last + if self.mistake == ReusesBallot { 0 } else { 2 },
         };
-        need(ballot <= self.ballots && proposer.request.base.epoch < self.epochs)?;
+        require(ballot <= self.ballots && proposer.request.base.epoch < self.epochs)?;
         let request = Request { ballot, proposal: None, ..proposer.request };
         *proposer = Proposer { request, replies: 0, highest: None, may_propose: false };
         s.sent.push(request);
@@ -195,12 +197,12 @@ impl Register {
 
     fn propose(&self, s: &mut Paxos, p: usize, change: Change) -> Option<()> {
         let Request { ballot, base, .. } = s.proposers[p].request;
-        need(s.proposers[p].may_propose && base.epoch < self.epochs)?;
+        require(s.proposers[p].may_propose && base.epoch < self.epochs)?;
         let mut next = Entry { epoch: base.epoch + 1, author: ballot, parent: base.author, ..base };
         match change {
             Change::Down => next.up = false,
             Change::Voters => {
-                need(base.voters != self.voters[1])?;
+                require(base.voters != self.voters[1])?;
                 (next.voters, next.voters_term) = (self.voters[1], next.epoch);
             }
             Change::Other => {}
@@ -219,7 +221,9 @@ impl Register {
         if base.epoch > voter.committed.epoch {
             (voter.committed, voter.accepted) = (base, None);
         }
-        need(has(decides, v) && ballot >= voter.promised && base.epoch == voter.committed.epoch)?;
+        require(
+            has(decides, v) && ballot >= voter.promised && base.epoch == voter.committed.epoch,
+        )?;
         let accepted = proposal.map(|record| (ballot, record)).or(voter.accepted);
         s.voters[v] = Voter { promised: ballot, accepted, ..voter };
         let p = usize::from(ballot - 1) % 2;
@@ -258,7 +262,7 @@ impl Register {
     fn notify(&self, s: &mut Paxos, p: usize) -> Option<()> {
         let newest = *s.committed.iter().max()?;
         let proposer = &mut s.proposers[p];
-        need(proposer.request.base.epoch < newest.epoch)?;
+        require(proposer.request.base.epoch < newest.epoch)?;
         let request = Request { base: newest, proposal: None, ..proposer.request };
         *proposer = Proposer { request, replies: 0, highest: None, may_propose: false };
         Some(())

@@ -1,47 +1,47 @@
-//! Opens the engine of a simulated node.
+//! Creates the engine and the replication options of a simulated node.
 
 use super::*;
 
-/// The memory of a node, and the file that it is in.
+/// Opens the engine of a node. Also returns its memory file, if it has one.
 pub(super) fn open(
-    plan: &Plan,
-    left: Option<&SavedNode>,
+    config: &NodeConfig,
+    saved: Option<&SavedNode>,
     now: Now,
 ) -> (Option<File>, Engine, Vec<Shard>) {
     let options = EngineOptions {
-        memory_bytes: plan.memory_bytes,
-        shards: plan.shards,
+        memory_bytes: config.memory_bytes,
+        shards: config.shards,
         item_bytes_max: 64 << 10,
         slab_bytes: Some(4096),
-        node: plan.place as u8,
+        node: config.index as u8,
         log_changes: true,
         ..EngineOptions::default()
     };
-    if !plan.keeps_memory {
+    if !config.keeps_memory {
         let (engine, shards) = Engine::open(&options, 1).expect("memory");
         return (None, engine, shards);
     }
-    let (file, engine, shards) = memory::open(&options, left, plan.place as u128, now);
+    let (file, engine, shards) = memory::open(&options, saved, config.index as u128, now);
     (Some(file), engine, shards)
 }
 
-pub(super) fn options_of(plan: &Plan, source: Option<usize>) -> ReplicationOptions {
+pub(super) fn options_of(config: &NodeConfig, source: Option<usize>) -> ReplicationOptions {
     ReplicationOptions {
         tunnels: Default::default(),
         replica_of: source.map(|source| source.to_string()),
-        peers: (0..plan.peers)
-            .filter(|peer| *peer != plan.place)
+        peers: (0..config.peers)
+            .filter(|peer| *peer != config.index)
             .map(|peer| peer.to_string())
             .collect(),
-        ack_mode: Some(plan.ack_mode),
+        ack_mode: Some(config.ack_mode),
         sync_timeout: SYNC_TIMEOUT,
         min_replicas: None,
         max_lag: None,
-        timeout: PATIENCE,
-        window_bytes: plan.window_bytes,
-        compress: plan.compress,
-        node_number: plan.place as u8,
+        timeout: LINK_TIMEOUT,
+        window_bytes: config.window_bytes,
+        compress: config.compress,
+        node_number: config.index as u8,
         is_in_cluster: false,
-        on_new_history: plan.on_new_history,
+        on_new_history: config.on_new_history,
     }
 }

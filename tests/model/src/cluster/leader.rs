@@ -15,12 +15,12 @@ impl Cluster {
         action: Action,
         n: usize,
     ) -> Option<()> {
-        need(
+        require(
             has(latest.up, n) != (action == Readmit(n))
                 && s.nodes[n].alive != (action == MarkDown(n)),
         )?;
         if action == Suspect(n) {
-            spend(&mut s.left.suspicions)?;
+            spend(&mut s.budget.suspicions)?;
         }
         next.up ^= 1 << n;
         next.node_terms[n] = next.epoch;
@@ -36,9 +36,9 @@ impl Cluster {
     ) -> Option<()> {
         let group = &mut next.groups[group_of(r)];
         let p = group.primary?;
-        need(!has(latest.up, p))?;
-        need(self.may_replace(&s.nodes[p]) || self.mistake == PromotesBeforeLeaseEnds)?;
-        need(has(group.in_sync & latest.up, r) && s.nodes[r].alive)?;
+        require(!has(latest.up, p))?;
+        require(self.may_replace(&s.nodes[p]) || self.mistake == PromotesBeforeLeaseEnds)?;
+        require(has(group.in_sync & latest.up, r) && s.nodes[r].alive)?;
         *group = Group { primary: Some(r), in_sync: group.in_sync ^ 1 << r, term: next.epoch };
         Some(())
     }
@@ -49,11 +49,11 @@ impl Cluster {
         next: &mut Record,
         group: usize,
         term: Epoch,
-        set: Set,
+        set: NodeSet,
     ) -> Option<()> {
         let group = &mut next.groups[group];
-        need(group.in_sync != set && !has(set, group.primary?) && set & latest.spares == 0)?;
-        need(group.term == term || self.mistake == ReportIgnoresTerm)?;
+        require(group.in_sync != set && !has(set, group.primary?) && set & latest.spares == 0)?;
+        require(group.term == term || self.mistake == ReportIgnoresTerm)?;
         (group.in_sync, group.term) = (set, next.epoch);
         Some(())
     }
@@ -65,8 +65,8 @@ impl Cluster {
         token: [Epoch; 3],
     ) -> Option<()> {
         let (Token(current), (_, target)) = (latest.token()?, latest.handover?);
-        need(token[0] == current[0] || self.mistake == CommitIgnoresNumber)?;
-        need(token[1..] == current[1..] || self.mistake == CommitIgnoresTerms)?;
+        require(token[0] == current[0] || self.mistake == CommitIgnoresNumber)?;
+        require(token[1..] == current[1..] || self.mistake == CommitIgnoresTerms)?;
         next.handover = None;
         match target {
             Target::Slot(to) => next.owner = Some(to),
@@ -86,9 +86,9 @@ impl Cluster {
         next: &mut Record,
         action: Action,
     ) -> Option<()> {
-        need(latest.handover.is_none() && latest.owner.is_none() == (action == Reassign))?;
+        require(latest.handover.is_none() && latest.owner.is_none() == (action == Reassign))?;
         if action == Move {
-            spend(&mut s.left.moves)?;
+            spend(&mut s.budget.moves)?;
         }
         let to =
             (0..2).find(|to| Some(*to) != latest.owner && latest.groups[*to].primary.is_some())?;
@@ -104,11 +104,11 @@ impl Cluster {
         r: usize,
     ) -> Option<()> {
         let group = &mut next.groups[group_of(r)];
-        need(group.primary? != r && has(latest.up, group.primary?))?;
+        require(group.primary? != r && has(latest.up, group.primary?))?;
         next.spares ^= 1 << r;
         // Otherwise the spare returns to its group.
         if has(next.spares, r) {
-            spend(&mut s.left.removals)?;
+            spend(&mut s.budget.removals)?;
             group.in_sync &= !(1 << r);
             if self.mistake != RemovalKeepsTerm {
                 group.term = next.epoch;
@@ -124,14 +124,14 @@ impl Cluster {
         next: &mut Record,
         r: usize,
     ) -> Option<()> {
-        need(latest.handover.is_none() && has(latest.groups[group_of(r)].in_sync, r))?;
-        spend(&mut s.left.switches)?;
+        require(latest.handover.is_none() && has(latest.groups[group_of(r)].in_sync, r))?;
+        spend(&mut s.budget.switches)?;
         next.handover = Some((next.epoch, Target::Role(r)));
         Some(())
     }
 
     pub(super) fn cancel(&self, latest: Record, next: &mut Record) -> Option<()> {
-        need(latest.owner.is_some() && self.mistake != NeverCancels)?;
+        require(latest.owner.is_some() && self.mistake != NeverCancels)?;
         next.handover = None;
         Some(())
     }
@@ -144,8 +144,8 @@ impl Cluster {
         g: usize,
     ) -> Option<()> {
         let p = latest.groups[g].primary?;
-        need(!has(latest.up, p) && self.may_replace(&s.nodes[p]))?;
-        need((0..NODES).all(|r| !has(latest.groups[g].in_sync, r) || !s.nodes[r].alive))?;
+        require(!has(latest.up, p) && self.may_replace(&s.nodes[p]))?;
+        require((0..NODES).all(|r| !has(latest.groups[g].in_sync, r) || !s.nodes[r].alive))?;
         next.groups[g] = Group { term: next.epoch, ..Group::default() };
         next.handover = None;
         if latest.owner == Some(g) {

@@ -8,13 +8,13 @@ use crate::basics::*;
 
 impl Cluster {
     pub(super) fn crash(&self, s: &mut State, n: usize) -> Option<()> {
-        need(s.nodes[n].alive).and_then(|()| spend(&mut s.left.crashes))?;
+        require(s.nodes[n].alive).and_then(|()| spend(&mut s.budget.crashes))?;
         s.nodes[n] = Node::default();
         Some(())
     }
 
     pub(super) fn write(&self, s: &mut State, n: usize) -> Option<()> {
-        need(s.nodes[n].serves(n, self)).and_then(|()| spend(&mut s.left.writes))?;
+        require(s.nodes[n].serves(n, self)).and_then(|()| spend(&mut s.budget.writes))?;
         s.written += 1;
         let value = if s.written == self.delete { 0 } else { s.written };
         s.nodes[n] =
@@ -24,23 +24,23 @@ impl Cluster {
 
     pub(super) fn answer(&self, s: &mut State, p: usize) -> Option<()> {
         let node = &s.nodes[p];
-        let sees_wanted = self.mistake != WaitsForRecordedReplicasOnly;
-        let set = if sees_wanted { node.counted(p) } else { node.group(p).in_sync };
+        let sees_requested = self.mistake != WaitsForRecordedReplicasOnly;
+        let set = if sees_requested { node.required_replicas(p) } else { node.group(p).in_sync };
         let set = if self.mistake == AddsBeforeWaiting {
-            Node { candidate: None, ..*node }.counted(p)
+            Node { candidate: None, ..*node }.required_replicas(p)
         } else {
             set
         };
         let is_pending = node.pending > s.acknowledged.max(s.given_up);
         let may_answer = node.is_primary(p) && self.may_serve(node) && is_pending;
-        need(may_answer && s.all_confirm(p, set, node.pending))?;
+        require(may_answer && s.all_confirm(p, set, node.pending))?;
         s.acknowledged = node.pending;
         Some(())
     }
 
     pub(super) fn apply(&self, s: &mut State, latest: Record, n: usize) -> Option<()> {
         let node = &mut s.nodes[n];
-        need(node.alive && node.record.epoch < latest.epoch)?;
+        require(node.alive && node.record.epoch < latest.epoch)?;
         let (was_primary, old_term) = (node.is_primary(n), node.group(n).term);
         node.record = latest;
         let (is_primary, term) = (node.is_primary(n), node.group(n).term);
@@ -50,10 +50,10 @@ impl Cluster {
         if !is_primary && self.mistake != AnswersAfterDemotion {
             node.pending = 0;
         }
-        node.wanted = node.wanted.filter(|_| term == old_term);
+        node.requested = node.requested.filter(|_| term == old_term);
         node.candidate = node.candidate.filter(|_| term == old_term);
         // A primary does not wait for a node that has left its group.
-        node.wanted = node.wanted.filter(|set| set & latest.spares == 0);
+        node.requested = node.requested.filter(|set| set & latest.spares == 0);
         let handover =
             latest.handover.filter(|(_, to)| is_primary && *to == Target::Slot(group_of(n)));
         node.import =
@@ -71,7 +71,7 @@ impl Cluster {
         let node = &mut s.nodes[n];
         let knows_term =
             node.record.node_terms[n] == latest.node_terms[n] || self.mistake == LeaseIgnoresTerm;
-        need(
+        require(
             node.alive
                 && has(latest.up, n) == (action == Renew(n))
                 && (knows_term || action == Expire(n)),
@@ -82,14 +82,14 @@ impl Cluster {
 
     pub(super) fn follow(&self, s: &mut State, p: usize, r: usize) -> Option<()> {
         let (from, to) = (s.nodes[p], &mut s.nodes[r]);
-        need(from.is_primary(p) && to.alive && !to.copying && to.group(r).primary == Some(p))?;
+        require(from.is_primary(p) && to.alive && !to.copying && to.group(r).primary == Some(p))?;
         if to.history == from.history || to.history.is_some() && to.position <= from.began_at {
             if to.position < from.position && from.logged {
                 (to.value, to.logged) = (from.value, true);
             }
             (to.position, to.history) = (to.position.max(from.position), from.history);
         } else {
-            need(!has(from.counted(p), r) || self.mistake == CopiesIntoInSyncReplica)?;
+            require(!has(from.required_replicas(p), r) || self.mistake == CopiesIntoInSyncReplica)?;
             *to = Node { copying: true, position: 0, value: 0, logged: false, ..*to };
         }
         Some(())
@@ -97,7 +97,7 @@ impl Cluster {
 
     pub(super) fn end_copy(&self, s: &mut State, p: usize, r: usize) -> Option<()> {
         let (from, to) = (s.nodes[p], &mut s.nodes[r]);
-        need(from.is_primary(p) && to.copying && to.group(r).primary == Some(p))?;
+        require(from.is_primary(p) && to.copying && to.group(r).primary == Some(p))?;
         let Node { position, value, logged, history, .. } = from;
         *to = Node { copying: false, position, value, logged, history, ..*to };
         Some(())
@@ -107,8 +107,8 @@ impl Cluster {
         let node = s.nodes[p];
         // The primary can give up a candidate at any time.
         if s.nodes[p].candidate.take().is_none() {
-            need(node.is_primary(p) && node.wanted.is_none() && s.all_confirm(p, 1 << r, 0))?;
-            need(!has(node.group(p).in_sync | node.record.spares, r))?;
+            require(node.is_primary(p) && node.requested.is_none() && s.all_confirm(p, 1 << r, 0))?;
+            require(!has(node.group(p).in_sync | node.record.spares, r))?;
             s.nodes[p].candidate = Some((r, node.position));
         }
         Some(())
@@ -123,22 +123,24 @@ impl Cluster {
     ) -> Option<()> {
         let (node, replica) = (s.nodes[p], s.nodes[r]);
         let in_sync = node.group(p).in_sync;
-        need(
-            node.is_primary(p) && node.wanted.is_none() && has(in_sync, r) != (action == Add(p, r)),
+        require(
+            node.is_primary(p)
+                && node.requested.is_none()
+                && has(in_sync, r) != (action == Add(p, r)),
         )?;
         match action {
             Add(..) => {
                 let (candidate, position) = s.nodes[p].candidate.take()?;
-                need(candidate == r && s.all_confirm(p, 1 << r, position))?;
+                require(candidate == r && s.all_confirm(p, 1 << r, position))?;
             }
-            DropHealthy(..) => spend(&mut s.left.drops)?,
+            DropHealthy(..) => spend(&mut s.budget.drops)?,
             // The replica is gone, or it needs a full copy.
-            _ => need(
+            _ => require(
                 !replica.alive
                     || replica.history != node.history && replica.position > node.began_at,
             )?,
         }
-        s.nodes[p].wanted = Some(in_sync ^ 1 << r);
+        s.nodes[p].requested = Some(in_sync ^ 1 << r);
         s.reports.push(Report::InSync(group_of(p), node.group(p).term, in_sync ^ 1 << r));
         Some(())
     }
@@ -146,11 +148,11 @@ impl Cluster {
     pub(super) fn begin_import(&self, s: &mut State, t: usize) -> Option<()> {
         let (node, (number, target)) = (s.nodes[t], s.nodes[t].record.handover?);
         let source = node.record.owner.map_or(Some(t), |from| node.record.groups[from].primary)?;
-        need(node.is_primary(t) && target == Target::Slot(group_of(t)))?;
-        need(node.import != Some((number, source)))?;
+        require(node.is_primary(t) && target == Target::Slot(group_of(t)))?;
+        require(node.import != Some((number, source)))?;
         // In-sync replicas clear the slot before the import begins; all others need a full
         // copy later.
-        need(s.all_confirm(t, node.counted(t), 0))?;
+        require(s.all_confirm(t, node.required_replicas(t), 0))?;
         for n in (0..NODES)
             .filter(|n| group_of(*n) == group_of(t) && s.nodes[*n].alive)
             .collect::<Vec<_>>()
@@ -158,7 +160,8 @@ impl Cluster {
             let is_spared = self.mistake == ImportClearsPrimaryOnly && n != t;
             let keeps = self.mistake == ImportClearsNothing || is_spared;
             let value = if keeps { s.nodes[n].value } else { 0 };
-            let history = s.nodes[n].history.filter(|_| n == t || has(node.counted(t), n));
+            let history =
+                s.nodes[n].history.filter(|_| n == t || has(node.required_replicas(t), n));
             s.nodes[n] =
                 Node { position: 0, value, logged: false, pending: 0, history, ..s.nodes[n] };
         }
@@ -168,11 +171,11 @@ impl Cluster {
 
     pub(super) fn restart_import(&self, s: &mut State, t: usize) -> Option<()> {
         let node = &mut s.nodes[t];
-        need(
+        require(
             node.import.is_some()
                 && (node.complete.is_none() || self.mistake == RestartsAfterReady),
         )?;
-        spend(&mut s.left.restarts)?;
+        spend(&mut s.budget.restarts)?;
         if self.mistake == RestartKeepsRecords {
             node.position = 0;
         } else {
@@ -183,7 +186,7 @@ impl Cluster {
 
     pub(super) fn import(&self, s: &mut State, t: usize) -> Option<()> {
         let (from, to) = (s.nodes[s.nodes[t].import?.1], &mut s.nodes[t]);
-        need(from.alive && from.position > to.position)?;
+        require(from.alive && from.position > to.position)?;
         // The copy contains live records only; the log that follows it also contains
         // deletes.
         if to.position > 0 || from.value != 0 {
@@ -197,11 +200,11 @@ impl Cluster {
         let (node, token) = (&s.nodes[n], s.nodes[n].record.token());
         let holder = match node.record.handover?.1 {
             Target::Role(r) => {
-                need(group_of(r) == group_of(n) && has(node.group(n).in_sync, r)).map(|()| n)?
+                require(group_of(r) == group_of(n) && has(node.group(n).in_sync, r)).map(|()| n)?
             }
             Target::Slot(_) => node.import.filter(|(_, source)| *source != n)?.1,
         };
-        need(s.nodes[holder].is_primary(holder) && s.nodes[holder].record.token() == token)?;
+        require(s.nodes[holder].is_primary(holder) && s.nodes[holder].record.token() == token)?;
         s.nodes[holder].fence = token;
         Some(())
     }
@@ -209,7 +212,7 @@ impl Cluster {
     pub(super) fn complete(&self, s: &mut State, t: usize) -> Option<()> {
         let (source, token) = (s.nodes[t].import?.1, s.nodes[t].record.token());
         let from = &s.nodes[source];
-        need(
+        require(
             source == t
                 || from.alive && from.fence == token && from.position == s.nodes[t].position,
         )?;
@@ -220,7 +223,7 @@ impl Cluster {
     pub(super) fn report_ready(&self, s: &mut State, p: usize) -> Option<()> {
         let node = &s.nodes[p];
         let is_role = matches!(node.record.handover?.1, Target::Role(_));
-        need(node.is_primary(p) && s.all_confirm(p, node.counted(p), node.position))?;
+        require(node.is_primary(p) && s.all_confirm(p, node.required_replicas(p), node.position))?;
         s.reports.push(Report::Ready(if is_role { node.fence? } else { node.complete? }));
         Some(())
     }

@@ -15,11 +15,12 @@ pub fn group_of(node: usize) -> usize {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Group {
     pub primary: Option<usize>,
-    pub in_sync: Set,
+    pub in_sync: NodeSet,
     pub term: Epoch,
 }
 
-/// What is handed over: the slot to another group, or the primary role to a replica.
+/// The target of a hand-over: a group that receives the slot, or a replica that becomes the
+/// primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Target {
     Slot(usize),
@@ -30,8 +31,8 @@ pub enum Target {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Record {
     pub epoch: Epoch,
-    pub up: Set,
-    pub spares: Set,
+    pub up: NodeSet,
+    pub spares: NodeSet,
     pub node_terms: [Epoch; NODES],
     pub groups: [Group; 2],
     pub owner: Option<usize>,
@@ -64,7 +65,7 @@ pub struct Node {
     /// A full copy is in progress.
     pub copying: bool,
     /// In-sync set that this primary has requested.
-    pub wanted: Option<Set>,
+    pub requested: Option<NodeSet>,
     /// Replica that joins the set when it has this position.
     pub candidate: Option<(usize, u8)>,
     pub fence: Option<Token>,
@@ -77,26 +78,27 @@ pub struct Node {
 /// Reports from primaries to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Report {
-    InSync(usize, Epoch, Set),
+    InSync(usize, Epoch, NodeSet),
     Ready(Token),
 }
 
-/// Remaining budget of each event. `drops`: a primary removes a healthy replica from its in-sync
-/// set. `removals`: the leader removes a replica from its group. `restarts`: the target of a hand-
-/// over cannot resume its copy.
+/// How often each event may still occur.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Left {
+pub struct Budget {
     pub writes: u8,
     pub moves: u8,
     pub switches: u8,
     pub crashes: u8,
     pub suspicions: u8,
+    /// A primary removes a healthy replica from its in-sync set.
     pub drops: u8,
+    /// The leader removes a replica from its group.
     pub removals: u8,
+    /// The target of a hand-over cannot resume its copy.
     pub restarts: u8,
 }
 
-/// `given_up`: versions up to this one were lost together with a whole group.
+/// The state of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub record: Record,
@@ -104,8 +106,9 @@ pub struct State {
     pub reports: Vec<Report>,
     pub written: u8,
     pub acknowledged: u8,
+    /// Versions up to this one were lost together with a whole group.
     pub given_up: u8,
-    pub left: Left,
+    pub budget: Budget,
 }
 
 impl Record {
@@ -129,9 +132,9 @@ impl Node {
     }
 
     /// Replicas that must confirm a write before it is acknowledged.
-    pub fn counted(&self, me: usize) -> Set {
+    pub fn required_replicas(&self, me: usize) -> NodeSet {
         self.group(me).in_sync
-            | self.wanted.unwrap_or(0)
+            | self.requested.unwrap_or(0)
             | self.candidate.map_or(0, |(r, _)| 1 << r)
     }
 
@@ -146,7 +149,7 @@ impl Node {
 
 impl State {
     /// Whether all replicas of `set` have confirmed `position` to the primary `p`.
-    pub fn all_confirm(&self, p: usize, set: Set, position: u8) -> bool {
+    pub fn all_confirm(&self, p: usize, set: NodeSet, position: u8) -> bool {
         (0..NODES).filter(|r| has(set, *r)).all(|r| {
             let node = &self.nodes[r];
             let follows = node.alive && !node.copying && node.group(r).primary == Some(p);
@@ -154,8 +157,8 @@ impl State {
         })
     }
 
-    /// Removes what can no longer have an effect, so that equivalent states are equal.
-    pub fn tidy(&mut self, keeps_old_reports: bool) {
+    /// Removes outdated tokens and reports, so that equivalent states are equal.
+    pub fn canonicalize(&mut self, keeps_old_reports: bool) {
         for node in &mut self.nodes {
             let token = node.record.token();
             node.fence = node.fence.filter(|fence| Some(*fence) == token);
