@@ -163,10 +163,7 @@ impl Conversation {
     fn open(pair: &Pair<'_>, seed: u64) -> Conversation {
         let connect = |server: &Server| -> Vec<Connection> {
             assert_eq!(server.connect().ask("flush_all"), "OK");
-            let connections = (0..CONNECTIONS).map(|_| server.connect());
-            connections
-                .inspect(|connection| connection.set_timeouts(Duration::from_secs(10)))
-                .collect()
+            (0..CONNECTIONS).map(|_| server.connect()).collect()
         };
         Conversation {
             stock: connect(pair.stock),

@@ -6,10 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::frames::{Frame, code, status};
-use crate::server::{Directory, Server, ringcached_path, run, run_ringcached};
-
-/// Maximum time until a signal has an effect.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, run, run_ringcached};
 
 fn file(directory: &Directory, text: &str) -> PathBuf {
     let path = directory.path().join("users");
@@ -63,7 +60,7 @@ fn text_logins_follow_changes_of_the_user_file() {
 
     file(&directory, "ann:changed\nbob:too\n");
     server.signal("HUP");
-    let deadline = Instant::now() + RELOAD_TIMEOUT;
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     while server.connect().ask("set a 0 0 7\r\nbob too") != "STORED" {
         assert!(Instant::now() < deadline, "the file was not reloaded: {}", server.stderr());
         std::thread::sleep(Duration::from_millis(5));
@@ -76,7 +73,7 @@ fn text_logins_follow_changes_of_the_user_file() {
 
     file(&directory, "no colon\n");
     server.signal("HUP");
-    let deadline = Instant::now() + RELOAD_TIMEOUT;
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     while !server.stderr().contains("line 1: expected user:password") {
         assert!(Instant::now() < deadline, "an invalid file is not reported: {}", server.stderr());
         std::thread::sleep(Duration::from_millis(5));

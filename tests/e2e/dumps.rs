@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::server::{Connection, Server};
+use crate::server::{Connection, REPLY_TIMEOUT, Server};
 
 const BUSY: &str = "BUSY currently processing crawler request";
 
@@ -94,7 +94,7 @@ fn a_dump_ends_with_its_connection() {
     assert_eq!(leaving.receive_line(), "OK");
     assert_eq!(other.ask("lru_crawler mgdump all"), BUSY);
     drop(leaving);
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     while other.ask("lru_crawler crawl all") != "OK" {
         assert!(Instant::now() < deadline, "the dump of a closed connection continues");
         std::thread::sleep(Duration::from_millis(10));
@@ -116,11 +116,15 @@ fn a_client_that_closes_its_sending_side_gets_the_whole_dump() {
 
 #[test]
 fn a_dump_does_not_count_as_idle() {
-    let server = Server::ringcached(&["-t", "1", "-o", "idle_timeout=1", "-m", "256"]);
+    let options = "idle_timeout=1,relaxed_privileges";
+    let server = Server::ringcached(&["-t", "1", "-o", options, "-m", "256"]);
+    // With a running clock, a slow client would be closed as idle before its dump starts.
+    assert_eq!(server.connect().ask("debugtime p"), "OK");
     fill(&mut server.connect(), &"long".repeat(30), 0..60_000);
     let mut slow = server.connect();
     slow.send("lru_crawler metadump all\r\n");
     assert_eq!(slow.receive_line(), "OK");
+    assert_eq!(server.connect().ask("debugtime r"), "OK");
     std::thread::sleep(Duration::from_millis(3500));
     assert!(slow.receive_until(b"END\r\n").ends_with(b"END\r\n"));
 }

@@ -125,8 +125,11 @@ fn nodes_without_a_valid_certificate_are_refused() {
     serves(late_replica);
 
     // No certificate at all. This needs a special client, because a node always sends one.
-    let mut anonymous = authority.client().connect(of);
-    assert!(anonymous.try_ask("RINGLINK").is_err());
+    // It retries, because its refusal is not logged in the same second as an earlier one.
+    await_that("the refusal is logged", || {
+        assert!(authority.client().connect(of).try_ask("RINGLINK").is_err());
+        primary.stderr().contains("peer sent no certificates")
+    });
     await_log(&primary, &["link refused", "peer sent no certificates"]);
 
     let clear = Node::replica_of(of, &[]);

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::server::Server;
+use crate::server::{REPLY_TIMEOUT, Server};
 
 #[test]
 fn sigterm_ends_with_code_zero() {
@@ -30,7 +30,7 @@ fn sighup_does_not_end_the_server() {
     server.signal("HUP");
     assert_eq!(connection.ask("verbosity 1"), "OK");
     server.signal("HUP");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     while logged(&server) == 0 {
         assert!(Instant::now() < deadline, "nothing is logged: {}", server.stderr());
         server.signal("HUP");

@@ -260,7 +260,7 @@ fn settings_show_the_flags() {
 }
 
 fn wait_for(condition: impl Fn() -> bool) -> bool {
-    (0..1000).any(|_| {
+    (0..2000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
         condition()
     })

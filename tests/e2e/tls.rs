@@ -11,17 +11,14 @@ use rustls::version;
 
 use crate::certificates::{Authority, TlsSettings};
 use crate::frames::{Frame, code};
-use crate::server::{Address, Connection, Server, run_ringcached};
-
-/// Maximum time until an effect must be visible.
-const PATIENCE: Duration = Duration::from_secs(10);
+use crate::server::{Address, Connection, REPLY_TIMEOUT, Server, run_ringcached};
 
 fn wait_for(what: &str, server: &Server, condition: impl Fn() -> bool) {
     wait_until(what, server, || condition().then_some(()));
 }
 
 fn wait_until<T>(what: &str, server: &Server, attempt: impl Fn() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     loop {
         if let Some(outcome) = attempt() {
             return outcome;

@@ -287,8 +287,9 @@ fn values_that_are_too_large_are_skipped() {
 #[test]
 fn a_server_without_meta_commands_gets_classic_ones() {
     let upstream = Stub::start(Stub::SPEAKS_CLASSIC);
-    let node = start_with_upstream(upstream.port, &["-t", "1"]);
+    let node = start_with_upstream(upstream.port, &["-t", "1", "-o", "relaxed_privileges"]);
     let mut client = node.connect();
+    assert_eq!(client.ask("debugtime p"), "OK");
     client.send("get cold\r\nmg cold t\r\n");
     let mut asked = upstream.await_request("get cold\r\n");
     asked.write_all(b"VALUE cold 9 2\r\nhi\r\nEND\r\n").expect("the node is connected");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
 use crate::replication::await_that;
-use crate::server::{Address, Connection, Server};
+use crate::server::{Address, Connection, REPLY_TIMEOUT, Server};
 
 /// The next event without its time and number.
 fn event(watcher: &mut Connection) -> String {
@@ -242,7 +242,7 @@ fn at_most_twenty_watchers_are_accepted() {
     assert_eq!(late.ask("watch"), "WATCHER_TOO_MANY log watcher limit reached");
     assert_eq!(late.stat("stats", "log_watchers").as_deref(), Some("20"));
     watchers.pop();
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + REPLY_TIMEOUT;
     while late.ask("watch") != "OK" {
         assert!(Instant::now() < deadline, "a closed watcher is still counted");
         std::thread::sleep(Duration::from_millis(10));

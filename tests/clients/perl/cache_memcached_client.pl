@@ -34,13 +34,13 @@ sub use_both {
     expect($client->delete('key') && !$client->delete('key'), "$name: delete");
 }
 
-my $plain = Cache::Memcached->new({ servers => [$server], select_timeout => 10 });
+my $plain = Cache::Memcached->new({ servers => [$server], connect_timeout => 10, select_timeout => 10 });
 use_both($plain, 'Cache::Memcached');
 $plain->set("counted$_", "x") for 1 .. 60;
 expect($plain->stats(['misc'])->{hosts}{$server}{misc}{curr_items} > 0, 'statistics');
 $plain->disconnect_all;
 
-my $fast = Cache::Memcached::Fast->new({ servers => [$server], io_timeout => 10 });
+my $fast = Cache::Memcached::Fast->new({ servers => [$server], connect_timeout => 10, io_timeout => 10 });
 use_both($fast, 'Cache::Memcached::Fast');
 my $unique = $fast->gets('new');
 expect($unique->[1] eq 'first' && $fast->cas('new', $unique->[0], 'swapped'), 'cas');
