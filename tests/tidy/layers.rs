@@ -5,11 +5,12 @@ use std::fs;
 
 use crate::{Source, code_lines, report, root, sources};
 
-/// Crates whose `lib.rs` lists their layers in its first block of text: one line for each, which
-/// begins with the names of the modules.
-const LAYERED: [&str; 7] = [
+/// Crates whose root lists their layers in its first code block. Each line of the block begins with
+/// the names of a layer's modules. The root is `lib.rs`, or `main.rs` in a crate without a library.
+const LAYERED: [&str; 8] = [
     "bench/src/",
     "engine/src/",
+    "net/bridge/src/",
     "net/monitor/src/",
     "net/node/src/",
     "net/protocol/src/",
@@ -25,17 +26,18 @@ fn modules_use_only_the_layers_before_them() {
     let offenders = LAYERED.iter().flat_map(|folder| {
         let sources: Vec<Source> =
             sources().filter(|source| source.name.starts_with(folder)).collect();
-        let root = sources.iter().find(|source| source.name[folder.len()..] == *"lib.rs");
-        let layers = listed(&root.expect("a crate has a root").text);
+        let find = |file: &str| sources.iter().find(|source| source.name[folder.len()..] == *file);
+        let root = find("lib.rs").or_else(|| find("main.rs")).expect("a crate has a root");
+        let layers = listed(&root.text);
         assert!(layers.len() > 5, "{folder}: {layers:?}");
         let is_shipped =
-            |source: &&Source| !source.name.contains("tests") && !source.name.ends_with("/lib.rs");
+            |source: &&Source| !source.name.contains("tests") && source.name != root.name;
         let offenders = sources.iter().filter(is_shipped).flat_map(|source| {
             let path = &source.name[folder.len()..];
             let module = path.split(['/', '.']).next().unwrap_or_default();
             let place = layers.iter().position(|layer| layer == module);
             let place = place
-                .unwrap_or_else(|| panic!("{folder}lib.rs does not list the layer of {module}"));
+                .unwrap_or_else(|| panic!("{} does not list the layer of {module}", root.name));
             let later = used(&source.text).filter(|name| layers[place + 1..].contains(name));
             later.map(|name| format!("{} uses {name}", source.name)).collect::<Vec<_>>()
         });

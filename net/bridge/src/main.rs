@@ -3,6 +3,18 @@
 //! A configuration names pipelines. Each one moves batches of changes from a source to a target,
 //! on a separate thread. Start reading at `change`, then `pipeline` and `runner`. `endpoints`
 //! lists all sources and targets.
+//!
+//! The modules are layers. Each one may use only those before it:
+//!
+//! ```text
+//! error change json template rows                 changes, and their forms as text and rows
+//! tls socket                                      outgoing connections
+//! progress pipeline backoff prefetch database     the traits and shared parts of all endpoints
+//! cache files postgres sql queues subscription    the sources and targets
+//! endpoints config                                the configuration file
+//! checkpoint runner metrics supervisor            the commands `run` and `check`
+//! migrate tunnel                                  the commands with these names
+//! ```
 
 #![forbid(unsafe_code)]
 
@@ -11,6 +23,7 @@ mod cache;
 mod change;
 mod checkpoint;
 mod config;
+mod database;
 mod endpoints;
 mod error;
 mod files;

@@ -1,69 +1,20 @@
-//! What works with every SQL database: loading the rows of a query, and writing to a table.
+//! Loads the rows of a query, and writes changes to a table, for PostgreSQL, MySQL and SQLite.
+//!
+//! `load` is the source and `table` is the target. `mysql` and `sqlite` adapt the libraries of
+//! these databases to [`Database`].
 
 mod load;
 mod mysql;
 mod sqlite;
 mod table;
 
-use async_trait::async_trait;
-use serde::Deserialize;
-
-pub(crate) use self::load::{LoadConfig, RowSink};
+pub(crate) use self::load::LoadConfig;
 pub(crate) use self::table::TableConfig;
-use crate::error::{Error, Result};
+use crate::database::{Database, DatabaseConfig, Dialect};
+use crate::error::Result;
 use crate::postgres::PostgresConnection;
-use crate::rows::Row;
-use crate::tls::TlsConfig;
-
-pub(crate) const CHECK_LOGIN: &str = "check the user, password and database in `url`";
-pub(crate) const MATCH_SCHEMA: &str = "adapt the configuration or the table";
-pub(crate) const GRANT_RIGHT: &str = "GRANT this right to the user in `url`";
-
-/// How to reach a database.
-#[derive(Clone, Deserialize)]
-pub(crate) struct DatabaseConfig {
-    pub(crate) url: String,
-    /// Replaces the one in the URL, and needs no percent-encoding.
-    pub(crate) password: Option<String>,
-    pub(crate) tls: Option<TlsConfig>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
-    Postgres,
-    Mysql,
-    Sqlite,
-}
-
-/// Whether the database has accepted the data of a statement, or its reason against it.
-pub(crate) type Verdict = Result<(), String>;
-
-/// A connection to a database. It must be dropped after an error or a cancelled call.
-#[async_trait(?Send)]
-pub(crate) trait Database {
-    /// Checks a statement without running it, and returns the names of its result's columns.
-    async fn columns(&mut self, statement: &str) -> Result<Vec<String>>;
-
-    /// Runs a statement with a small result.
-    async fn query(&mut self, statement: &str) -> Result<Vec<Row>>;
-
-    /// Streams the rows of a query to `sink`.
-    async fn scan(&mut self, query: &str, sink: &mut RowSink<'_>) -> Result<()>;
-
-    /// Runs a statement once for each row of parameters, until the data of one is refused.
-    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<Verdict>;
-}
 
 impl DatabaseConfig {
-    pub(crate) fn dialect(&self) -> Result<Dialect> {
-        match self.url.split_once(':').map(|(scheme, _)| scheme) {
-            Some("postgres" | "postgresql") => Ok(Dialect::Postgres),
-            Some("mysql" | "mariadb") => Ok(Dialect::Mysql),
-            Some("sqlite") => Ok(Dialect::Sqlite),
-            _ => Err(Error::fatal("`url` must begin with postgres://, mysql:// or sqlite:")),
-        }
-    }
-
     /// Connects. Without `may_write`, this also starts a transaction that refuses every change.
     async fn connect(&self, may_write: bool) -> Result<Box<dyn Database>> {
         let mut database: Box<dyn Database> = match self.dialect()? {
@@ -76,15 +27,5 @@ impl DatabaseConfig {
             database.query(if is_sqlite { "BEGIN" } else { "START TRANSACTION READ ONLY" }).await?;
         }
         Ok(database)
-    }
-}
-
-impl Dialect {
-    /// The placeholder of a parameter, counted from 1.
-    pub(crate) fn parameter(self, number: usize) -> String {
-        match self {
-            Self::Postgres => format!("${number}"),
-            Self::Mysql | Self::Sqlite => "?".to_owned(),
-        }
     }
 }

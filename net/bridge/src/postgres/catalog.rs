@@ -8,9 +8,9 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use super::PostgresConnection;
 use super::rules::{Dependency, Rule};
 use super::wire::{Oid, malformed};
+use crate::database::Database;
 use crate::error::{Error, Result};
 use crate::rows::Row;
-use crate::sql::Database;
 
 const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(1);

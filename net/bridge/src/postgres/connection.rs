@@ -9,10 +9,10 @@ use postgres_protocol::message::frontend;
 
 use super::login::Login;
 use super::wire::{BYTEA, Columns, Fields, Oid, ServerError, malformed};
+use crate::database::{Database, DatabaseConfig, RowSink, Verdict};
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::Row;
 use crate::socket::BufferedSocket;
-use crate::sql::{Database, DatabaseConfig, RowSink, Verdict};
 
 /// The type and the length of a message.
 const HEADER_BYTES: usize = 5;

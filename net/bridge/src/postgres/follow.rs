@@ -19,10 +19,10 @@ use super::rules::{Rule, RuleConfig};
 use super::stream::{self, WalStream};
 use crate::cache::{CacheConfig, CacheConnection};
 use crate::change::{Action, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejected, unix_time};
+use crate::database::{Database, DatabaseConfig, Dialect};
 use crate::error::{Error, Result, within};
 use crate::pipeline::{PipelineContext, Source};
 use crate::rows::{Row, RowMapper, find_columns};
-use crate::sql::{Database, DatabaseConfig, Dialect};
 
 /// Queries that are sent together.
 const QUERIES_MAX: usize = 128;

@@ -11,9 +11,9 @@ use url::Url;
 
 use super::PostgresConnection;
 use super::wire::{Fields, malformed};
+use crate::database::DatabaseConfig;
 use crate::error::{Error, ErrorContext, Result};
 use crate::socket::BufferedSocket;
-use crate::sql::DatabaseConfig;
 use crate::tls::{TlsConfig, connect_tcp};
 
 const DEFAULT_PORT: u16 = 5432;

@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use super::pgoutput::RowChange;
 use super::wire::Oid;
+use crate::database::Dialect;
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::{Row, RowFormat, find_columns};
-use crate::sql::Dialect;
 use crate::template::Template;
 
 /// One entry of `keys`: a kind of key, and the tables that its value depends on.

@@ -9,9 +9,9 @@ use super::PostgresConnection;
 use super::catalog::Subscription;
 use super::pgoutput::{Lsn, WalDecoder, WalEvent};
 use crate::change::unix_time;
+use crate::database::{Database, DatabaseConfig};
 use crate::error::{Error, Result};
 use crate::pipeline::PipelineContext;
-use crate::sql::{Database, DatabaseConfig};
 
 /// The Unix time of 2000-01-01, from which PostgreSQL counts.
 const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);

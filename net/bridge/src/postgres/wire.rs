@@ -1,8 +1,8 @@
 //! Decodes the server's messages: fields, cells and errors.
 
+use crate::database::{CHECK_LOGIN, GRANT_RIGHT, MATCH_SCHEMA};
 use crate::error::{Error, Result};
 use crate::rows::{CellKind, Row};
-use crate::sql::{CHECK_LOGIN, GRANT_RIGHT, MATCH_SCHEMA};
 
 /// The identifier of a table or type.
 pub(super) type Oid = u32;

@@ -7,12 +7,12 @@ use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Database, DatabaseConfig};
-use crate::change::{Condition, version_now};
+use crate::change::version_now;
+use crate::database::{Database, DatabaseConfig, RowSink};
 use crate::error::{Error, ErrorContext, Result, within};
 use crate::pipeline::{PipelineContext, Source};
 use crate::prefetch::{self, PartReader, PartSink, PartsPosition, PrefetchedSource};
-use crate::rows::{Row, RowFormat, RowMapper};
+use crate::rows::{RowFormat, RowMapper};
 
 /// The width of a range, unless that results in fewer ranges than threads, or too many.
 const RANGE_WIDTH: i128 = 250_000;
@@ -115,23 +115,8 @@ impl PartReader for Load {
         let connecting = self.config.database.connect(false);
         let mut database = within(self.timeout, "the database", connecting).await?;
         let mapper = RowMapper::new(&self.config.format, &database.columns(query).await?)?;
-        database.scan(query, &mut RowSink { mapper, version, sink }).await?;
+        database.scan(query, &mut RowSink::new(mapper, version, sink)).await?;
         database.query("COMMIT").await.map(drop)
-    }
-}
-
-/// Accepts the rows of a query.
-pub(crate) struct RowSink<'a> {
-    mapper: RowMapper,
-    version: u64,
-    sink: &'a mut PartSink,
-}
-
-impl RowSink<'_> {
-    /// Waits while the target is behind.
-    pub(crate) async fn add(&mut self, row: &Row) -> Result<()> {
-        let change = self.mapper.change(row, Condition::Version(self.version));
-        self.sink.add(change, || "a row".to_owned()).await
     }
 }
 

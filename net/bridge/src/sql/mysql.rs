@@ -7,7 +7,9 @@ use mysql_async::{
     ClientIdentity, Column, Conn, DriverError, IoError, Opts, OptsBuilder, SslOpts, Value,
 };
 
-use super::{CHECK_LOGIN, Database, DatabaseConfig, GRANT_RIGHT, MATCH_SCHEMA, RowSink, Verdict};
+use crate::database::{
+    CHECK_LOGIN, Database, DatabaseConfig, GRANT_RIGHT, MATCH_SCHEMA, RowSink, Verdict,
+};
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::{CellKind, Row};
 use crate::tls::{KEEPALIVE, TlsConfig};

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, params_from_iter};
 
-use super::{Database, RowSink, Verdict};
+use crate::database::{Database, RowSink, Verdict};
 use crate::error::{Error, Result};
 use crate::rows::{CellKind, Row};
 

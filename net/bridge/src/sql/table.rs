@@ -3,8 +3,8 @@
 use async_trait::async_trait;
 use serde::Deserialize;
 
-use super::{Database, DatabaseConfig, Dialect, Verdict};
 use crate::change::{Action, Change, Condition, Rejected, version_now};
+use crate::database::{Database, DatabaseConfig, Dialect, Verdict};
 use crate::error::{Error, ErrorContext, Result};
 use crate::json::CAUSES_OF_DROPS;
 use crate::pipeline::{Outcome, PipelineContext, Target};
