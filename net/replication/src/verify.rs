@@ -10,7 +10,8 @@
 //!
 //! The digests only reduce the work. A key is judged by consecutive reads on both nodes
 //! ([`mod@judge`]), so clients may write meanwhile. The comparison has its own connection, between
-//! threads that are not workers ([`remote`]). The reasons are in docs/decisions/0017-comparison.md.
+//! threads that are not workers ([`remote`]). The reasons are in
+//! docs/decisions/0017-replica-verification.md.
 
 pub mod judge;
 pub mod messages;

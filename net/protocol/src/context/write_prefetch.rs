@@ -8,8 +8,9 @@
 //! at command n:   load the bucket of n + 2,   probe that of n + 1 and load its record,   execute n
 //! ```
 //!
-//! Prefetching twice as far ahead was not faster (docs/decisions/0013-writes-ahead.md). The results
-//! are only hints: a wrong key, or one that belongs to another worker, costs time but does no harm.
+//! Prefetching twice as far ahead was not faster (docs/decisions/0013-write-prefetch.md). The
+//! results are only hints: a wrong key, or one that belongs to another worker, costs time but does
+//! no harm.
 
 use ringcache_engine::{KeyHash, Reader};
 
