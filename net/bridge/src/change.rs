@@ -80,18 +80,18 @@ impl Change {
 
 /// A row, line, message or change that cannot be used. `on_error` decides what happens next.
 #[derive(Debug)]
-pub(crate) struct Rejected {
+pub(crate) struct Rejection {
     /// How the user finds the input: a key, a line number, an offset.
-    pub(crate) what: String,
+    pub(crate) origin: String,
     pub(crate) reason: String,
     pub(crate) key: Option<Bytes>,
 }
 
-impl Rejected {
+impl Rejection {
     pub(crate) fn key(key: &[u8], reason: impl Display) -> Self {
         let shown = key[..key.len().min(KEY_BYTES_SHOWN_MAX)].escape_ascii();
         let key = Some(Bytes::copy_from_slice(key));
-        Self { what: format!("key {shown}"), reason: reason.to_string(), key }
+        Self { origin: format!("key {shown}"), reason: reason.to_string(), key }
     }
 }
 
@@ -99,7 +99,7 @@ impl Rejected {
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) changes: Vec<Change>,
-    pub(crate) rejected: Vec<Rejected>,
+    pub(crate) rejected: Vec<Rejection>,
     /// Where the source resumes once the target has this batch. `None` keeps the last position.
     pub(crate) position: Option<Value>,
     /// The size of the changes that were added with [`Batch::push`].
@@ -113,10 +113,10 @@ impl Batch {
     }
 
     /// Adds a change, or the reason why there is none. `what` names the input.
-    pub(crate) fn add(&mut self, change: Result<Change, String>, what: impl FnOnce() -> String) {
+    pub(crate) fn add(&mut self, change: Result<Change, String>, origin: impl FnOnce() -> String) {
         match change {
             Ok(change) => self.push(change),
-            Err(reason) => self.rejected.push(Rejected { what: what(), reason, key: None }),
+            Err(reason) => self.rejected.push(Rejection { origin: origin(), reason, key: None }),
         }
     }
 

@@ -33,7 +33,7 @@ pub(crate) enum Dialect {
 }
 
 /// Whether the database has accepted the data of a statement, or its reason against it.
-pub(crate) type Verdict = Result<(), String>;
+pub(crate) type StatementResult = Result<(), String>;
 
 /// A connection to a database. It must be dropped after an error or a cancelled call.
 #[async_trait(?Send)]
@@ -48,7 +48,7 @@ pub(crate) trait Database {
     async fn scan(&mut self, query: &str, sink: &mut RowSink<'_>) -> Result<()>;
 
     /// Runs a statement once for each row of parameters, until the data of one is refused.
-    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<Verdict>;
+    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<StatementResult>;
 }
 
 impl DatabaseConfig {

@@ -7,7 +7,7 @@ use crate::cache::CacheConfig;
 use crate::error::Result;
 use crate::files::{ExportConfig, ImportConfig};
 use crate::pipeline::{PipelineContext, Source, Target};
-use crate::postgres::FollowConfig;
+use crate::postgres::PostgresSourceConfig;
 use crate::queues::kafka::{KafkaSourceConfig, KafkaTargetConfig};
 use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
 use crate::sql::{LoadConfig, TableConfig};
@@ -22,7 +22,7 @@ pub(crate) enum SourceConfig {
     Rabbitmq(RabbitSourceConfig),
     File(ImportConfig),
     Sql(LoadConfig),
-    PostgresChanges(FollowConfig),
+    PostgresChanges(PostgresSourceConfig),
 }
 
 /// The `to` table of a pipeline.

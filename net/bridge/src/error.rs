@@ -6,7 +6,7 @@ use std::time::Duration;
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A failure of a source or target. Bad input in a single row or message is not an error, but
-/// [`Rejected`](crate::change::Rejected).
+/// [`Rejection`](crate::change::Rejection).
 #[derive(Debug)]
 pub(crate) struct Error {
     message: String,
@@ -34,7 +34,7 @@ impl Error {
     }
 
     /// Puts `subject` before the message.
-    pub(crate) fn about(self, subject: impl Display) -> Self {
+    pub(crate) fn context(self, subject: impl Display) -> Self {
         Self { message: format!("{subject}: {}", self.message), ..self }
     }
 }
@@ -55,16 +55,16 @@ pub(crate) trait ErrorContext<T> {
 
 impl<T, E: Display> ErrorContext<T> for Result<T, E> {
     fn or_retry(self, context: impl Display) -> Result<T> {
-        self.map_err(|error| Error::transient(error).about(context))
+        self.map_err(|error| Error::transient(error).context(context))
     }
 
     fn or_stop(self, context: impl Display) -> Result<T> {
-        self.map_err(|error| Error::fatal(error).about(context))
+        self.map_err(|error| Error::fatal(error).context(context))
     }
 }
 
 /// Cancels `work` with a transient error if `peer` does not complete it within `timeout`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     timeout: Duration,
     peer: &str,
     work: impl Future<Output = Result<T>>,

@@ -36,6 +36,6 @@ impl FileFormat {
         };
         configured
             .or(named)
-            .ok_or_else(|| Error::fatal("unknown extension: set `format`").about(name))
+            .ok_or_else(|| Error::fatal("unknown extension: set `format`").context(name))
     }
 }

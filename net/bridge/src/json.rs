@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::change::{Action, Change, Condition};
 
 /// The causes that say nothing about the data: the cache only dropped its copy.
-pub(crate) const CAUSES_OF_DROPS: [&str; 3] = ["expired", "evicted", "discarded"];
+pub(crate) const DROP_CAUSES: [&str; 3] = ["expired", "evicted", "discarded"];
 
 type Text<'a> = Option<Cow<'a, str>>;
 
@@ -74,7 +74,7 @@ impl<'a> ChangeFields<'a> {
             Some(text) => Condition::Version(parse_version(&text)?),
             None => Condition::Always,
         };
-        let cause = CAUSES_OF_DROPS.into_iter().find(|cause| self.cause.as_deref() == Some(cause));
+        let cause = DROP_CAUSES.into_iter().find(|cause| self.cause.as_deref() == Some(cause));
         Ok(Change { key, action, condition, cause })
     }
 }

@@ -81,8 +81,8 @@ enum Command {
 fn main() -> ExitCode {
     let command = Command::parse();
     // These libraries log each error that they also return.
-    let repeating = ["lapin", "quinn", "rdkafka"].map(|library| (library, LevelFilter::OFF));
-    let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(repeating);
+    let muted = ["lapin", "quinn", "rdkafka"].map(|library| (library, LevelFilter::OFF));
+    let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
     log.finish().with(filter).init();
     match pipeline::block_on(execute(command)) {

@@ -7,12 +7,12 @@ use ringcache_http::{HttpRequest, HttpResponse, HttpServer, Site, StatusCode};
 
 use crate::error::{ErrorContext, Result};
 use crate::pipeline::{PipelineContext, spawn_thread};
-use crate::progress::Counts;
+use crate::progress::PipelineCounts;
 
-type Reading = fn(&Counts) -> Option<f64>;
+type MetricGetter = fn(&PipelineCounts) -> Option<f64>;
 
 /// Name, help text and value. Names that end with `_total` are counters, the others gauges.
-const METRICS: [(&str, &str, Reading); 8] = [
+const METRICS: [(&str, &str, MetricGetter); 8] = [
     ("up", "0 while the pipeline retries, or has failed.", |counts| Some(counts.is_up.into())),
     ("changes_total", "Changes sent to the target.", |counts| Some(counts.changes as f64)),
     ("bytes_total", "Size of their keys and values.", |counts| Some(counts.bytes as f64)),
@@ -37,12 +37,12 @@ struct MetricsSite(Vec<PipelineContext>);
 impl MetricsSite {
     fn metrics(&self) -> HttpResponse {
         let mut text = String::new();
-        for (name, help, reading) in METRICS {
+        for (name, help, getter) in METRICS {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
             let name = format!("ringcache_bridge_{name}");
             text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
             for pipeline in &self.0 {
-                if let Some(value) = reading(&pipeline.progress.counts()) {
+                if let Some(value) = getter(&pipeline.progress.counts()) {
                     text += &format!("{name}{{pipeline=\"{}\"}} {value}\n", pipeline.name);
                 }
             }

@@ -83,14 +83,14 @@ struct Migration<'m> {
     to: CacheConfig,
     cx: PipelineContext,
     /// Becomes true when the operator switches over.
-    is_ending: watch::Receiver<bool>,
+    is_switching_over: watch::Receiver<bool>,
 }
 
 /// Migrates all servers at the same time.
 pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
     let mut signals = StopSignals::new()?;
-    let (end, is_ending) = watch::channel(false);
-    let migrations = options.migrations(&is_ending)?;
+    let (end, is_switching_over) = watch::channel(false);
+    let migrations = options.migrations(&is_switching_over)?;
     let contexts: Vec<_> = migrations.iter().map(|migration| migration.cx.clone()).collect();
     if let Some(address) = &options.http {
         metrics::serve(address, contexts.clone())?;
@@ -115,15 +115,21 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
 }
 
 impl MigrateOptions {
-    fn migrations(&self, is_ending: &watch::Receiver<bool>) -> Result<Vec<Migration<'_>>> {
+    fn migrations(&self, is_switching_over: &watch::Receiver<bool>) -> Result<Vec<Migration<'_>>> {
         let tls = TlsConfig { ca: self.ca.clone(), cert: self.cert.clone(), key: self.key.clone() };
-        let to = old_server::new_cache(&self.to, &tls).map_err(|error| error.about("--to"))?;
+        let to = old_server::new_cache(&self.to, &tls).map_err(|error| error.context("--to"))?;
         let migration = |text: &String| {
-            let from = ServerUrl::parse(text, &tls).map_err(|error| error.about("--from"))?;
+            let from = ServerUrl::parse(text, &tls).map_err(|error| error.context("--from"))?;
             let (name, timeout) = (from.name(), seconds(self.timeout.get()));
             let cx =
                 PipelineContext { name, dry_run: self.verify, timeout, progress: <_>::default() };
-            Ok(Migration { options: self, from, to: to.clone(), cx, is_ending: is_ending.clone() })
+            Ok(Migration {
+                options: self,
+                from,
+                to: to.clone(),
+                cx,
+                is_switching_over: is_switching_over.clone(),
+            })
         };
         self.from.iter().map(migration).collect()
     }
@@ -139,19 +145,19 @@ impl Migration<'_> {
     async fn run(&self) -> Result<u64> {
         let mut backoff = Backoff::new(seconds(self.options.retry_for));
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             match self.attempt(&mut backoff).await {
                 Ok(differences) => return Ok(differences),
                 Err(error) => {
                     // An attempt that has outlasted several timeouts has worked meanwhile.
-                    if began.elapsed() > self.cx.timeout * 4 {
+                    if started.elapsed() > self.cx.timeout * 4 {
                         backoff.reset(&self.cx);
                     }
                     self.cx.progress.update(|counts| counts.is_incomplete = true);
                     backoff
                         .wait(error, &self.cx)
                         .await
-                        .map_err(|error| error.about(&self.cx.name))?;
+                        .map_err(|error| error.context(&self.cx.name))?;
                 }
             }
         }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::change::{Batch, Change, Rejected};
+use crate::change::{Batch, Change, Rejection};
 use crate::error::{ErrorContext, Result};
 use crate::progress::Progress;
 
@@ -31,7 +31,7 @@ pub(crate) trait Source {
     /// timeout, so the source must detect a dead peer itself.
     async fn read(&mut self) -> Result<Option<Batch>>;
 
-    /// Reads the present state of keys of the last batch that had [`Outcome::conflicts`].
+    /// Reads the present state of keys of the last batch that had [`WriteOutcome::conflicts`].
     async fn reread(&mut self, _keys: &[Bytes]) -> Result<Batch> {
         Ok(Batch::default())
     }
@@ -55,7 +55,7 @@ pub(crate) trait Source {
 #[async_trait(?Send)]
 pub(crate) trait Target {
     /// Writes changes, those of one key in order, and returns when the peer has confirmed them.
-    async fn write(&mut self, changes: &[Change]) -> Result<Outcome>;
+    async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome>;
 
     /// After a failed or cancelled write: how many of its first changes need not be repeated.
     /// Without this, a peer that is too slow for a whole batch would never get past it.
@@ -76,8 +76,8 @@ pub(crate) trait Target {
 
 /// The changes of a write that were not applied.
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
-    pub(crate) rejected: Vec<Rejected>,
+pub(crate) struct WriteOutcome {
+    pub(crate) rejected: Vec<Rejection>,
     /// The number of changes for which the target has the same or a newer state.
     pub(crate) superseded: u64,
     /// Keys whose [`Unchanged`](crate::change::Condition::Unchanged) condition failed.

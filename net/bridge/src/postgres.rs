@@ -16,4 +16,4 @@ mod stream;
 mod wire;
 
 pub(crate) use self::connection::PostgresConnection;
-pub(crate) use self::follow::FollowConfig;
+pub(crate) use self::follow::PostgresSourceConfig;

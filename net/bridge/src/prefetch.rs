@@ -70,9 +70,9 @@ impl PartSink {
     pub(crate) async fn add(
         &mut self,
         change: Result<Change, String>,
-        what: impl FnOnce() -> String,
+        origin: impl FnOnce() -> String,
     ) -> Result<()> {
-        self.batch.add(change, what);
+        self.batch.add(change, origin);
         if self.batch.is_full() {
             self.send(Some(self.offset)).await?;
         }
@@ -92,7 +92,7 @@ pub(crate) struct PrefetchedSource {
     reader: Arc<dyn PartReader>,
     threads: usize,
     position: PartsPosition,
-    checkpointed: Option<Instant>,
+    checkpointed_at: Option<Instant>,
     queue: Option<mpsc::Receiver<Result<PartBatch>>>,
 }
 
@@ -104,7 +104,7 @@ impl PrefetchedSource {
         position: PartsPosition,
     ) -> Box<dyn Source> {
         let (cx, reader) = (cx.clone(), Arc::new(reader));
-        Box::new(Self { cx, reader, threads, position, checkpointed: None, queue: None })
+        Box::new(Self { cx, reader, threads, position, checkpointed_at: None, queue: None })
     }
 
     fn start(&self) -> Result<mpsc::Receiver<Result<PartBatch>>> {
@@ -157,10 +157,10 @@ impl Source for PrefetchedSource {
         };
         let done = parts.saturating_sub(remaining.len());
         self.cx.progress.update(|counts| counts.parts = (done, *parts));
-        let is_due = self.checkpointed.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
+        let is_due = self.checkpointed_at.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
         if before != offset && is_due {
             batch.position = serde_json::to_value(&self.position).ok();
-            self.checkpointed = Some(Instant::now());
+            self.checkpointed_at = Some(Instant::now());
         }
         Ok(Some(batch))
     }

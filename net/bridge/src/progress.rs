@@ -6,11 +6,11 @@ use std::time::Duration;
 
 /// Counters that all threads share. They are updated once per batch.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<Counts>);
+pub(crate) struct Progress(Mutex<PipelineCounts>);
 
 /// What a pipeline has done since the start of the process.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Counts {
+pub(crate) struct PipelineCounts {
     /// Changes that the target has answered, whether it applied them or not.
     pub(crate) changes: u64,
     pub(crate) bytes: u64,
@@ -30,16 +30,16 @@ pub(crate) struct Counts {
 }
 
 impl Progress {
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Counts) -> T) -> T {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut PipelineCounts) -> T) -> T {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> PipelineCounts {
         self.update(|counts| *counts)
     }
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for PipelineCounts {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { changes, superseded, skipped, parts: (done, parts), .. } = self;
         let mebibytes = self.bytes as f64 / f64::from(1 << 20);

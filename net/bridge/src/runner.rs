@@ -10,12 +10,12 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use crate::backoff::Backoff;
-use crate::change::{Batch, Change, Rejected};
+use crate::change::{Batch, Change, Rejection};
 use crate::checkpoint::{Checkpoint, CheckpointFile};
 use crate::config::{ErrorPolicy, PipelineConfig};
-use crate::error::{Error, ErrorContext, Result, within};
+use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::json;
-use crate::pipeline::{Outcome, PipelineContext, Source, Target};
+use crate::pipeline::{PipelineContext, Source, Target, WriteOutcome};
 
 /// How often keys with conflicts are read again. After that they stay deleted.
 const REREADS_MAX: usize = 3;
@@ -66,12 +66,12 @@ impl<'a> Runner<'a> {
     async fn open_source(&self) -> Result<Box<dyn Source>> {
         let opening =
             self.config.from.open(self.cx, self.checkpoint.source.as_ref(), &self.config.to);
-        within(self.cx.timeout, "the source", opening).await
+        with_timeout(self.cx.timeout, "the source", opening).await
     }
 
     async fn open_target(&self) -> Result<Box<dyn Target>> {
         let opening = self.config.to.open(self.cx, self.checkpoint.target.as_ref());
-        within(self.cx.timeout, "the target", opening).await
+        with_timeout(self.cx.timeout, "the target", opening).await
     }
 
     /// Opens the source, and transfers its batches until it ends or fails.
@@ -94,7 +94,7 @@ impl<'a> Runner<'a> {
                 backoff.reset(self.cx);
             }
             let Some(batch) = batch? else { return Ok(()) };
-            self.complete(&batch, source.as_mut()).await?;
+            self.process_batch(&batch, source.as_mut()).await?;
             // A finite source repeats everything after its last position. Others may keep their
             // position at the peer, so each batch counts.
             if batch.position.is_some() || !source.is_finite() {
@@ -102,17 +102,17 @@ impl<'a> Runner<'a> {
                 backoff.reset(self.cx);
             }
             if !self.cx.dry_run {
-                within(self.cx.timeout, "the source", source.commit()).await?;
+                with_timeout(self.cx.timeout, "the source", source.commit()).await?;
             }
         }
     }
 
     /// Delivers a batch, and resolves its conflicts.
-    async fn complete(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
+    async fn process_batch(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
         let mut conflicts = self.deliver(batch, source).await?;
         for _ in 0..REREADS_MAX {
             if !conflicts.is_empty() {
-                let again = within(self.cx.timeout, "the source", source.reread(&conflicts));
+                let again = with_timeout(self.cx.timeout, "the source", source.reread(&conflicts));
                 conflicts = self.deliver(&again.await?, source).await?;
             }
         }
@@ -121,7 +121,7 @@ impl<'a> Runner<'a> {
 
     /// Writes a batch. Returns the keys with conflicts.
     async fn deliver(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<Vec<Bytes>> {
-        self.reject(&batch.rejected)?;
+        self.handle_rejections(&batch.rejected)?;
         let mut conflicts = Vec::new();
         for changes in batch.changes.chunks(self.config.to.changes_per_write_max()) {
             let outcome = self.write_with_retries(changes).await?;
@@ -132,7 +132,7 @@ impl<'a> Runner<'a> {
         Ok(conflicts)
     }
 
-    async fn write_with_retries(&mut self, changes: &[Change]) -> Result<Outcome> {
+    async fn write_with_retries(&mut self, changes: &[Change]) -> Result<WriteOutcome> {
         let mut backoff = Backoff::new(self.config.retry_for());
         let mut unconfirmed = changes;
         let outcome = loop {
@@ -142,7 +142,7 @@ impl<'a> Runner<'a> {
             }
         };
         backoff.reset(self.cx);
-        self.reject(&outcome.rejected)?;
+        self.handle_rejections(&outcome.rejected)?;
         let bytes: usize = changes.iter().map(Change::bytes).sum();
         self.cx.progress.update(|counts| {
             counts.changes += changes.len() as u64;
@@ -153,28 +153,28 @@ impl<'a> Runner<'a> {
     }
 
     /// After an error, `changes` are those that must be written again.
-    async fn write(&mut self, changes: &mut &[Change]) -> Result<Outcome> {
+    async fn write(&mut self, changes: &mut &[Change]) -> Result<WriteOutcome> {
         if self.cx.dry_run {
             let printed = std::io::stdout().write_all(&json::lines(changes));
-            return printed.map(|()| Outcome::default()).or_stop("cannot print");
+            return printed.map(|()| WriteOutcome::default()).or_stop("cannot print");
         }
         let mut target = match self.target.take() {
             Some(target) => target,
             None => self.open_target().await?,
         };
-        let outcome = within(self.cx.timeout, "the target", target.write(changes)).await;
+        let outcome = with_timeout(self.cx.timeout, "the target", target.write(changes)).await;
         let outcome = outcome.inspect_err(|_| *changes = &changes[target.confirmed()..])?;
         self.target = Some(target);
         Ok(outcome)
     }
 
-    fn reject(&self, rejected: &[Rejected]) -> Result<()> {
-        for Rejected { what, reason, .. } in rejected.iter().take(REJECTIONS_LOGGED_MAX) {
+    fn handle_rejections(&self, rejected: &[Rejection]) -> Result<()> {
+        for Rejection { origin, reason, .. } in rejected.iter().take(REJECTIONS_LOGGED_MAX) {
             if self.config.on_error == ErrorPolicy::Stop {
                 let advice = "Correct this and start again, or set on_error = \"skip\"";
-                return Err(Error::fatal(format!("{what}: {reason}. {advice}")));
+                return Err(Error::fatal(format!("{origin}: {reason}. {advice}")));
             }
-            tracing::warn!("{}: skipped {what}: {reason}", self.cx.name);
+            tracing::warn!("{}: skipped {origin}: {reason}", self.cx.name);
         }
         self.cx.progress.update(|counts| counts.skipped += rejected.len() as u64);
         Ok(())

@@ -34,13 +34,13 @@ use crate::tls::TlsConfig;
 use bookmark::Bookmark;
 use connection::NodeDialler;
 use link::{GroupLinks, LinkEvent};
-use slots::Slots;
+use slots::SlotSet;
 use topology::{Layout, Primary};
 
 /// Frames that wait for the pipeline, each with about 128 KiB or one large value.
 const QUEUED_FRAMES_MAX: usize = 32;
 /// Each position costs a write to the disk, so they are reported at most this often.
-const SAVE_EVERY: Duration = Duration::from_millis(200);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause before the links of a group are opened again after an error.
 const REDIAL_PAUSE: Duration = Duration::from_millis(250);
 /// Consecutive errors of a group after which the pipeline reports one. A failover takes fewer.
@@ -56,18 +56,18 @@ pub(crate) struct CacheSourceConfig {
     tls: Option<TlsConfig>,
     #[serde(default)]
     prefixes: Vec<String>,
-    slots: Option<Slots>,
+    slots: Option<SlotSet>,
     /// Whether the first start delivers the records that exist already.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     copy: bool,
     /// Whether the source continues after it has caught up.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     follow: bool,
     #[serde(default)]
     on_gap: OnGap,
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
@@ -82,7 +82,7 @@ enum OnGap {
 
 type Bookmarks = BTreeMap<u64, Bookmark>;
 
-enum Message {
+enum SourceEvent {
     Layout(Layout),
     Link { group: u64, generation: u64, event: LinkEvent },
 }
@@ -111,8 +111,8 @@ struct CacheSource {
     report_at: Instant,
     /// The last position that the pipeline has saved.
     committed: watch::Sender<Bookmarks>,
-    sender: mpsc::Sender<Message>,
-    queue: mpsc::Receiver<Message>,
+    sender: mpsc::Sender<SourceEvent>,
+    queue: mpsc::Receiver<SourceEvent>,
     _watcher: JoinSet<()>,
 }
 
@@ -188,7 +188,7 @@ impl CacheSource {
         // Without a saved position, a source that skips the copy would start later after a crash.
         let is_due = now >= self.report_at || self.reported.values().any(Bookmark::skips_copy);
         (is_due && self.bookmarks != self.reported).then(|| {
-            (self.reported, self.report_at) = (self.bookmarks.clone(), now + SAVE_EVERY);
+            (self.reported, self.report_at) = (self.bookmarks.clone(), now + CHECKPOINT_INTERVAL);
             serde_json::json!(self.reported)
         })
     }
@@ -196,7 +196,7 @@ impl CacheSource {
     /// Whether all groups have caught up, and none has handed over slots unnoticed.
     async fn is_complete(&mut self) -> Result<bool> {
         if self.has_caught_up() && self.layout.is_cluster() {
-            let layout = topology::ask_primaries(&self.dialler, &self.layout).await?;
+            let layout = topology::newest_layout(&self.dialler, &self.layout).await?;
             self.apply_layout(layout);
         }
         Ok(self.has_caught_up())
@@ -243,7 +243,7 @@ impl CacheSource {
     }
 
     /// The clear for one group's flush also removes what others have stored since their own.
-    fn copy_others(&mut self, flushed: u64) {
+    fn resync_other_groups(&mut self, flushed: u64) {
         for (group, primary) in self.layout.groups.clone() {
             if group != flushed {
                 self.bookmarks.entry(group).or_default().rewind();
@@ -252,10 +252,10 @@ impl CacheSource {
         }
     }
 
-    fn handle(&mut self, message: Message, batch: &mut Batch) -> Result<()> {
+    fn handle(&mut self, message: SourceEvent, batch: &mut Batch) -> Result<()> {
         match message {
-            Message::Layout(layout) => self.apply_layout(layout),
-            Message::Link { group, generation, event } => {
+            SourceEvent::Layout(layout) => self.apply_layout(layout),
+            SourceEvent::Link { group, generation, event } => {
                 let current = self.subscriptions.get(&group).map(|links| links.generation);
                 if current == Some(generation) {
                     self.handle_link(group, event, batch)?;
@@ -272,7 +272,7 @@ impl CacheSource {
             LinkEvent::Welcomed { shard, shards, welcome } => {
                 links.caught_up.resize(usize::from(shards), false);
                 self.config.check_gap(bookmark, shard, &welcome, &links.primary)?;
-                bookmark.enter(&welcome, shards);
+                bookmark.switch_history(&welcome, shards);
             }
             LinkEvent::Records(frame) => {
                 let is_flush = bookmark.note_flush(frame.flushed);
@@ -281,8 +281,8 @@ impl CacheSource {
                 }
                 // The link of another shard may have delivered a later flush already.
                 let changes = frame.changes.into_iter();
-                let alive = changes.filter(|change| change.version() > bookmark.flushed());
-                alive.for_each(|change| batch.push(change));
+                let unflushed = changes.filter(|change| change.version() > bookmark.flushed());
+                unflushed.for_each(|change| batch.push(change));
                 batch.rejected.extend(frame.rejected);
                 if let Some(position) = frame.position {
                     bookmark.advance(frame.shard, position);
@@ -292,7 +292,7 @@ impl CacheSource {
                     links.errors = 0;
                 }
                 if is_flush {
-                    self.copy_others(group);
+                    self.resync_other_groups(group);
                 }
             }
             LinkEvent::Failed(error) if links.errors >= REDIALS_MAX => return Err(error),

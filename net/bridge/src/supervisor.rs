@@ -100,7 +100,7 @@ fn start(config: Config, contexts: &[PipelineContext], options: RunOptions) -> T
             cx.progress.update(|counts| {
                 (counts.is_up, counts.has_failed) = (result.is_ok(), result.is_err());
             });
-            (pipeline.on_error, result.map_err(|error| error.about(&cx.name)))
+            (pipeline.on_error, result.map_err(|error| error.context(&cx.name)))
         });
     }
     threads
@@ -166,7 +166,7 @@ fn stop(contexts: &[PipelineContext]) -> Result<()> {
         let counts = cx.progress.counts();
         tracing::info!("{}: stopped after {counts}", cx.name);
         if counts.is_incomplete || !counts.is_up {
-            result = Err(Error::fatal("interrupted: the same command resumes").about(&cx.name));
+            result = Err(Error::fatal("interrupted: the same command resumes").context(&cx.name));
         }
     }
     result

@@ -149,14 +149,14 @@ impl Tunnel {
     }
 
     async fn accept_tcp(self: Arc<Self>, listener: TcpListener) {
-        let places = Arc::new(Semaphore::new(quic::STREAMS_MAX.into()));
-        while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+        let permits = Arc::new(Semaphore::new(quic::STREAMS_MAX.into()));
+        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             match listener.accept().await.or_retry("cannot accept") {
                 Ok((tcp, _)) => {
                     let tunnel = Arc::clone(&self);
                     tokio::spawn(async move {
-                        tunnel.report(tunnel.carry(tcp).await);
-                        drop(place);
+                        tunnel.report(tunnel.forward(tcp).await);
+                        drop(permit);
                     });
                 }
                 Err(error) => {
@@ -167,7 +167,7 @@ impl Tunnel {
         }
     }
 
-    async fn carry(&self, tcp: TcpStream) -> Result<()> {
+    async fn forward(&self, tcp: TcpStream) -> Result<()> {
         tcp.set_nodelay(true).or_retry("cannot accept")?;
         let stream = tokio::time::timeout(OPEN_TIME_MAX, self.open_stream()).await;
         let (connection, stream) = stream.or_retry("cannot open a stream")??;

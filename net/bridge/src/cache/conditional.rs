@@ -8,9 +8,9 @@ use super::connection::{
     CacheConnection, INVALID_KEY, VALUE_BYTES_MAX, flag, is_valid_key, push_command, push_number,
     push_store,
 };
-use crate::change::{Action, Change, Condition, Rejected};
+use crate::change::{Action, Change, Condition, Rejection};
 use crate::error::{Error, Result};
-use crate::pipeline::Outcome;
+use crate::pipeline::WriteOutcome;
 
 const ROUNDS_MAX: usize = 64;
 const TOO_LARGE: &str = "the value is too large for the cache: raise its -I";
@@ -47,7 +47,7 @@ struct PendingChange<'a> {
 pub(super) async fn apply<'a>(
     connection: &mut CacheConnection,
     changes: impl IntoIterator<Item = &'a Change>,
-    outcome: &mut Outcome,
+    outcome: &mut WriteOutcome,
 ) -> Result<()> {
     let mut pending: Vec<_> =
         changes.into_iter().filter_map(|change| PendingChange::new(change, outcome)).collect();
@@ -91,12 +91,12 @@ impl Reply {
 }
 
 impl<'a> PendingChange<'a> {
-    fn new(change: &'a Change, outcome: &mut Outcome) -> Option<Self> {
+    fn new(change: &'a Change, outcome: &mut WriteOutcome) -> Option<Self> {
         let Action::Set { value, .. } = &change.action else {
             return Self::delete(change).filter(|_| is_valid_key(&change.key));
         };
         if !is_valid_key(&change.key) {
-            outcome.rejected.push(Rejected::key(&change.key, INVALID_KEY));
+            outcome.rejected.push(Rejection::key(&change.key, INVALID_KEY));
             return None;
         }
         let step = match change.condition {
@@ -153,12 +153,12 @@ impl<'a> PendingChange<'a> {
     }
 
     /// Returns the change with its next step, unless it is finished.
-    fn advance(self, reply: &Reply, outcome: &mut Outcome) -> Option<Self> {
+    fn advance(self, reply: &Reply, outcome: &mut WriteOutcome) -> Option<Self> {
         let step = match (reply, self.change.condition) {
             (Reply::Done, _) => return None,
             (Reply::Missing, _) if self.deletes => return None,
             (Reply::TooLarge, _) => {
-                outcome.rejected.push(Rejected::key(&self.change.key, TOO_LARGE));
+                outcome.rejected.push(Rejection::key(&self.change.key, TOO_LARGE));
                 return Self::delete(self.change);
             }
             (_, Condition::Unchanged(_)) => {

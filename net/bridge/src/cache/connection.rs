@@ -51,30 +51,30 @@ impl CacheConnection {
 
     async fn log_in(&mut self, config: &CacheConfig) -> Result<()> {
         // A cache that needs no login would store the password as a value, so ask first.
-        let greeting = self.ask(b"version\r\n").await;
-        let greeting = greeting.map_err(|error| error.about("no greeting (is `tls` right?)"))?;
+        let greeting = self.request(b"version\r\n").await;
+        let greeting = greeting.map_err(|error| error.context("no greeting (is `tls` right?)"))?;
         if greeting.starts_with(b"CLIENT_ERROR unauthenticated") {
             let refused = Error::fatal("login refused: check `user` and `password`");
             let (Some(user), Some(password)) = (&config.user, &config.password) else {
-                return Err(refused.about(self.address()));
+                return Err(refused.context(self.address()));
             };
             let login = format!("{user} {password}");
             let request = format!("set login 0 0 {}\r\n{login}\r\n", login.len());
-            if self.ask(request.as_bytes()).await? != "STORED" {
-                return Err(refused.about(self.address()));
+            if self.request(request.as_bytes()).await? != "STORED" {
+                return Err(refused.context(self.address()));
             }
         } else if !greeting.starts_with(b"VERSION") {
             return Err(self.unexpected(&greeting));
         }
         // A server without meta commands would execute values as commands.
-        if self.ask(b"mn\r\n").await? != "MN" {
-            return Err(Error::fatal("needs Ringcache or memcached 1.6").about(self.address()));
+        if self.request(b"mn\r\n").await? != "MN" {
+            return Err(Error::fatal("needs Ringcache or memcached 1.6").context(self.address()));
         }
         Ok(())
     }
 
     /// Sends a request and returns the first line of the reply.
-    pub(crate) async fn ask(&mut self, request: &[u8]) -> Result<Bytes> {
+    pub(crate) async fn request(&mut self, request: &[u8]) -> Result<Bytes> {
         self.send(request).await?;
         self.line().await
     }
@@ -107,7 +107,7 @@ impl CacheConnection {
 
     /// Returns the CAS unique of each key that exists.
     pub(crate) async fn cas_uniques(&mut self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
-        self.send(&gets(keys, b" c u\r\n")).await?;
+        self.send(&encode_gets(keys, b" c u\r\n")).await?;
         let (mut uniques, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
             let line = self.line().await?;
@@ -123,7 +123,7 @@ impl CacheConnection {
 
     /// Returns the record of each key that exists, with [`Condition::Always`].
     pub(crate) async fn fetch(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Change>>> {
-        self.send(&gets(keys, b" v f t c u\r\n")).await?;
+        self.send(&encode_gets(keys, b" v f t c u\r\n")).await?;
         let (mut records, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
             let line = self.line().await?;
@@ -141,10 +141,10 @@ impl CacheConnection {
             let mut request = Vec::new();
             push_command(&mut request, b"md ", key, None);
             push_number(&mut request, b" I C", *unique);
-            let keeping = [&request, format!(" E{unique}\r\n").as_bytes()].concat();
+            let with_same_unique = [&request, format!(" E{unique}\r\n").as_bytes()].concat();
             // An older memcached cannot keep the CAS unique.
-            if self.ask(&keeping).await?.starts_with(b"CLIENT_ERROR") {
-                self.ask(&[&request[..], b"\r\n"].concat()).await?;
+            if self.request(&with_same_unique).await?.starts_with(b"CLIENT_ERROR") {
+                self.request(&[&request[..], b"\r\n"].concat()).await?;
             }
         }
         Ok(())
@@ -176,7 +176,7 @@ impl CacheConnection {
         // A primary that has restarted empty stays listed until the failover. Reads wait for that.
         let probe = |number: u16| [MARKER_PREFIX, number.to_string().as_bytes()].concat().into();
         self.cas_uniques(&(0..PROBES).map(probe).collect::<Vec<_>>()).await?;
-        match &self.ask(b"config get cluster\r\n").await?[..] {
+        match &self.request(b"config get cluster\r\n").await?[..] {
             b"ERROR" => {
                 return Ok(Primaries {
                     epoch: Bytes::new(),
@@ -201,8 +201,8 @@ impl CacheConnection {
     pub(crate) fn unexpected(&self, line: &[u8]) -> Error {
         let message =
             format!("{} replied `{:.200}`", self.address(), line.escape_ascii().to_string());
-        let passing = [&b"SERVER_ERROR"[..], b"BUSY", b"ERROR Too many"];
-        match passing.iter().any(|start| line.starts_with(start)) {
+        let transient = [&b"SERVER_ERROR"[..], b"BUSY", b"ERROR Too many"];
+        match transient.iter().any(|start| line.starts_with(start)) {
             true => Error::transient(message),
             false => Error::fatal(message),
         }
@@ -215,7 +215,7 @@ fn won_token<'k>(key: &'k Bytes, line: &[u8]) -> Option<(&'k Bytes, u64)> {
 }
 
 /// One `mg` per key. An invalid key becomes `mn`, so that every key has a reply.
-fn gets(keys: &[Bytes], flags: &[u8]) -> Vec<u8> {
+fn encode_gets(keys: &[Bytes], flags: &[u8]) -> Vec<u8> {
     let mut requests = Vec::new();
     for key in keys {
         if is_valid_key(key) {

@@ -10,7 +10,7 @@ use super::conditional;
 use super::connection::CacheConnection;
 use crate::change::{Action, Change, Condition, expires_after, version_now};
 use crate::error::Result;
-use crate::pipeline::Outcome;
+use crate::pipeline::WriteOutcome;
 
 /// The start of all keys that the bridge uses for itself.
 pub(crate) const MARKER_PREFIX: &[u8] = b"~bridge:";
@@ -35,7 +35,7 @@ pub(super) async fn write(
     }
     let latest = markers.iter().filter_map(Change::version).max();
     markers.extend(latest.map(|version| marker(LATEST_KEY, version, 0)));
-    conditional::apply(connection, &markers, &mut Outcome::default()).await
+    conditional::apply(connection, &markers, &mut WriteOutcome::default()).await
 }
 
 /// Returns the indexes of the values among `changes` that are not newer than a delete of their key.

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use super::{CacheConfig, CacheConnection, MARKER_PREFIX, conditional, dumped_key, markers};
 use crate::change::{Action, BATCH_CHANGES_MAX, Change, Condition};
 use crate::error::{Error, Result};
-use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::pipeline::{PipelineContext, Target, WriteOutcome};
 
 const REMEMBER_DELETES_SECONDS: u32 = 600;
 /// Large batches are divided among this number of connections, so that several workers parse them.
@@ -26,8 +26,8 @@ pub(super) struct CacheTarget {
 
 #[async_trait(?Send)]
 impl Target for CacheTarget {
-    async fn write(&mut self, mut changes: &[Change]) -> Result<Outcome> {
-        let mut outcome = Outcome::default();
+    async fn write(&mut self, mut changes: &[Change]) -> Result<WriteOutcome> {
+        let mut outcome = WriteOutcome::default();
         while let Some(first) = changes.first() {
             if first.action == Action::Clear {
                 self.clear(first).await?;
@@ -58,7 +58,7 @@ impl CacheTarget {
         })
     }
 
-    async fn apply(&mut self, mut changes: Vec<&Change>, outcome: &mut Outcome) -> Result<()> {
+    async fn apply(&mut self, mut changes: Vec<&Change>, outcome: &mut WriteOutcome) -> Result<()> {
         let connection = &mut self.connection;
         let seconds = self.config.remember_deletes.unwrap_or(REMEMBER_DELETES_SECONDS);
         if seconds > 0 {
@@ -71,18 +71,18 @@ impl CacheTarget {
         outcome.superseded += deleted.len() as u64;
         self.apply_in_parallel(&changes, outcome).await?;
         let connection = &mut self.connection;
-        let overtaken = markers::find_deleted(connection, &changes).await?;
-        deleted.extend(overtaken.into_iter().map(|at| changes[at]));
+        let deleted_meanwhile = markers::find_deleted(connection, &changes).await?;
+        deleted.extend(deleted_meanwhile.into_iter().map(|at| changes[at]));
         // This includes the values that were withheld: an interrupted attempt may have stored them.
         let undo = |change: &Change| Change { action: Action::Delete, ..change.clone() };
         let deletes: Vec<_> = deleted.into_iter().map(undo).collect();
-        conditional::apply(connection, &deletes, &mut Outcome::default()).await
+        conditional::apply(connection, &deletes, &mut WriteOutcome::default()).await
     }
 
     async fn apply_in_parallel(
         &mut self,
         changes: &[&Change],
-        outcome: &mut Outcome,
+        outcome: &mut WriteOutcome,
     ) -> Result<()> {
         let parts =
             changes.chunks(changes.len().div_ceil(CONNECTIONS_MAX).max(CHANGES_PER_CONNECTION));
@@ -91,14 +91,14 @@ impl CacheTarget {
         }
         let connections = std::iter::once(&mut self.connection).chain(&mut self.extra);
         let writes = connections.zip(parts).map(|(connection, part)| async move {
-            let mut outcome = Outcome::default();
+            let mut outcome = WriteOutcome::default();
             conditional::apply(connection, part.iter().copied(), &mut outcome)
                 .await
                 .map(|()| outcome)
         });
         // Awaits every write even if one fails, so that no command is in flight during a retry.
         for part in join_all(writes).await {
-            let Outcome { rejected, superseded, conflicts } = part?;
+            let WriteOutcome { rejected, superseded, conflicts } = part?;
             outcome.rejected.extend(rejected);
             outcome.superseded += superseded;
             outcome.conflicts.extend(conflicts);
@@ -121,20 +121,21 @@ impl CacheTarget {
 
     async fn clear_node(&mut self, address: &str, clear: &Change) -> Result<()> {
         let mut dump = CacheConnection::open(&self.config, address).await?;
-        let mut line = dump.ask(b"lru_crawler mgdump hash\r\n").await?;
+        let mut line = dump.request(b"lru_crawler mgdump hash\r\n").await?;
         if line == "OK" {
             line = dump.line().await?;
         }
         let mut deletes = Vec::new();
         while line != "EN" {
             let key = dumped_key(&line);
-            let key = key.ok_or_else(|| dump.unexpected(&line).about("cannot list the keys"))?;
+            let key = key.ok_or_else(|| dump.unexpected(&line).context("cannot list the keys"))?;
             if key.starts_with(&clear.key) && !key.starts_with(MARKER_PREFIX) {
                 deletes.push(Change::new(key, Action::Delete, clear.condition));
             }
             line = dump.line().await?;
             if deletes.len() == BATCH_CHANGES_MAX || line == "EN" {
-                conditional::apply(&mut self.connection, &deletes, &mut Outcome::default()).await?;
+                conditional::apply(&mut self.connection, &deletes, &mut WriteOutcome::default())
+                    .await?;
                 deletes.clear();
             }
         }
@@ -146,15 +147,15 @@ impl CacheTarget {
 /// at a clear, and where only the cache can decide between two changes of a key.
 fn coalesce(changes: &[Change]) -> (Vec<&Change>, usize) {
     let mut distinct: Vec<&Change> = Vec::with_capacity(changes.len());
-    let mut places = HashMap::with_capacity(changes.len());
+    let mut indexes = HashMap::with_capacity(changes.len());
     for (used, change) in changes.iter().enumerate() {
         if change.action == Action::Clear {
             return (distinct, used);
         }
-        let earlier = match places.entry(&change.key[..]) {
-            Entry::Occupied(place) => &mut distinct[*place.get()],
-            Entry::Vacant(place) => {
-                place.insert(distinct.len());
+        let earlier = match indexes.entry(&change.key[..]) {
+            Entry::Occupied(entry) => &mut distinct[*entry.get()],
+            Entry::Vacant(entry) => {
+                entry.insert(distinct.len());
                 distinct.push(change);
                 continue;
             }

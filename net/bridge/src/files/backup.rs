@@ -44,7 +44,7 @@ pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()>
     if blocks.header.kind == BackupFileKind::Changes {
         return Err(Error::fatal("incremental backups need `ringctl restore`"));
     }
-    let (taken, mut number) = (Now::from_unix_millis(blocks.header.unix_millis), 0);
+    let (created_at, mut number) = (Now::from_unix_millis(blocks.header.unix_millis), 0);
     while let (BlockKind::Records, payload) = blocks.next().or_stop("cannot read")? {
         let mut rest = &payload[..];
         while !rest.is_empty() {
@@ -53,7 +53,7 @@ pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()>
             let RecordContent::Value { flags, value } = content else { continue };
             // Copies, because a few selected records must not keep whole blocks in memory.
             let [key, value] = [head.key, value].map(Bytes::copy_from_slice);
-            let set = Action::Set { value, flags, expires: head.expiry.unix_seconds(taken) };
+            let set = Action::Set { value, flags, expires: head.expiry.unix_seconds(created_at) };
             sink.add(number, || Ok(Change::new(key, set, Condition::Version(head.version.0))))
                 .await?;
         }

@@ -19,7 +19,7 @@ use super::FileFormat;
 use crate::change::Change;
 use crate::error::{Error, ErrorContext, Result};
 use crate::json::{self, ChangeFields};
-use crate::pipeline::{Outcome, Target};
+use crate::pipeline::{Target, WriteOutcome};
 use crate::prefetch;
 
 const CSV_HEADER: &[u8] = b"event,key,key_base64,value,value_base64,flags,expires,version,cause\n";
@@ -45,7 +45,7 @@ impl ExportConfig {
         }
         fs::read_dir(folder_of(&self.path)).or_stop(folder_of(&self.path).display())?;
         if fs::metadata(&self.path).is_ok_and(|file| !file.is_file()) {
-            return Err(Error::fatal("not a regular file").about(self.path.display()));
+            return Err(Error::fatal("not a regular file").context(self.path.display()));
         }
         let mut path = std::path::absolute(&self.path).or_stop("invalid `path`")?;
         if !self.append {
@@ -59,9 +59,8 @@ impl ExportConfig {
             None => 0,
         };
         if present < bytes {
-            return Err(
-                Error::fatal("shorter than at the checkpoint: add --restart").about(path.display())
-            );
+            return Err(Error::fatal("shorter than at the checkpoint: add --restart")
+                .context(path.display()));
         }
         let (final_path, threads) = (self.path.clone(), prefetch::threads(self.parallel));
         Ok(Box::new(Export { path, final_path, format, threads, bytes, file: None }))
@@ -82,9 +81,9 @@ struct Export {
 
 #[async_trait(?Send)]
 impl Target for Export {
-    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+    async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome> {
         self.append(changes).or_stop(format_args!("cannot write {}", self.path.display()))?;
-        Ok(Outcome::default())
+        Ok(WriteOutcome::default())
     }
 
     fn position(&self) -> Option<Value> {
@@ -95,7 +94,7 @@ impl Target for Export {
     async fn finish(&mut self) -> Result<()> {
         self.write(&[]).await?;
         fs::rename(&self.path, &self.final_path)
-            .and_then(|()| sync_name(&self.final_path))
+            .and_then(|()| sync_parent_folder(&self.final_path))
             .or_stop(format_args!("cannot create {}", self.final_path.display()))
     }
 }
@@ -124,7 +123,7 @@ impl Export {
             .mode(0o600)
             .open(&self.path)?;
         file.set_len(self.bytes)?;
-        sync_name(&self.path)?;
+        sync_parent_folder(&self.path)?;
         Ok(file)
     }
 
@@ -173,6 +172,6 @@ fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-fn sync_name(path: &Path) -> io::Result<()> {
+fn sync_parent_folder(path: &Path) -> io::Result<()> {
     File::open(folder_of(path))?.sync_all()
 }

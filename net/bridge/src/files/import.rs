@@ -53,7 +53,7 @@ impl ImportConfig {
         for path in list(&self.path).or_stop(self.path.display())? {
             let file = fs::metadata(&path).or_stop(path.display())?;
             if !file.is_file() {
-                return Err(Error::fatal("not a regular file").about(path.display()));
+                return Err(Error::fatal("not a regular file").context(path.display()));
             }
             plan.push(json!([path.to_string_lossy(), file.len(), file.mtime(), file.mtime_nsec()]));
             files.push((self.decoder(FileFormat::of(&path, self.format)?)?, path));
@@ -113,7 +113,7 @@ impl PartReader for Import {
                 backup::read(open_input(path).or_stop(path.display())?, sink).await
             }
         };
-        result.map_err(|error| error.about(path.display()))
+        result.map_err(|error| error.context(path.display()))
     }
 }
 
@@ -134,12 +134,12 @@ impl FileSink<'_> {
         if self.is_done(number) {
             return Ok(());
         }
-        let what = || format!("{}:{number}", self.path.display());
+        let origin = || format!("{}:{number}", self.path.display());
         match decode() {
             Ok(change) if !self.selects(&change.key) => self.add_selected_clears(&change).await,
             entry => {
                 self.sink.offset = number;
-                self.sink.add(entry, what).await
+                self.sink.add(entry, origin).await
             }
         }
     }

@@ -9,7 +9,7 @@ use csv::ByteRecord;
 use super::import::FileSink;
 use crate::cache::{CacheConfig, dumped_key};
 use crate::change::{Action, Change, Condition, expires_after};
-use crate::error::{Error, ErrorContext, Result, within};
+use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::json::{self, ChangeFields};
 use crate::rows::{CellKind, Row, RowFormat, RowMapper};
 
@@ -81,12 +81,12 @@ fn map_object(format: &RowFormat, line: &[u8]) -> Result<Change, String> {
 }
 
 /// Notes whether a read has reached the end.
-struct WatchedInput<R> {
+struct EofTracker<R> {
     input: R,
     has_ended: bool,
 }
 
-impl<R: Read> Read for WatchedInput<R> {
+impl<R: Read> Read for EofTracker<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.input.read(buffer).inspect(|bytes| self.has_ended = *bytes == 0)
     }
@@ -98,7 +98,7 @@ pub(super) async fn read_csv(
     mut sink: FileSink<'_>,
 ) -> Result<()> {
     // The added newline completes the last row. So a row that reaches EOF has an open quote.
-    let input = WatchedInput { input: input.chain(&b"\n"[..]), has_ended: false };
+    let input = EofTracker { input: input.chain(&b"\n"[..]), has_ended: false };
     let mut reader =
         csv::ReaderBuilder::new().flexible(true).from_reader(input.take(LINE_BYTES_MAX));
     let header = reader.headers().or_stop("cannot read the header")?.clone();
@@ -153,14 +153,14 @@ pub(super) async fn read_dump(
     timeout: Duration,
     mut sink: FileSink<'_>,
 ) -> Result<()> {
-    let mut connection = within(timeout, "`values_from`", server.connect()).await?;
+    let mut connection = with_timeout(timeout, "`values_from`", server.connect()).await?;
     let mut lines = Lines::new(input);
     loop {
         let (numbers, keys) = next_keys(&mut lines, &sink)?;
         if keys.is_empty() {
             return Ok(());
         }
-        let records = within(timeout, "`values_from`", connection.fetch(&keys)).await?;
+        let records = with_timeout(timeout, "`values_from`", connection.fetch(&keys)).await?;
         for ((number, key), record) in numbers.into_iter().zip(keys).zip(records) {
             let entry = match record {
                 Some(record) => Ok(Change { condition: Condition::IfAbsent, ..record }),

@@ -16,7 +16,7 @@ const KEYS_MAX: usize = 1 << 18;
 #[derive(Default)]
 pub(super) struct ChangedKeys {
     state: Mutex<State>,
-    news: Notify,
+    reports: Notify,
     flushes: Notify,
 }
 
@@ -30,7 +30,7 @@ struct State {
 
 impl ChangedKeys {
     pub fn add(&self, key: Bytes) {
-        let mut state = self.change();
+        let mut state = self.lock_and_notify();
         if state.queue.len() >= KEYS_MAX {
             state.has_gap = true;
         } else if key.len() <= KEY_BYTES_MAX && state.queued.insert(key.clone()) {
@@ -40,7 +40,7 @@ impl ChangedKeys {
 
     /// Notes that unknown keys have changed.
     pub fn note_gap(&self) {
-        self.change().has_gap = true;
+        self.lock_and_notify().has_gap = true;
     }
 
     /// Notes that the server has deleted all keys.
@@ -49,23 +49,23 @@ impl ChangedKeys {
     }
 
     /// Returns when there was a flush since the last call.
-    pub async fn flush(&self) {
+    pub async fn wait_for_flush(&self) {
         self.flushes.notified().await;
     }
 
     /// Notes that the server reports no more changes.
     pub fn close(&self) {
-        self.change().is_closed = true;
+        self.lock_and_notify().is_closed = true;
     }
 
     /// Removes up to `most` of the oldest keys.
     ///
     /// Errors: the server reports no more changes.
-    pub fn take(&self, most: usize) -> Result<Vec<Bytes>> {
+    pub fn take(&self, limit: usize) -> Result<Vec<Bytes>> {
         let State { queue, queued, is_closed: false, .. } = &mut *self.lock() else {
             return Err(Error::transient("the old server has closed the connection"));
         };
-        Ok(queue.drain(..most.min(queue.len())).filter(|key| queued.remove(key)).collect())
+        Ok(queue.drain(..limit.min(queue.len())).filter(|key| queued.remove(key)).collect())
     }
 
     pub fn len(&self) -> usize {
@@ -78,13 +78,13 @@ impl ChangedKeys {
     }
 
     /// Returns when something was reported since the last call.
-    pub async fn news(&self) {
-        self.news.notified().await;
+    pub async fn wait_for_report(&self) {
+        self.reports.notified().await;
     }
 
-    fn change(&self) -> MutexGuard<'_, State> {
+    fn lock_and_notify(&self) -> MutexGuard<'_, State> {
         let state = self.lock();
-        self.news.notify_one();
+        self.reports.notify_one();
         state
     }
 

@@ -23,7 +23,7 @@ const EXPIRY_TOLERANCE_SECONDS: u32 = 3;
 
 /// How a key in the new cache compares with the old server.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Finding {
+pub(super) enum KeyStatus {
     /// Neither has the key.
     Absent,
     Equal,
@@ -36,7 +36,7 @@ pub(super) enum Finding {
     Skipped(&'static str),
 }
 
-impl Finding {
+impl KeyStatus {
     pub fn is_difference(self) -> bool {
         matches!(self, Self::Missing | Self::Outdated | Self::Deleted)
     }
@@ -45,7 +45,7 @@ impl Finding {
 /// A key on both sides.
 pub(super) struct Comparison {
     pub key: Bytes,
-    pub finding: Finding,
+    pub status: KeyStatus,
     original: Action,
     /// The CAS unique of the copy, if there is one.
     mark: Option<u64>,
@@ -64,7 +64,7 @@ impl Copies {
     }
 
     /// Returns those of `keys` that have a copy.
-    pub async fn among(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
+    pub async fn filter_copied(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
         let uniques = self.connection.cas_uniques(&keys).await?;
         let marked = |(key, unique): (Bytes, _)| self.mark(&key, unique).map(|_| key);
         Ok(keys.into_iter().zip(uniques).filter_map(marked).collect())
@@ -82,18 +82,20 @@ impl Copies {
         let compare = |((key, unique), original): ((&Bytes, Option<u64>), Original)| {
             let original = if is_valid_key(key) { original } else { Err(INVALID_KEY) };
             let (mark, record) = (self.mark(key, unique), unique.and_then(|_| records.next()?));
-            let finding = match (&original, record) {
-                (Err(reason), _) => Finding::Skipped(reason),
-                (Ok(original), Some(record)) if is_same(original, &record.action) => Finding::Equal,
-                _ if unique != mark => Finding::Foreign,
-                (Ok(Action::Set { .. }), _) if mark.is_some() => Finding::Outdated,
-                (Ok(Action::Set { .. }), _) => Finding::Missing,
-                _ if mark.is_some() => Finding::Deleted,
-                _ => Finding::Absent,
+            let status = match (&original, record) {
+                (Err(reason), _) => KeyStatus::Skipped(reason),
+                (Ok(original), Some(record)) if is_same(original, &record.action) => {
+                    KeyStatus::Equal
+                }
+                _ if unique != mark => KeyStatus::Foreign,
+                (Ok(Action::Set { .. }), _) if mark.is_some() => KeyStatus::Outdated,
+                (Ok(Action::Set { .. }), _) => KeyStatus::Missing,
+                _ if mark.is_some() => KeyStatus::Deleted,
+                _ => KeyStatus::Absent,
             };
             Comparison {
                 key: key.clone(),
-                finding,
+                status,
                 original: original.unwrap_or(Action::Delete),
                 mark,
             }
@@ -113,11 +115,12 @@ impl Copies {
             for key in std::mem::take(&mut pending) {
                 match &self.connection.line().await?[..] {
                     b"HD" | b"NF" => {}
-                    b"NS" | b"EX" => key.finding = Finding::Foreign,
+                    b"NS" | b"EX" => key.status = KeyStatus::Foreign,
                     b"SERVER_ERROR object too large for cache"
                         if key.original != Action::Delete =>
                     {
-                        (key.finding, key.original) = (Finding::Skipped(TOO_LARGE), Action::Delete);
+                        (key.status, key.original) =
+                            (KeyStatus::Skipped(TOO_LARGE), Action::Delete);
                         pending.extend(Some(key).filter(|key| key.needs_write()));
                     }
                     line => return Err(self.connection.unexpected(line)),
@@ -163,18 +166,19 @@ impl Copies {
 
 impl Comparison {
     fn needs_write(&self) -> bool {
-        self.finding.is_difference()
-            || matches!(self.finding, Finding::Skipped(_)) && self.mark.is_some()
+        self.status.is_difference()
+            || matches!(self.status, KeyStatus::Skipped(_)) && self.mark.is_some()
     }
 }
 
 fn is_same(one: &Action, other: &Action) -> bool {
-    let (Action::Set { value, flags, expires }, Action::Set { expires: near, .. }) = (one, other)
+    let (Action::Set { value, flags, expires }, Action::Set { expires: other_expires, .. }) =
+        (one, other)
     else {
         return false;
     };
-    expires.abs_diff(*near) <= EXPIRY_TOLERANCE_SECONDS
-        && *other == Action::Set { value: value.clone(), flags: *flags, expires: *near }
+    expires.abs_diff(*other_expires) <= EXPIRY_TOLERANCE_SECONDS
+        && *other == Action::Set { value: value.clone(), flags: *flags, expires: *other_expires }
 }
 
 /// The number of keys with each finding.
@@ -189,15 +193,15 @@ pub(super) struct KeyTotals {
 }
 
 impl KeyTotals {
-    pub fn count(&mut self, finding: Finding) {
-        match finding {
-            Finding::Absent => {}
-            Finding::Equal => self.equal += 1,
-            Finding::Missing => self.missing += 1,
-            Finding::Outdated => self.outdated += 1,
-            Finding::Deleted => self.deleted += 1,
-            Finding::Foreign => self.foreign += 1,
-            Finding::Skipped(_) => self.skipped += 1,
+    pub fn count(&mut self, status: KeyStatus) {
+        match status {
+            KeyStatus::Absent => {}
+            KeyStatus::Equal => self.equal += 1,
+            KeyStatus::Missing => self.missing += 1,
+            KeyStatus::Outdated => self.outdated += 1,
+            KeyStatus::Deleted => self.deleted += 1,
+            KeyStatus::Foreign => self.foreign += 1,
+            KeyStatus::Skipped(_) => self.skipped += 1,
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::old_server::{KeyList, PAGE_KEYS};
 use crate::cache::{CacheConfig, CacheConnection, dumped_key};
-use crate::error::{ErrorContext, Result, within};
+use crate::error::{ErrorContext, Result, with_timeout};
 
 /// From the best to the one that every memcached 1.6 has, which can miss keys that are in use.
 const COMMANDS: [&str; 3] = ["mgdump hash", "metadump hash", "metadump all"];
@@ -60,36 +60,37 @@ fn read_key(file: &mut BufReader<File>) -> io::Result<Option<Bytes>> {
 
 async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result<File> {
     let mut file = BufWriter::new(tempfile::tempfile().or_stop(FILE_ERROR)?);
-    let mut server = within(timeout, &address, CacheConnection::open(&config, &address)).await?;
-    let mut line = request(&mut server, timeout).await?;
+    let mut server =
+        with_timeout(timeout, &address, CacheConnection::open(&config, &address)).await?;
+    let mut line = start_dump(&mut server, timeout).await?;
     while line != "EN" && line != "END" {
         let key = dumped_key(&line).or_else(|| key_field(&line));
         let Some((Ok(length), key)) = key.map(|key| (u8::try_from(key.len()), key)) else {
             let advice = "cannot list the keys (this needs lru_crawler, and no -X)";
-            return Err(server.unexpected(&line).about(advice));
+            return Err(server.unexpected(&line).context(advice));
         };
         file.write_all(&[length]).and_then(|()| file.write_all(&key)).or_stop(FILE_ERROR)?;
-        line = within(timeout, &address, server.line()).await?;
+        line = with_timeout(timeout, &address, server.line()).await?;
     }
     file.rewind().or_stop(FILE_ERROR)?;
     file.into_inner().or_stop(FILE_ERROR)
 }
 
 /// Starts the best dump that the server knows, and returns its first line.
-async fn request(server: &mut CacheConnection, timeout: Duration) -> Result<Bytes> {
-    let (mut choice, began) = (0, Instant::now());
+async fn start_dump(server: &mut CacheConnection, timeout: Duration) -> Result<Bytes> {
+    let (mut choice, started) = (0, Instant::now());
     loop {
         let command = format!("lru_crawler {}\r\n", COMMANDS[choice]);
-        let line = within(timeout, "a server", server.ask(command.as_bytes())).await?;
+        let line = with_timeout(timeout, "a server", server.request(command.as_bytes())).await?;
         let is_busy = line.starts_with(b"BUSY") || line.starts_with(b"ERROR locked");
-        if is_busy && began.elapsed() < BUSY_TIME_MAX {
+        if is_busy && started.elapsed() < BUSY_TIME_MAX {
             tokio::time::sleep(BUSY_PAUSE).await;
         } else if (line == "ERROR" || line.starts_with(b"BADCLASS")) && choice + 1 < COMMANDS.len()
         {
             choice += 1;
         } else if line == "OK" {
             // Older versions begin without this line.
-            return within(timeout, "a server", server.line()).await;
+            return with_timeout(timeout, "a server", server.line()).await;
         } else {
             return Ok(line);
         }

@@ -20,7 +20,7 @@ pub(super) struct Memcached {
     timeout: Duration,
     watcher: JoinSet<()>,
     /// The lines of `stats` that count dropped reports.
-    drops: Vec<Bytes>,
+    drop_counters: Vec<Bytes>,
 }
 
 impl Memcached {
@@ -31,8 +31,13 @@ impl Memcached {
         changed: Option<Arc<ChangedKeys>>,
     ) -> Result<Self> {
         let (config, connection) = (url.access.clone(), url.access.connect().await?);
-        let mut server =
-            Self { config, connection, timeout, watcher: JoinSet::new(), drops: Vec::new() };
+        let mut server = Self {
+            config,
+            connection,
+            timeout,
+            watcher: JoinSet::new(),
+            drop_counters: Vec::new(),
+        };
         if let Some(changed) = changed {
             server.watch(changed).await?;
             server.has_dropped_reports().await?;
@@ -42,10 +47,10 @@ impl Memcached {
 
     async fn watch(&mut self, changed: Arc<ChangedKeys>) -> Result<()> {
         let mut log = self.config.connect().await?;
-        if log.ask(b"watch mutations deletions\r\n").await? != "OK" {
-            let reply = log.ask(b"watch mutations\r\n").await?;
+        if log.request(b"watch mutations deletions\r\n").await? != "OK" {
+            let reply = log.request(b"watch mutations\r\n").await?;
             if reply != "OK" {
-                return Err(log.unexpected(&reply).about("cannot follow changes (use --once)"));
+                return Err(log.unexpected(&reply).context("cannot follow changes (use --once)"));
             }
             let effect = "copies of deleted keys stay until the next check";
             tracing::warn!("{}: this memcached does not report deletes: {effect}", log.address());
@@ -67,15 +72,15 @@ impl Memcached {
 #[async_trait(?Send)]
 impl OldServer for Memcached {
     async fn has_dropped_reports(&mut self) -> Result<bool> {
-        let before = std::mem::take(&mut self.drops);
-        let mut line = self.connection.ask(b"stats\r\n").await?;
+        let before = std::mem::take(&mut self.drop_counters);
+        let mut line = self.connection.request(b"stats\r\n").await?;
         while let Some(stat) = line.strip_prefix(b"STAT ") {
             if stat.starts_with(b"log_worker_dropped") || stat.starts_with(b"log_watcher_skipped") {
-                self.drops.push(line);
+                self.drop_counters.push(line);
             }
             line = self.connection.line().await?;
         }
-        Ok(self.drops != before)
+        Ok(self.drop_counters != before)
     }
 
     fn keys(&self) -> Box<dyn KeyList> {

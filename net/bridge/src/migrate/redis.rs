@@ -50,13 +50,14 @@ impl Redis {
         }
         let stream = connect(url.address(), url.access.tls.as_ref()).await?;
         let opened = MultiplexedConnection::new_with_config(&login, stream, config).await;
-        let (mut connection, driving) = opened.map_err(explain)?;
+        let (mut connection, driving) = opened.map_err(classify)?;
         let mut driver = JoinSet::new();
         driver.spawn(driving);
         if changed.is_some() {
             let tracking =
                 cmd("CLIENT").arg(&["TRACKING", "ON", "BCAST"]).exec_async(&mut connection).await;
-            tracking.map_err(|error| explain(error).about("cannot follow changes (use --once)"))?;
+            tracking
+                .map_err(|error| classify(error).context("cannot follow changes (use --once)"))?;
         }
         if cmd("CLUSTER").arg("INFO").exec_async(&mut connection).await.is_ok() {
             tracing::warn!("{} is part of a cluster: --from must name each primary", url.address());
@@ -65,11 +66,11 @@ impl Redis {
     }
 
     /// Returns the reply to each command, including errors.
-    async fn ask(&mut self, commands: &Pipeline) -> Result<Vec<Value>> {
+    async fn request(&mut self, commands: &Pipeline) -> Result<Vec<Value>> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
-        self.connection.send_packed_commands(commands, 0, commands.len()).await.map_err(explain)
+        self.connection.send_packed_commands(commands, 0, commands.len()).await.map_err(classify)
     }
 }
 
@@ -103,13 +104,13 @@ impl OldServer for Redis {
         for key in keys {
             sizes.strlen(&key[..]);
         }
-        let sizes = self.ask(&sizes).await?;
+        let sizes = self.request(&sizes).await?;
         let fits =
             |size: &Value| !matches!(size, Value::Int(size) if *size as usize > value_bytes_max);
         for (key, _) in keys.iter().zip(&sizes).filter(|(_, size)| fits(size)) {
             values.cmd("GET").arg(&key[..]).pttl(&key[..]);
         }
-        let mut replies = self.ask(&values).await?.into_iter();
+        let mut replies = self.request(&values).await?.into_iter();
         let mut next = || original(replies.next(), replies.next());
         sizes.iter().map(|size| if fits(size) { next() } else { Ok(Err(TOO_LARGE)) }).collect()
     }
@@ -122,7 +123,7 @@ fn original(value: Option<Value>, ttl: Option<Value>) -> Result<Original> {
             return match error.code() {
                 "WRONGTYPE" => Ok(Err("only strings can be copied")),
                 "MOVED" | "ASK" => Ok(Err("another server of the cluster has it")),
-                _ => Err(explain(error.into())),
+                _ => Err(classify(error.into())),
             };
         }
         (Some(Value::BulkString(value)), Some(Value::Int(NO_EXPIRY))) => (value, 0),
@@ -141,14 +142,14 @@ impl KeyList for Scan {
         let Some(cursor) = self.cursor else { return Ok(None) };
         let mut scan = cmd("SCAN");
         let reply = scan.arg(cursor).arg("COUNT").arg(PAGE_KEYS).query_async(&mut self.connection);
-        let (next, keys): (u64, Vec<Vec<u8>>) = reply.await.map_err(explain)?;
+        let (next, keys): (u64, Vec<Vec<u8>>) = reply.await.map_err(classify)?;
         self.cursor = Some(next).filter(|next| *next != 0);
         Ok(Some(keys.into_iter().map(Bytes::from).collect()))
     }
 }
 
 /// Says what to do about an error, and decides whether another attempt can succeed.
-fn explain(error: RedisError) -> Error {
+fn classify(error: RedisError) -> Error {
     match (error.kind(), error.code()) {
         (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS" | "NOPERM")) => {
             Error::fatal(format!("{error}: check the login in --from, and its rights"))

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::changed_keys::ChangedKeys;
-use super::copies::{Comparison, Copies, Finding, KeyTotals};
+use super::copies::{Comparison, Copies, KeyStatus, KeyTotals};
 use super::key_dump::KeyDump;
 use super::memcached::Memcached;
 use super::old_server::{KeyList, OldServer, PAGE_KEYS};
 use super::redis::Redis;
 use super::{Migration, seconds};
-use crate::change::Rejected;
-use crate::error::{Result, within};
+use crate::change::Rejection;
+use crate::error::{Result, with_timeout};
 
 /// Pauses after which `--verify` compares a key again, because its change may be on its way.
 const RECHECK_MILLIS: [u64; 4] = [5, 25, 125, 625];
@@ -47,7 +47,7 @@ impl<'m> Session<'m> {
     pub async fn open(migration: &'m Migration<'m>, follows: bool) -> Result<Self> {
         let Migration { from, to, cx, .. } = migration;
         let copies =
-            Copies::new(within(cx.timeout, "the new cache", to.connect()).await?, &cx.name);
+            Copies::new(with_timeout(cx.timeout, "the new cache", to.connect()).await?, &cx.name);
         let changed = Arc::new(ChangedKeys::default());
         let watcher = follows.then(|| Arc::clone(&changed));
         let connecting = async {
@@ -58,7 +58,7 @@ impl<'m> Session<'m> {
                 None => Box::new(Memcached::connect(from, cx.timeout, watcher).await?),
             })
         };
-        let old = within(cx.timeout, "the old server", connecting).await?;
+        let old = with_timeout(cx.timeout, "the old server", connecting).await?;
         Ok(Self { migration, old, copies, changed, logged_keys: 0 })
     }
 
@@ -74,7 +74,8 @@ impl<'m> Session<'m> {
     /// in the new cache are restored only if reports were lost.
     pub async fn check(&mut self) -> Result<KeyTotals> {
         let timeout = self.migration.cx.timeout;
-        let has_dropped = within(timeout, "the old server", self.old.has_dropped_reports()).await?;
+        let has_dropped =
+            with_timeout(timeout, "the old server", self.old.has_dropped_reports()).await?;
         let has_gap = self.changed.take_gap() || has_dropped;
         let totals = if has_gap { self.copy_all().await? } else { self.check_copies().await? };
         self.copy_changed().await?;
@@ -88,7 +89,8 @@ impl<'m> Session<'m> {
         let mut listed = None;
         loop {
             let primaries =
-                within(cx.timeout, "the new cache", self.copies.connection.primaries()).await?;
+                with_timeout(cx.timeout, "the new cache", self.copies.connection.primaries())
+                    .await?;
             if listed.as_ref() == Some(&primaries) {
                 return Ok(totals);
             }
@@ -112,7 +114,8 @@ impl<'m> Session<'m> {
         let Migration { options, cx, .. } = self.migration;
         while let Some(mut keys) = self.follow_until(list.next_page()).await?? {
             if scope == Scope::Copies {
-                keys = within(cx.timeout, "the new cache", self.copies.among(keys)).await?;
+                keys = with_timeout(cx.timeout, "the new cache", self.copies.filter_copied(keys))
+                    .await?;
             }
             let share =
                 |rate: std::num::NonZeroU32| Duration::from_secs(keys.len() as u64) / rate.get();
@@ -131,13 +134,13 @@ impl<'m> Session<'m> {
 
     /// Copies changed keys until a check is due. Returns true if the operator switches over.
     pub async fn follow(&mut self) -> Result<bool> {
-        let (changed, mut is_ending) =
-            (Arc::clone(&self.changed), self.migration.is_ending.clone());
+        let (changed, mut is_switching_over) =
+            (Arc::clone(&self.changed), self.migration.is_switching_over.clone());
         let pause = sleep(seconds(self.migration.options.check_every.get()));
         let due = async {
             tokio::select! {
-                _ = is_ending.wait_for(|is_ending| *is_ending) => true,
-                () = changed.flush() => false,
+                _ = is_switching_over.wait_for(|is_switching_over| *is_switching_over) => true,
+                () = changed.wait_for_flush() => false,
                 () = pause => false,
             }
         };
@@ -157,7 +160,7 @@ impl<'m> Session<'m> {
                 biased;
                 result = &mut event => return Ok(result),
                 () = tokio::task::yield_now(), if self.changed.len() > 0 => {}
-                () = self.changed.news() => {}
+                () = self.changed.wait_for_report() => {}
             }
         }
     }
@@ -177,7 +180,7 @@ impl<'m> Session<'m> {
     async fn copy(&mut self, keys: Vec<Bytes>, totals: &mut KeyTotals) -> Result<()> {
         let mut comparisons = self.compare(keys).await?;
         let timeout = self.migration.cx.timeout;
-        within(timeout, "the new cache", self.copies.correct(&mut comparisons)).await?;
+        with_timeout(timeout, "the new cache", self.copies.correct(&mut comparisons)).await?;
         self.count(&comparisons, totals);
         Ok(())
     }
@@ -185,7 +188,7 @@ impl<'m> Session<'m> {
     async fn verify(&mut self, keys: Vec<Bytes>, totals: &mut KeyTotals) -> Result<()> {
         let mut comparisons = self.compare(keys).await?;
         for millis in RECHECK_MILLIS {
-            let differs = |comparison: &mut Comparison| comparison.finding.is_difference();
+            let differs = |comparison: &mut Comparison| comparison.status.is_difference();
             if totals.differences() > RECHECKED_DIFFERENCES_MAX
                 || !comparisons.iter_mut().any(differs)
             {
@@ -203,39 +206,39 @@ impl<'m> Session<'m> {
         let Migration { options, cx, .. } = self.migration;
         keys.retain(|key| options.selects(key));
         let fetching = self.old.fetch(&keys, options.max_value_size);
-        let originals = within(cx.timeout, "the old server", fetching).await?;
-        within(cx.timeout, "the new cache", self.copies.compare(&keys, originals)).await
+        let originals = with_timeout(cx.timeout, "the old server", fetching).await?;
+        with_timeout(cx.timeout, "the new cache", self.copies.compare(&keys, originals)).await
     }
 
     fn count(&mut self, comparisons: &[Comparison], totals: &mut KeyTotals) {
-        for Comparison { key, finding, .. } in comparisons {
-            totals.count(*finding);
-            self.log(key, *finding);
+        for Comparison { key, status, .. } in comparisons {
+            totals.count(*status);
+            self.log(key, *status);
         }
-        let count = |has: fn(Finding) -> bool| {
-            comparisons.iter().filter(|key| has(key.finding)).count() as u64
+        let count = |has: fn(KeyStatus) -> bool| {
+            comparisons.iter().filter(|key| has(key.status)).count() as u64
         };
         self.migration.cx.progress.update(|counts| {
             counts.changes += comparisons.len() as u64;
             counts.bytes += std::mem::take(&mut self.copies.sent_bytes);
             counts.superseded +=
-                count(|finding| matches!(finding, Finding::Equal | Finding::Foreign));
-            counts.skipped += count(|finding| matches!(finding, Finding::Skipped(_)));
+                count(|status| matches!(status, KeyStatus::Equal | KeyStatus::Foreign));
+            counts.skipped += count(|status| matches!(status, KeyStatus::Skipped(_)));
         });
     }
 
-    fn log(&mut self, key: &[u8], finding: Finding) {
-        let (verb, reason) = match finding {
+    fn log(&mut self, key: &[u8], status: KeyStatus) {
+        let (verb, reason) = match status {
             _ if self.logged_keys >= KEYS_LOGGED_MAX => return,
-            Finding::Skipped(reason) => ("skipped", reason),
+            KeyStatus::Skipped(reason) => ("skipped", reason),
             _ if !self.migration.options.verify => return,
-            Finding::Missing => ("missing", "the new cache lacks it"),
-            Finding::Outdated => ("outdated", "the copy differs"),
-            Finding::Deleted => ("deleted", "only the copy exists"),
-            Finding::Absent | Finding::Equal | Finding::Foreign => return,
+            KeyStatus::Missing => ("missing", "the new cache lacks it"),
+            KeyStatus::Outdated => ("outdated", "the copy differs"),
+            KeyStatus::Deleted => ("deleted", "only the copy exists"),
+            KeyStatus::Absent | KeyStatus::Equal | KeyStatus::Foreign => return,
         };
         self.logged_keys += 1;
-        let Rejected { what, reason, .. } = Rejected::key(key, reason);
-        tracing::warn!("{}: {verb} {what}: {reason}", self.migration.cx.name);
+        let Rejection { origin, reason, .. } = Rejection::key(key, reason);
+        tracing::warn!("{}: {verb} {origin}: {reason}", self.migration.cx.name);
     }
 }

@@ -42,7 +42,7 @@ async fn first_row(database: &mut PostgresConnection, query: &str) -> Result<Row
 pub(super) async fn check_server(database: &mut PostgresConnection) -> Result<()> {
     if first_row(database, "SHOW wal_level").await?.text(0) != "logical" {
         let advice = "run ALTER SYSTEM SET wal_level = logical, and restart PostgreSQL";
-        return Err(Error::fatal(advice).about("logical replication is off"));
+        return Err(Error::fatal(advice).context("logical replication is off"));
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ pub(super) async fn check_tables(
         let oid = find_table(database, &dependency.table).await?;
         if *dependency.oid.get_or_insert(oid) != oid {
             let advice = "the table was replaced: start again, and delete its keys from the cache";
-            return Err(Error::fatal(advice).about(&dependency.table));
+            return Err(Error::fatal(advice).context(&dependency.table));
         }
         let columns = database.query(&COLUMNS.replace("$table", &oid.to_string())).await?;
         for table in columns.chunk_by(|one, next| one.text(0) == next.text(0)) {
@@ -85,12 +85,12 @@ fn check_identity(columns: &[Row], dependency: &Dependency) -> Result<()> {
             Error::fatal(format!("{table} has no ordinary column `{name}`: adapt `tables`"))
         })?;
         if !is_identity(column) {
-            return Err(advice().about(format!("old values of {table}.{name} are not logged")));
+            return Err(advice().context(format!("old values of {table}.{name} are not logged")));
         }
     }
     // PostgreSQL would refuse the application's updates of such a table once it is published.
     if !columns.iter().any(is_identity) {
-        return Err(advice().about(format!("{table} has no primary key")));
+        return Err(advice().context(format!("{table} has no primary key")));
     }
     Ok(())
 }
@@ -106,7 +106,8 @@ impl Subscription {
         let found =
             database.query(&format!("SELECT FROM pg_publication WHERE pubname = {name}")).await?;
         let dependencies = rules.iter().flat_map(|rule| &rule.dependencies);
-        let tables: BTreeSet<_> = dependencies.map(|used| format!("ONLY {}", used.table)).collect();
+        let tables: BTreeSet<_> =
+            dependencies.map(|dependency| format!("ONLY {}", dependency.table)).collect();
         Ok(found.is_empty().then(|| {
             format!(
                 "CREATE PUBLICATION {} FOR TABLE {} WITH (publish_via_partition_root = true)",
@@ -138,7 +139,7 @@ impl Subscription {
             };
             let name = escape_identifier(&self.publication);
             let advice = Error::fatal(format!("run ALTER PUBLICATION {name} {remedy}"));
-            return Err(advice.about(format!("changes of {table} are not published")));
+            return Err(advice.context(format!("changes of {table} are not published")));
         }
         Ok(())
     }

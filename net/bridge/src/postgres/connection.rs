@@ -9,7 +9,7 @@ use postgres_protocol::message::frontend;
 
 use super::login::Login;
 use super::wire::{BYTEA, Columns, Fields, Oid, ServerError, malformed};
-use crate::database::{Database, DatabaseConfig, RowSink, Verdict};
+use crate::database::{Database, DatabaseConfig, RowSink, StatementResult};
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::Row;
 use crate::socket::BufferedSocket;
@@ -97,20 +97,20 @@ impl PostgresConnection {
     }
 
     /// Reads the next row of a result into `row`, or returns the verdict at the result's end.
-    async fn next_row(&mut self, row: &mut Row) -> Result<Option<Verdict>> {
-        let mut verdict = Ok(());
+    async fn next_row(&mut self, row: &mut Row) -> Result<Option<StatementResult>> {
+        let mut result = Ok(());
         loop {
             let (kind, mut fields) = (self.advance().await?, self.fields());
             match kind {
                 DATA_ROW => return self.columns.decode_row(fields, row).map(|()| None),
-                READY => return Ok(Some(verdict)),
+                READY => return Ok(Some(result)),
                 ROW_DESCRIPTION => self.columns = Columns::decode(fields)?,
                 PARAMETER_DESCRIPTION => {
                     let types = (0..fields.u16()?).map(|_| fields.u32());
                     self.parameter_types = types.collect::<Result<_>>()?;
                 }
                 ERROR => match ServerError::decode(fields)? {
-                    error if error.is_about_data() => verdict = Err(error.message),
+                    error if error.is_about_data() => result = Err(error.message),
                     error => return Err(error.into()),
                 },
                 _ => {}
@@ -119,12 +119,15 @@ impl PostgresConnection {
     }
 
     /// Passes the rows of the next result to `accept`.
-    pub(super) async fn read_result(&mut self, mut accept: impl FnMut(&Row)) -> Result<Verdict> {
+    pub(super) async fn read_result(
+        &mut self,
+        mut accept: impl FnMut(&Row),
+    ) -> Result<StatementResult> {
         let mut row = Row::default();
         loop {
             match self.next_row(&mut row).await? {
                 None => accept(&row),
-                Some(verdict) => return Ok(verdict),
+                Some(result) => return Ok(result),
             }
         }
     }
@@ -187,12 +190,12 @@ impl Database for PostgresConnection {
         loop {
             match self.next_row(&mut row).await? {
                 None => sink.add(&row).await?,
-                Some(verdict) => return verdict.or_stop("PostgreSQL"),
+                Some(result) => return result.or_stop("PostgreSQL"),
             }
         }
     }
 
-    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<Verdict> {
+    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<StatementResult> {
         self.columns(statement).await?;
         let mut out = BytesMut::new();
         parameters.iter().try_for_each(|row| self.encode_run(row, 0, &mut out))?;

@@ -18,9 +18,9 @@ use super::pgoutput::WalEvent;
 use super::rules::{Rule, RuleConfig};
 use super::stream::{self, WalStream};
 use crate::cache::{CacheConfig, CacheConnection};
-use crate::change::{Action, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejected, unix_time};
+use crate::change::{Action, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejection, unix_time};
 use crate::database::{Database, DatabaseConfig, Dialect};
-use crate::error::{Error, Result, within};
+use crate::error::{Error, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
 use crate::rows::{Row, RowMapper, find_columns};
 
@@ -33,7 +33,7 @@ const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct FollowConfig {
+pub(crate) struct PostgresSourceConfig {
     #[serde(flatten)]
     database: DatabaseConfig,
     slot: Option<String>,
@@ -41,7 +41,7 @@ pub(crate) struct FollowConfig {
     keys: Vec<RuleConfig>,
 }
 
-impl FollowConfig {
+impl PostgresSourceConfig {
     /// The slot has the position in the log. `position` only shows that the slot has existed.
     /// `cache` is the target, if that is a cache.
     pub(crate) async fn open(
@@ -61,7 +61,7 @@ impl FollowConfig {
                 return Ok(Box::new(NoChanges));
             }
             let context = format!("the owner of the tables must run {create}");
-            database.query(&create).await.map_err(|error| error.about(context))?;
+            database.query(&create).await.map_err(|error| error.context(context))?;
         }
         subscription.check_publication(&mut database, &rules).await?;
         let has_existed = position.is_some_and(|slot| *slot == subscription.slot);
@@ -73,7 +73,7 @@ impl FollowConfig {
         }
         database.query("SET default_transaction_read_only = on").await?;
         let refreshes = rules.iter().any(|rule| rule.refresh.is_some());
-        Ok(Box::new(Follower {
+        Ok(Box::new(PostgresSource {
             cx: cx.clone(),
             stream: WalStream::start(&self.database, &subscription, cx).await?,
             cache: match cache.filter(|_| refreshes && !cx.dry_run) {
@@ -83,8 +83,8 @@ impl FollowConfig {
             subscription,
             database,
             rules,
-            checked: Instant::now(),
-            committed: None,
+            catalog_checked_at: Instant::now(),
+            committed_at: None,
             version: 0,
             refreshed: Default::default(),
         }))
@@ -108,7 +108,7 @@ impl FollowConfig {
         let mut database = PostgresConnection::open(&self.database, &[]).await?;
         catalog::check_server(&mut database).await?;
         let context = "cannot replicate (the user needs ALTER ROLE ... REPLICATION)";
-        stream::connect(&self.database, cx).await.map_err(|error| error.about(context))?;
+        stream::connect(&self.database, cx).await.map_err(|error| error.context(context))?;
         catalog::check_tables(&mut database, &mut rules).await?;
         for rule in &rules {
             if let Some((query, _)) = &rule.refresh {
@@ -133,16 +133,16 @@ impl Source for NoChanges {
 }
 
 /// Reads from the log only while no rule has pending work, which bounds its memory.
-struct Follower {
+struct PostgresSource {
     cx: PipelineContext,
     subscription: Subscription,
     stream: WalStream,
     database: PostgresConnection,
     cache: Option<CacheConnection>,
     rules: Vec<Rule>,
-    checked: Instant,
+    catalog_checked_at: Instant,
     /// The time of the latest commit, unless the log is idle.
-    committed: Option<u64>,
+    committed_at: Option<u64>,
     /// Of the last refresh, if the target is not a cache.
     version: u64,
     /// The rule and the keys of the last refresh.
@@ -150,13 +150,14 @@ struct Follower {
 }
 
 #[async_trait(?Send)]
-impl Source for Follower {
+impl Source for PostgresSource {
     async fn read(&mut self) -> Result<Option<Batch>> {
         if self.is_idle() {
             self.receive().await?;
         }
         self.stream.send_status_if_due().await?;
-        let batch = within(self.cx.timeout, "PostgreSQL or the cache", self.next_batch()).await?;
+        let batch =
+            with_timeout(self.cx.timeout, "PostgreSQL or the cache", self.next_batch()).await?;
         Ok(Some(Batch { position: Some(self.subscription.slot.as_str().into()), ..batch }))
     }
 
@@ -170,13 +171,13 @@ impl Source for Follower {
         if self.is_idle() {
             self.stream.confirm();
         }
-        let lag = self.committed.map_or(Duration::ZERO, stream::age);
+        let lag = self.committed_at.map_or(Duration::ZERO, stream::age);
         self.cx.progress.update(|counts| counts.lag = Some(lag));
         Ok(())
     }
 }
 
-impl Follower {
+impl PostgresSource {
     fn is_idle(&self) -> bool {
         self.rules.iter().all(Rule::is_idle)
     }
@@ -184,11 +185,11 @@ impl Follower {
     /// Turns the next changes in the log into pending work.
     async fn receive(&mut self) -> Result<()> {
         let received = self.stream.receive().await?;
-        self.committed.take_if(|_| received.xids.is_empty());
+        self.committed_at.take_if(|_| received.xids.is_empty());
         for event in &received.events {
             let rules = self.rules.iter_mut();
             match event {
-                WalEvent::Begin { committed, .. } => self.committed = Some(*committed),
+                WalEvent::Begin { committed_at, .. } => self.committed_at = Some(*committed_at),
                 WalEvent::Commit { .. } => {}
                 WalEvent::Row(change) => rules.for_each(|rule| rule.handle_row(change)),
                 WalEvent::Truncate(tables) => rules.for_each(|rule| rule.handle_truncate(tables)),
@@ -198,7 +199,7 @@ impl Follower {
             return Ok(());
         }
         let visible = catalog::wait_until_visible(&mut self.database, &received.xids);
-        within(self.cx.timeout, "PostgreSQL or its synchronous standby", visible).await
+        with_timeout(self.cx.timeout, "PostgreSQL or its synchronous standby", visible).await
     }
 
     async fn next_batch(&mut self) -> Result<Batch> {
@@ -208,10 +209,10 @@ impl Follower {
             .iter_mut()
             .find_map(|rule| Some((rule.clear.take()?, rule.format.key.prefix().to_owned())));
         // If the schema no longer fits, every further change would cause a clear.
-        if cleared.is_some() || self.checked.elapsed() >= CATALOG_CHECK_INTERVAL {
+        if cleared.is_some() || self.catalog_checked_at.elapsed() >= CATALOG_CHECK_INTERVAL {
             catalog::check_tables(&mut self.database, &mut self.rules).await?;
             self.subscription.check_publication(&mut self.database, &self.rules).await?;
-            self.checked = Instant::now();
+            self.catalog_checked_at = Instant::now();
         }
         if let Some((reason, prefix)) = cleared {
             return Ok(self.clear(reason, prefix));
@@ -266,7 +267,7 @@ impl Follower {
         self.database.start_each(&parameters, 2).await?;
         for (key, condition) in names.into_iter().zip(conditions) {
             let set = read_value(&mut self.database, &mut mapper).await?.unwrap_or_else(|reason| {
-                batch.rejected.push(Rejected::key(&key, reason));
+                batch.rejected.push(Rejection::key(&key, reason));
                 None
             });
             batch.push(match set {
@@ -308,8 +309,8 @@ async fn look_up(database: &mut PostgresConnection, rule: &mut Rule, at: usize) 
             }
         };
         if let Err(reason) = database.read_result(accept).await? {
-            let what = format!("a change of {}", rule.dependencies[at].table);
-            batch.rejected.push(Rejected { what, reason, key: None });
+            let origin = format!("a change of {}", rule.dependencies[at].table);
+            batch.rejected.push(Rejection { origin, reason, key: None });
         }
     }
     if rule.pending.len() > PENDING_KEYS_MAX {

@@ -87,7 +87,7 @@ impl Login {
         tcp.write_all(&request).await.or_retry(&address)?;
         // Exactly one byte, so that no unencrypted data can pass for a later reply.
         if tcp.read_u8().await.or_retry(&address)? != b'S' {
-            return Err(Error::fatal("the server has no TLS: set ssl = on there").about(address));
+            return Err(Error::fatal("the server has no TLS: set ssl = on there").context(address));
         }
         Ok(BufferedSocket::new(&address, tls.secure(&address, tcp).await?))
     }

@@ -31,7 +31,7 @@ pub(super) enum WalEvent {
     /// `committed` is in microseconds since the year 2000.
     Begin {
         xid: u32,
-        committed: u64,
+        committed_at: u64,
     },
     Commit {
         end: Lsn,
@@ -51,7 +51,7 @@ impl WalDecoder {
         Ok(Some(match fields.u8()? {
             b'B' => {
                 let _commit_lsn = fields.u64()?;
-                WalEvent::Begin { committed: fields.u64()?, xid: fields.u32()? }
+                WalEvent::Begin { committed_at: fields.u64()?, xid: fields.u32()? }
             }
             b'C' => {
                 let _flags_and_commit_lsn = fields.bytes(9)?;

@@ -70,12 +70,13 @@ impl Rule {
             let parameters = find_columns(query.fields(), &fields);
             parameters.map(|parameters| (statement(query), parameters))
         });
-        let dependencies = tables.iter().map(|(table, how)| Dependency::new(table, how, &fields));
+        let dependencies =
+            tables.iter().map(|(table, key_fields)| Dependency::new(table, key_fields, &fields));
         Ok(Self {
             format: format.clone(),
             refresh: refresh
                 .transpose()
-                .map_err(|error| error.about("`query` and `key` differ"))?,
+                .map_err(|error| error.context("`query` and `key` differ"))?,
             dependencies: dependencies.collect::<Result<_>>()?,
             pending: BTreeMap::new(),
             clear: None,
@@ -97,7 +98,8 @@ impl Rule {
     }
 
     pub(super) fn handle_truncate(&mut self, tables: &[Oid]) {
-        let is_truncated = |used: &Dependency| used.oid.is_some_and(|oid| tables.contains(&oid));
+        let is_truncated =
+            |dependency: &Dependency| dependency.oid.is_some_and(|oid| tables.contains(&oid));
         if let Some(at) = self.dependencies.iter().position(is_truncated) {
             self.add_all_keys(at, "was truncated");
         }
@@ -133,8 +135,8 @@ impl Rule {
 }
 
 impl Dependency {
-    fn new(table: &str, how: &KeyFields, fields: &[String]) -> Result<Self> {
-        let (columns, lookup) = match how {
+    fn new(table: &str, key_fields: &KeyFields, fields: &[String]) -> Result<Self> {
+        let (columns, lookup) = match key_fields {
             KeyFields::Columns(renamed) => {
                 if let Some(name) = renamed.keys().find(|name| !fields.contains(name)) {
                     return Err(Error::fatal(format!("tables.{table}: the key has no {{{name}}}")));

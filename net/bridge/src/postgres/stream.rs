@@ -144,6 +144,6 @@ pub(super) async fn connect(
 }
 
 /// The time since the timestamp of a commit.
-pub(super) fn age(committed: u64) -> Duration {
-    unix_time().saturating_sub(POSTGRES_EPOCH + Duration::from_micros(committed))
+pub(super) fn age(committed_at: u64) -> Duration {
+    unix_time().saturating_sub(POSTGRES_EPOCH + Duration::from_micros(committed_at))
 }

@@ -148,9 +148,9 @@ impl From<ServerError> for Error {
             }
             // The columns of a table have changed since the statement was prepared.
             _ if error.routine == "RevalidateCachedQuery" => Self::transient(message),
-            ("28" | "3D", _) => Self::fatal(CHECK_LOGIN).about(message),
-            (_, "42501") => Self::fatal(GRANT_RIGHT).about(message),
-            (_, "42703" | "42P01") => Self::fatal(MATCH_SCHEMA).about(message),
+            ("28" | "3D", _) => Self::fatal(CHECK_LOGIN).context(message),
+            (_, "42501") => Self::fatal(GRANT_RIGHT).context(message),
+            (_, "42703" | "42P01") => Self::fatal(MATCH_SCHEMA).context(message),
             _ => Self::fatal(message),
         }
     }

@@ -80,15 +80,15 @@ fn invalid_settings(error: KafkaError) -> Error {
 }
 
 /// Returns the IDs of the partitions of `topic`. Blocks for up to `timeout`.
-fn look_up<C: ClientContext>(
+fn fetch_partitions<C: ClientContext>(
     client: &Client<C>,
     topic: &str,
     timeout: Duration,
 ) -> Result<Vec<i32>> {
     let metadata = client.fetch_metadata(Some(topic), timeout);
-    let metadata = metadata.map_err(|error| explain(&error, topic))?;
+    let metadata = metadata.map_err(|error| classify(&error, topic))?;
     if let Some(code) = metadata.topics().iter().find_map(|topic| topic.error()) {
-        return Err(explain(&KafkaError::MetadataFetch(code.into()), topic));
+        return Err(classify(&KafkaError::MetadataFetch(code.into()), topic));
     }
     Ok(metadata
         .topics()
@@ -99,7 +99,7 @@ fn look_up<C: ClientContext>(
 }
 
 /// Says what to do about an error, and decides whether another attempt can succeed.
-fn explain(error: &KafkaError, topic: &str) -> Error {
+fn classify(error: &KafkaError, topic: &str) -> Error {
     let with = |advice| format!("Kafka topic {topic}: {error}: {advice}");
     match error.rdkafka_error_code() {
         Some(Code::Authentication | Code::SaslAuthenticationFailed) => {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use crate::change::{Action, Change, Condition, expires_after};
-use crate::json::{self, CAUSES_OF_DROPS, ChangeFields};
+use crate::json::{self, ChangeFields, DROP_CAUSES};
 use crate::template::Template;
 
 /// What the body of a message contains.
@@ -97,7 +97,7 @@ impl<'m> Message<'m> {
         };
         let condition = condition(self.header("version"))?;
         let is_cause = |cause: &&str| self.header("cause") == Some(cause.as_bytes());
-        let cause = CAUSES_OF_DROPS.into_iter().find(is_cause);
+        let cause = DROP_CAUSES.into_iter().find(is_cause);
         Ok(Change { key: Bytes::copy_from_slice(key), action, condition, cause })
     }
 

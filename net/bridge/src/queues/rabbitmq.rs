@@ -52,8 +52,8 @@ impl Broker {
         let name = format!("ringcache-bridge {}", cx.name);
         let properties = ConnectionProperties::default().with_connection_name(name.into());
         let connection = transport::log_in(stream, uri, properties).await;
-        let connection = connection.map_err(|error| explain(error).about(address))?;
-        let channel = connection.create_channel().await.map_err(explain)?;
+        let connection = connection.map_err(|error| classify(error).context(address))?;
+        let channel = connection.create_channel().await.map_err(classify)?;
         Ok(Self { connection, channel, _socket: socket })
     }
 
@@ -62,23 +62,23 @@ impl Broker {
         let passive = QueueDeclareOptions { passive: true, ..Default::default() };
         match self.channel.queue_declare(queue.clone(), passive, FieldTable::default()).await {
             Err(error) if kind_of(&error) == Some(&NOT_FOUND) => {}
-            found => return found.map(drop).map_err(explain),
+            found => return found.map(drop).map_err(classify),
         }
         // The broker closes a channel after an error.
-        self.channel = self.connection.create_channel().await.map_err(explain)?;
+        self.channel = self.connection.create_channel().await.map_err(classify)?;
         if cx.dry_run {
             tracing::info!("{}: would create the queue {queue}", cx.name);
             return Ok(());
         }
         let durable = QueueDeclareOptions { durable: true, ..Default::default() };
         let created = self.channel.queue_declare(queue.clone(), durable, FieldTable::default());
-        created.await.map(drop).map_err(explain)
+        created.await.map(drop).map_err(classify)
     }
 }
 
 const NOT_FOUND: AMQPErrorKind = AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND);
 
-fn short(setting: &str, text: &str) -> Result<ShortString> {
+fn short_string(setting: &str, text: &str) -> Result<ShortString> {
     ShortString::try_new(text).or_stop(format_args!("`{setting}`"))
 }
 
@@ -90,7 +90,7 @@ fn kind_of(error: &lapin::Error) -> Option<&AMQPErrorKind> {
 }
 
 /// Says what to do about an error, and decides whether another attempt can succeed.
-fn explain(error: lapin::Error) -> Error {
+fn classify(error: lapin::Error) -> Error {
     let message = format!("RabbitMQ: {error}");
     match kind_of(&error) {
         Some(

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::change::version_now;
 use crate::database::{Database, DatabaseConfig, RowSink};
-use crate::error::{Error, ErrorContext, Result, within};
+use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
 use crate::prefetch::{self, PartReader, PartSink, PartsPosition, PrefetchedSource};
 use crate::rows::{RowFormat, RowMapper};
@@ -67,7 +67,7 @@ impl LoadConfig {
         let Some(column) = &self.split_by else { return Ok(Vec::new()) };
         let extremes = self.select(&format!("min({column}), max({column})"), "1 = 1");
         let extremes =
-            database.query(&extremes).await.map_err(|error| error.about("`split_by`"))?;
+            database.query(&extremes).await.map_err(|error| error.context("`split_by`"))?;
         let Some(row) = extremes.first().filter(|row| row.get(0).is_some()) else {
             return Ok(Vec::new());
         };
@@ -113,7 +113,7 @@ impl PartReader for Load {
         // Taken before the snapshot, so that everything newer than the rows has a higher version.
         let version = version_now();
         let connecting = self.config.database.connect(false);
-        let mut database = within(self.timeout, "the database", connecting).await?;
+        let mut database = with_timeout(self.timeout, "the database", connecting).await?;
         let mapper = RowMapper::new(&self.config.format, &database.columns(query).await?)?;
         database.scan(query, &mut RowSink::new(mapper, version, sink)).await?;
         database.query("COMMIT").await.map(drop)

@@ -8,7 +8,7 @@ use mysql_async::{
 };
 
 use crate::database::{
-    CHECK_LOGIN, Database, DatabaseConfig, GRANT_RIGHT, MATCH_SCHEMA, RowSink, Verdict,
+    CHECK_LOGIN, Database, DatabaseConfig, GRANT_RIGHT, MATCH_SCHEMA, RowSink, StatementResult,
 };
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::{CellKind, Row};
@@ -73,7 +73,7 @@ impl Database for MysqlConnection {
         Ok(())
     }
 
-    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<Verdict> {
+    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<StatementResult> {
         let bytes = |row: &Row| row.cells().flatten().map(<[u8]>::len).sum::<usize>();
         if parameters.iter().any(|row| bytes(row) + PACKET_OVERHEAD_BYTES > self.packet_bytes_max) {
             return Ok(Err("the value is too large: raise max_allowed_packet".into()));
@@ -124,9 +124,9 @@ impl From<mysql_async::Error> for Error {
         use mysql_async::Error::{Driver, Io, Server};
         let converted = match error {
             Server(error) => match (error.code, error.state.get(..2)) {
-                (1044 | 1045 | 1049 | 1698, _) => Self::fatal(CHECK_LOGIN).about(error.message),
-                (1142 | 1143, _) => Self::fatal(GRANT_RIGHT).about(error.message),
-                (1054 | 1146, _) => Self::fatal(MATCH_SCHEMA).about(error.message),
+                (1044 | 1045 | 1049 | 1698, _) => Self::fatal(CHECK_LOGIN).context(error.message),
+                (1142 | 1143, _) => Self::fatal(GRANT_RIGHT).context(error.message),
+                (1054 | 1146, _) => Self::fatal(MATCH_SCHEMA).context(error.message),
                 (code, _) if TRANSIENT_CODES.contains(&code) => Self::transient(error.message),
                 (_, Some("08" | "40" | "70")) => Self::transient(error.message),
                 _ => Self::fatal(error.message),
@@ -137,6 +137,6 @@ impl From<mysql_async::Error> for Error {
             Driver(DriverError::ConnectionClosed) => Self::transient(error),
             _ => Self::fatal(error),
         };
-        converted.about("MySQL")
+        converted.context("MySQL")
     }
 }

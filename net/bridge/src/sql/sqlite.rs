@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, params_from_iter};
 
-use crate::database::{Database, RowSink, Verdict};
+use crate::database::{Database, RowSink, StatementResult};
 use crate::error::{Error, Result};
 use crate::rows::{CellKind, Row};
 
@@ -35,7 +35,7 @@ impl Database for Connection {
         Ok(())
     }
 
-    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<Verdict> {
+    async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<StatementResult> {
         use ErrorCode::{ConstraintViolation, TooBig, TypeMismatch};
         let mut statement = self.prepare(statement)?;
         for row in parameters {
@@ -82,6 +82,6 @@ impl From<rusqlite::Error> for Error {
             Some(ErrorCode::DatabaseBusy | ErrorCode::DiskFull) => Self::transient(error),
             _ => Self::fatal(error),
         };
-        converted.about("SQLite")
+        converted.context("SQLite")
     }
 }

@@ -3,11 +3,11 @@
 use async_trait::async_trait;
 use serde::Deserialize;
 
-use crate::change::{Action, Change, Condition, Rejected, version_now};
-use crate::database::{Database, DatabaseConfig, Dialect, Verdict};
+use crate::change::{Action, Change, Condition, Rejection, version_now};
+use crate::database::{Database, DatabaseConfig, Dialect, StatementResult};
 use crate::error::{Error, ErrorContext, Result};
-use crate::json::CAUSES_OF_DROPS;
-use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::json::DROP_CAUSES;
+use crate::pipeline::{PipelineContext, Target, WriteOutcome};
 use crate::rows::{CellKind, Row, find_columns};
 use crate::template::Template;
 
@@ -133,22 +133,22 @@ struct TableTarget {
 
 #[async_trait(?Send)]
 impl Target for TableTarget {
-    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+    async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome> {
         let expired = changes.iter().filter(|change| change.cause == Some("expired")).count();
         self.cx.progress.update(|counts| counts.expired += expired as u64);
         if changes.iter().any(|change| change.action == Action::Clear) {
             let name = &self.cx.name;
             tracing::warn!("{name}: the cache was flushed: the table may lack its last changes");
         }
-        let changes: Vec<_> = changes.iter().filter(|change| concerns_the_table(change)).collect();
-        let mut outcome = Outcome::default();
+        let changes: Vec<_> = changes.iter().filter(|change| affects_table(change)).collect();
+        let mut outcome = WriteOutcome::default();
         // A refused transaction is halved until the changes with bad data are alone.
         let mut pending = vec![&changes[..]];
         while let Some(changes) = pending.pop().filter(|changes| !changes.is_empty()) {
             match (self.transact(changes).await?, changes) {
                 (Ok(()), _) => {}
                 (Err(reason), [change]) => {
-                    outcome.rejected.push(Rejected::key(&change.key, reason))
+                    outcome.rejected.push(Rejection::key(&change.key, reason))
                 }
                 (Err(_), _) => {
                     let (earlier, later) = changes.split_at(changes.len() / 2);
@@ -161,7 +161,7 @@ impl Target for TableTarget {
 }
 
 impl TableTarget {
-    async fn transact(&mut self, changes: &[&Change]) -> Result<Verdict> {
+    async fn transact(&mut self, changes: &[&Change]) -> Result<StatementResult> {
         let statement_of = |change: &Change| {
             if change.action == Action::Delete { &self.delete } else { &self.set }
         };
@@ -178,10 +178,10 @@ impl TableTarget {
 }
 
 /// The table keeps what the cache merely drops: expired, evicted, discarded and flushed records.
-fn concerns_the_table(change: &Change) -> bool {
+fn affects_table(change: &Change) -> bool {
     match change.action {
         Action::Set { .. } => true,
-        Action::Delete => !change.cause.is_some_and(|cause| CAUSES_OF_DROPS.contains(&cause)),
+        Action::Delete => !change.cause.is_some_and(|cause| DROP_CAUSES.contains(&cause)),
         Action::Clear => false,
     }
 }

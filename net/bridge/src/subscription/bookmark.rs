@@ -65,7 +65,7 @@ impl Bookmark {
     }
 
     /// Continues in the history of a primary that has accepted a link.
-    pub fn enter(&mut self, welcome: &Welcome, shards: u16) {
+    pub fn switch_history(&mut self, welcome: &Welcome, shards: u16) {
         // If these links end without a position, only a copy has the changes since now.
         self.skips_copy = false;
         self.flushed.get_or_insert(welcome.flushed.0);
@@ -127,11 +127,11 @@ mod tests {
         let welcome = |history| Welcome { history: HistoryId(history), ..Welcome::default() };
         let histories = |mark: &Bookmark| [0, 1].map(|shard| mark.request(shard).state.history.0);
         let mut bookmark = Bookmark::default();
-        bookmark.enter(&welcome(1), 1);
+        bookmark.switch_history(&welcome(1), 1);
         assert_eq!(histories(&bookmark), [0, 0]);
         bookmark.advance(0, Version(5));
         assert_eq!(histories(&bookmark), [1, 1]);
-        bookmark.enter(&welcome(2), 2);
+        bookmark.switch_history(&welcome(2), 2);
         bookmark.advance(1, Version(9));
         assert_eq!(histories(&bookmark), [1, 2]);
         bookmark.advance(0, Version(8));

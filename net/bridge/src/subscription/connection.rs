@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::tls::{Stream, TlsConfig, connect};
 
 /// Timeout of a handshake, and of sending a few frames.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const READ_BYTES: usize = 256 << 10;
 
 /// Connects to nodes with the credentials of one source.
@@ -51,11 +51,11 @@ impl NodeDialler {
         let hello = Hello { node, incarnation: 0, number: 0, purpose, shards: 1, shard, nonce };
         let connecting = async {
             let stream = connect(address, self.tls.as_ref()).await?;
-            self.greet(stream, hello).await.map_err(|error| error.about(address))
+            self.greet(stream, hello).await.map_err(|error| error.context(address))
         };
-        let silent =
+        let timed_out =
             |_| Error::transient(format!("{address} does not answer: is it a replication port?"));
-        timeout(PATIENCE, connecting).await.map_err(silent)?
+        timeout(TIMEOUT, connecting).await.map_err(timed_out)?
     }
 
     async fn greet(&self, stream: Box<dyn Stream>, hello: Hello) -> Result<NodeConnection> {
@@ -85,7 +85,7 @@ impl NodeConnection {
             self.stream.write_all(bytes).await?;
             self.stream.flush().await
         };
-        timeout(PATIENCE, sending).await.or_retry("cannot send")?.or_retry("cannot send")
+        timeout(TIMEOUT, sending).await.or_retry("cannot send")?.or_retry("cannot send")
     }
 }
 

@@ -20,12 +20,12 @@ use tokio::time::{sleep, timeout};
 use super::bookmark::Bookmark;
 use super::connection::{NodeConnection, NodeDialler};
 use super::topology::Primary;
-use super::{Bookmarks, CacheSourceConfig, Message};
+use super::{Bookmarks, CacheSourceConfig, SourceEvent};
 use crate::cache::MARKER_PREFIX;
-use crate::change::{Action, Change, Condition, Rejected};
+use crate::change::{Action, Change, Condition, Rejection};
 use crate::error::{Error, ErrorContext, Result};
 
-const HEARTBEAT_EVERY: Duration = Duration::from_millis(250);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// Unanswered heartbeats after which a link is closed.
 const HEARTBEATS_MAX: u32 = 40;
 
@@ -48,7 +48,7 @@ pub(super) struct DecodedFrame {
     /// The version of a flush that precedes the changes, or zero.
     pub flushed: u64,
     pub changes: Vec<Change>,
-    pub rejected: Vec<Rejected>,
+    pub rejected: Vec<Rejection>,
     /// Where a link can resume when the target has these changes.
     pub position: Option<Version>,
     pub is_end_of_log: bool,
@@ -64,7 +64,7 @@ pub(super) struct GroupLinks {
     /// Where the links start.
     pub bookmark: Bookmark,
     pub committed: watch::Receiver<Bookmarks>,
-    pub queue: mpsc::Sender<Message>,
+    pub queue: mpsc::Sender<SourceEvent>,
 }
 
 struct Link<'g> {
@@ -118,8 +118,8 @@ impl GroupLinks {
         tokio::try_join!(first.run(welcome), try_join_all(others)).map(|(never, _)| never)
     }
 
-    fn message(&self, event: LinkEvent) -> Message {
-        Message::Link { group: self.group, generation: self.generation, event }
+    fn message(&self, event: LinkEvent) -> SourceEvent {
+        SourceEvent::Link { group: self.group, generation: self.generation, event }
     }
 }
 
@@ -144,7 +144,7 @@ impl<'g> Link<'g> {
         loop {
             let mut queued = std::pin::pin!(group.queue.send(group.message(event)));
             // The node closes a silent link, also if the target is only slow.
-            while timeout(HEARTBEAT_EVERY, &mut queued).await.is_err() {
+            while timeout(HEARTBEAT_INTERVAL, &mut queued).await.is_err() {
                 self.acknowledge().await?;
             }
             self.acknowledge().await?;
@@ -169,12 +169,13 @@ impl<'g> Link<'g> {
 
     async fn receive(&mut self) -> Result<()> {
         // A large value can take longer than the node's timeout.
-        if self.acknowledged_at.elapsed() >= HEARTBEAT_EVERY {
+        if self.acknowledged_at.elapsed() >= HEARTBEAT_INTERVAL {
             self.acknowledge().await?;
         }
         self.send().await?;
         for _ in 0..HEARTBEATS_MAX {
-            let Ok(received) = timeout(HEARTBEAT_EVERY, self.node.stream.fill_buf()).await else {
+            let Ok(received) = timeout(HEARTBEAT_INTERVAL, self.node.stream.fill_buf()).await
+            else {
                 self.subscriber.ping();
                 self.acknowledge().await?;
                 continue;
@@ -240,7 +241,7 @@ impl<'g> Decoder<'g> {
                         frame.flushed = frame.flushed.max(version.0);
                     }
                     Ok((head, content)) => frame.changes.extend(change_of(&head, content, clocks)),
-                    Err(error) => frame.rejected.push(Rejected::key(head.key, error.to_string())),
+                    Err(error) => frame.rejected.push(Rejection::key(head.key, error.to_string())),
                 }
             }
             records = &records[head.total..];

@@ -7,9 +7,9 @@ use serde::Deserialize;
 /// Slots and ranges of slots, such as `7,100-199`.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct Slots(Vec<bool>);
+pub(super) struct SlotSet(Vec<bool>);
 
-impl Slots {
+impl SlotSet {
     pub fn all() -> Self {
         Self(vec![true; SLOTS])
     }
@@ -32,7 +32,7 @@ impl Slots {
     }
 }
 
-impl TryFrom<String> for Slots {
+impl TryFrom<String> for SlotSet {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {

@@ -10,13 +10,13 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::Message;
+use super::SourceEvent;
 use super::connection::{NodeConnection, NodeDialler};
-use super::slots::Slots;
+use super::slots::SlotSet;
 use crate::error::{Error, ErrorContext, Result};
 
 /// Changes of slots that have moved are delayed by up to this time.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPLY_TIME_MAX: Duration = Duration::from_secs(5);
 const REPLY_BYTES_MAX: u64 = 4 << 20;
 
@@ -35,7 +35,7 @@ pub(super) struct Layout {
 pub(super) struct Primary {
     /// Outside of a cluster: all nodes that may be the primary.
     pub addresses: Vec<String>,
-    pub slots: Slots,
+    pub slots: SlotSet,
 }
 
 impl Layout {
@@ -82,7 +82,7 @@ impl ClusterStatus {
         let mut groups = BTreeMap::new();
         for GroupStatus { group, primary, ranges } in self.groups {
             let slots =
-                Slots::of(ranges.iter().map(String::as_str)).or_retry("invalid topology")?;
+                SlotSet::of(ranges.iter().map(String::as_str)).or_retry("invalid topology")?;
             groups.insert(group, Primary { addresses: vec![primary], slots });
         }
         let members = self.nodes.into_iter().map(|node| node.address).collect();
@@ -91,7 +91,7 @@ impl ClusterStatus {
 }
 
 /// Returns `None` if the node belongs to no cluster.
-async fn ask(node: &mut NodeConnection) -> Result<Option<ClusterStatus>> {
+async fn request_status(node: &mut NodeConnection) -> Result<Option<ClusterStatus>> {
     let mut line = Vec::new();
     // A node outside of a cluster replies at once, and may have closed the connection already.
     let _ = node.send(b"{\"command\":\"cluster_status\"}\n").await;
@@ -112,16 +112,17 @@ async fn ask(node: &mut NodeConnection) -> Result<Option<ClusterStatus>> {
 pub(super) async fn discover(dialler: &NodeDialler, nodes: &[String]) -> Result<Layout> {
     let mut last = Error::fatal("`nodes` is empty: name the replication port of a node");
     for address in nodes {
-        let asked = async {
-            let status = ask(&mut dialler.dial(address, Purpose::Monitoring, 0).await?).await;
+        let discovery = async {
+            let status =
+                request_status(&mut dialler.dial(address, Purpose::Monitoring, 0).await?).await;
             let layout =
                 status.and_then(|status| status.map(ClusterStatus::into_layout).transpose());
             layout.or_retry(address)
         };
-        match asked.await {
+        match discovery.await {
             Ok(Some(layout)) => return Ok(layout),
             Ok(None) => {
-                let primary = Primary { addresses: nodes.to_vec(), slots: Slots::all() };
+                let primary = Primary { addresses: nodes.to_vec(), slots: SlotSet::all() };
                 return Ok(Layout { groups: [(0, primary)].into(), ..Layout::default() });
             }
             Err(error) => last = error,
@@ -131,7 +132,7 @@ pub(super) async fn discover(dialler: &NodeDialler, nodes: &[String]) -> Result<
 }
 
 /// Returns the newest layout that a primary of `known` has.
-pub(super) async fn ask_primaries(dialler: &NodeDialler, known: &Layout) -> Result<Layout> {
+pub(super) async fn newest_layout(dialler: &NodeDialler, known: &Layout) -> Result<Layout> {
     let mut newest = known.clone();
     for primary in known.groups.values() {
         let layout = discover(dialler, &primary.addresses).await?;
@@ -144,23 +145,23 @@ pub(super) async fn ask_primaries(dialler: &NodeDialler, known: &Layout) -> Resu
 pub(super) async fn watch(
     dialler: Arc<NodeDialler>,
     mut known: Layout,
-    queue: mpsc::Sender<Message>,
+    queue: mpsc::Sender<SourceEvent>,
 ) {
-    for turn in 0.. {
-        let Some(address) = known.members.get(turn % known.members.len().max(1)) else { return };
+    for attempt in 0.. {
+        let Some(address) = known.members.get(attempt % known.members.len().max(1)) else { return };
         let mut node = dialler.dial(address, Purpose::Monitoring, 0).await;
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         while let Ok(node) = &mut node
-            && let Ok(Some(status)) = ask(node).await
+            && let Ok(Some(status)) = request_status(node).await
             && status.has_majority
             && let Ok(layout) = status.into_layout()
         {
             if layout.epoch > known.epoch || layout.cluster != known.cluster {
                 known = layout.clone();
                 // The source stops this task when it is dropped.
-                let _ = queue.send(Message::Layout(layout)).await;
+                let _ = queue.send(SourceEvent::Layout(layout)).await;
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -24,7 +24,7 @@ const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 const WINDOW_BYTES: u32 = 64 << 20;
 /// The kernel grants at most `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// As the default of `--replication-timeout-ms`.
 const IDLE_MILLIS_MAX: u32 = 5000;
 
@@ -38,7 +38,7 @@ fn transport() -> Arc<TransportConfig> {
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .receive_window(WINDOW_BYTES.into())
         .send_window(WINDOW_BYTES.into())
-        .keep_alive_interval(Some(KEEP_ALIVE_EVERY))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         .max_idle_timeout(Some(VarInt::from(IDLE_MILLIS_MAX).into()));
     Arc::new(config)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::rounds::{self, SafeCluster};
+use crate::harness::rounds::{self, SemiSyncCluster};
 use crate::harness::{Bridge, Folder, Node, wait_for};
 
 const SECRET: &str = ", secret_file = 'secret'";
@@ -60,18 +60,18 @@ fn changes_arrive_with_version_and_cause() {
     let mut client = node.client();
     client.set("other", "x");
     client.set("a:large", "x".repeat(900_000));
-    let unique = client.ask("ms a:1 1 F7 T4000000000 c\r\nx");
+    let unique = client.request("ms a:1 1 F7 T4000000000 c\r\nx");
     let _bridge = Bridge::start(&folder, &to_file(&node.as_source(", prefixes = ['a:']")));
     let set = wait_for_event(&folder, "set", "a:1");
     assert_eq!(unique.strip_prefix("HD c"), set["version"].as_str());
     assert!(set["flags"] == 7 && set["expires"] == 4_000_000_000_u32, "{set}");
     assert!(wait_for_event(&folder, "set", "a:large")["value"] == "x".repeat(900_000));
     wait_for_position(&folder);
-    client.ask("md a:1");
+    client.request("md a:1");
     assert_eq!(wait_for_event(&folder, "delete", "a:1")["cause"], "deleted");
-    client.ask("ms a:large 1 T-1\r\nx");
+    client.request("ms a:large 1 T-1\r\nx");
     assert_eq!(wait_for_event(&folder, "delete", "a:large")["cause"], "expired");
-    client.ask("flush_all");
+    client.request("flush_all");
     client.set("a:2", "x");
     wait_for_event(&folder, "set", "a:2");
     let keys: Vec<_> = events(&folder).iter().skip(2).map(|event| event["key"].clone()).collect();
@@ -87,7 +87,7 @@ fn a_failed_set_is_not_reported_as_deleted() {
     let mut client = nodes[0].client();
     for key in (0..24).map(|key| format!("k{key}")) {
         client.set(&key, "old");
-        let reply = client.ask(&format!("set {key} 0 0 600000\r\n{}", "x".repeat(600_000)));
+        let reply = client.request(&format!("set {key} 0 0 600000\r\n{}", "x".repeat(600_000)));
         assert_eq!(reply, "SERVER_ERROR object too large for cache");
         assert_eq!(client.get(&key), None);
         assert_eq!(wait_for_event(&folder, "delete", &key)["cause"], "discarded");
@@ -105,7 +105,7 @@ fn a_restart_resumes_and_a_gap_is_reported() {
     bridge.process.kill();
     rounds::write(node.port, 1, rounds::command).join().unwrap();
     bridge.process.start();
-    wait_for("only the new changes", || replay(&folder) == rounds::result(1..2));
+    wait_for("only the new changes", || replay(&folder) == rounds::expected_state(1..2));
     node.restart();
     bridge.fails_with("no longer has all changes");
 }
@@ -118,11 +118,11 @@ fn a_subscriber_is_no_replica() {
     let _bridge = Bridge::start(&folder, &to_file(&primary.as_source("")));
     wait_for_position(&folder);
     let mut client = primary.client();
-    assert!(client.ask("ms a 1\r\nx").contains("not enough replicas"));
+    assert!(client.request("ms a 1\r\nx").contains("not enough replicas"));
     let mut replica = Node::start(&folder, &["--replica-of", &primary.link_address()]);
-    wait_for("the replica", || client.ask("ms a 1\r\nx") == "HD");
+    wait_for("the replica", || client.request("ms a 1\r\nx") == "HD");
     replica.process.kill();
-    assert_ne!(client.ask("ms b 1\r\nx"), "HD");
+    assert_ne!(client.request("ms b 1\r\nx"), "HD");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn no_write_waits_for_a_subscriber() {
         Node::start(&folder, &[&flags[..], &["--replication-timeout-ms", "600000"]].concat());
     let _replica = Node::start(&folder, &["--replica-of", &primary.link_address()]);
     let mut client = primary.client();
-    wait_for("the replica", || (0..20).all(|key| client.ask(&format!("md {key}")) == "NF"));
+    wait_for("the replica", || (0..20).all(|key| client.request(&format!("md {key}")) == "NF"));
     let mut bridge = Bridge::start(&folder, &to_file(&primary.as_source("")));
     wait_for_position(&folder);
     bridge.process.signal(Signal::STOP);
@@ -159,7 +159,7 @@ fn an_export_by_slots_needs_the_secret_and_a_certificate() {
         let from = node.as_source(&format!("{SECRET}{tls}, slots = '{slots}'"));
         Bridge::start(&folder, &to_file(&from)).succeeds();
     }
-    assert_eq!(replay(&folder), rounds::result(1..2));
+    assert_eq!(replay(&folder), rounds::expected_state(1..2));
     assert_eq!(events(&folder).len(), replay(&folder).len());
 }
 
@@ -180,22 +180,22 @@ fn changes_stay_in_order_while_slots_move() {
         nodes[0].control(&["cluster", "move", "100-16000", &to.link_address()]);
         writer.join().unwrap();
         bridge.process.signal(Signal::CONT);
-        bridge.process.wait_until_ready(|_| replay(&folder) == rounds::result(1..=round));
+        bridge.process.wait_until_ready(|_| replay(&folder) == rounds::expected_state(1..=round));
     }
 }
 
 #[test]
 fn changes_continue_after_a_failover() {
     let folder = Folder::new();
-    let mut cluster = SafeCluster::start(&folder);
+    let mut cluster = SemiSyncCluster::start(&folder);
     let _bridge = Bridge::start(&folder, &to_file(&cluster.as_source())).running();
     for round in 1..=2 {
-        let primary = cluster.settle();
+        let primary = cluster.wait_until_in_sync();
         let writer = rounds::write(cluster.0[0].port, round, rounds::command);
         wait_for_event(&folder, "set", &format!("round:{round}:1"));
         cluster.0[primary].restart();
         writer.join().unwrap();
-        wait_for("all changes", || replay(&folder) == rounds::result(1..=round));
+        wait_for("all changes", || replay(&folder) == rounds::expected_state(1..=round));
     }
 }
 
@@ -206,10 +206,10 @@ fn a_mirror_of_a_cluster_keeps_only_what_follows_a_flush() {
     let config = format!("[pipeline.p]\n{}\n{}", nodes[0].as_source(SECRET), mirror.as_target());
     let _bridge = Bridge::start(&folder, &config);
     let mut client = nodes[0].client();
-    wait_for("a write", || client.ask("ms old 1\r\nx") == "HD");
+    wait_for("a write", || client.request("ms old 1\r\nx") == "HD");
     wait_for("its copy", || mirror.client().get("old").is_some());
-    wait_for("a flush", || client.ask("flush_all") == "OK");
+    wait_for("a flush", || client.request("flush_all") == "OK");
     rounds::write(nodes[0].port, 1, rounds::command).join().unwrap();
     wait_for("its effect", || mirror.client().get("old").is_none());
-    rounds::expect(&mut mirror.client(), 1);
+    rounds::wait_for_round(&mut mirror.client(), 1);
 }

@@ -49,9 +49,9 @@ fn a_stale_record_is_not_left_without_a_client_to_refill_it() {
     let folder = Folder::new();
     let node = Node::start(&folder, &[]);
     node.client().set("k", "stale");
-    assert_eq!(node.client().ask("md k I"), "HD");
+    assert_eq!(node.client().request("md k I"), "HD");
     apply(&folder, &[set("k", 1)], &node.as_target()).succeeds();
-    assert_eq!(node.client().ask("mg k N9"), "HD W");
+    assert_eq!(node.client().request("mg k N9"), "HD W");
 }
 
 #[test]

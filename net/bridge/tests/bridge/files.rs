@@ -57,7 +57,7 @@ fn templates_map_the_files_of_a_folder() {
     let mut client = node.client();
     assert_eq!(client.get("u:1").unwrap(), r#"{"id":"1","name":"A, B"}"#);
     assert_eq!(client.get("u:2").unwrap(), r#"{"id": 2}"#);
-    assert_eq!((client.ask("mg u:1 f").as_str(), client.get("u:3")), ("HD f5", None));
+    assert_eq!((client.request("mg u:1 f").as_str(), client.get("u:3")), ("HD f5", None));
 }
 
 #[test]
@@ -116,16 +116,16 @@ fn a_dump_is_imported_with_the_values_of_its_server() {
     let folder = Folder::new();
     let (old, new) = (Node::start(&folder, &[]), Node::start(&folder, &[]));
     let mut client = old.client();
-    assert_eq!(client.ask("ms YSBi 1 b F9 T5000\r\nx"), "HD");
+    assert_eq!(client.request("ms YSBi 1 b F9 T5000\r\nx"), "HD");
     ["gone", "newer"].into_iter().for_each(|key| client.set(key, "old"));
     client.send(b"lru_crawler mgdump all\r\n");
     let dump = [(); 5].map(|()| client.line());
     folder.write("keys.mgdump", dump.join("\r\n"));
-    client.ask("md gone");
+    client.request("md gone");
     new.client().set("newer", "new");
     let settings = format!("path = 'keys.mgdump', values_from.servers = ['{}']", old.address());
     Bridge::start(&folder, &import(&settings, &new.as_target())).succeeds();
-    let reply = new.client().ask("mg YSBi b f t");
+    let reply = new.client().request("mg YSBi b f t");
     assert!((4800..5005).contains(&reply.strip_prefix("HD f9 t").unwrap().parse().unwrap()));
     assert_eq!(["gone", "newer"].map(|key| new.client().get(key)), [None, Some("new".into())]);
 }
@@ -135,7 +135,7 @@ fn exports_and_backups_restore_the_selected_records() {
     let folder = Folder::new();
     let old = Node::start(&folder, &[]);
     let (mut client, large) = (old.client(), "x".repeat(500_000));
-    assert_eq!(client.ask("ms user:1 1 F9 T5000\r\nx"), "HD");
+    assert_eq!(client.request("ms user:1 1 F9 T5000\r\nx"), "HD");
     ["user:2", "user:3", "other"].into_iter().for_each(|key| client.set(key, &large));
     let export = example("bridge/files.md", "Exporting", "toml");
     Bridge::start(&folder, &export.replace("12211", &old.replication_port.to_string())).succeeds();
@@ -145,7 +145,7 @@ fn exports_and_backups_restore_the_selected_records() {
         let mut client = new.client();
         client.set("user:3", "newer");
         Bridge::start(&folder, &import(settings, &new.as_target())).succeeds();
-        let reply = client.ask("mg user:1 f t");
+        let reply = client.request("mg user:1 f t");
         assert!((4800..5005).contains(&reply.strip_prefix("HD f9 t").unwrap().parse().unwrap()));
         let values = ["user:2", "user:3", "other"].map(|key| client.get(key));
         assert!(values == [Some(large.clone()), Some("newer".into()), None], "{settings}");

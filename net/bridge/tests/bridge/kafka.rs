@@ -91,7 +91,7 @@ fn the_recipe_publishes_changes() {
     let config = recipe(heading, "toml").replace("127.0.0.1:12211", &node.link_address());
     let _bridge =
         Bridge::start(&folder, &config.replace("127.0.0.1:9092", &kafka.0.bootstrap_servers()));
-    let reply = node.client().ask("ms user:42 3 c\r\nAda");
+    let reply = node.client().request("ms user:42 3 c\r\nAda");
     let mut expected: Value = serde_json::from_str(&recipe(heading, "json")).unwrap();
     expected["version"] = reply.strip_prefix("HD c").into();
     assert_eq!(kafka.receive("user:42"), expected);
@@ -107,7 +107,7 @@ fn offsets_are_committed_only_after_the_write() {
     Bridge::start_with(&folder, &config, &["run", "--dry-run"]).process.wait_for_log("/w==");
     let mut bridge = Bridge::start(&folder, &config);
     wait_for("the commit", || kafka.committed() == Offset::Offset(1));
-    assert_eq!(node.client().ask("mg a c s"), "HD c1 s1");
+    assert_eq!(node.client().request("mg a c s"), "HD c1 s1");
     node.process.signal(Signal::STOP);
     kafka.publish("a", None);
     bridge.process.wait_for_log("the target did not answer");

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use rustix::process::Signal;
 
-use crate::harness::rounds::{self, SafeCluster};
+use crate::harness::rounds::{self, SemiSyncCluster};
 use crate::harness::{
     Bridge, Client, Folder, Node, Process, Scenario, campaign, free_port, installed, wait_for,
 };
@@ -57,7 +57,7 @@ fn migrate(folder: &Folder, from: &str, to: &Node, flags: &str) -> Bridge {
 }
 
 fn seconds_left(client: &mut Client, key: &str) -> u32 {
-    client.ask(&format!("mg {key} t")).strip_prefix("HD t").unwrap().parse().unwrap()
+    client.request(&format!("mg {key} t")).strip_prefix("HD t").unwrap().parse().unwrap()
 }
 
 #[test]
@@ -67,13 +67,13 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     let nodes = Node::cluster(&folder, &[]);
     let (mut source, mut target) = (Client::connect(old.port), nodes[1].client());
     old.write(1).join().unwrap();
-    source.ask("ms 100%ü 1 F7 T5000\r\n1");
+    source.request("ms 100%ü 1 F7 T5000\r\n1");
     source.set("large", vec![0; 2 << 20]);
     source.set("both", "old");
     ["both", "own"].into_iter().for_each(|key| target.set(key, "new"));
     for client in [&mut source, &mut target] {
         client.set("stale", "1");
-        client.ask("md stale I");
+        client.request("md stale I");
     }
     let run = |flags| migrate(&folder, &old.url, &nodes[0], flags);
     run("--dry-run").fails_with("121 keys differ");
@@ -81,20 +81,22 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     let mut bridge = run("--check-every 3600 --max-value-size 9999999");
     bridge.process.wait_for_log(READY);
     bridge.process.wait_for_log("skipped key large: the value is too large");
-    assert_eq!(target.ask("mg 100%ü f"), "HD f7");
+    assert_eq!(target.request("mg 100%ü f"), "HD f7");
     assert!((4000..=5002).contains(&seconds_left(&mut target, "100%ü")));
     source.set("later", "1");
     wait_for("a change", || target.get("later").is_some());
     run("--verify").succeeds();
 
     // memcached reports neither of these.
-    source.ask("incr later 1");
-    source.ask("touch 100%ü 900");
+    source.request("incr later 1");
+    source.request("touch 100%ü 900");
     old.write(2).join().unwrap();
     bridge.process.signal(Signal::TERM);
     bridge.succeeds();
-    rounds::expect(&mut target, 2);
-    assert!(source.ask("mg stale s").contains('W') && target.ask("mg stale s").contains('W'));
+    rounds::wait_for_round(&mut target, 2);
+    assert!(
+        source.request("mg stale s").contains('W') && target.request("mg stale s").contains('W')
+    );
     assert!(seconds_left(&mut target, "100%ü") < 1000);
     assert_eq!(["later", "both", "own"].map(|key| target.get(key).unwrap()), ["2", "new", "new"]);
 }
@@ -109,7 +111,7 @@ fn redis_is_followed_with_login_and_tls() {
     let node = Node::start(&folder, &[]);
     let (mut source, mut target) = (Client::connect(old.port), node.client());
     let requests = r#"AUTH p@ss;SELECT 2;SET "a b" "\xff";SET a1 1 EX 5000;SET a2 2;SET a3 3;SET b 1;SETRANGE a4 2000000 x"#;
-    requests.split(';').for_each(|request| assert!(!source.ask(request).starts_with('-')));
+    requests.split(';').for_each(|request| assert!(!source.request(request).starts_with('-')));
     migrate(&folder, &old.url, &node, "").fails_with("check the login");
     let url = format!("rediss://:p%40ss@127.0.0.1:{port}/2");
     let mut bridge = migrate(&folder, &url, &node, "--ca cert.pem --prefix a --check-every 3600");
@@ -117,10 +119,12 @@ fn redis_is_followed_with_login_and_tls() {
     assert_eq!(target.get_bytes("YSBi b"), Some(vec![0xff]));
     assert!((4000..=5002).contains(&seconds_left(&mut target, "a1")));
     target.set("a3", "of a client");
-    "INCR a3;INCR a1;SADD s x;RENAME s a2".split(';').for_each(|request| drop(source.ask(request)));
+    "INCR a3;INCR a1;SADD s x;RENAME s a2"
+        .split(';')
+        .for_each(|request| drop(source.request(request)));
     wait_for("changes", || target.get("a1").as_deref() == Some("2") && target.get("a2").is_none());
     bridge.process.wait_for_log("skipped key a2: only strings");
-    source.ask("FLUSHALL");
+    source.request("FLUSHALL");
     wait_for("the flush", || target.get("a1").is_none());
     assert_eq!(target.get("a3").as_deref(), Some("of a client"));
 }
@@ -136,7 +140,7 @@ fn servers_keep_the_copies_of_each_other() {
     Client::connect(one.port).set("one", "1");
     Client::connect(other.port).set("other", "2");
     migrate(&folder, &format!("{} {}", one.url, other.url), &node, "--once").succeeds();
-    Client::connect(one.port).ask("md one");
+    Client::connect(one.port).request("md one");
     migrate(&folder, &one.url, &node, "--verify").fails_with("deleted key one");
     migrate(&folder, &one.url, &node, "--once").succeeds();
     assert_eq!(["one", "other"].map(|key| node.client().get(key)), [None, Some("2".into())]);
@@ -146,7 +150,7 @@ fn servers_keep_the_copies_of_each_other() {
 struct Migration<const IS_DURABLE: bool> {
     old: OldServer,
     bridge: Bridge,
-    cluster: SafeCluster,
+    cluster: SemiSyncCluster,
     primary: usize,
     writer: Option<JoinHandle<()>>,
 }
@@ -154,7 +158,7 @@ struct Migration<const IS_DURABLE: bool> {
 impl<const IS_DURABLE: bool> Migration<IS_DURABLE> {
     fn run(folder: &Folder, old: Option<OldServer>, flags: &str) {
         let Some(old) = old else { return };
-        let cluster = SafeCluster::start(folder);
+        let cluster = SemiSyncCluster::start(folder);
         let bridge = migrate(folder, &old.url, &cluster.0[0], flags);
         campaign(&mut Self { old, bridge, cluster, primary: 0, writer: None });
     }
@@ -165,7 +169,8 @@ impl<const IS_DURABLE: bool> Scenario for Migration<IS_DURABLE> {
         if IS_DURABLE { &["bridge", "node", "server"] } else { &["bridge", "node"] };
 
     fn produce(&mut self, run: u64) {
-        (self.primary, self.writer) = (self.cluster.settle(), Some(self.old.write(run)));
+        (self.primary, self.writer) =
+            (self.cluster.wait_until_in_sync(), Some(self.old.write(run)));
     }
 
     fn kill(&mut self, victim: &str) {
@@ -180,7 +185,7 @@ impl<const IS_DURABLE: bool> Scenario for Migration<IS_DURABLE> {
     }
 
     fn verify(&mut self, run: u64) {
-        rounds::expect(&mut self.cluster.0[0].client(), run);
+        rounds::wait_for_round(&mut self.cluster.0[0].client(), run);
         self.writer.take().unwrap().join().unwrap();
     }
 }

@@ -257,14 +257,14 @@ fn silent_servers_are_noticed() {
 
 /// One attempt to read through the cache with a lease, as docs/bridge/sql.md describes it.
 fn read_through(cache: &mut Client, database: &mut Session) -> Option<u64> {
-    let line = cache.ask("mg user:1 v c N100");
+    let line = cache.request("mg user:1 v c N100");
     let value = String::from_utf8(cache.value(&line)?).unwrap();
     if !line.contains(" W") {
         return value.parse().ok();
     }
     let cas = line.split(' ').find_map(|flag| flag.strip_prefix('c')).unwrap();
     let name = database.query("SELECT name FROM users WHERE id = 1").remove(0);
-    let reply = cache.ask(&format!("ms user:1 {} C{cas}\r\n{name}", name.len()));
+    let reply = cache.request(&format!("ms user:1 {} C{cas}\r\n{name}", name.len()));
     (reply == "HD").then(|| name.parse().unwrap())
 }
 

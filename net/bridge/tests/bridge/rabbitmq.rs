@@ -199,10 +199,10 @@ fn a_full_queue_and_a_silent_broker_only_delay_changes(rabbit: &mut Rabbit) {
     publisher.process.wait_for_log("a queue is full");
     publisher.process.wait_for_log("did not answer");
     let mut consumer = start(rabbit.consuming(&target, "queue = 'short'"));
-    rounds::expect(&mut target.client(), 1);
+    rounds::wait_for_round(&mut target.client(), 1);
     rabbit.process.signal(Signal::STOP);
     rounds::write(source.port, 2, rounds::command).join().unwrap();
     consumer.process.wait_for_log("retrying");
     rabbit.process.signal(Signal::CONT);
-    rounds::expect(&mut target.client(), 2);
+    rounds::wait_for_round(&mut target.client(), 2);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::harness::rounds::{self, SafeCluster};
+use crate::harness::rounds::{self, SemiSyncCluster};
 use crate::harness::{Bridge, Database, Folder, Scenario, Session, campaign, millis, wait_for};
 use crate::postgres::{REFRESH, follow};
 use crate::sql::load;
@@ -14,19 +14,19 @@ const LOADED_ROWS: u64 = 4000;
 const COUNTERS: u64 = 20;
 
 /// The processes of a path.
-struct Site {
+struct Deployment {
     bridge: Option<Bridge>,
-    cluster: SafeCluster,
+    cluster: SemiSyncCluster,
     primary: usize,
     database: Database,
     folder: Folder,
 }
 
-impl Site {
+impl Deployment {
     fn new(database: Database) -> Self {
         let folder = Folder::new();
-        let cluster = SafeCluster::start(&folder);
-        Self { bridge: None, primary: cluster.settle(), cluster, database, folder }
+        let cluster = SemiSyncCluster::start(&folder);
+        Self { bridge: None, primary: cluster.wait_until_in_sync(), cluster, database, folder }
     }
 
     fn create_users(&self, rows: u64) {
@@ -44,8 +44,8 @@ impl Site {
         }
     }
 
-    fn settle(&mut self) {
-        self.primary = self.cluster.settle();
+    fn wait_until_in_sync(&mut self) {
+        self.primary = self.cluster.wait_until_in_sync();
     }
 
     /// Reads numbers through a node that was not killed.
@@ -72,14 +72,14 @@ fn database() -> Option<Database> {
     }
 }
 
-struct Loading(Site);
+struct LoadScenario(Deployment);
 
-impl Scenario for Loading {
+impl Scenario for LoadScenario {
     const VICTIMS: &[&str] = VICTIMS;
     const WINDOW: Duration = millis(10);
 
     fn produce(&mut self, run: u64) {
-        let Site { database, cluster, folder, bridge, .. } = &mut self.0;
+        let Deployment { database, cluster, folder, bridge, .. } = &mut self.0;
         database.query(&format!("UPDATE users SET name = {run}"));
         let settings = "query = 'SELECT * FROM users', key = 'user:{id}', value = '{name}', \
             split_by = 'id', parallel = 3";
@@ -95,7 +95,7 @@ impl Scenario for Loading {
 
     fn verify(&mut self, run: u64) {
         self.0.bridge.take().unwrap().succeeds();
-        self.0.settle();
+        self.0.wait_until_in_sync();
         let ids: Vec<_> = (0..LOADED_ROWS).collect();
         wait_for("all rows", || self.0.cached("user", &ids).iter().all(|name| *name == Some(run)));
     }
@@ -103,27 +103,27 @@ impl Scenario for Loading {
 
 #[test]
 fn kills_lose_no_row_of_a_load() {
-    let Some(site) = database().map(Site::new) else { return };
-    site.create_users(LOADED_ROWS);
-    campaign(&mut Loading(site));
+    let Some(deployment) = database().map(Deployment::new) else { return };
+    deployment.create_users(LOADED_ROWS);
+    campaign(&mut LoadScenario(deployment));
 }
 
 /// `user:ID` is refreshed, and `page:ID` is invalidated. Each transaction raises a counter and
 /// inserts a row that never changes again, so a later change cannot hide a gap.
-struct Following {
+struct FollowScenario {
     writer: Option<Session>,
     /// The highest value of each counter that was read from the cache.
     highest: Vec<Option<u64>>,
-    site: Site,
+    deployment: Deployment,
 }
 
 fn inserted_ids(run: u64) -> Vec<u64> {
     (run * 100..run * 100 + 100).collect()
 }
 
-impl Following {
+impl FollowScenario {
     fn check_counters(&mut self) {
-        let values = self.site.cached("user", &Vec::from_iter(0..COUNTERS));
+        let values = self.deployment.cached("user", &Vec::from_iter(0..COUNTERS));
         for (highest, value) in self.highest.iter_mut().zip(values) {
             assert!(value.is_none() || value >= *highest, "read {value:?} after {highest:?}");
             *highest = value.max(*highest);
@@ -131,91 +131,97 @@ impl Following {
     }
 }
 
-impl Scenario for Following {
+impl Scenario for FollowScenario {
     const VICTIMS: &[&str] = VICTIMS;
 
     fn produce(&mut self, run: u64) {
-        let (mut client, mut script) = (self.site.cluster.0[0].client(), String::new());
+        let (mut client, mut script) = (self.deployment.cluster.0[0].client(), String::new());
         for id in inserted_ids(run) {
-            wait_for("a write", || client.ask(&format!("ms page:{id} 1\r\n0")) == "HD");
+            wait_for("a write", || client.request(&format!("ms page:{id} 1\r\n0")) == "HD");
             script += &format!(
                 "BEGIN; INSERT INTO users VALUES ({id}, 1); SELECT pg_sleep(0.001);
                  UPDATE users SET name = name + 1 WHERE id = {id} % {COUNTERS}; COMMIT;\n"
             );
         }
-        let writer = self.writer.insert(self.site.database.session());
+        let writer = self.writer.insert(self.deployment.database.session());
         writer.query("");
         writer.start(&script);
     }
 
     fn kill(&mut self, victim: &str) {
         self.check_counters();
-        self.site.kill(victim);
+        self.deployment.kill(victim);
     }
 
     fn verify(&mut self, run: u64) {
         self.check_counters();
         self.writer.take().unwrap().finish();
-        let rows = self.site.stored("SELECT id, nullif(name, 0) FROM users");
+        let rows = self.deployment.stored("SELECT id, nullif(name, 0) FROM users");
         let stored = |id: &u64| rows.get(&id.to_string()).copied().flatten();
         let ids: Vec<_> = (0..COUNTERS).chain(inserted_ids(run)).collect();
         let users: Vec<_> = ids.iter().map(stored).collect();
         let pages: Vec<_> = inserted_ids(run).iter().map(|id| stored(id).xor(Some(0))).collect();
         wait_for("all changes", || {
             self.check_counters();
-            self.site.cached("user", &ids) == users
-                && self.site.cached("page", &inserted_ids(run)) == pages
+            self.deployment.cached("user", &ids) == users
+                && self.deployment.cached("page", &inserted_ids(run)) == pages
         });
-        self.site.settle();
+        self.deployment.wait_until_in_sync();
     }
 }
 
 #[test]
 fn kills_lose_no_change_of_postgres() {
-    let Some(mut site) = Database::postgres().map(Site::new) else { return };
-    site.create_users(COUNTERS);
-    let config = follow(&site.database, REFRESH, &site.cluster.as_target())
+    let Some(mut deployment) = Database::postgres().map(Deployment::new) else { return };
+    deployment.create_users(COUNTERS);
+    let config = follow(&deployment.database, REFRESH, &deployment.cluster.as_target())
         + "[[pipeline.f.from.keys]]\nkey = 'page:{id}'\ntables.users = {}";
-    site.bridge = Some(Bridge::start(&site.folder, &config).running());
-    campaign(&mut Following { site, writer: None, highest: vec![None; COUNTERS as usize] });
+    deployment.bridge = Some(Bridge::start(&deployment.folder, &config).running());
+    campaign(&mut FollowScenario {
+        deployment,
+        writer: None,
+        highest: vec![None; COUNTERS as usize],
+    });
 }
 
-struct WritingBehind {
+struct WriteBehindScenario {
     writer: Option<JoinHandle<()>>,
-    site: Site,
+    deployment: Deployment,
 }
 
-impl Scenario for WritingBehind {
+impl Scenario for WriteBehindScenario {
     const VICTIMS: &[&str] = VICTIMS;
 
     fn produce(&mut self, run: u64) {
-        self.writer = Some(rounds::write(self.site.cluster.0[0].port, run, rounds::command));
+        self.writer = Some(rounds::write(self.deployment.cluster.0[0].port, run, rounds::command));
     }
 
     fn kill(&mut self, victim: &str) {
-        self.site.kill(victim);
+        self.deployment.kill(victim);
     }
 
     fn verify(&mut self, run: u64) {
-        let query = match self.site.database.url.starts_with("postgres") {
+        let query = match self.deployment.database.url.starts_with("postgres") {
             true => "SELECT encode(cache_key, 'escape'), encode(value, 'escape') FROM kept",
             false => "SELECT cache_key, value FROM kept",
         };
-        rounds::expect_with(run, |keys| {
-            let rows =
-                self.site.stored(&format!("{query} WHERE cache_key IN ('{}')", keys.join("','")));
+        rounds::wait_for_round_with(run, |keys| {
+            let rows = self
+                .deployment
+                .stored(&format!("{query} WHERE cache_key IN ('{}')", keys.join("','")));
             keys.iter().map(|key| rows.get(key).copied().flatten()).collect()
         });
         self.writer.take().unwrap().join().unwrap();
-        self.site.settle();
+        self.deployment.wait_until_in_sync();
     }
 }
 
 #[test]
 fn kills_lose_no_write_behind() {
-    let Some(mut site) = database().map(Site::new) else { return };
-    let to = format!("to = {{ type = 'sql', url = '{}', table = 'kept' }}", site.database.url);
-    let config = format!("[pipeline.p]\n{}\n{to}", site.cluster.as_source());
-    site.bridge = Some(Bridge::start(&site.folder, &config).running());
-    campaign(&mut WritingBehind { site, writer: None });
+    let Some(mut deployment) = database().map(Deployment::new) else { return };
+    let to =
+        format!("to = {{ type = 'sql', url = '{}', table = 'kept' }}", deployment.database.url);
+    let config = format!("[pipeline.p]\n{}\n{to}", deployment.cluster.as_source());
+    deployment.bridge = Some(Bridge::start(&deployment.folder, &config).running());
+    campaign(&mut WriteBehindScenario { deployment, writer: None });
 }

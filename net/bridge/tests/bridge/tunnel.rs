@@ -49,7 +49,7 @@ fn both_ends_need_a_trusted_certificate() {
     assert_eq!(client.get("intruder"), None);
 }
 
-struct Sites {
+struct TunnelScenario {
     primary: Node,
     far: Bridge,
     near: Bridge,
@@ -57,7 +57,7 @@ struct Sites {
     writer: Option<JoinHandle<()>>,
 }
 
-impl Scenario for Sites {
+impl Scenario for TunnelScenario {
     const VICTIMS: &[&str] = &["near end", "far end", "replica"];
 
     fn produce(&mut self, run: u64) {
@@ -73,7 +73,7 @@ impl Scenario for Sites {
     }
 
     fn verify(&mut self, run: u64) {
-        rounds::expect(&mut self.replica.client(), run);
+        rounds::wait_for_round(&mut self.replica.client(), run);
         self.writer.take().unwrap().join().unwrap();
     }
 }
@@ -85,7 +85,7 @@ fn kills_lose_nothing() {
     let primary = Node::start(&folder, &[]);
     // Nothing listens on this address, so the records can only take the tunnel.
     let flags = ["--replica-of", "127.0.0.1:1", "--link-via", &format!("127.0.0.1:1={near}")];
-    campaign(&mut Sites {
+    campaign(&mut TunnelScenario {
         far: tunnel(&folder, &format!("--accept {far}={}", primary.link_address()), "site", "site"),
         near: tunnel(&folder, &format!("--connect {near}={far}"), "site", "site"),
         replica: Node::start(&folder, &flags),

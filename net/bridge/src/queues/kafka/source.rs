@@ -14,7 +14,7 @@ use rdkafka::message::{BorrowedHeaders, BorrowedMessage, Headers};
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 use serde::Deserialize;
 
-use super::{ClientSettings, KafkaLog, Properties, explain, look_up};
+use super::{ClientSettings, KafkaLog, Properties, classify, fetch_partitions};
 use crate::change::{Batch, Change, Condition, unix_time};
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source, spawn_thread};
@@ -110,25 +110,27 @@ impl KafkaSource {
     async fn subscribe(&self) -> Result<()> {
         let (consumer, topic) = (self.consumer(), &self.config.topic);
         // The client reports why it cannot connect only while it is polled.
-        let ids = tokio::select! {
-            ids = self.look_up() => ids?,
-            error = lasting_error(&consumer) => return Err(explain(&error, topic)),
+        let partitions = tokio::select! {
+            partitions = self.fetch_partitions() => partitions?,
+            error = next_unrecoverable_error(&consumer) => return Err(classify(&error, topic)),
         };
         if !self.cx.dry_run {
-            return consumer.subscribe(&[topic]).map_err(|error| explain(&error, topic));
+            return consumer.subscribe(&[topic]).map_err(|error| classify(&error, topic));
         }
         // Joining the group would take partitions from its members.
         let mut all = TopicPartitionList::new();
-        let listed =
-            ids.iter().try_for_each(|id| all.add_partition_offset(topic, *id, Offset::Stored));
-        listed.and_then(|()| consumer.assign(&all)).map_err(|error| explain(&error, topic))
+        let listed = partitions
+            .iter()
+            .try_for_each(|id| all.add_partition_offset(topic, *id, Offset::Stored));
+        listed.and_then(|()| consumer.assign(&all)).map_err(|error| classify(&error, topic))
     }
 
-    async fn look_up(&self) -> Result<Vec<i32>> {
+    async fn fetch_partitions(&self) -> Result<Vec<i32>> {
         let (consumer, topic) = (self.consumer(), self.config.topic.clone());
         let timeout = self.cx.timeout / 2;
-        let found =
-            tokio::task::spawn_blocking(move || look_up(consumer.client(), &topic, timeout));
+        let found = tokio::task::spawn_blocking(move || {
+            fetch_partitions(consumer.client(), &topic, timeout)
+        });
         found.await.or_stop("Kafka")?
     }
 
@@ -151,13 +153,13 @@ impl Source for KafkaSource {
             let mut next = tokio::time::timeout(self.cx.timeout, consumer.recv()).await.ok();
             if next.is_none() {
                 // Distinguishes an idle topic from brokers that do not answer.
-                self.look_up().await?;
+                self.fetch_partitions().await?;
             }
             while let Some(received) = next {
                 match received {
                     Ok(received) => self.add(&received, &mut batch),
-                    Err(error) if is_passing(&error) => {}
-                    Err(error) => return Err(explain(&error, &self.config.topic)),
+                    Err(error) if is_recoverable(&error) => {}
+                    Err(error) => return Err(classify(&error, &self.config.topic)),
                 }
                 next = if batch.is_full() { None } else { consumer.recv().now_or_never() };
             }
@@ -191,7 +193,7 @@ fn read_headers(headers: &BorrowedHeaders) -> Result<Vec<Header<'_>>, String> {
 }
 
 /// Whether the client recovers from this error automatically.
-fn is_passing(error: &KafkaError) -> bool {
+fn is_recoverable(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
         Some(
@@ -204,10 +206,10 @@ fn is_passing(error: &KafkaError) -> bool {
 }
 
 /// Polls a consumer that has no partitions yet.
-async fn lasting_error(consumer: &KafkaConsumer) -> KafkaError {
+async fn next_unrecoverable_error(consumer: &KafkaConsumer) -> KafkaError {
     loop {
         match consumer.recv().await {
-            Err(error) if !is_passing(&error) => return error,
+            Err(error) if !is_recoverable(&error) => return error,
             _ => {}
         }
     }

@@ -8,10 +8,10 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer};
 use serde::Deserialize;
 
-use super::{ClientSettings, KafkaLog, Properties, explain, look_up};
-use crate::change::{Action, Change, Rejected};
+use super::{ClientSettings, KafkaLog, Properties, classify, fetch_partitions};
+use crate::change::{Action, Change, Rejection};
 use crate::error::{ErrorContext, Result};
-use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::pipeline::{PipelineContext, Target, WriteOutcome};
 use crate::queues::message::{Format, Message, eviction};
 
 const TOO_LARGE: &str = "the message is too large: raise the property message.max.bytes and the \
@@ -33,7 +33,7 @@ struct KafkaTarget {
     config: KafkaTargetConfig,
     producer: FutureProducer<KafkaLog>,
     /// The partitions of the topic when the target was opened.
-    ids: Vec<i32>,
+    partitions: Vec<i32>,
     confirmed: usize,
 }
 
@@ -53,18 +53,19 @@ impl KafkaTargetConfig {
             fixed: &[("enable.idempotence", "true"), ("delivery.report.only.error", "false")],
         };
         let producer: FutureProducer<KafkaLog> = settings.create(&cx.name)?;
-        let (asking, topic, timeout) = (producer.clone(), self.topic.clone(), cx.timeout / 2);
-        let found = tokio::task::spawn_blocking(move || look_up(asking.client(), &topic, timeout));
-        let ids = found.await.or_stop("Kafka")??;
-        Ok(Box::new(KafkaTarget { config: self.clone(), producer, ids, confirmed: 0 }))
+        let (shared, topic, timeout) = (producer.clone(), self.topic.clone(), cx.timeout / 2);
+        let found =
+            tokio::task::spawn_blocking(move || fetch_partitions(shared.client(), &topic, timeout));
+        let partitions = found.await.or_stop("Kafka")??;
+        Ok(Box::new(KafkaTarget { config: self.clone(), producer, partitions, confirmed: 0 }))
     }
 }
 
 #[async_trait(?Send)]
 impl Target for KafkaTarget {
-    async fn write(&mut self, changes: &[Change]) -> Result<Outcome> {
+    async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome> {
         self.confirmed = 0;
-        let (mut outcome, mut in_flight) = (Outcome::default(), VecDeque::new());
+        let (mut outcome, mut in_flight) = (WriteOutcome::default(), VecDeque::new());
         // A broker refuses a whole batch of the client for one large message.
         let mut in_flight_max = usize::MAX;
         let mut done = 0;
@@ -74,7 +75,7 @@ impl Target for KafkaTarget {
             match delivery(in_flight.pop_front().expect("one message was sent")).await {
                 Ok(()) => {}
                 Err(error) if !is_too_large(&error) => {
-                    return Err(explain(&error, &self.config.topic));
+                    return Err(classify(&error, &self.config.topic));
                 }
                 Err(_) if was_queued && in_flight_max > 1 => {
                     futures_util::future::join_all(in_flight.drain(..).map(delivery)).await;
@@ -82,10 +83,10 @@ impl Target for KafkaTarget {
                     continue;
                 }
                 Err(_) => {
-                    outcome.rejected.push(Rejected::key(&change.key, TOO_LARGE));
+                    outcome.rejected.push(Rejection::key(&change.key, TOO_LARGE));
                     match delivery(self.send(&eviction(change))).await {
                         Err(error) if !is_too_large(&error) => {
-                            return Err(explain(&error, &self.config.topic));
+                            return Err(classify(&error, &self.config.topic));
                         }
                         _ => {}
                     }
@@ -102,12 +103,17 @@ impl Target for KafkaTarget {
     }
 }
 
-type Sent = Result<Vec<DeliveryFuture>, KafkaError>;
+type PendingDelivery = Result<Vec<DeliveryFuture>, KafkaError>;
 
 impl KafkaTarget {
     /// Sends those of the first `most` changes that are not in flight, while the client has room.
-    fn send_more(&self, changes: &[Change], most: usize, in_flight: &mut VecDeque<Sent>) {
-        for change in &changes[in_flight.len()..most.min(changes.len())] {
+    fn send_more(
+        &self,
+        changes: &[Change],
+        limit: usize,
+        in_flight: &mut VecDeque<PendingDelivery>,
+    ) {
+        for change in &changes[in_flight.len()..limit.min(changes.len())] {
             match self.send(change) {
                 Err(KafkaError::MessageProduction(Code::QueueFull)) if !in_flight.is_empty() => {
                     break;
@@ -118,9 +124,11 @@ impl KafkaTarget {
     }
 
     /// A clear goes to every partition, because it must follow the older values in each of them.
-    fn send(&self, change: &Change) -> Sent {
+    fn send(&self, change: &Change) -> PendingDelivery {
         match change.action {
-            Action::Clear => self.ids.iter().map(|id| self.send_to(change, Some(*id))).collect(),
+            Action::Clear => {
+                self.partitions.iter().map(|id| self.send_to(change, Some(*id))).collect()
+            }
             _ => Ok(vec![self.send_to(change, None)?]),
         }
     }
@@ -139,7 +147,7 @@ impl KafkaTarget {
     }
 }
 
-async fn delivery(sent: Sent) -> Result<(), KafkaError> {
+async fn delivery(sent: PendingDelivery) -> Result<(), KafkaError> {
     for report in sent? {
         report.await.map_err(|_| KafkaError::Canceled)?.map_err(|(error, _)| error)?;
     }

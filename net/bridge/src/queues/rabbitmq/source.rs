@@ -12,9 +12,9 @@ use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, Basi
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use serde::Deserialize;
 
-use super::{Broker, explain, short};
+use super::{Broker, classify, short_string};
 use crate::change::{Batch, Change};
-use crate::error::{Error, Result, within};
+use crate::error::{Error, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
 use crate::queues::message::{Format, Message, RecordRule};
 use crate::tls::TlsConfig;
@@ -49,7 +49,7 @@ struct RabbitSource {
 impl RabbitSourceConfig {
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Source>> {
         let mut broker = Broker::connect(&self.url, self.tls.as_ref(), cx).await?;
-        broker.ensure_queue(&short("queue", &self.queue)?, cx).await?;
+        broker.ensure_queue(&short_string("queue", &self.queue)?, cx).await?;
         let (config, cx, accepted, rejected) = (self.clone(), cx.clone(), Vec::new(), Vec::new());
         Ok(Box::new(RabbitSource { config, cx, broker, consumer: None, accepted, rejected }))
     }
@@ -67,11 +67,11 @@ impl RabbitSourceConfig {
 
 impl RabbitSource {
     async fn consume(&self) -> Result<Consumer> {
-        let (channel, queue) = (&self.broker.channel, short("queue", &self.config.queue)?);
+        let (channel, queue) = (&self.broker.channel, short_string("queue", &self.config.queue)?);
         let prefetch = self.config.prefetch.map_or(PREFETCH_MESSAGES, NonZeroU16::get);
-        channel.basic_qos(prefetch, BasicQosOptions::default()).await.map_err(explain)?;
+        channel.basic_qos(prefetch, BasicQosOptions::default()).await.map_err(classify)?;
         let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
-        channel.basic_consume(queue, tag, options, FieldTable::default()).await.map_err(explain)
+        channel.basic_consume(queue, tag, options, FieldTable::default()).await.map_err(classify)
     }
 }
 
@@ -82,12 +82,12 @@ impl Source for RabbitSource {
             // A dry run acknowledges nothing, so it would keep messages from other consumers.
             Some(_) if self.cx.dry_run => return Ok(None),
             Some(consumer) => consumer,
-            None => within(self.cx.timeout, "RabbitMQ", self.consume()).await?,
+            None => with_timeout(self.cx.timeout, "RabbitMQ", self.consume()).await?,
         };
         let (mut batch, mut next) = (Batch::default(), Some(consumer.next().await));
         while let Some(delivery) = next {
             let cancelled = || Error::transient("RabbitMQ has cancelled the consumer");
-            let delivery = delivery.ok_or_else(cancelled)?.map_err(explain)?;
+            let delivery = delivery.ok_or_else(cancelled)?.map_err(classify)?;
             let change = self.config.change_of(&delivery);
             match &change {
                 Ok(change) => self.accepted.push((delivery.delivery_tag, change.key.clone())),
@@ -113,10 +113,10 @@ impl Source for RabbitSource {
             channel
                 .basic_reject(tag, BasicRejectOptions { requeue: false })
                 .await
-                .map_err(explain)?;
+                .map_err(classify)?;
         }
         let Some((tag, _)) = std::mem::take(&mut self.accepted).pop() else { return Ok(()) };
-        channel.basic_ack(tag, BasicAckOptions { multiple: true }).await.map_err(explain)
+        channel.basic_ack(tag, BasicAckOptions { multiple: true }).await.map_err(classify)
     }
 }
 

@@ -10,10 +10,10 @@ use lapin::{BasicProperties, Confirmation, ExchangeKind, PublisherConfirm};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
-use super::{Broker, explain, short};
-use crate::change::{Change, Rejected};
+use super::{Broker, classify, short_string};
+use crate::change::{Change, Rejection};
 use crate::error::{Error, Result};
-use crate::pipeline::{Outcome, PipelineContext, Target};
+use crate::pipeline::{PipelineContext, Target, WriteOutcome};
 use crate::queues::message::{Format, Message, eviction};
 use crate::tls::TlsConfig;
 
@@ -55,7 +55,7 @@ struct RabbitTarget {
 
 /// What has become of a change.
 #[derive(PartialEq)]
-enum Verdict {
+enum PublishStatus {
     Stored,
     QueueFull,
     Invalid(&'static str),
@@ -64,10 +64,12 @@ enum Verdict {
 impl RabbitTargetConfig {
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
         let (exchange, routing_key) = match (&self.queue, &self.exchange, &self.routing_key) {
-            (Some(queue), None, None) => (ShortString::default(), Some(short("queue", queue)?)),
+            (Some(queue), None, None) => {
+                (ShortString::default(), Some(short_string("queue", queue)?))
+            }
             (None, Some(exchange), key) => {
-                let key = key.as_ref().map(|key| short("routing_key", key)).transpose()?;
-                (short("exchange", exchange)?, key)
+                let key = key.as_ref().map(|key| short_string("routing_key", key)).transpose()?;
+                (short_string("exchange", exchange)?, key)
             }
             _ => return Err(Error::fatal("set either `queue`, or `exchange` and `routing_key`")),
         };
@@ -76,7 +78,7 @@ impl RabbitTargetConfig {
             Some(queue) => broker.ensure_queue(queue, cx).await?,
             None => find_exchange(&broker, exchange.clone()).await?,
         }
-        broker.channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(explain)?;
+        broker.channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(classify)?;
         Ok(Box::new(RabbitTarget {
             config: self.clone(),
             cx: cx.clone(),
@@ -94,32 +96,34 @@ async fn find_exchange(broker: &Broker, name: ShortString) -> Result<()> {
     // The broker ignores the kind in a passive declaration.
     let passive = ExchangeDeclareOptions { passive: true, ..Default::default() };
     let (kind, arguments) = (ExchangeKind::Direct, FieldTable::default());
-    broker.channel.exchange_declare(name, kind, passive, arguments).await.map_err(explain)
+    broker.channel.exchange_declare(name, kind, passive, arguments).await.map_err(classify)
 }
 
 #[async_trait(?Send)]
 impl Target for RabbitTarget {
-    async fn write(&mut self, mut changes: &[Change]) -> Result<Outcome> {
+    async fn write(&mut self, mut changes: &[Change]) -> Result<WriteOutcome> {
         self.confirmed = 0;
-        let (mut outcome, mut was_refused) = (Outcome::default(), false);
+        let (mut outcome, mut was_refused) = (WriteOutcome::default(), false);
         while !changes.is_empty() {
-            let verdicts = self.publish_all(&changes[..self.window.min(changes.len())]).await?;
+            let statuses = self.publish_all(&changes[..self.window.min(changes.len())]).await?;
             // Messages after a refused one are sent again, so that the newest is always the last.
-            for verdict in verdicts.iter().take_while(|verdict| **verdict != Verdict::QueueFull) {
-                if let Verdict::Invalid(reason) = verdict {
-                    outcome.rejected.push(Rejected::key(&changes[0].key, reason));
-                    while self.publish_all(&[eviction(&changes[0])]).await? == [Verdict::QueueFull]
+            for status in statuses.iter().take_while(|status| **status != PublishStatus::QueueFull)
+            {
+                if let PublishStatus::Invalid(reason) = status {
+                    outcome.rejected.push(Rejection::key(&changes[0].key, reason));
+                    while self.publish_all(&[eviction(&changes[0])]).await?
+                        == [PublishStatus::QueueFull]
                     {
-                        self.await_room().await;
+                        self.wait_for_capacity().await;
                     }
                 }
                 self.confirmed += usize::from(outcome.rejected.is_empty());
                 changes = &changes[1..];
             }
             self.window = IN_FLIGHT_MAX.min(self.window * 2);
-            if verdicts.contains(&Verdict::QueueFull) {
+            if statuses.contains(&PublishStatus::QueueFull) {
                 was_refused = true;
-                self.await_room().await;
+                self.wait_for_capacity().await;
             }
         }
         self.is_full = was_refused;
@@ -132,7 +136,7 @@ impl Target for RabbitTarget {
 }
 
 impl RabbitTarget {
-    async fn await_room(&mut self) {
+    async fn wait_for_capacity(&mut self) {
         if !std::mem::replace(&mut self.is_full, true) {
             let advice = "add consumers or raise its limit";
             tracing::warn!("{}: a queue is full or unavailable: {advice}; waiting", self.cx.name);
@@ -141,16 +145,16 @@ impl RabbitTarget {
         sleep(FULL_QUEUE_PAUSE).await;
     }
 
-    async fn publish_all(&self, changes: &[Change]) -> Result<Vec<Verdict>> {
+    async fn publish_all(&self, changes: &[Change]) -> Result<Vec<PublishStatus>> {
         let mut publishing = std::pin::pin!(async {
             let mut sent = Vec::with_capacity(changes.len());
             for change in changes {
                 sent.push(self.publish(change).await?);
             }
-            try_join_all(sent.into_iter().map(verdict)).await
+            try_join_all(sent.into_iter().map(wait_for_confirm)).await
         });
-        if let Ok(verdicts) = timeout(self.cx.timeout / 2, &mut publishing).await {
-            return verdicts;
+        if let Ok(statuses) = timeout(self.cx.timeout / 2, &mut publishing).await {
+            return statuses;
         }
         if self.broker.connection.status().blocked() {
             tracing::warn!("{}: RabbitMQ blocks publishers: free its memory or disk", self.cx.name);
@@ -173,7 +177,7 @@ impl RabbitTarget {
         let (exchange, properties) = (self.exchange.clone(), self.properties(&message));
         let sent =
             self.broker.channel.basic_publish(exchange, routing_key, options, body, properties);
-        sent.await.map(Ok).map_err(explain)
+        sent.await.map(Ok).map_err(classify)
     }
 
     fn properties(&self, message: &Message<'_>) -> BasicProperties {
@@ -190,17 +194,17 @@ impl RabbitTarget {
     }
 }
 
-async fn verdict(sent: Result<PublisherConfirm, &'static str>) -> Result<Verdict> {
+async fn wait_for_confirm(sent: Result<PublisherConfirm, &'static str>) -> Result<PublishStatus> {
     let confirm = match sent {
         Ok(confirm) => confirm,
-        Err(reason) => return Ok(Verdict::Invalid(reason)),
+        Err(reason) => return Ok(PublishStatus::Invalid(reason)),
     };
-    match confirm.await.map_err(explain)? {
-        Confirmation::Ack(None) => Ok(Verdict::Stored),
+    match confirm.await.map_err(classify)? {
+        Confirmation::Ack(None) => Ok(PublishStatus::Stored),
         Confirmation::Ack(Some(returned)) => Err(Error::transient(format!(
             "no queue receives the routing key `{}`: bind one to the exchange",
             returned.delivery.routing_key
         ))),
-        Confirmation::Nack(_) | Confirmation::NotRequested => Ok(Verdict::QueueFull),
+        Confirmation::Nack(_) | Confirmation::NotRequested => Ok(PublishStatus::QueueFull),
     }
 }

@@ -26,7 +26,7 @@ impl Client {
     }
 
     /// Sends a request with a line end, and returns the first line of the reply.
-    pub fn ask(&mut self, request: &str) -> String {
+    pub fn request(&mut self, request: &str) -> String {
         self.send(format!("{request}\r\n").as_bytes());
         self.line()
     }
@@ -42,7 +42,7 @@ impl Client {
     }
 
     pub fn get_bytes(&mut self, key: &str) -> Option<Vec<u8>> {
-        let line = self.ask(&format!("mg {key} v"));
+        let line = self.request(&format!("mg {key} v"));
         assert!(line == "EN" || line.starts_with("VA "), "{line}");
         self.value(&line)
     }

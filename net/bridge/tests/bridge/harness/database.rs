@@ -35,7 +35,7 @@ fn unprivileged(folder: &Folder, program: &Path, arguments: &str) -> Command {
     command
 }
 
-fn words(program: &Path, arguments: &str) -> Vec<String> {
+fn command_line(program: &Path, arguments: &str) -> Vec<String> {
     program.to_str().into_iter().chain(arguments.split(' ')).map(String::from).collect()
 }
 
@@ -63,7 +63,7 @@ impl Database {
         folder.write("data/postgresql.conf", all);
         let server = unprivileged(&folder, &initdb.with_file_name("postgres"), "-D data");
         let client = format!("-XqAt -v ON_ERROR_STOP=1 -h 127.0.0.1 -p {port} -U postgres");
-        let client = words(&initdb.with_file_name("psql"), &client);
+        let client = command_line(&initdb.with_file_name("psql"), &client);
         let setup = "CREATE ROLE app LOGIN REPLICATION; CREATE DATABASE shop OWNER app";
         Some(Self::start(folder, server, client, ("postgres", port), setup))
     }
@@ -90,7 +90,7 @@ impl Database {
         Some(Self::start(
             folder,
             server,
-            words(&installed("mariadb")?, &client),
+            command_line(&installed("mariadb")?, &client),
             ("mysql", port),
             setup,
         ))
@@ -99,7 +99,7 @@ impl Database {
     pub fn sqlite() -> Option<Self> {
         let folder = Folder::new();
         let path = folder.write("shop", "").display().to_string();
-        let mut client = words(&installed("sqlite3")?, "-bail -cmd");
+        let mut client = command_line(&installed("sqlite3")?, "-bail -cmd");
         client.extend([".timeout 100000".into(), path.clone()]);
         Some(Self { server: None, port: 0, url: format!("sqlite:{path}"), client, folder })
     }

@@ -2,15 +2,15 @@
 
 use std::thread::JoinHandle;
 
-use super::rounds::{self, SafeCluster};
+use super::rounds::{self, SemiSyncCluster};
 use super::{Bridge, Folder, Scenario, campaign};
 
 struct Mirror<'b> {
-    source: SafeCluster,
+    source: SemiSyncCluster,
     publisher: Bridge,
     restart_broker: &'b mut dyn FnMut(),
     consumer: Bridge,
-    target: SafeCluster,
+    target: SemiSyncCluster,
     primaries: [usize; 2],
     writer: Option<JoinHandle<()>>,
 }
@@ -18,7 +18,7 @@ struct Mirror<'b> {
 /// `to` and `from` are the settings of the broker as a target and as a source.
 pub fn run(to: &str, from: &str, restart_broker: &mut dyn FnMut()) {
     let folder = Folder::new();
-    let (source, target) = (SafeCluster::start(&folder), SafeCluster::start(&folder));
+    let (source, target) = (SemiSyncCluster::start(&folder), SemiSyncCluster::start(&folder));
     let publishing =
         format!("[pipeline.out]\ntimeout = 4\n{}\nto = {{ {to} }}", source.as_source());
     let consuming =
@@ -39,7 +39,7 @@ impl Scenario for Mirror<'_> {
         &["publisher", "consumer", "broker", "source node", "target node"];
 
     fn produce(&mut self, run: u64) {
-        self.primaries = [self.source.settle(), self.target.settle()];
+        self.primaries = [self.source.wait_until_in_sync(), self.target.wait_until_in_sync()];
         self.writer = Some(rounds::write(self.source.0[0].port, run, rounds::command));
     }
 
@@ -54,7 +54,7 @@ impl Scenario for Mirror<'_> {
     }
 
     fn verify(&mut self, run: u64) {
-        rounds::expect(&mut self.target.0[0].client(), run);
+        rounds::wait_for_round(&mut self.target.0[0].client(), run);
         self.writer.take().unwrap().join().unwrap();
     }
 }

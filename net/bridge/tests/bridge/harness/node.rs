@@ -43,7 +43,9 @@ impl Node {
         });
         for node in &nodes {
             let mut client = node.client();
-            wait_for("the cluster", || (0..20).all(|key| client.ask(&format!("md {key}")) == "NF"));
+            wait_for("the cluster", || {
+                (0..20).all(|key| client.request(&format!("md {key}")) == "NF")
+            });
         }
         nodes.into()
     }

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait_for;
 
-fn unique() -> u32 {
+fn next_id() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
@@ -22,7 +22,7 @@ pub struct Folder(PathBuf);
 
 impl Folder {
     pub fn new() -> Self {
-        let name = format!("ringcache-bridge-{}-{}", std::process::id(), unique());
+        let name = format!("ringcache-bridge-{}-{}", std::process::id(), next_id());
         let path = std::env::temp_dir().join(name);
         let _ = fs::remove_dir_all(&path);
         fs::create_dir(&path).unwrap();
@@ -62,7 +62,7 @@ impl Drop for Folder {
 pub fn free_port() -> u16 {
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     loop {
-        let port = 14_000 + ((std::process::id() % 50 * 100 + unique()) % 5_000) as u16;
+        let port = 14_000 + ((std::process::id() % 50 * 100 + next_id()) % 5_000) as u16;
         // Connecting instead of listening: a concurrent fork would keep a listener open.
         if let Ok(socket) = UdpSocket::bind(("127.0.0.1", port))
             && TcpStream::connect(("127.0.0.1", port)).is_err()
@@ -83,7 +83,7 @@ pub struct Process {
 
 impl Process {
     pub fn spawn(folder: &Folder, mut command: Command) -> Self {
-        let log = folder.path().join(format!("{}.log", unique()));
+        let log = folder.path().join(format!("{}.log", next_id()));
         let file = File::options().create(true).append(true).open(&log).unwrap();
         command.current_dir(folder.path()).stdin(Stdio::null());
         command.stdout(file.try_clone().unwrap()).stderr(file);

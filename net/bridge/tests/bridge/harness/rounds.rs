@@ -24,7 +24,7 @@ pub fn changes(round: u64) -> Vec<(String, Option<u64>)> {
 }
 
 /// The state of all keys that these rounds change.
-pub fn result(rounds: impl Iterator<Item = u64>) -> BTreeMap<String, Option<u64>> {
+pub fn expected_state(rounds: impl Iterator<Item = u64>) -> BTreeMap<String, Option<u64>> {
     let mut state = BTreeMap::new();
     state.extend(rounds.flat_map(changes));
     state
@@ -59,18 +59,18 @@ fn are_confirmed(port: u16, commands: &[String]) -> io::Result<bool> {
 
 /// Waits until a cache has the result of the last three rounds. No value may decrease meanwhile.
 #[track_caller]
-pub fn expect(client: &mut Client, round: u64) {
-    expect_with(round, |keys| {
+pub fn wait_for_round(client: &mut Client, round: u64) {
+    wait_for_round_with(round, |keys| {
         let values = client.get_all(keys);
         values.into_iter().map(|value| Some(value?.parse().unwrap())).collect()
     });
 }
 
-/// Like [`expect`], for any target. `read` returns the values of keys.
+/// Like [`wait_for_round`], for any target. `read` returns the values of keys.
 #[track_caller]
-pub fn expect_with(round: u64, mut read: impl FnMut(Vec<String>) -> Vec<Option<u64>>) {
+pub fn wait_for_round_with(round: u64, mut read: impl FnMut(Vec<String>) -> Vec<Option<u64>>) {
     let first = round.saturating_sub(2).max(1);
-    let (mut highest, expected) = (result(first..round), result(first..=round));
+    let (mut highest, expected) = (expected_state(first..round), expected_state(first..=round));
     wait_for("all changes of a round", || {
         let mut is_complete = true;
         for ((key, wanted), value) in expected.iter().zip(read(expected.keys().cloned().collect()))
@@ -84,9 +84,9 @@ pub fn expect_with(round: u64, mut read: impl FnMut(Vec<String>) -> Vec<Option<u
 }
 
 /// One group of three nodes that loses no acknowledged write.
-pub struct SafeCluster(pub Vec<Node>);
+pub struct SemiSyncCluster(pub Vec<Node>);
 
-impl SafeCluster {
+impl SemiSyncCluster {
     pub fn start(folder: &Folder) -> Self {
         let flags = "--replicas 2 --min-replicas 1 --replication-mode semi-sync";
         Self(Node::cluster(folder, &flags.split(' ').collect::<Vec<_>>()))
@@ -103,7 +103,7 @@ impl SafeCluster {
     }
 
     /// Waits until all nodes know that both replicas are in sync, and returns the primary's index.
-    pub fn settle(&self) -> usize {
+    pub fn wait_until_in_sync(&self) -> usize {
         let mut primary = None;
         wait_for("replicas in sync", || {
             self.0.iter().all(|node| {
