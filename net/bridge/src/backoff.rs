@@ -1,4 +1,4 @@
-//! Pauses between attempts: exponential, with jitter and a time limit.
+//! Exponential backoff with jitter, for retries after transient errors.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::pipeline::PipelineContext;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The state of one series of failures.
+/// The retry state of one series of consecutive failures.
 pub(crate) struct Backoff {
     limit: Duration,
     failing_since: Option<Instant>,
@@ -22,9 +22,9 @@ impl Backoff {
         Self { limit, failing_since: None, pause: PAUSE_MIN }
     }
 
-    /// Logs `error` and waits for the next attempt.
+    /// Logs `error`, marks the pipeline as down, and sleeps until the next attempt is due.
     ///
-    /// Errors: `error` is fatal, or the limit is reached.
+    /// Errors: `error` is fatal, or the failures have lasted for the whole time limit.
     pub(crate) async fn wait(&mut self, error: Error, cx: &PipelineContext) -> Result<()> {
         if !error.is_transient() {
             return Err(error);
@@ -44,7 +44,7 @@ impl Backoff {
         Ok(())
     }
 
-    /// Ends the series after a success.
+    /// Ends the series of failures after a success, and marks the pipeline as up.
     pub(crate) fn reset(&mut self, cx: &PipelineContext) {
         if self.failing_since.is_some() {
             tracing::info!("{}: recovered", cx.name);

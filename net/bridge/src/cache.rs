@@ -1,9 +1,9 @@
-//! A cache as its clients see it: a node, a cluster, or a memcached.
+//! A client for a Ringcache node, a cluster or a memcached, and the target that writes to it.
 //!
 //! - `connection`: pipelined meta commands.
 //! - `conditional`: applies changes only if their conditions hold.
 //! - `markers`: remembers the versions of deleted keys.
-//! - `target`: puts these together.
+//! - `target`: implements [`Target`] with these parts.
 
 mod conditional;
 mod connection;
@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target};
 use crate::tls::TlsConfig;
 
-/// How to reach a cache.
+/// The addresses and credentials of a cache: `type = "cache"` as a target.
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct CacheConfig {
@@ -34,7 +34,8 @@ pub(crate) struct CacheConfig {
     pub(crate) tls: Option<TlsConfig>,
     /// For how many seconds a delete prevents older versions from restoring the key.
     pub(crate) remember_deletes: Option<u32>,
-    /// Counts attempts, so that a server that hangs or refuses writes is not chosen again.
+    /// The number of connection attempts, shared by all clones. Each attempt uses the next server,
+    /// so a retry avoids one that hangs or refuses writes.
     #[serde(skip)]
     pub(crate) attempts: Arc<AtomicUsize>,
 }
@@ -59,6 +60,7 @@ impl CacheConfig {
         Self { attempts: Arc::new(last.into()), ..self.clone() }.connect().await
     }
 
+    /// Connects, and returns the cache as a target.
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
         Ok(Box::new(target::CacheTarget::open(self, cx).await?))
     }

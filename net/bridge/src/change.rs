@@ -1,4 +1,5 @@
-//! Changes of keys: what every source produces and every target accepts.
+//! The data that flows through a pipeline: changes of keys, and batches of them. Every source
+//! produces these types, and every target accepts them.
 
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
@@ -7,9 +8,9 @@ use bytes::Bytes;
 use ringcache_engine::Version;
 use serde_json::Value;
 
-/// A batch is full with this number of changes and rejections.
+/// The maximum number of changes and rejections in a batch.
 pub(crate) const BATCH_CHANGES_MAX: usize = 4096;
-/// A batch is full with this size of keys and values. Its last change may exceed it.
+/// The size of keys and values at which a batch is full. The last change may exceed it.
 pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Longer keys are truncated in messages.
 const KEY_BYTES_SHOWN_MAX: usize = 80;
@@ -24,6 +25,7 @@ pub(crate) struct Change {
     pub(crate) cause: Option<&'static str>,
 }
 
+/// The operation that a change performs on its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Stores a value. `expires` is a Unix time in seconds, or 0 for never.
@@ -37,18 +39,18 @@ pub(crate) enum Action {
     Clear,
 }
 
-/// When a target applies a change.
+/// The condition under which a target applies a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
     Always,
-    /// Always. In addition, a delete counts as a change with [`version_now`], so that no older
+    /// Like `Always`, but a delete is remembered with the version [`version_now`], so that no older
     /// version restores the key.
     Newest,
     IfAbsent,
-    /// If the target has no change of the key with this version or a higher one.
+    /// Only if the target has seen no change of the key with this version or a higher one.
     Version(u64),
-    /// If the key still has this CAS unique, or is still absent. Otherwise the key is deleted and
-    /// reported as a conflict.
+    /// Only if the key still has this CAS unique or, with `None`, is still absent. Otherwise the
+    /// key is deleted and reported as a conflict.
     Unchanged(Option<u64>),
 }
 
@@ -57,7 +59,7 @@ impl Change {
         Self { key: key.into(), action, condition, cause: None }
     }
 
-    /// Deletes a key whose data has just changed.
+    /// Returns a delete for a key whose source data has just changed.
     pub(crate) fn invalidation(key: Bytes) -> Self {
         Self::new(key, Action::Delete, Condition::Newest)
     }
@@ -69,7 +71,7 @@ impl Change {
         }
     }
 
-    /// The size of key and value.
+    /// The size of the key plus the value, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match &self.action {
             Action::Set { value, .. } => self.key.len() + value.len(),
@@ -78,16 +80,18 @@ impl Change {
     }
 }
 
-/// A row, line, message or change that cannot be used. `on_error` decides what happens next.
+/// A row, line, message or change that cannot be used. The pipeline's `on_error` setting decides
+/// whether it stops the bridge.
 #[derive(Debug)]
 pub(crate) struct Rejection {
-    /// How the user finds the input: a key, a line number, an offset.
+    /// Identifies the input in messages: a key, a line number or an offset.
     pub(crate) origin: String,
     pub(crate) reason: String,
     pub(crate) key: Option<Bytes>,
 }
 
 impl Rejection {
+    /// Returns the rejection of a change of `key`.
     pub(crate) fn key(key: &[u8], reason: impl Display) -> Self {
         let shown = key[..key.len().min(KEY_BYTES_SHOWN_MAX)].escape_ascii();
         let key = Some(Bytes::copy_from_slice(key));
@@ -112,7 +116,8 @@ impl Batch {
         self.changes.push(change);
     }
 
-    /// Adds a change, or the reason why there is none. `what` names the input.
+    /// Adds a change, or a rejection if `change` is an error. `origin` describes the rejected
+    /// input.
     pub(crate) fn add(&mut self, change: Result<Change, String>, origin: impl FnOnce() -> String) {
         match change {
             Ok(change) => self.push(change),
@@ -126,11 +131,12 @@ impl Batch {
     }
 }
 
+/// The wall clock, as the time since the Unix epoch.
 pub(crate) fn unix_time() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// The Unix time `ttl` seconds from now. Both are 0 for a record that never expires.
+/// Returns the Unix time `ttl` seconds from now. A `ttl` of 0 means no expiry, and returns 0.
 pub(crate) fn expires_after(ttl: u32) -> u32 {
     match ttl {
         0 => 0,
@@ -138,8 +144,8 @@ pub(crate) fn expires_after(ttl: u32) -> u32 {
     }
 }
 
-/// A version above those that nodes issued before this millisecond, and below all later ones, if
-/// their clocks agree with that of this machine.
+/// Returns a version above all that nodes issued before this millisecond, and below all later ones.
+/// This assumes that the nodes' clocks agree with this machine's.
 pub(crate) fn version_now() -> u64 {
     Version::last_of((unix_time().as_millis() as u64).saturating_sub(1)).0
 }

@@ -1,4 +1,4 @@
-//! The file in which a pipeline saves where it resumes.
+//! The checkpoint file, in which a pipeline saves the position to resume from.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::error::{ErrorContext, Result};
 
-/// The positions of both ends after the same batch.
+/// The positions of the source and the target after the same batch.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     /// The fingerprint of the configuration that the positions belong to.
@@ -25,6 +25,8 @@ pub(crate) struct CheckpointFile {
 }
 
 impl CheckpointFile {
+    /// Creates `folder` if needed, and locks the pipeline's file until the result is dropped.
+    ///
     /// Errors: `folder` is not writable, or another process runs the pipeline.
     pub(crate) fn lock(folder: &Path, pipeline: &str) -> Result<Self> {
         let path = folder.join(format!("{pipeline}.json"));
@@ -35,6 +37,7 @@ impl CheckpointFile {
         Ok(Self { path, _lock: lock })
     }
 
+    /// Returns `None` if no checkpoint was saved.
     pub(crate) fn load(&self) -> Result<Option<Checkpoint>> {
         let context = format!("cannot read {} (--restart discards it)", self.path.display());
         match fs::read(&self.path) {
@@ -51,7 +54,8 @@ impl CheckpointFile {
             file.write_all(&serde_json::to_vec(checkpoint)?)?;
             file.sync_data()?;
             fs::rename(&temporary, &self.path)?;
-            // An earlier position of a source only repeats changes. That of a target discards some.
+            // The rename must be durable if the target has a position. A stale source position only
+            // repeats changes, but a stale target position discards some.
             if checkpoint.target.is_some() {
                 File::open(self.path.with_file_name("."))?.sync_all()?;
             }

@@ -1,4 +1,4 @@
-//! The configuration file.
+//! Parses and validates the TOML configuration file, and expands environment variables in it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -17,18 +17,20 @@ const RETRY_SECONDS: u32 = 3600;
 /// Settings of a source or target that may change without affecting a checkpoint.
 const NOT_IN_FINGERPRINT: [&str; 5] = ["keys", "user", "password", "tls", "parallel"];
 
+/// The whole configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Config {
     /// The folder of the checkpoints.
     #[serde(default)]
     pub(crate) state: PathBuf,
-    /// The address of the metrics.
+    /// The `HOST:PORT` on which metrics are served.
     pub(crate) http: Option<String>,
     #[serde(default, rename = "pipeline")]
     pub(crate) pipelines: BTreeMap<String, PipelineConfig>,
 }
 
+/// One `[pipeline.NAME]` table. Times are in seconds.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PipelineConfig {
@@ -43,18 +45,19 @@ pub(crate) struct PipelineConfig {
     pub(crate) fingerprint: u64,
 }
 
-/// What the bridge does about bad input, and about a pipeline that cannot continue.
+/// The `on_error` setting: how to handle bad input, and a pipeline that cannot continue.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ErrorPolicy {
     /// Exits without committing the input.
     #[default]
     Stop,
-    /// Logs it, and continues with the other inputs or pipelines.
+    /// Logs the error, and continues with the other inputs or pipelines.
     Skip,
 }
 
 impl Config {
+    /// Errors: the file cannot be read, is invalid, or names an unset environment variable.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path).or_stop(path.display())?;
         let mut config = Self::parse(&text).or_stop(path.display())?;

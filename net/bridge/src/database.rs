@@ -13,14 +13,14 @@ use crate::tls::TlsConfig;
 
 // Advice that is appended to the errors of a server.
 pub(crate) const CHECK_LOGIN: &str = "check the user, password and database in `url`";
-pub(crate) const MATCH_SCHEMA: &str = "adapt the configuration or the table";
+pub(crate) const MATCH_SCHEMA: &str = "correct the configuration or the table";
 pub(crate) const GRANT_RIGHT: &str = "GRANT this right to the user in `url`";
 
-/// How to reach a database.
+/// The address and credentials of a database.
 #[derive(Clone, Deserialize)]
 pub(crate) struct DatabaseConfig {
     pub(crate) url: String,
-    /// Replaces the one in the URL, and needs no percent-encoding.
+    /// Overrides the password in the URL, and needs no percent-encoding.
     pub(crate) password: Option<String>,
     pub(crate) tls: Option<TlsConfig>,
 }
@@ -32,7 +32,8 @@ pub(crate) enum Dialect {
     Sqlite,
 }
 
-/// Whether the database has accepted the data of a statement, or its reason against it.
+/// `Err` has the database's reason for refusing the data of a statement, such as a violated
+/// constraint. The connection remains usable.
 pub(crate) type StatementResult = Result<(), String>;
 
 /// A connection to a database. It must be dropped after an error or a cancelled call.
@@ -41,13 +42,13 @@ pub(crate) trait Database {
     /// Checks a statement without running it, and returns the names of its result's columns.
     async fn columns(&mut self, statement: &str) -> Result<Vec<String>>;
 
-    /// Runs a statement with a small result.
+    /// Runs a statement, and collects all of its rows in memory.
     async fn query(&mut self, statement: &str) -> Result<Vec<Row>>;
 
     /// Streams the rows of a query to `sink`.
     async fn scan(&mut self, query: &str, sink: &mut RowSink<'_>) -> Result<()>;
 
-    /// Runs a statement once for each row of parameters, until the data of one is refused.
+    /// Runs a statement once for each row of `parameters`. Stops at the first row that is refused.
     async fn execute(&mut self, statement: &str, parameters: &[Row]) -> Result<StatementResult>;
 }
 
@@ -72,7 +73,7 @@ impl Dialect {
     }
 }
 
-/// Accepts the rows of a query.
+/// Converts the rows of a query to changes, and passes them to the pipeline.
 pub(crate) struct RowSink<'a> {
     mapper: RowMapper,
     version: u64,
@@ -85,7 +86,7 @@ impl<'a> RowSink<'a> {
         Self { mapper, version, sink }
     }
 
-    /// Waits while the target is behind.
+    /// Adds the change for `row`. Waits while the queue to the target is full.
     pub(crate) async fn add(&mut self, row: &Row) -> Result<()> {
         let change = self.mapper.change(row, Condition::Version(self.version));
         self.sink.add(change, || "a row".to_owned()).await

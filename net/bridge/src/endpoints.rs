@@ -1,4 +1,4 @@
-//! All types of sources and targets.
+//! The list of all types of sources and targets. Opens the one that a configuration names.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -56,7 +56,8 @@ impl SourceConfig {
 }
 
 impl TargetConfig {
-    /// Larger batches are written in pieces, each with its own timeout.
+    /// The maximum number of changes per write. A larger batch is split, and each write has its own
+    /// timeout.
     pub(crate) fn changes_per_write_max(&self) -> usize {
         if let Self::Sql(_) = self { TableConfig::TRANSACTION_CHANGES_MAX } else { usize::MAX }
     }

@@ -1,12 +1,12 @@
-//! Errors, divided by whether another attempt can succeed.
+//! The bridge's error type. An error is transient if a retry can succeed, and fatal otherwise.
 
 use std::fmt::{self, Display};
 use std::time::Duration;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A failure of a source or target. Bad input in a single row or message is not an error, but
-/// [`Rejection`](crate::change::Rejection).
+/// A failure of a source or target. Bad input in a single row or message is a
+/// [`Rejection`](crate::change::Rejection) instead.
 #[derive(Debug)]
 pub(crate) struct Error {
     message: String,
@@ -24,6 +24,7 @@ impl Error {
         Self { message: message.to_string(), is_transient: false }
     }
 
+    /// The transient error for a peer that has not answered in time.
     pub(crate) fn timeout(peer: &str, timeout: Duration) -> Self {
         let advice = "check its load and the network, or raise `timeout`";
         Self::transient(format!("{peer} did not answer within {timeout:?}: {advice}"))
@@ -33,7 +34,7 @@ impl Error {
         self.is_transient
     }
 
-    /// Puts `subject` before the message.
+    /// Prefixes the message with `subject` and a colon.
     pub(crate) fn context(self, subject: impl Display) -> Self {
         Self { message: format!("{subject}: {}", self.message), ..self }
     }

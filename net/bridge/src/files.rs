@@ -1,4 +1,4 @@
-//! Files as sources and targets.
+//! Files as sources (`import`) and targets (`export`). `text` and `backup` decode the formats.
 
 mod backup;
 mod export;

@@ -1,4 +1,4 @@
-//! The form of a change in files and messages.
+//! The JSON and CSV representation of a change, which files and messages share.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::change::{Action, Change, Condition};
 
-/// The causes that say nothing about the data: the cache only dropped its copy.
+/// Causes of a delete that mean that the cache dropped its copy, not that the data was deleted.
 pub(crate) const DROP_CAUSES: [&str; 3] = ["expired", "evicted", "discarded"];
 
 type Text<'a> = Option<Cow<'a, str>>;
@@ -57,7 +57,7 @@ impl<'a> ChangeFields<'a> {
         Self { event: Some(event.into()), ..fields }
     }
 
-    /// Errors: a field is missing or invalid.
+    /// Converts the fields to a change. Errors: a field is missing or invalid.
     pub(crate) fn into_change(self) -> Result<Change, String> {
         let key = to_bytes("key", self.key, self.key_base64)?;
         let action = match self.event.as_deref() {
@@ -95,12 +95,12 @@ pub(crate) fn lines(changes: &[Change]) -> Vec<u8> {
     out
 }
 
-/// Errors: why `text` is not a change.
+/// Parses one JSON object as a change. Errors: `text` is not JSON, or a field is invalid.
 pub(crate) fn decode(text: &[u8]) -> Result<Change, String> {
     parse::<ChangeFields>(text)?.into_change()
 }
 
-/// Errors: `text` is not UTF-8, or not JSON of this type.
+/// Parses JSON. Errors: `text` is not UTF-8, or not a valid `T`.
 pub(crate) fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
     let text = str::from_utf8(text).map_err(|_| "not UTF-8")?;
     serde_json::from_str(text).map_err(|error| format!("invalid JSON: {:.200}", error.to_string()))

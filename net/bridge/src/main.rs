@@ -1,4 +1,4 @@
-//! `ringcache-bridge` keeps a cache in step with databases, queues and files (docs/bridge.md).
+//! `ringcache-bridge` keeps a cache in sync with databases, queues and files (docs/bridge.md).
 //!
 //! A configuration names pipelines. Each one moves batches of changes from a source to a target,
 //! on a separate thread. Start reading at `change`, then `pipeline` and `runner`. `endpoints`
@@ -13,7 +13,7 @@
 //! cache files postgres sql queues subscription    the sources and targets
 //! endpoints config                                the configuration file
 //! checkpoint runner metrics supervisor            the commands `run` and `check`
-//! migrate tunnel                                  the commands with these names
+//! migrate tunnel                                  the commands `migrate` and `tunnel`
 //! ```
 
 #![forbid(unsafe_code)]
@@ -56,7 +56,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::supervisor::RunOptions;
 
-/// Keeps a Ringcache in step with databases, queues and files.
+/// Keeps a Ringcache in sync with databases, queues and files.
 #[derive(Parser)]
 #[command(name = "ringcache-bridge", version)]
 enum Command {
@@ -74,7 +74,7 @@ enum Command {
     },
     /// Copy running memcached, Redis or Valkey servers into a cache, and follow their changes
     Migrate(migrate::MigrateOptions),
-    /// Carry the links between nodes at distant sites over QUIC
+    /// Carry replication links between distant sites over QUIC
     Tunnel(tunnel::TunnelOptions),
 }
 

@@ -1,4 +1,4 @@
-//! `/metrics` for Prometheus, and `/health`.
+//! The HTTP server of the bridge: `/metrics` for Prometheus, and `/health`.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -15,10 +15,14 @@ type MetricGetter = fn(&PipelineCounts) -> Option<f64>;
 const METRICS: [(&str, &str, MetricGetter); 8] = [
     ("up", "0 while the pipeline retries, or has failed.", |counts| Some(counts.is_up.into())),
     ("changes_total", "Changes sent to the target.", |counts| Some(counts.changes as f64)),
-    ("bytes_total", "Size of their keys and values.", |counts| Some(counts.bytes as f64)),
-    ("superseded_total", "Changes that were not newer.", |counts| Some(counts.superseded as f64)),
+    ("bytes_total", "Bytes of keys and values sent.", |counts| Some(counts.bytes as f64)),
+    ("superseded_total", "Changes for which the target had the same or a newer state.", |counts| {
+        Some(counts.superseded as f64)
+    }),
     ("skipped_total", "Bad inputs that were skipped.", |counts| Some(counts.skipped as f64)),
-    ("expired_total", "Values that expired unwritten.", |counts| Some(counts.expired as f64)),
+    ("expired_total", "Values that expired before they were written to a table.", |counts| {
+        Some(counts.expired as f64)
+    }),
     ("retries_total", "Failed attempts.", |counts| Some(counts.retries as f64)),
     ("lag_seconds", "Age of the last written batch.", |counts| Some(counts.lag?.as_secs_f64())),
 ];

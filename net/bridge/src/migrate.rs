@@ -1,8 +1,9 @@
 //! `migrate`: copies running memcached, Redis or Valkey servers into a cache, and follows them.
 //!
-//! These servers have no versions. They only tell which keys exist and which have changed. So all
-//! work is one operation: read some keys from both sides, and correct the copies (`copies`).
-//! docs/decisions/0057-migration.md gives the reasons.
+//! These servers have no record versions. They only report which keys exist and which have changed.
+//! Copying, following and verifying are therefore one operation: read a page of keys from both
+//! sides, and correct the copies that differ (`copies`). docs/decisions/0057-migration.md has the
+//! reasons.
 
 mod changed_keys;
 mod copies;
@@ -35,7 +36,7 @@ pub(crate) struct MigrateOptions {
     /// TLS, add an s to the scheme. The bridge expands ${VARIABLE}
     #[arg(long, value_name = "URL", num_args = 1.., required = true)]
     from: Vec<String>,
-    /// Nodes of the new cache, of which one is used at a time: HOST:PORT, or memcached:// as above
+    /// Nodes of the new cache: HOST:PORT, or a memcached:// URL. One node is used at a time
     #[arg(long, value_name = "NODE", num_args = 1.., default_value = "127.0.0.1:11211")]
     to: Vec<String>,
     /// Copy only keys that begin with one of these
@@ -56,22 +57,22 @@ pub(crate) struct MigrateOptions {
     /// Skip values above this size
     #[arg(long, value_name = "BYTES", default_value_t = 1 << 20)]
     max_value_size: usize,
-    /// How long a server may take for one request
+    /// Timeout of one request to a server
     #[arg(long, value_name = "SECONDS", default_value = "30")]
     timeout: NonZeroU32,
-    /// How long failures may last
+    /// Give up after failures have lasted this long
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     retry_for: u32,
     /// Serve metrics on this address
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
-    /// For TLS: the trusted authorities, instead of those of the system (PEM)
+    /// For TLS: the CA certificates to trust instead of the system's (PEM)
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// For TLS: a client certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// For TLS: its private key (PEM)
+    /// For TLS: the private key of --cert (PEM)
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
 }
@@ -99,14 +100,16 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
     let interruption = async {
         signals.next().await;
         if contexts.iter().all(|cx| !cx.progress.counts().is_incomplete) {
-            tracing::info!("switching over: checking all copies; another signal stops at once");
+            tracing::info!("switching over: checking all copies; a second signal aborts");
             end.send_replace(true);
             signals.next().await;
         }
     };
     let differences = tokio::select! {
         differences = try_join_all(migrations.iter().map(Migration::run)) => differences?,
-        () = interruption => return Err(Error::fatal("interrupted: the same command resumes")),
+        () = interruption => {
+            return Err(Error::fatal("interrupted: run the same command again to resume"));
+        }
     };
     match differences.iter().sum::<u64>() {
         0 => Ok(()),
@@ -149,7 +152,7 @@ impl Migration<'_> {
             match self.attempt(&mut backoff).await {
                 Ok(differences) => return Ok(differences),
                 Err(error) => {
-                    // An attempt that has outlasted several timeouts has worked meanwhile.
+                    // An attempt that lasted several timeouts has made progress: reset the backoff.
                     if started.elapsed() > self.cx.timeout * 4 {
                         backoff.reset(&self.cx);
                     }

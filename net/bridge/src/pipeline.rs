@@ -1,4 +1,5 @@
-//! The two ends of a pipeline, and what they know about it.
+//! The traits for the two ends of a pipeline, [`Source`] and [`Target`], and the functions that
+//! start threads and event loops for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +12,13 @@ use crate::change::{Batch, Change, Rejection};
 use crate::error::{ErrorContext, Result};
 use crate::progress::Progress;
 
-/// What a source or target is opened with.
+/// The settings and counters of a pipeline, which its source and target share.
 #[derive(Clone)]
 pub(crate) struct PipelineContext {
     pub(crate) name: String,
-    /// Nothing may be created or changed at either end.
+    /// If set, nothing may be created or changed at either end.
     pub(crate) dry_run: bool,
-    /// How long a peer may take for one request.
+    /// The timeout of one request to a peer.
     pub(crate) timeout: Duration,
     pub(crate) progress: Arc<Progress>,
 }
@@ -31,12 +32,13 @@ pub(crate) trait Source {
     /// timeout, so the source must detect a dead peer itself.
     async fn read(&mut self) -> Result<Option<Batch>>;
 
-    /// Reads the present state of keys of the last batch that had [`WriteOutcome::conflicts`].
+    /// Reads the current state of `keys`, which are the [`WriteOutcome::conflicts`] of the last
+    /// batch.
     async fn reread(&mut self, _keys: &[Bytes]) -> Result<Batch> {
         Ok(Batch::default())
     }
 
-    /// Notes that the target has rejected a change of this key in the last batch.
+    /// Tells the source that the target has rejected a change of this key in the last batch.
     fn note_rejection(&mut self, _key: &[u8]) {}
 
     /// Confirms that the target has everything that was read. Not called in a dry run.
@@ -44,7 +46,7 @@ pub(crate) trait Source {
         Ok(())
     }
 
-    /// Whether the source has an end, so that a stop before it leaves the work incomplete.
+    /// Whether the source has an end. Stopping a finite source early counts as a failure.
     fn is_finite(&self) -> bool {
         false
     }
@@ -54,11 +56,13 @@ pub(crate) trait Source {
 /// new one, and writes the same changes again.
 #[async_trait(?Send)]
 pub(crate) trait Target {
-    /// Writes changes, those of one key in order, and returns when the peer has confirmed them.
+    /// Writes changes, and returns when the peer has confirmed them. Changes of the same key must
+    /// be applied in order.
     async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome>;
 
-    /// After a failed or cancelled write: how many of its first changes need not be repeated.
-    /// Without this, a peer that is too slow for a whole batch would never get past it.
+    /// The number of leading changes of a failed or cancelled write that the peer has confirmed.
+    /// The retry skips them. Otherwise a peer that needs longer than the timeout for a whole batch
+    /// would never make progress.
     fn confirmed(&self) -> usize {
         0
     }
@@ -84,7 +88,7 @@ pub(crate) struct WriteOutcome {
     pub(crate) conflicts: Vec<Bytes>,
 }
 
-/// Runs `work` on the calling thread, with sockets and timers.
+/// Runs `work` to completion on a new single-threaded tokio runtime.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.or_stop("cannot start an event loop")?;

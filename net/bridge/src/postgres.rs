@@ -2,9 +2,9 @@
 //!
 //! - `wire`, `login` and `connection`: the client.
 //! - `pgoutput` and `stream`: the changed rows of a replication slot.
-//! - `rules`: which keys a row concerns.
+//! - `rules`: maps a changed row to the affected keys.
 //! - `catalog`: checks and prepares the database.
-//! - `follow`: invalidates or refreshes these keys.
+//! - `follow`: the source, which invalidates or refreshes the affected keys.
 
 mod catalog;
 mod connection;

@@ -1,4 +1,5 @@
-//! A source whose parts, such as files or ranges of rows, are read by several threads.
+//! A finite source that several threads read ahead of the target. It is divided into parts, such as
+//! files or ranges of rows, and each thread reads one part at a time.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
@@ -14,12 +15,12 @@ use crate::change::{Batch, Change};
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source, block_on, spawn_thread};
 
-/// Batches that wait for the target. Each thread holds one more.
+/// The capacity of the queue to the target. Each thread holds one more batch.
 const QUEUED_BATCHES: usize = 4;
 /// A checkpoint costs a disk flush, so not every batch has one.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Reads the parts of a source. Each call has a thread to itself, and may block.
+/// Reads the parts of a source. Each call runs on a dedicated thread, and may block.
 #[async_trait(?Send)]
 pub(crate) trait PartReader: Send + Sync {
     /// Reads part `sink.part`, starting at `sink.offset`.
@@ -29,10 +30,10 @@ pub(crate) trait PartReader: Send + Sync {
 /// The position of a [`PrefetchedSource`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PartsPosition {
-    /// Says what the parts are, in a form that the source chooses.
+    /// A description of the parts, in a format that the source chooses.
     pub(crate) plan: Value,
     parts: usize,
-    /// The offset in each part that is not complete.
+    /// The offset at which each unfinished part resumes.
     remaining: BTreeMap<usize, u64>,
 }
 
@@ -56,15 +57,15 @@ struct PartBatch {
 /// Collects the changes of one part.
 pub(crate) struct PartSink {
     pub(crate) part: usize,
-    /// Where the part resumes after the changes added so far. The reader chooses the unit, or
-    /// leaves it at 0 if it can only start again.
+    /// The offset at which the part resumes after the changes added so far. The reader chooses the
+    /// unit. A reader that cannot resume within a part leaves it at 0.
     pub(crate) offset: u64,
     batch: Batch,
     queue: mpsc::Sender<Result<PartBatch>>,
 }
 
 impl PartSink {
-    /// Like [`Batch::add`], and waits while the target is behind.
+    /// Like [`Batch::add`], but waits while the queue to the target is full.
     ///
     /// Errors: the source was dropped.
     pub(crate) async fn add(
@@ -86,7 +87,8 @@ impl PartSink {
     }
 }
 
-/// The threads start with the first read, and end when the source is dropped.
+/// The [`Source`] for a [`PartReader`]. Its threads start with the first read, and end when it is
+/// dropped.
 pub(crate) struct PrefetchedSource {
     cx: PipelineContext,
     reader: Arc<dyn PartReader>,
@@ -144,7 +146,7 @@ impl Source for PrefetchedSource {
             None => self.queue.insert(self.start()?),
         };
         let Ok(received) = tokio::time::timeout(self.cx.timeout, queue.recv()).await else {
-            // A query may need any time for its first row. Repeating it would only add load.
+            // A query can take arbitrarily long to return a row. A retry would only add load.
             tracing::warn!("{}: still waiting for the source", self.cx.name);
             return Ok(Some(Batch::default()));
         };
@@ -170,7 +172,7 @@ impl Source for PrefetchedSource {
     }
 }
 
-/// The `parallel` setting: by default the number of cores, but at most four.
+/// The number of threads for the `parallel` setting. The default is one per core, at most four.
 pub(crate) fn threads(parallel: Option<NonZeroU8>) -> usize {
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
     parallel.map_or_else(|| cores().min(4), |parallel| parallel.get().into())

@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Counters that all threads share. They are updated once per batch.
+/// The counters of one pipeline, shared between threads. They are updated once per batch.
 #[derive(Default)]
 pub(crate) struct Progress(Mutex<PipelineCounts>);
 
-/// What a pipeline has done since the start of the process.
+/// A snapshot of a pipeline's counters and state. The counters start with the process.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PipelineCounts {
     /// Changes that the target has answered, whether it applied them or not.
@@ -16,16 +16,16 @@ pub(crate) struct PipelineCounts {
     pub(crate) bytes: u64,
     pub(crate) superseded: u64,
     pub(crate) skipped: u64,
-    /// Values that a table did not get, because they were no longer valid when they were read.
+    /// Values that were not written to a table, because they had expired when they were read.
     pub(crate) expired: u64,
     pub(crate) retries: u64,
-    /// Completed and all parts of a source that reads ranges or files.
+    /// The completed and the total number of parts, for a source that reads ranges or files.
     pub(crate) parts: (usize, usize),
     /// The age of the last batch when the target confirmed it, if the source knows it.
     pub(crate) lag: Option<Duration>,
     pub(crate) is_up: bool,
     pub(crate) has_failed: bool,
-    /// The source has an end, which is not reached yet.
+    /// The source is finite, and has not reached its end yet.
     pub(crate) is_incomplete: bool,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Display for PipelineCounts {
         write!(formatter, "{changes} changes ({mebibytes:.1} MiB)")?;
         write!(formatter, ", {superseded} superseded, {skipped} skipped")?;
         if self.expired > 0 {
-            write!(formatter, ", {} expired unwritten", self.expired)?;
+            write!(formatter, ", {} expired before being written", self.expired)?;
         }
         if *parts > 1 {
             write!(formatter, ", {done} of {parts} parts")?;

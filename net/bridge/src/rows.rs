@@ -1,4 +1,4 @@
-//! How the rows of a query or file become keys and values.
+//! Converts the rows of a query or a CSV file to keys and values. No I/O.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,11 +14,11 @@ use crate::template::Template;
 /// Keys and values share allocations of this size.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The settings that describe the record of a row.
+/// The settings that map a row to a cache record.
 #[derive(Clone, Deserialize)]
 pub(crate) struct RowFormat {
     pub(crate) key: Template,
-    /// Without it, the value is the row as a JSON object.
+    /// If missing, the value is the row as a JSON object.
     pub(crate) value: Option<Template>,
     /// Seconds, or 0 for records that never expire.
     #[serde(default)]
@@ -69,7 +69,7 @@ impl Row {
         self.get(column).and_then(|cell| str::from_utf8(cell).ok()).unwrap_or_default()
     }
 
-    /// The cell's value if it is a number without a fraction.
+    /// Returns the cell's value if it is an integer.
     pub(crate) fn integer(&self, column: usize) -> Option<i64> {
         self.cell(column).filter(|(kind, _)| *kind == CellKind::Json)?;
         self.text(column).parse().ok()
@@ -126,7 +126,7 @@ pub(crate) fn find_columns<'a>(
     let find = |name| {
         columns.iter().position(|column| column == name).ok_or_else(|| {
             let known = columns.join(", ");
-            Error::fatal(format!("no column `{name}` among ({known}): adapt the configuration"))
+            Error::fatal(format!("no column `{name}` among ({known}): correct the configuration"))
         })
     };
     names.map(find).collect()

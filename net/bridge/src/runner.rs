@@ -17,11 +17,12 @@ use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::json;
 use crate::pipeline::{PipelineContext, Source, Target, WriteOutcome};
 
-/// How often keys with conflicts are read again. After that they stay deleted.
+/// The maximum number of times that keys with conflicts are read again. Then they stay deleted.
 const REREADS_MAX: usize = 3;
-/// Further rejections of a batch are only counted.
+/// The maximum number of rejections per batch that are logged. The rest are only counted.
 const REJECTIONS_LOGGED_MAX: usize = 10;
 
+/// Runs one pipeline, and reopens its ends after transient errors.
 pub(crate) struct Runner<'a> {
     config: &'a PipelineConfig,
     cx: &'a PipelineContext,
@@ -42,7 +43,7 @@ impl<'a> Runner<'a> {
         Self { config, cx, file, checkpoint, target: None }
     }
 
-    /// Opens both ends once.
+    /// Opens the target and the source once, without retries.
     pub(crate) async fn check(&self) -> Result<()> {
         self.open_target().await?;
         self.open_source().await.map(drop)
@@ -55,7 +56,7 @@ impl<'a> Runner<'a> {
             backoff.wait(error, self.cx).await?;
         }
         if let (Some(file), Some(target)) = (&self.file, &mut self.target) {
-            // In this order, because a finished output cannot be resumed.
+            // Remove the checkpoint first, because a finished output cannot be resumed.
             file.remove()?;
             target.finish().await?;
         }
@@ -89,14 +90,14 @@ impl<'a> Runner<'a> {
         loop {
             let waiting_since = Instant::now();
             let batch = source.read().await;
-            // A source that was idle for longer than any timeout has worked in the meantime.
+            // A source that stayed connected for two timeouts was healthy: reset the backoff.
             if waiting_since.elapsed() > self.cx.timeout * 2 {
                 backoff.reset(self.cx);
             }
             let Some(batch) = batch? else { return Ok(()) };
             self.process_batch(&batch, source.as_mut()).await?;
-            // A finite source repeats everything after its last position. Others may keep their
-            // position at the peer, so each batch counts.
+            // A finite source makes durable progress only when it reports a position. Other sources
+            // may store their position at the peer, so every batch is progress.
             if batch.position.is_some() || !source.is_finite() {
                 self.save(batch.position)?;
                 backoff.reset(self.cx);
@@ -152,7 +153,7 @@ impl<'a> Runner<'a> {
         Ok(outcome)
     }
 
-    /// After an error, `changes` are those that must be written again.
+    /// Makes one attempt to write. After an error, `changes` is the part that must be repeated.
     async fn write(&mut self, changes: &mut &[Change]) -> Result<WriteOutcome> {
         if self.cx.dry_run {
             let printed = std::io::stdout().write_all(&json::lines(changes));

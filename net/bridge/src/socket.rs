@@ -1,4 +1,4 @@
-//! A connection for pipelined requests.
+//! A buffered connection for pipelined requests, which the cache and PostgreSQL clients share.
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
@@ -8,7 +8,7 @@ use crate::tls::Stream;
 
 const READ_BYTES: usize = 64 << 10;
 
-/// A connection with the bytes that were received and not parsed yet. All errors are transient.
+/// A connection and its unparsed input. All errors are transient.
 pub(crate) struct BufferedSocket {
     pub(crate) address: String,
     pub(crate) input: BytesMut,
@@ -39,7 +39,7 @@ impl BufferedSocket {
         }
     }
 
-    /// Adds at least one byte to `input`. Can be cancelled without loss.
+    /// Adds at least one byte to `input`. Cancel-safe.
     pub(crate) async fn receive(&mut self) -> Result<()> {
         receive(&mut self.reader, &mut self.input, &self.address).await
     }

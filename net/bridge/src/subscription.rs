@@ -37,13 +37,13 @@ use link::{GroupLinks, LinkEvent};
 use slots::SlotSet;
 use topology::{Layout, Primary};
 
-/// Frames that wait for the pipeline, each with about 128 KiB or one large value.
+/// The capacity of the queue to the pipeline. A frame has about 128 KiB, or one large value.
 const QUEUED_FRAMES_MAX: usize = 32;
 /// Each position costs a write to the disk, so they are reported at most this often.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause before the links of a group are opened again after an error.
 const REDIAL_PAUSE: Duration = Duration::from_millis(250);
-/// Consecutive errors of a group after which the pipeline reports one. A failover takes fewer.
+/// The number of consecutive errors of a group that fail the source. A failover causes fewer.
 const REDIALS_MAX: u32 = 12;
 
 /// `type = "cache"` as a source.
@@ -71,7 +71,7 @@ fn default_true() -> bool {
     true
 }
 
-/// What happens if a node no longer has all changes after the saved position.
+/// The `on_gap` setting: the reaction if a node no longer has all changes after the saved position.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
 enum OnGap {
@@ -80,8 +80,10 @@ enum OnGap {
     Stop,
 }
 
+/// The bookmark of each group, by group ID.
 type Bookmarks = BTreeMap<u64, Bookmark>;
 
+/// A message from the topology watcher or a link to the source.
 enum SourceEvent {
     Layout(Layout),
     Link { group: u64, generation: u64, event: LinkEvent },
@@ -106,7 +108,7 @@ struct CacheSource {
     generations: u64,
     /// How far each group was read.
     bookmarks: Bookmarks,
-    /// The last position in a batch, and when the next one is due.
+    /// The position that was last returned in a batch, and the time at which the next one is due.
     reported: Bookmarks,
     report_at: Instant,
     /// The last position that the pipeline has saved.
@@ -122,8 +124,9 @@ impl CacheSourceConfig {
         let dialler = Arc::new(NodeDialler::new(self.secret_file.as_deref(), self.tls.as_ref())?);
         let layout = topology::discover(&dialler, &self.nodes).await?;
         let bookmarks = match position {
-            Some(position) => Bookmarks::deserialize(position)
-                .or_stop("the saved position is not one of a cache: remove the state file")?,
+            Some(position) => Bookmarks::deserialize(position).or_stop(
+                "the saved position does not belong to a cache source: remove the state file",
+            )?,
             None => layout.groups.keys().map(|group| (*group, Bookmark::new(self.copy))).collect(),
         };
         let (sender, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
@@ -193,7 +196,8 @@ impl CacheSource {
         })
     }
 
-    /// Whether all groups have caught up, and none has handed over slots unnoticed.
+    /// Whether all groups have caught up. In a cluster, refreshes the topology first, in case slots
+    /// have moved since the last poll.
     async fn is_complete(&mut self) -> Result<bool> {
         if self.has_caught_up() && self.layout.is_cluster() {
             let layout = topology::newest_layout(&self.dialler, &self.layout).await?;
@@ -242,7 +246,8 @@ impl CacheSource {
         self.subscriptions.insert(group, links);
     }
 
-    /// The clear for one group's flush also removes what others have stored since their own.
+    /// Copies all groups except `flushed` again. The clear for one group's flush deletes the keys
+    /// of every group in the target, including those written after their own group's flush.
     fn resync_other_groups(&mut self, flushed: u64) {
         for (group, primary) in self.layout.groups.clone() {
             if group != flushed {
@@ -266,7 +271,10 @@ impl CacheSource {
     }
 
     fn handle_link(&mut self, group: u64, event: LinkEvent, batch: &mut Batch) -> Result<()> {
-        let links = self.subscriptions.get_mut(&group).expect("the message is of current links");
+        let links = self
+            .subscriptions
+            .get_mut(&group)
+            .expect("the caller has checked that the group is subscribed");
         let bookmark = self.bookmarks.entry(group).or_default();
         match event {
             LinkEvent::Welcomed { shard, shards, welcome } => {

@@ -1,4 +1,5 @@
-//! Starts the pipelines of a configuration, logs their progress and waits for their end.
+//! The commands `run` and `check`: starts a thread per pipeline, logs progress, and waits until the
+//! pipelines end or a signal arrives.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -33,7 +34,7 @@ pub(crate) struct RunOptions {
     resume: bool,
 }
 
-/// SIGTERM and SIGINT, which no longer end the process once this exists.
+/// Handlers for SIGTERM and SIGINT. Once they exist, these signals no longer end the process.
 pub(crate) struct StopSignals(Signal, Signal);
 
 impl StopSignals {
@@ -42,6 +43,7 @@ impl StopSignals {
         Ok(Self(handle(SignalKind::terminate())?, handle(SignalKind::interrupt())?))
     }
 
+    /// Waits for either signal.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.0.recv() => {}
@@ -166,13 +168,15 @@ fn stop(contexts: &[PipelineContext]) -> Result<()> {
         let counts = cx.progress.counts();
         tracing::info!("{}: stopped after {counts}", cx.name);
         if counts.is_incomplete || !counts.is_up {
-            result = Err(Error::fatal("interrupted: the same command resumes").context(&cx.name));
+            result =
+                Err(Error::fatal("interrupted: run the same command again to resume")
+                    .context(&cx.name));
         }
     }
     result
 }
 
-/// Logs the counters that have changed, every few seconds.
+/// Logs the counters of each pipeline that has made progress, every 5 seconds. Never returns.
 pub(crate) async fn log_progress(contexts: Vec<PipelineContext>) {
     let mut logged = vec![0; contexts.len()];
     loop {

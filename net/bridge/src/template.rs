@@ -36,7 +36,9 @@ impl TryFrom<String> for Template {
             let (name, after) = after
                 .split_once('}')
                 .filter(|(name, _)| brace == "{" && !name.is_empty() && !name.contains('{'))
-                .ok_or_else(|| format!("template `{text}`: write {{field}}, or a brace twice"))?;
+                .ok_or_else(|| {
+                    format!("template `{text}`: write {{field}}, or double a literal brace")
+                })?;
             template.parts.push((name.to_owned(), String::new()));
             rest = after;
         }
@@ -74,14 +76,14 @@ impl Template {
         Ok(())
     }
 
-    /// The template as an SQL statement, in which field N, counted from 1, is `parameter(N)`.
+    /// Renders the template as an SQL statement. Field N, counted from 1, becomes `parameter(N)`.
     pub(crate) fn statement(&self, parameter: impl Fn(usize) -> String) -> String {
         let parts =
             self.parts.iter().zip(1..).map(|((_, after), number)| parameter(number) + after);
         self.prefix.clone() + &parts.collect::<String>()
     }
 
-    /// Takes the fields from a JSON object. `{a.b}` is the member `b` of the member `a`.
+    /// Renders the template with the members of a JSON object. `{a.b}` is the member `b` of `a`.
     ///
     /// Errors: a field is missing or null.
     pub(crate) fn render_json(&self, object: &JsonObject<'_>) -> Result<Vec<u8>, String> {

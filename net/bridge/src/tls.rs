@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorContext, Result};
 /// The time between TCP probes, which detect a dead machine during a long query.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// A connection of any kind.
+/// A byte stream: TCP, TLS or a Unix socket.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -28,14 +28,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TlsConfig {
-    /// The trusted authorities, instead of those of the system.
+    /// The CA certificates to trust instead of the system's.
     pub(crate) ca: Option<PathBuf>,
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
 }
 
 impl TlsConfig {
-    /// Reads the files, so each new connection uses renewed certificates.
+    /// Builds a client configuration. Reads the files on every call, so each new connection uses
+    /// renewed certificates.
     pub(crate) fn client(&self) -> Result<ClientConfig> {
         let builder = ClientConfig::builder().with_root_certificates(self.roots()?);
         match self.identity()? {
@@ -71,7 +72,7 @@ impl TlsConfig {
         }
     }
 
-    /// Does the handshake with the server at `address` (`HOST:PORT`).
+    /// Performs the TLS handshake with the server at `address` (`HOST:PORT`).
     pub(crate) async fn secure(&self, address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host_of(address).to_owned()).or_stop(address)?;
         let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client()?));

@@ -4,7 +4,7 @@
 //! node --TCP--> --connect ====== QUIC ======> --accept --TCP--> replication port
 //! ```
 //!
-//! docs/decisions/0058-quic-tunnel.md gives the reasons.
+//! docs/decisions/0058-quic-tunnel.md has the reasons.
 
 mod handshakes;
 mod quic;
@@ -25,7 +25,7 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::supervisor::StopSignals;
 use crate::tls::{TlsConfig, connect_tcp};
 
-/// QUIC connections of one `--accept`, including those in a handshake.
+/// The maximum number of QUIC connections per `--accept`, including those in a handshake.
 const CONNECTIONS_MAX: usize = 1024;
 const COPY_BYTES: usize = 64 << 10;
 const OPEN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -33,19 +33,24 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
 pub(crate) struct TunnelOptions {
-    /// Accept QUIC on this UDP address, and pass its links to this node; can be repeated
-    #[arg(long, value_name = "LISTEN=NODE", value_parser = route, required_unless_present = "connect")]
+    /// Accept QUIC on the UDP address LISTEN, and forward its links to NODE; can be repeated
+    #[arg(
+        long,
+        value_name = "LISTEN=NODE",
+        value_parser = route,
+        required_unless_present = "connect"
+    )]
     accept: Vec<Route>,
-    /// Accept links on this loopback address, and carry them to this other tunnel; can be repeated
+    /// Accept links on the loopback address LISTEN, and forward them to TUNNEL; can be repeated
     #[arg(long, value_name = "LISTEN=TUNNEL", value_parser = route)]
     connect: Vec<Route>,
     /// The certificate of this end (PEM); SIGHUP reads all three files again
     #[arg(long, value_name = "FILE")]
     cert: PathBuf,
-    /// Its private key (PEM)
+    /// The private key of --cert (PEM)
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
-    /// The authorities that sign the certificates of other ends (PEM)
+    /// The CA certificates that sign the certificates of other ends (PEM)
     #[arg(long, value_name = "FILE")]
     ca: PathBuf,
 }
@@ -65,11 +70,11 @@ fn route(text: &str) -> Result<Route, &'static str> {
     Ok(Route { listen: listen.to_owned(), to: to.to_owned() })
 }
 
-/// One route while it runs.
+/// The state of one `--accept` or `--connect` route.
 struct Tunnel {
     to: String,
     tls: TlsConfig,
-    /// Of `--connect`: the connection that all links share.
+    /// The QUIC connection that all links of a `--connect` route share.
     connection: Mutex<Option<Connection>>,
     warnings: OncePerSecond,
 }
@@ -94,7 +99,9 @@ pub(crate) async fn run(options: TunnelOptions) -> Result<()> {
     for Route { listen, to } in connect {
         let listener = TcpListener::bind(&listen).await.or_stop(format!("cannot bind {listen}"))?;
         if !listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
-            return Err(Error::fatal("--connect asks for no login: listen on a loopback address"));
+            return Err(Error::fatal(
+                "--connect has no authentication: listen on a loopback address",
+            ));
         }
         tokio::spawn(tunnel(to).accept_tcp(listener));
     }
@@ -171,7 +178,7 @@ impl Tunnel {
         tcp.set_nodelay(true).or_retry("cannot accept")?;
         let stream = tokio::time::timeout(OPEN_TIME_MAX, self.open_stream()).await;
         let (connection, stream) = stream.or_retry("cannot open a stream")??;
-        // The error of a stream does not tell that the other end has refused the certificate.
+        // Only the connection's error shows that the other end has refused the certificate.
         let explain = |error| connection.close_reason().map_or(error, Error::transient);
         relay(tcp, stream).await.map_err(explain)
     }
@@ -186,7 +193,7 @@ impl Tunnel {
         Ok((connection, stream.or_retry("cannot open a stream")?))
     }
 
-    /// Logs an error, at most once per second because strangers can cause them.
+    /// Logs at most one error per second, because unauthenticated peers can cause them.
     fn report(&self, result: Result<()>) {
         if let Err(error) = result
             && let Some(unlogged) = self.warnings.admit(Seconds(unix_time().as_secs() as u32))

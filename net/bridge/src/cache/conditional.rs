@@ -1,4 +1,4 @@
-//! Applies changes under their conditions, with compare-and-swap.
+//! Writes changes to a cache if their conditions hold, with compare-and-swap.
 //!
 //! The version of a change becomes the CAS unique of its record. Each round sends one command for
 //! every unfinished change. A versioned value needs one round if its key is absent, and otherwise
@@ -24,13 +24,15 @@ enum Step {
     Swap(u64),
 }
 
+/// The cache's reply to the command of a [`Step`].
 enum Reply {
     Done,
     Found(u64),
-    /// The record is stale, and clients now expect the bridge to replace it.
+    /// The record is stale, and this lookup has won the right to refresh it (flag `W`). No client
+    /// will refresh it now, so the bridge must replace or delete it.
     Won(u64),
     Missing,
-    /// The key exists although it should not, or has changed.
+    /// An add found an existing key, or a swap found a different CAS unique.
     Refused,
     TooLarge,
     Other(Vec<u8>),
@@ -39,11 +41,13 @@ enum Reply {
 struct PendingChange<'a> {
     change: &'a Change,
     step: Step,
-    /// Also set if the value cannot be stored, because the older one must not stay.
+    /// Whether the command is a delete. A value that cannot be stored also becomes a delete, so
+    /// that the older value does not stay in the cache.
     deletes: bool,
 }
 
-/// Applies changes of different keys, in any order, and adds the exceptions to `outcome`.
+/// Applies `changes` in any order, so their keys must be distinct. Adds those that were rejected,
+/// superseded or in conflict to `outcome`.
 pub(super) async fn apply<'a>(
     connection: &mut CacheConnection,
     changes: impl IntoIterator<Item = &'a Change>,
@@ -62,7 +66,7 @@ pub(super) async fn apply<'a>(
         let mut failure = None;
         for change in std::mem::take(&mut pending) {
             match connection.parse_line(Reply::parse).await? {
-                // The other replies are awaited, so that no command is in flight during a retry.
+                // Read the remaining replies first, so that none is in flight during a retry.
                 Reply::Other(line) => failure = failure.or(Some(line)),
                 reply => pending.extend(change.advance(&reply, outcome)),
             }

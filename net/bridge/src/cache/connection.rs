@@ -1,4 +1,4 @@
-//! One connection to a cache, with pipelined meta commands.
+//! A connection to a cache, and the encoding of the meta commands that are pipelined on it.
 
 use std::str::FromStr;
 
@@ -20,13 +20,13 @@ pub(crate) const INVALID_KEY: &str =
 /// The protocol reads expiry times up to this one as relative.
 const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// Enough keys to reach each of 64 groups of the same size.
+/// The number of keys that `primaries` reads: enough to reach each of 64 equally large groups.
 const PROBES: u16 = 1024;
 
-/// The nodes that have the records of a cache.
+/// The primaries of a cache, which together hold all of its records.
 #[derive(PartialEq)]
 pub(crate) struct Primaries {
-    /// Changes with every failover and move.
+    /// The version of the topology. Every failover and every move of slots changes it.
     epoch: Bytes,
     pub(crate) addresses: Vec<String>,
 }
@@ -50,7 +50,7 @@ impl CacheConnection {
     }
 
     async fn log_in(&mut self, config: &CacheConfig) -> Result<()> {
-        // A cache that needs no login would store the password as a value, so ask first.
+        // A cache without authentication would store the password as a value, so test for it.
         let greeting = self.request(b"version\r\n").await;
         let greeting = greeting.map_err(|error| error.context("no greeting (is `tls` right?)"))?;
         if greeting.starts_with(b"CLIENT_ERROR unauthenticated") {
@@ -79,7 +79,7 @@ impl CacheConnection {
         self.line().await
     }
 
-    /// Sends any number of requests.
+    /// Sends pipelined requests without waiting for their replies.
     pub(crate) async fn send(&mut self, requests: &[u8]) -> Result<()> {
         self.socket.send(requests).await
     }
@@ -89,7 +89,7 @@ impl CacheConnection {
         self.parse_line(Bytes::copy_from_slice).await
     }
 
-    /// Like [`Self::line`], without a copy.
+    /// Like [`Self::line`], but passes the line to `parse` instead of copying it.
     pub(super) async fn parse_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> T) -> Result<T> {
         loop {
             if let Some(end) = memchr::memchr(b'\n', &self.socket.input) {
@@ -135,7 +135,8 @@ impl CacheConnection {
         Ok(records)
     }
 
-    /// Invalidates stale records again. Otherwise no client would refresh them.
+    /// Invalidates the stale records whose refresh token (flag `W`) a read has won. Otherwise no
+    /// client would get the token and refresh them.
     async fn return_tokens(&mut self, won: &[(&Bytes, u64)]) -> Result<()> {
         for (key, unique) in won {
             let mut request = Vec::new();
@@ -170,10 +171,11 @@ impl CacheConnection {
         Ok((!is_invalid).then_some(Action::Set { value, flags, expires }))
     }
 
-    /// Returns the primaries of a cluster, or this server if it is alone. Lists of their keys are
-    /// only complete if the result is the same before and after them.
+    /// Returns the primaries of a cluster, or the address of a standalone server. A listing of
+    /// their keys is complete only if this returns the same result before and after it.
     pub(crate) async fn primaries(&mut self) -> Result<Primaries> {
-        // A primary that has restarted empty stays listed until the failover. Reads wait for that.
+        // A primary that has restarted empty stays listed until the failover. The probe reads block
+        // until that failover has happened.
         let probe = |number: u16| [MARKER_PREFIX, number.to_string().as_bytes()].concat().into();
         self.cas_uniques(&(0..PROBES).map(probe).collect::<Vec<_>>()).await?;
         match &self.request(b"config get cluster\r\n").await?[..] {
@@ -197,7 +199,8 @@ impl CacheConnection {
         Ok(Primaries { epoch, addresses })
     }
 
-    /// The error for a reply that the caller cannot use.
+    /// Converts an unexpected reply to an error, which is transient if the server is only busy or
+    /// failing.
     pub(crate) fn unexpected(&self, line: &[u8]) -> Error {
         let message =
             format!("{} replied `{:.200}`", self.address(), line.escape_ascii().to_string());
@@ -209,12 +212,12 @@ impl CacheConnection {
     }
 }
 
-/// The key and its CAS unique, if this reply has the token of a stale record.
+/// Returns the key and its CAS unique if the reply `line` grants the refresh token (flag `W`).
 fn won_token<'k>(key: &'k Bytes, line: &[u8]) -> Option<(&'k Bytes, u64)> {
     line.contains(&b'W').then(|| Some((key, flag(line, b'c')?)))?
 }
 
-/// One `mg` per key. An invalid key becomes `mn`, so that every key has a reply.
+/// Encodes one `mg` per key. An invalid key becomes `mn`, so that every key has a reply.
 fn encode_gets(keys: &[Bytes], flags: &[u8]) -> Vec<u8> {
     let mut requests = Vec::new();
     for key in keys {
@@ -238,7 +241,8 @@ pub(crate) fn is_valid_key(key: &[u8]) -> bool {
         && (key.len() <= KEY_BYTES_MAX / 4 * 3 || !needs_base64(key))
 }
 
-/// Appends a meta command up to its flags. The key must be valid.
+/// Appends the command `name`, the key and the value's length `bytes`, if any. The caller appends
+/// the flags and the line end. The key must be valid.
 pub(crate) fn push_command(out: &mut Vec<u8>, name: &[u8], key: &[u8], bytes: Option<usize>) {
     let encoded = needs_base64(key).then(|| STANDARD.encode(key));
     out.extend_from_slice(name);
@@ -262,18 +266,19 @@ pub(crate) fn push_store(out: &mut Vec<u8>, key: &[u8], bytes: usize, flags: u32
     }
 }
 
+/// Appends `before`, followed by `number` in decimal.
 pub(crate) fn push_number(out: &mut Vec<u8>, before: &[u8], number: u64) {
     out.extend_from_slice(before);
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
-/// The number in the flag `name` of a successful reply.
+/// Parses the value of the flag `name` in a successful reply.
 pub(super) fn flag<T: FromStr>(line: &[u8], name: u8) -> Option<T> {
     let flags = line.strip_prefix(b"HD ").or_else(|| line.strip_prefix(b"VA "))?;
     number(words(flags).find_map(|word| word.strip_prefix(&[name]))?)
 }
 
-/// The key in a line of `lru_crawler mgdump`.
+/// Parses the key in a line of `lru_crawler mgdump`.
 pub(crate) fn dumped_key(line: &[u8]) -> Option<Bytes> {
     let mut words = words(line.strip_prefix(b"mg ")?);
     match (words.next()?, words.next()) {

@@ -1,5 +1,5 @@
-//! Markers: records that keep the version of a deleted key, so that an older value cannot restore
-//! it. They are in the cache, so they protect against other bridges too.
+//! Delete markers: records that keep the version of a deleted key, so that an older value cannot
+//! restore it. They are stored in the cache, so they also apply to the writes of other bridges.
 //!
 //! A delete writes its marker first. A versioned write looks for the marker before and after it
 //! stores the value. So if the two overlap, one of them removes the value.
@@ -12,9 +12,10 @@ use crate::change::{Action, Change, Condition, expires_after, version_now};
 use crate::error::Result;
 use crate::pipeline::WriteOutcome;
 
-/// The start of all keys that the bridge uses for itself.
+/// The prefix of all keys that the bridge uses for itself.
 pub(crate) const MARKER_PREFIX: &[u8] = b"~bridge:";
-/// Has the highest version of all markers. Writes with a higher one need not look for theirs.
+/// The key that stores the highest version of any marker. A write with a higher version can skip
+/// the lookup of its own marker.
 const LATEST_KEY: Bytes = Bytes::from_static(b"~bridge:latest");
 
 /// Writes markers that last `seconds` for the versioned deletes among `changes`.
@@ -38,7 +39,8 @@ pub(super) async fn write(
     conditional::apply(connection, &markers, &mut WriteOutcome::default()).await
 }
 
-/// Returns the indexes of the values among `changes` that are not newer than a delete of their key.
+/// Returns the indexes of the versioned values in `changes` that are not newer than the marker of
+/// their key.
 pub(super) async fn find_deleted(
     connection: &mut CacheConnection,
     changes: &[&Change],
@@ -58,7 +60,7 @@ pub(super) async fn find_deleted(
     Ok(candidates)
 }
 
-/// A hash, because the key itself may already have the maximum length.
+/// The key of a marker. It contains a hash, because `key` may already have the maximum length.
 fn marker_key(key: &[u8]) -> Bytes {
     let hash = format!("{:032x}", xxhash_rust::xxh3::xxh3_128(key));
     [MARKER_PREFIX, hash.as_bytes()].concat().into()

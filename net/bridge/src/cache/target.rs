@@ -1,4 +1,5 @@
-//! A cache as the target of a pipeline.
+//! A cache as the target of a pipeline: coalesces a batch, checks delete markers, and writes over
+//! several connections.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -20,7 +21,7 @@ pub(super) struct CacheTarget {
     pipeline: String,
     config: CacheConfig,
     connection: CacheConnection,
-    /// Further connections to the same server, once a large batch has needed them.
+    /// Additional connections to the same server, opened by the first large batch.
     extra: Vec<CacheConnection>,
 }
 
@@ -39,7 +40,7 @@ impl Target for CacheTarget {
             self.apply(distinct, &mut outcome).await?;
             changes = &changes[used..];
         }
-        // Either value of a conflict may be the older one.
+        // After a conflict it is unknown which value is newer, so delete the key.
         let conflicts: Vec<_> =
             outcome.conflicts.iter().cloned().map(Change::invalidation).collect();
         self.apply(conflicts.iter().collect(), &mut outcome).await?;
@@ -73,7 +74,7 @@ impl CacheTarget {
         let connection = &mut self.connection;
         let deleted_meanwhile = markers::find_deleted(connection, &changes).await?;
         deleted.extend(deleted_meanwhile.into_iter().map(|at| changes[at]));
-        // This includes the values that were withheld: an interrupted attempt may have stored them.
+        // Also delete the values that were not sent: an interrupted attempt may have stored them.
         let undo = |change: &Change| Change { action: Action::Delete, ..change.clone() };
         let deletes: Vec<_> = deleted.into_iter().map(undo).collect();
         conditional::apply(connection, &deletes, &mut WriteOutcome::default()).await
@@ -106,7 +107,7 @@ impl CacheTarget {
         Ok(())
     }
 
-    /// Cost: lists all keys of the cache.
+    /// Deletes all keys with the prefix of `clear`. Cost: lists every key of the cache.
     async fn clear(&mut self, clear: &Change) -> Result<()> {
         tracing::info!("{}: deleting the keys `{}*`", self.pipeline, clear.key.escape_ascii());
         let primaries = self.connection.primaries().await?;
@@ -143,8 +144,9 @@ impl CacheTarget {
     }
 }
 
-/// Reduces the start of `changes` to one change per key, and returns how many that covers. Ends
-/// at a clear, and where only the cache can decide between two changes of a key.
+/// Coalesces a prefix of `changes` to one change per key. Returns these changes and the length of
+/// the prefix. The prefix ends before a clear, and before a second change of a key if only the
+/// cache can decide which of the two wins.
 fn coalesce(changes: &[Change]) -> (Vec<&Change>, usize) {
     let mut distinct: Vec<&Change> = Vec::with_capacity(changes.len());
     let mut indexes = HashMap::with_capacity(changes.len());

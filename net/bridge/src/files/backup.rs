@@ -1,4 +1,4 @@
-//! Reads the records of a backup, one block at a time.
+//! Imports a file written by `ringctl backup`, one block at a time.
 
 use std::io::{self, Cursor, Read};
 
@@ -13,7 +13,7 @@ use super::import::FileSink;
 use crate::change::{Action, Change, Condition};
 use crate::error::{Error, ErrorContext, Result};
 
-/// More than the header of a node with the largest number of shards.
+/// The size of the first read. It covers the header even with the maximum number of shards.
 const START_BYTES: usize = 64 << 10;
 
 /// Checks all checksums, and that no block is missing.
@@ -40,7 +40,7 @@ pub(super) fn check(input: impl Read) -> Result<(), FileFault> {
 /// Passes the values of a backup that has passed [`check`] to `sink`.
 pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()> {
     let mut blocks = Blocks::open(input).or_stop("cannot read")?;
-    // Their touches and delayed flushes are not changes that a target can apply.
+    // An incremental backup contains touches and delayed flushes, which no target can apply.
     if blocks.header.kind == BackupFileKind::Changes {
         return Err(Error::fatal("incremental backups need `ringctl restore`"));
     }
@@ -51,7 +51,7 @@ pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()>
             let (head, content) = RecordContent::read(rest).or_stop("cannot read")?;
             (rest, number) = (&rest[head.total..], number + 1);
             let RecordContent::Value { flags, value } = content else { continue };
-            // Copies, because a few selected records must not keep whole blocks in memory.
+            // Copy them, so that a few selected records do not keep whole blocks in memory.
             let [key, value] = [head.key, value].map(Bytes::copy_from_slice);
             let set = Action::Set { value, flags, expires: head.expiry.unix_seconds(created_at) };
             sink.add(number, || Ok(Change::new(key, set, Condition::Version(head.version.0))))
@@ -64,7 +64,7 @@ pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()>
 struct Blocks<R> {
     input: io::Chain<Cursor<Vec<u8>>, R>,
     header: BackupHeader,
-    /// Of the next block.
+    /// The file offset of the next block.
     offset: u64,
 }
 

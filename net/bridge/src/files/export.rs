@@ -1,7 +1,8 @@
 //! Writes changes to a file as JSON lines or CSV.
 //!
-//! Several threads encode the pieces of a batch, and compress each to a separate gzip member.
-//! So the file is valid after every batch, and a resumed export truncates it to the saved length.
+//! Several threads encode the pieces of a batch, and compress each piece to a separate gzip member.
+//! The file is therefore valid after every batch, and a resumed export truncates it to the saved
+//! length.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,12 +27,13 @@ const CSV_HEADER: &[u8] = b"event,key,key_base64,value,value_base64,flags,expire
 /// Smaller pieces are not worth a thread, and compress badly.
 const PIECE_BYTES_MIN: usize = 64 << 10;
 
+/// `type = "file"` as a target.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ExportConfig {
     path: PathBuf,
     format: Option<FileFormat>,
-    /// Adds to the file, instead of replacing it at the end.
+    /// Appends to `path`. Otherwise the export writes `PATH.partial`, and renames it at the end.
     #[serde(default)]
     append: bool,
     parallel: Option<NonZeroU8>,
@@ -75,7 +77,7 @@ struct Export {
     threads: usize,
     /// The length of the file after the last batch.
     bytes: u64,
-    /// Opened by the first write, so that a check changes nothing.
+    /// Opened by the first write, so that `check` and dry runs create no file.
     file: Option<File>,
 }
 
@@ -87,7 +89,7 @@ impl Target for Export {
     }
 
     fn position(&self) -> Option<Value> {
-        // With the path, so that no other file is truncated to this length.
+        // Include the path, so that no other file is ever truncated to this length.
         Some(serde_json::json!({ self.path.to_string_lossy(): self.bytes }))
     }
 

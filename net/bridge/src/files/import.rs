@@ -1,4 +1,4 @@
-//! Reads a file, or the files of a folder in parallel.
+//! The source that imports a file, or all files of a folder in parallel.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -24,6 +24,7 @@ use crate::template::Template;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const READ_BYTES: usize = 256 << 10;
 
+/// `type = "file"` as a source.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ImportConfig {
@@ -32,7 +33,8 @@ pub(crate) struct ImportConfig {
     #[serde(default)]
     prefixes: Vec<String>,
     parallel: Option<NonZeroU8>,
-    /// With it, the file has rows as in [`RowFormat`]. Without it, the file is an export.
+    /// If set, the file contains rows that are mapped as in [`RowFormat`]. Otherwise it contains
+    /// exported changes.
     key: Option<Template>,
     value: Option<Template>,
     #[serde(default)]
@@ -117,7 +119,8 @@ impl PartReader for Import {
     }
 }
 
-/// Accepts the entries of a file, with increasing numbers that start at 1.
+/// Receives the entries of one file, and filters them by prefix. Entry numbers start at 1 and must
+/// increase.
 pub(super) struct FileSink<'a> {
     sink: &'a mut PartSink,
     path: &'a Path,
@@ -144,7 +147,7 @@ impl FileSink<'_> {
         }
     }
 
-    /// A clear of a shorter prefix also concerns the selected ones.
+    /// If `change` clears a shorter prefix, adds a clear for each selected prefix that it covers.
     async fn add_selected_clears(&mut self, change: &Change) -> Result<()> {
         for prefix in self.prefixes {
             if change.action == Action::Clear && prefix.as_bytes().starts_with(&change.key) {
@@ -155,6 +158,7 @@ impl FileSink<'_> {
         Ok(())
     }
 
+    /// Whether entry `number` was already delivered.
     pub(super) fn is_done(&self, number: u64) -> bool {
         number <= self.sink.offset
     }

@@ -16,7 +16,7 @@ use crate::rows::{CellKind, Row, RowFormat, RowMapper};
 const LINE_BYTES_MAX: u64 = 256 << 20;
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 const TOO_LONG: &str = "the line is longer than 256 MiB";
-/// The values of this number of keys are fetched together.
+/// The maximum number of keys whose values are fetched in one round trip.
 const FETCHED_KEYS_MAX: usize = 128;
 
 struct Lines<R> {
@@ -80,7 +80,7 @@ fn map_object(format: &RowFormat, line: &[u8]) -> Result<Change, String> {
     Ok(Change::new(format.key.render_json(&object)?, set, Condition::Always))
 }
 
-/// Notes whether a read has reached the end.
+/// A reader that records whether its last read returned EOF.
 struct EofTracker<R> {
     input: R,
     has_ended: bool,
@@ -145,8 +145,8 @@ fn decode_record(record: &ByteRecord, header: &ByteRecord) -> Result<Change, Str
     fields.into_change()
 }
 
-/// Fetches the values of the dumped keys from `server`. Its CAS uniques mean nothing to another
-/// cache, so they only fill keys that are absent.
+/// Fetches the values of the dumped keys from `server`. Its CAS uniques are not comparable with
+/// those of another cache, so a value is stored only if its key is absent.
 pub(super) async fn read_dump(
     input: impl BufRead,
     server: &CacheConfig,

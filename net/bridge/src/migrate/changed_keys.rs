@@ -1,4 +1,4 @@
-//! The keys that an old server has reported as changed, until they are copied.
+//! The queue of keys that an old server has reported as changed and that are not copied yet.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,10 +9,10 @@ use tokio::sync::Notify;
 
 use crate::error::{Error, Result};
 
-/// At most about 100 MiB.
+/// Limits the queue to about 100 MiB.
 const KEYS_MAX: usize = 1 << 18;
 
-/// A bounded queue in which each key is at most once.
+/// A bounded queue without duplicates. An overflow is recorded as a gap.
 #[derive(Default)]
 pub(super) struct ChangedKeys {
     state: Mutex<State>,
@@ -38,29 +38,29 @@ impl ChangedKeys {
         }
     }
 
-    /// Notes that unknown keys have changed.
+    /// Records a gap: reports were lost, so any key may have changed.
     pub fn note_gap(&self) {
         self.lock_and_notify().has_gap = true;
     }
 
-    /// Notes that the server has deleted all keys.
+    /// Records that the server has deleted all keys.
     pub fn note_flush(&self) {
         self.flushes.notify_one();
     }
 
-    /// Returns when there was a flush since the last call.
+    /// Waits for a flush. Returns at once if there was one since the last call.
     pub async fn wait_for_flush(&self) {
         self.flushes.notified().await;
     }
 
-    /// Notes that the server reports no more changes.
+    /// Records that the connection with the reports has closed.
     pub fn close(&self) {
         self.lock_and_notify().is_closed = true;
     }
 
-    /// Removes up to `most` of the oldest keys.
+    /// Removes and returns up to `limit` of the oldest keys.
     ///
-    /// Errors: the server reports no more changes.
+    /// Errors: the connection with the reports has closed.
     pub fn take(&self, limit: usize) -> Result<Vec<Bytes>> {
         let State { queue, queued, is_closed: false, .. } = &mut *self.lock() else {
             return Err(Error::transient("the old server has closed the connection"));
@@ -77,7 +77,7 @@ impl ChangedKeys {
         std::mem::take(&mut self.lock().has_gap)
     }
 
-    /// Returns when something was reported since the last call.
+    /// Waits for a key, a gap or the close. Returns at once if there was one since the last call.
     pub async fn wait_for_report(&self) {
         self.reports.notified().await;
     }

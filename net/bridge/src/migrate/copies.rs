@@ -1,8 +1,10 @@
-//! The copies of one old server's records in the new cache.
+//! Compares the records of one old server with their copies in the new cache, and corrects the
+//! copies.
 //!
-//! The CAS unique of a copy is its mark: a hash of the server's name and the key, and a counter.
-//! Any write of a client replaces it. So a migration changes only its own copies, and recognizes
-//! them after a restart. Marks are lower than the versions that nodes issue.
+//! A copy is marked by its CAS unique, which consists of a hash of the server's name and the key,
+//! and a counter. Any write by a client replaces the mark. A migration therefore changes only its
+//! own copies, and recognizes them after a restart. Marks are lower than the versions that nodes
+//! issue.
 
 use std::fmt;
 
@@ -31,7 +33,7 @@ pub(super) enum KeyStatus {
     Outdated,
     /// Only the copy exists.
     Deleted,
-    /// The record differs, but is no copy from this server.
+    /// The record differs, and was written by a client or copied from another server.
     Foreign,
     Skipped(&'static str),
 }
@@ -42,7 +44,7 @@ impl KeyStatus {
     }
 }
 
-/// A key on both sides.
+/// The result of comparing one key on both sides.
 pub(super) struct Comparison {
     pub key: Bytes,
     pub status: KeyStatus,
@@ -51,10 +53,11 @@ pub(super) struct Comparison {
     mark: Option<u64>,
 }
 
+/// Access to one old server's copies in the new cache.
 pub(super) struct Copies {
     pub connection: CacheConnection,
     seed: u64,
-    /// Bytes of all requests that have changed copies, until the caller resets it.
+    /// The size of all writes that were sent since the caller last reset this field.
     pub sent_bytes: u64,
 }
 
@@ -63,13 +66,15 @@ impl Copies {
         Self { connection, seed: xxh3_64(server.as_bytes()), sent_bytes: 0 }
     }
 
-    /// Returns those of `keys` that have a copy.
+    /// Returns the keys whose record in the new cache is a copy from this server.
     pub async fn filter_copied(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
         let uniques = self.connection.cas_uniques(&keys).await?;
         let marked = |(key, unique): (Bytes, _)| self.mark(&key, unique).map(|_| key);
         Ok(keys.into_iter().zip(uniques).filter_map(marked).collect())
     }
 
+    /// Compares each key's state in the new cache with the element of `originals` at the same
+    /// index.
     pub async fn compare(
         &mut self,
         keys: &[Bytes],
@@ -103,8 +108,8 @@ impl Copies {
         Ok(keys.iter().zip(uniques).zip(originals).map(compare).collect())
     }
 
-    /// Removes the differences, and the copies of skipped keys. A key that a client has changed
-    /// since the comparison stays as it is.
+    /// Writes or deletes the copies that differ, and deletes the copies of skipped keys. A key that
+    /// a client has written since the comparison is left unchanged.
     pub async fn correct(&mut self, comparisons: &mut [Comparison]) -> Result<()> {
         let mut pending: Vec<_> = comparisons.iter_mut().filter(|key| key.needs_write()).collect();
         while !pending.is_empty() {
@@ -137,7 +142,7 @@ impl Copies {
             None => out.extend_from_slice(b" ME"),
         };
         if let Action::Set { value, flags, expires } = original {
-            // Clients that use `cas` must see another unique for each value.
+            // Clients that use `cas` must see a new unique for each value.
             let counter = mark.map_or_else(|| unix_time().as_micros() as u64, |mark| mark + 1);
             push_store(out, key, value.len(), *flags, *expires);
             push_number(
@@ -181,7 +186,7 @@ fn is_same(one: &Action, other: &Action) -> bool {
         && *other == Action::Set { value: value.clone(), flags: *flags, expires: *other_expires }
 }
 
-/// The number of keys with each finding.
+/// The number of keys with each [`KeyStatus`].
 #[derive(Default)]
 pub(super) struct KeyTotals {
     equal: u64,

@@ -1,7 +1,7 @@
 //! Lists the keys of a memcached or Ringcache with `lru_crawler`.
 //!
-//! memcached may hold the lock of a key while the reader of a dump is slow. So the dump is first
-//! written to a temporary file, by a task that waits for nothing else.
+//! memcached may hold the lock of a key while the reader of a dump is slow. A separate task
+//! therefore writes the whole dump to a temporary file first.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
@@ -16,7 +16,8 @@ use super::old_server::{KeyList, PAGE_KEYS};
 use crate::cache::{CacheConfig, CacheConnection, dumped_key};
 use crate::error::{ErrorContext, Result, with_timeout};
 
-/// From the best to the one that every memcached 1.6 has, which can miss keys that are in use.
+/// The dump commands in order of preference. Every memcached 1.6 supports the last one, but it can
+/// miss keys that are in use.
 const COMMANDS: [&str; 3] = ["mgdump hash", "metadump hash", "metadump all"];
 /// A server creates one dump at a time.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -26,12 +27,12 @@ const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
 /// The keys of one server.
 pub(super) struct KeyDump {
     dumping: JoinSet<Result<File>>,
-    /// Each key after its length in one byte.
+    /// The finished dump: for each key, one length byte and the key.
     file: Option<BufReader<File>>,
 }
 
 impl KeyDump {
-    /// `timeout` applies to each line of the dump.
+    /// Starts the dump in the background. `timeout` applies to each of its lines.
     pub fn start(config: &CacheConfig, address: &str, timeout: Duration) -> Self {
         let mut dumping = JoinSet::new();
         dumping.spawn(dump(config.clone(), address.to_owned(), timeout));
@@ -76,7 +77,7 @@ async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result
     file.into_inner().or_stop(FILE_ERROR)
 }
 
-/// Starts the best dump that the server knows, and returns its first line.
+/// Sends the first of [`COMMANDS`] that the server supports, and returns the dump's first line.
 async fn start_dump(server: &mut CacheConnection, timeout: Duration) -> Result<Bytes> {
     let (mut choice, started) = (0, Instant::now());
     loop {

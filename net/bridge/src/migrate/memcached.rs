@@ -24,7 +24,8 @@ pub(super) struct Memcached {
 }
 
 impl Memcached {
-    /// With `changed`, keys are added to it after they have changed.
+    /// Connects. If `changed` is given, every key that the server reports as changed is added to
+    /// it.
     pub async fn connect(
         url: &ServerUrl,
         timeout: Duration,
@@ -59,7 +60,7 @@ impl Memcached {
             while let Ok(line) = log.line().await {
                 match key_field(&line) {
                     Some(key) => changed.add(key),
-                    // The only other line says how many were skipped.
+                    // A line without a key reports that events were dropped.
                     None => changed.note_gap(),
                 }
             }

@@ -1,4 +1,4 @@
-//! What a migration needs from the server that it copies, and how that is named.
+//! The interface of a server that is migrated, and the parser for its URL.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,12 +11,13 @@ use crate::config::expand;
 use crate::error::{Error, ErrorContext, Result};
 use crate::tls::TlsConfig;
 
-/// Keys that are listed, read and written together.
+/// The number of keys that are listed, read and written together.
 pub(super) const PAGE_KEYS: usize = 256;
 pub(super) const TOO_LARGE: &str =
     "the value is too large: raise --max-value-size and the cache's -I";
 
-/// The state of a key as the action that creates it, or why it cannot be copied.
+/// A key's state on the old server, as the action that reproduces it. `Err` is the reason why the
+/// key cannot be copied.
 pub(super) type Original = Result<Action, &'static str>;
 
 /// A connection to an old server. It must be dropped after an error.
@@ -27,10 +28,10 @@ pub(super) trait OldServer {
         Ok(false)
     }
 
-    /// Starts a list with at least the keys that exist from now until its end.
+    /// Starts listing the keys. The list includes every key that exists during the whole listing.
     fn keys(&self) -> Box<dyn KeyList>;
 
-    /// Returns the present state of each key.
+    /// Returns the current state of each key.
     async fn fetch(&mut self, keys: &[Bytes], value_bytes_max: usize) -> Result<Vec<Original>>;
 }
 
@@ -41,9 +42,9 @@ pub(super) trait KeyList {
     async fn next_page(&mut self) -> Result<Option<Vec<Bytes>>>;
 }
 
-/// A server on the command line.
+/// A parsed argument of `--from` or `--to`.
 pub(super) struct ServerUrl {
-    /// Has exactly one server.
+    /// The address and credentials. `servers` has exactly one element.
     pub access: CacheConfig,
     /// The database of a Redis or Valkey. `None` for memcached.
     pub database: Option<u16>,
@@ -57,7 +58,7 @@ impl ServerUrl {
         let url = Url::parse(&text).or_stop("invalid URL")?;
         let database = match url.path().trim_start_matches('/') {
             "" => 0,
-            number => number.parse().or_stop("invalid number of a database")?,
+            number => number.parse().or_stop("invalid database number")?,
         };
         let (port, database) = match url.scheme() {
             "memcached" | "memcacheds" => (11211, None),
@@ -89,13 +90,13 @@ impl ServerUrl {
     }
 }
 
-/// The cache with these nodes. The login of the first one is used for all.
+/// Parses the arguments of `--to`. The credentials of the first node are used for all nodes.
 pub(super) fn new_cache(nodes: &[String], tls: &TlsConfig) -> Result<CacheConfig> {
     let nodes: Vec<_> =
         nodes.iter().map(|text| ServerUrl::parse(text, tls)).collect::<Result<_>>()?;
     let servers = nodes.iter().map(|node| node.address().to_owned()).collect();
     match nodes.into_iter().next() {
         Some(ServerUrl { access, database: None }) => Ok(CacheConfig { servers, ..access }),
-        _ => Err(Error::fatal("name a node of Ringcache")),
+        _ => Err(Error::fatal("must be the address of a Ringcache node")),
     }
 }

@@ -33,7 +33,8 @@ struct Scan {
 }
 
 impl Redis {
-    /// With `changed`, keys are added to it after they have changed. That needs Redis 6.
+    /// Connects. If `changed` is given, every key that the server reports as changed is added to
+    /// it, which needs Redis 6.
     pub async fn connect(
         url: &ServerUrl,
         timeout: Duration,
@@ -148,7 +149,7 @@ impl KeyList for Scan {
     }
 }
 
-/// Says what to do about an error, and decides whether another attempt can succeed.
+/// Classifies an error as transient or fatal, and adds advice for the user.
 fn classify(error: RedisError) -> Error {
     match (error.kind(), error.code()) {
         (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS" | "NOPERM")) => {

@@ -1,4 +1,4 @@
-//! The connections of a migration, and its passes over the keys.
+//! One attempt of a migration: its connections to both sides, and its passes over the keys.
 //!
 //! One page of keys is read and written at a time, so an older value never follows a newer one.
 
@@ -18,13 +18,14 @@ use super::{Migration, seconds};
 use crate::change::Rejection;
 use crate::error::{Result, with_timeout};
 
-/// Pauses after which `--verify` compares a key again, because its change may be on its way.
+/// The delays after which `--verify` compares a differing key again, because its change may still
+/// be in flight.
 const RECHECK_MILLIS: [u64; 4] = [5, 25, 125, 625];
 /// With more differences than this, the result is certain and keys are compared only once.
 const RECHECKED_DIFFERENCES_MAX: u64 = 10;
-/// An idle memcached passes on its reports about once per second.
+/// An idle memcached sends its reports about once per second.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(1200);
-/// Further skipped or differing keys are only counted.
+/// The maximum number of skipped or differing keys that are logged. The rest are only counted.
 const KEYS_LOGGED_MAX: u32 = 20;
 
 pub(super) struct Session<'m> {
@@ -82,7 +83,7 @@ impl<'m> Session<'m> {
         Ok(totals)
     }
 
-    /// Starts again if a failover or a move may have hidden copies.
+    /// Compares all existing copies. Repeats the pass if a failover or a move may have hidden some.
     async fn check_copies(&mut self) -> Result<KeyTotals> {
         let Migration { to, cx, .. } = self.migration;
         let mut totals = KeyTotals::default();

@@ -1,4 +1,5 @@
-//! Checks that a database reports every change that the rules need, and creates what is missing.
+//! Checks that a database logs every change that the rules need, and creates the publication and
+//! the replication slot if they are missing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -28,7 +29,7 @@ const COLUMNS: &str = "
       AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
     ORDER BY c.oid";
 
-/// The names of a pipeline's objects in the database.
+/// The names of a pipeline's replication slot and publication.
 pub(super) struct Subscription {
     pub(super) slot: String,
     pub(super) publication: String,
@@ -39,6 +40,7 @@ async fn first_row(database: &mut PostgresConnection, query: &str) -> Result<Row
     Ok(database.query(query).await?.into_iter().next().unwrap_or_default())
 }
 
+/// Errors: logical replication is off.
 pub(super) async fn check_server(database: &mut PostgresConnection) -> Result<()> {
     if first_row(database, "SHOW wal_level").await?.text(0) != "logical" {
         let advice = "run ALTER SYSTEM SET wal_level = logical, and restart PostgreSQL";
@@ -72,7 +74,7 @@ async fn find_table(database: &mut PostgresConnection, name: &str) -> Result<Oid
         escape_literal(name)
     );
     let oid = first_row(database, &query).await?.text(0).parse();
-    oid.map_err(|_| Error::fatal(format!("there is no table {name}: adapt `tables`")))
+    oid.map_err(|_| Error::fatal(format!("there is no table {name}: correct `tables`")))
 }
 
 /// `columns` are the rows of [`COLUMNS`] for one table.
@@ -82,7 +84,7 @@ fn check_identity(columns: &[Row], dependency: &Dependency) -> Result<()> {
     let advice = || Error::fatal(format!("run ALTER TABLE {table} REPLICA IDENTITY FULL"));
     for name in &dependency.columns {
         let column = columns.iter().find(|column| column.text(1) == name).ok_or_else(|| {
-            Error::fatal(format!("{table} has no ordinary column `{name}`: adapt `tables`"))
+            Error::fatal(format!("{table} has no ordinary column `{name}`: correct `tables`"))
         })?;
         if !is_identity(column) {
             return Err(advice().context(format!("old values of {table}.{name} are not logged")));
@@ -96,7 +98,7 @@ fn check_identity(columns: &[Row], dependency: &Dependency) -> Result<()> {
 }
 
 impl Subscription {
-    /// The statement that creates the publication, unless it exists.
+    /// Returns the statement that creates the publication, or `None` if the publication exists.
     pub(super) async fn missing_publication(
         &self,
         database: &mut PostgresConnection,
@@ -117,6 +119,7 @@ impl Subscription {
         }))
     }
 
+    /// Errors: the publication lacks a table of `rules`, or one kind of change.
     pub(super) async fn check_publication(
         &self,
         database: &mut PostgresConnection,
@@ -144,8 +147,9 @@ impl Subscription {
         Ok(())
     }
 
-    /// Waits until the server has noticed the end of the slot's last reader. Retrying for longer
-    /// would take the slot from another pipeline when that one reconnects.
+    /// Waits up to `limit` until the server has noticed that the slot's last reader disconnected.
+    /// The timeout is fatal: a retry could take over the slot of another pipeline while that
+    /// pipeline reconnects.
     pub(super) async fn wait_until_unused(
         &self,
         database: &mut PostgresConnection,
@@ -164,7 +168,8 @@ impl Subscription {
 
     /// Creates the slot if it is missing. Returns whether it is new.
     ///
-    /// Errors: changes were lost, because the slot `has_existed` or lacks parts of the log.
+    /// Errors: changes were lost. Either the slot is missing although it `has_existed`, or the
+    /// server has removed log segments that the slot needs.
     pub(super) async fn prepare_slot(
         &self,
         database: &mut PostgresConnection,
@@ -187,8 +192,9 @@ impl Subscription {
     }
 }
 
-/// Waits until queries see the transactions `xids`. The log has a commit earlier, by a whole round
-/// trip if it waits for a synchronous standby. A query in between would cache the old row again.
+/// Waits until the transactions `xids` are visible to queries. A commit appears in the log before
+/// it becomes visible, a whole round trip earlier with a synchronous standby. A query in between
+/// would cache the old row again.
 pub(super) async fn wait_until_visible(
     database: &mut PostgresConnection,
     xids: &[u32],

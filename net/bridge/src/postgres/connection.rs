@@ -18,7 +18,7 @@ use crate::socket::BufferedSocket;
 const HEADER_BYTES: usize = 5;
 /// The server's own limit.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
-/// The name of the statement and the portal that each new one replaces.
+/// The unnamed statement and portal, which the server replaces on each use.
 const UNNAMED: &str = "";
 
 const DATA_ROW: u8 = b'D';
@@ -31,7 +31,7 @@ pub(crate) struct PostgresConnection {
     socket: BufferedSocket,
     /// The size of the last returned message, which is still at the start of the input.
     returned_bytes: usize,
-    /// Of the last statement.
+    /// The parameter types and result columns of the last statement.
     parameter_types: Vec<Oid>,
     columns: Columns,
 }
@@ -72,7 +72,7 @@ impl PostgresConnection {
         !matches!(self.buffered_bytes(), Ok(None))
     }
 
-    /// Moves to the next message, and returns its type. Can be cancelled without loss.
+    /// Moves to the next message, and returns its type. Cancel-safe.
     async fn advance(&mut self) -> Result<u8> {
         self.socket.input.advance(std::mem::take(&mut self.returned_bytes));
         loop {
@@ -88,7 +88,7 @@ impl PostgresConnection {
         Fields(&self.socket.input[HEADER_BYTES..self.returned_bytes])
     }
 
-    /// Returns the type and content of the next message. Can be cancelled without loss.
+    /// Returns the type and content of the next message. Cancel-safe.
     pub(super) async fn message(&mut self) -> Result<(u8, Fields<'_>)> {
         match self.advance().await? {
             ERROR => Err(ServerError::decode(self.fields())?.into()),
@@ -96,7 +96,8 @@ impl PostgresConnection {
         }
     }
 
-    /// Reads the next row of a result into `row`, or returns the verdict at the result's end.
+    /// Reads the next row into `row` and returns `None`. After the last row, returns the
+    /// statement's result.
     async fn next_row(&mut self, row: &mut Row) -> Result<Option<StatementResult>> {
         let mut result = Ok(());
         loop {
@@ -138,8 +139,9 @@ impl PostgresConnection {
         Ok(rows)
     }
 
-    /// Starts the statement of the last [`Database::columns`] once for each row of parameters, with
-    /// up to `limit` rows each. Every run has its own [`Self::read_result`], and fails alone.
+    /// Sends one execution of the statement last passed to [`Database::columns`] for each row of
+    /// `parameters`. Each returns up to `limit` rows, or all if `limit` is 0. The caller must call
+    /// [`Self::read_result`] once per execution. A failed execution does not affect the others.
     pub(super) async fn start_each(&mut self, parameters: &[Row], limit: i32) -> Result<()> {
         let mut out = BytesMut::new();
         for row in parameters {

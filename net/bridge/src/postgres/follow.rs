@@ -1,7 +1,8 @@
 //! The source that invalidates or refreshes the keys of committed changes.
 //!
-//! The log only says which keys have changed. Values come from a query for the present state, so
-//! a log that is replayed after a crash cannot bring back an older row (docs/decisions/0050).
+//! The log is only used to find the changed keys. Values come from a query for the current state,
+//! so replaying the log after a crash cannot restore an older row
+//! (docs/decisions/0050-bridge-ordering.md).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,13 +25,14 @@ use crate::error::{Error, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
 use crate::rows::{Row, RowMapper, find_columns};
 
-/// Queries that are sent together.
+/// The maximum number of queries in one round trip.
 const QUERIES_MAX: usize = 128;
 /// If lookups find more keys, all keys of their rule are deleted instead.
 const PENDING_KEYS_MAX: usize = 500_000;
 /// The log does not show that a table was dropped or has left the publication.
 const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// `type = "postgres-changes"` as a source.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PostgresSourceConfig {
@@ -42,8 +44,9 @@ pub(crate) struct PostgresSourceConfig {
 }
 
 impl PostgresSourceConfig {
-    /// The slot has the position in the log. `position` only shows that the slot has existed.
-    /// `cache` is the target, if that is a cache.
+    /// Checks the database, and starts replication. The slot stores the position in the log, so
+    /// `position` only records that the slot was created. `cache` is the pipeline's target, if that
+    /// is a cache.
     pub(crate) async fn open(
         &self,
         cx: &PipelineContext,
@@ -96,7 +99,8 @@ impl PostgresSourceConfig {
         Subscription { slot, publication: self.publication.clone().unwrap_or_else(name) }
     }
 
-    /// Does all checks that need neither publication nor slot, so that a mistake leaves none.
+    /// Runs all checks that need no publication or slot. They come first, so that a wrong
+    /// configuration leaves nothing in the database.
     async fn connect_and_check(
         &self,
         cx: &PipelineContext,
@@ -132,7 +136,8 @@ impl Source for NoChanges {
     }
 }
 
-/// Reads from the log only while no rule has pending work, which bounds its memory.
+/// The running source. It reads from the log only while no rule has pending work, which bounds its
+/// memory.
 struct PostgresSource {
     cx: PipelineContext,
     subscription: Subscription,
@@ -141,9 +146,9 @@ struct PostgresSource {
     cache: Option<CacheConnection>,
     rules: Vec<Rule>,
     catalog_checked_at: Instant,
-    /// The time of the latest commit, unless the log is idle.
+    /// The timestamp of the latest commit, or `None` while the log is idle.
     committed_at: Option<u64>,
-    /// Of the last refresh, if the target is not a cache.
+    /// The version of the last refresh. Used only if the target is not a cache.
     version: u64,
     /// The rule and the keys of the last refresh.
     refreshed: (usize, BTreeMap<Bytes, Row>),
@@ -230,7 +235,7 @@ impl PostgresSource {
     }
 
     fn clear(&self, reason: String, prefix: String) -> Batch {
-        tracing::warn!("{}: {reason}, which concerns all keys `{prefix}*`", self.cx.name);
+        tracing::warn!("{}: {reason}, which affects all keys `{prefix}*`", self.cx.name);
         let clear = match prefix.is_empty() {
             true => {
                 Err("`key` has no prefix by which to find its keys: delete them yourself".into())
@@ -249,14 +254,15 @@ impl PostgresSource {
             keys.into_keys().for_each(|key| batch.push(Change::invalidation(key)));
             return Ok(batch);
         };
-        // Read before the rows: a value that a client stores later may be newer than they are.
+        // Read the CAS uniques before the rows, so that the swap fails if a client stores a newer
+        // value in between.
         let names: Vec<_> = keys.keys().cloned().collect();
         let conditions = match &mut self.cache {
             Some(cache) => {
                 cache.cas_uniques(&names).await?.into_iter().map(Condition::Unchanged).collect()
             }
             None => {
-                // Above the version of every record that a client has filled with an older row.
+                // This exceeds the version of every record that a client filled with an older row.
                 let now = Version::last_of(unix_time().as_millis() as u64);
                 self.version = now.0.max(self.version + 1);
                 vec![Condition::Version(self.version); names.len()]

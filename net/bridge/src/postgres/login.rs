@@ -1,4 +1,4 @@
-//! Connects to the server of a URL, and logs in.
+//! Parses a PostgreSQL URL, connects to the server, and authenticates.
 
 use bytes::{Bytes, BytesMut};
 use percent_encoding::percent_decode_str;
@@ -85,7 +85,7 @@ impl Login {
         let mut request = BytesMut::new();
         frontend::ssl_request(&mut request);
         tcp.write_all(&request).await.or_retry(&address)?;
-        // Exactly one byte, so that no unencrypted data can pass for a later reply.
+        // Read exactly one byte, so that injected plaintext cannot be taken for a TLS reply.
         if tcp.read_u8().await.or_retry(&address)? != b'S' {
             return Err(Error::fatal("the server has no TLS: set ssl = on there").context(address));
         }

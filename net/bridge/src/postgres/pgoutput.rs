@@ -23,12 +23,12 @@ pub(super) struct RowChange {
     pub(super) relation: Rc<Relation>,
     /// The old row, the new row, or both in this order.
     rows: Vec<Row>,
-    /// Large values that neither row contains, because they have not changed.
+    /// The columns whose values the log omits, because they are large (TOAST) and unchanged.
     omitted: Vec<usize>,
 }
 
 pub(super) enum WalEvent {
-    /// `committed` is in microseconds since the year 2000.
+    /// `committed_at` is in microseconds since the year 2000.
     Begin {
         xid: u32,
         committed_at: u64,
@@ -46,7 +46,7 @@ pub(super) struct WalDecoder {
 }
 
 impl WalDecoder {
-    /// Returns `None` for a message that only describes later ones.
+    /// Returns `None` for a metadata message, such as the description of a table.
     pub(super) fn decode(&mut self, mut fields: Fields<'_>) -> Result<Option<WalEvent>> {
         Ok(Some(match fields.u8()? {
             b'B' => {

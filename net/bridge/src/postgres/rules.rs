@@ -1,4 +1,4 @@
-//! Which keys a changed row concerns. No I/O.
+//! The rules that map a changed row to the cache keys that depend on it. No I/O.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -18,38 +18,40 @@ use crate::template::Template;
 pub(super) struct RuleConfig {
     #[serde(flatten)]
     format: RowFormat,
-    /// Returns the row of one key. Without it, keys are invalidated.
+    /// The query that returns the row of one key. If it is missing, keys are only invalidated.
     query: Option<Template>,
     tables: BTreeMap<String, KeyFields>,
 }
 
-/// How a row of a table leads to the fields of keys.
+/// How the fields of a key are derived from a changed row.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "each of `tables` is {}, { field = \"column\" } or a query")]
 enum KeyFields {
-    /// The column of each field whose name differs.
+    /// Maps fields to columns. A field that is not listed uses the column of the same name.
     Columns(BTreeMap<String, String>),
     /// A query with columns of the row as parameters, which returns the fields.
     Lookup(String),
 }
 
+/// A validated [`RuleConfig`] with its pending work.
 pub(super) struct Rule {
     pub(super) format: RowFormat,
-    /// The query, and the key's field for each of its parameters.
+    /// The refresh query, and for each of its parameters the index of a field of the key.
     pub(super) refresh: Option<(String, Vec<usize>)>,
     pub(super) dependencies: Vec<Dependency>,
     /// Keys that wait to be written, with their fields.
     pub(super) pending: BTreeMap<Bytes, Row>,
-    /// Why all keys of this rule must be deleted, if so.
+    /// If set, all keys of this rule must be deleted, for this reason.
     pub(super) clear: Option<String>,
 }
 
+/// A table that the values of a rule depend on.
 pub(super) struct Dependency {
-    /// As it is written in SQL.
+    /// The table's name in SQL syntax.
     pub(super) table: String,
     /// Set by the first check of the catalog.
     pub(super) oid: Option<Oid>,
-    /// The parameters of `lookup`, or else the fields of the key.
+    /// The columns that supply the parameters of `lookup` or, without one, the fields of the key.
     pub(super) columns: Vec<String>,
     pub(super) lookup: Option<String>,
     /// Parameters for which `lookup` has not run yet.
@@ -116,7 +118,8 @@ impl Rule {
         }
     }
 
-    /// Handles an `event` in the table of a dependency that may concern any key.
+    /// Schedules all keys of the rule, after an `event` in a dependency that may affect any of
+    /// them.
     pub(super) fn add_all_keys(&mut self, dependency: usize, event: &str) {
         if self.format.key.fields().next().is_none() {
             return self.add_key(Row::default());

@@ -1,4 +1,4 @@
-//! A replication connection: committed changes in, confirmed positions out.
+//! A logical replication connection: receives committed changes, and confirms positions.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ pub(super) struct WalStream {
 #[derive(Default)]
 pub(super) struct WalBatch {
     pub(super) events: Vec<WalEvent>,
-    /// Their transactions.
+    /// The transactions that the events belong to.
     pub(super) xids: Vec<u32>,
 }
 
@@ -96,7 +96,8 @@ impl WalStream {
         let (COPY_DATA, mut fields) = self.connection.message().await? else { return Ok(()) };
         let (kind, position) = (fields.u8()?, fields.u64()?);
         if kind == b'k' {
-            // Otherwise the slot would retain the log for as long as only other tables change.
+            // A keepalive advances the position. Otherwise the slot would retain the log for as
+            // long as only other tables change.
             if self.open_xid.is_none() {
                 self.received = self.received.max(position);
             }

@@ -1,4 +1,4 @@
-//! Decodes the server's messages: fields, cells and errors.
+//! Decodes PostgreSQL's messages: fields, cells and errors. No I/O.
 
 use crate::database::{CHECK_LOGIN, GRANT_RIGHT, MATCH_SCHEMA};
 use crate::error::{Error, Result};
@@ -12,11 +12,12 @@ pub(super) const BYTEA: Oid = 17;
 /// int8, int2, int4, oid, json, float4, float8, numeric and jsonb.
 const JSON_TYPES: [Oid; 9] = [20, 21, 23, 26, 114, 700, 701, 1700, 3802];
 
+/// The error for a message that violates the protocol.
 pub(super) fn malformed() -> Error {
     Error::fatal("unexpected message from the server: is `url` that of PostgreSQL 13 or later?")
 }
 
-/// The rest of a message. Each method consumes a field, and fails if it is truncated.
+/// The unread part of a message. Each method consumes one field, and fails if it is truncated.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl<'a> Fields<'a> {

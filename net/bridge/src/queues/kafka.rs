@@ -1,4 +1,5 @@
-//! Kafka, through librdkafka: what the source and the target share.
+//! The parts that the Kafka source and target share: client settings, metadata and errors. The
+//! client is librdkafka.
 
 mod source;
 mod target;
@@ -16,10 +17,10 @@ pub(crate) use self::source::KafkaSourceConfig;
 pub(crate) use self::target::KafkaTargetConfig;
 use crate::error::{Error, Result};
 
-/// Settings of librdkafka, by their names there.
+/// Configuration properties of librdkafka, by name.
 type Properties = BTreeMap<String, String>;
 
-/// Passes the warnings of librdkafka to the log. They have the reasons that its errors lack.
+/// Forwards librdkafka's warnings to the log, because they have details that its errors lack.
 struct KafkaLog {
     pipeline: String,
 }
@@ -38,9 +39,9 @@ impl ConsumerContext for KafkaLog {}
 struct ClientSettings<'s> {
     brokers: &'s [String],
     defaults: &'s [(&'s str, &'s str)],
-    /// The user's, which replace defaults.
+    /// The user's properties, which override the defaults.
     properties: &'s Properties,
-    /// Those on which the guarantees depend.
+    /// Properties that the delivery guarantees depend on. The user may not set them.
     fixed: &'s [(&'s str, &'s str)],
 }
 
@@ -98,7 +99,7 @@ fn fetch_partitions<C: ClientContext>(
         .collect())
 }
 
-/// Says what to do about an error, and decides whether another attempt can succeed.
+/// Classifies an error as transient or fatal, and adds advice for the user.
 fn classify(error: &KafkaError, topic: &str) -> Error {
     let with = |advice| format!("Kafka topic {topic}: {error}: {advice}");
     match error.rdkafka_error_code() {

@@ -1,4 +1,4 @@
-//! How a change becomes a message, and a message a change.
+//! Converts between changes and broker messages, for both Kafka and RabbitMQ. No I/O.
 
 use std::borrow::Cow;
 use std::num::NonZeroU64;
@@ -11,7 +11,7 @@ use crate::change::{Action, Change, Condition, expires_after};
 use crate::json::{self, ChangeFields, DROP_CAUSES};
 use crate::template::Template;
 
-/// What the body of a message contains.
+/// The `format` setting: the content of a message's body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Format {
@@ -20,14 +20,14 @@ pub(super) enum Format {
     Json,
     /// The change without its value. A source deletes the key.
     Event,
-    /// The value as it is. Everything else is in headers.
+    /// The raw value. All other fields are in headers.
     Value,
 }
 
 /// A message of either broker.
 pub(super) struct Message<'m> {
     pub key: Option<&'m [u8]>,
-    /// `None` is a tombstone of Kafka.
+    /// `None` is a Kafka tombstone.
     pub body: Option<Cow<'m, [u8]>>,
     pub headers: Vec<(&'m str, Cow<'m, [u8]>)>,
 }
@@ -73,7 +73,7 @@ impl<'m> Message<'m> {
         Self { key, body, headers: headers.into_iter().filter_map(present).collect() }
     }
 
-    /// Errors: why the message does not have the format, or does not fit the rule.
+    /// Decodes the message. Errors: it does not match `format` or `rule`.
     pub fn to_change(&self, format: Format, rule: Option<&RecordRule>) -> Result<Change, String> {
         match (rule, format, self.body.as_deref()) {
             (Some(rule), _, Some(body)) => rule.apply(body),
@@ -107,7 +107,7 @@ impl<'m> Message<'m> {
 }
 
 impl RecordRule {
-    /// Whether the rule says which of two changes wins.
+    /// Whether the rule itself determines the order of two changes of a key.
     pub fn decides_order(&self) -> bool {
         self.invalidate || self.version.is_some()
     }
@@ -135,15 +135,16 @@ impl RecordRule {
     }
 }
 
-/// The change that is published instead of one that is too large, so that consumers do not keep
-/// the older value. Its version is lower, so that the change itself can still follow.
+/// Returns the delete that is published instead of an oversized change, so that consumers do not
+/// keep the older value. Its version is lower, so that the original change can still be applied
+/// later.
 pub(super) fn eviction(change: &Change) -> Change {
     let earlier = change.version().map(|version| Condition::Version(version.max(2) - 1));
     let condition = earlier.unwrap_or(Condition::Always);
     Change { key: change.key.clone(), action: Action::Delete, condition, cause: Some("evicted") }
 }
 
-/// An event says that the key has changed, but not how.
+/// Converts an event to a delete, because an event does not contain the new value.
 fn invalidation(mut fields: ChangeFields<'_>) -> Result<Change, String> {
     if matches!(fields.event.as_deref(), None | Some("set")) {
         // With this cause, no row of a database is deleted.

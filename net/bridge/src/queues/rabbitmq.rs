@@ -1,4 +1,4 @@
-//! RabbitMQ, over AMQP 0-9-1: the connection of the source and the target.
+//! The AMQP 0-9-1 connection that the RabbitMQ source and target share. The client is lapin.
 
 mod source;
 mod target;
@@ -89,7 +89,7 @@ fn kind_of(error: &lapin::Error) -> Option<&AMQPErrorKind> {
     }
 }
 
-/// Says what to do about an error, and decides whether another attempt can succeed.
+/// Classifies an error as transient or fatal, and adds advice for the user.
 fn classify(error: lapin::Error) -> Error {
     let message = format!("RabbitMQ: {error}");
     match kind_of(&error) {

@@ -1,4 +1,5 @@
-//! Loads the rows of a query, in ranges of an integer column if there is one.
+//! The source that loads the rows of a query. With `split_by`, it reads ranges of that integer
+//! column in parallel.
 
 use std::num::NonZeroU8;
 use std::time::Duration;
@@ -14,10 +15,12 @@ use crate::pipeline::{PipelineContext, Source};
 use crate::prefetch::{self, PartReader, PartSink, PartsPosition, PrefetchedSource};
 use crate::rows::{RowFormat, RowMapper};
 
-/// The width of a range, unless that results in fewer ranges than threads, or too many.
+/// The preferred width of a range. There is at least one range per thread, and at most
+/// [`RANGES_MAX`].
 const RANGE_WIDTH: i128 = 250_000;
 const RANGES_MAX: i128 = 256;
 
+/// `type = "sql"` as a source.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LoadConfig {

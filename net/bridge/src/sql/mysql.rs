@@ -1,4 +1,4 @@
-//! MySQL and MariaDB.
+//! Implements [`Database`] for MySQL and MariaDB, with `mysql_async`.
 
 use async_trait::async_trait;
 use mysql_async::consts::ColumnType;

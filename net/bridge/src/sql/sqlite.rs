@@ -1,4 +1,5 @@
-//! SQLite. Its calls block, which only delays the pipeline that makes them.
+//! Implements [`Database`] for SQLite, with `rusqlite`. Its calls block, which delays only the
+//! calling pipeline.
 
 use async_trait::async_trait;
 use rusqlite::types::ValueRef;
@@ -50,7 +51,7 @@ impl Database for Connection {
     }
 }
 
-/// UTF-8 becomes text, because no blob is equal to a string in a user's query.
+/// Binds UTF-8 as text, because a blob never equals a string in a user's query.
 fn values_of(row: &Row) -> impl Iterator<Item = ValueRef<'_>> {
     row.cells().enumerate().map(|(column, cell)| match (row.integer(column), cell) {
         (Some(number), _) => ValueRef::Integer(number),

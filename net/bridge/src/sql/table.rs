@@ -1,4 +1,4 @@
-//! Write behind: a table as the target of a pipeline. A write is one transaction.
+//! A table as the target of a pipeline (write-behind). Each write is one transaction.
 
 use async_trait::async_trait;
 use serde::Deserialize;
@@ -15,6 +15,7 @@ use crate::template::Template;
 /// column of the same name. MySQL needs the version last, because it assigns from left to right.
 const FIELDS: [&str; 5] = ["key", "value", "flags", "expires", "version"];
 
+/// `type = "sql"` as a target.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TableConfig {
@@ -28,7 +29,8 @@ pub(crate) struct TableConfig {
 }
 
 impl TableConfig {
-    /// A change can cost a round trip, and a refused one several.
+    /// The maximum number of changes per transaction. It is small because each change can cost a
+    /// round trip, and a refused change several.
     pub(crate) const TRANSACTION_CHANGES_MAX: usize = 256;
 
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
@@ -142,7 +144,7 @@ impl Target for TableTarget {
         }
         let changes: Vec<_> = changes.iter().filter(|change| affects_table(change)).collect();
         let mut outcome = WriteOutcome::default();
-        // A refused transaction is halved until the changes with bad data are alone.
+        // Bisect a refused transaction to isolate the changes with bad data.
         let mut pending = vec![&changes[..]];
         while let Some(changes) = pending.pop().filter(|changes| !changes.is_empty()) {
             match (self.transact(changes).await?, changes) {
@@ -177,7 +179,8 @@ impl TableTarget {
     }
 }
 
-/// The table keeps what the cache merely drops: expired, evicted, discarded and flushed records.
+/// Whether `change` is written. Rows stay in the table if the cache has only dropped its copy: by
+/// expiry, eviction, a failed `set` or a flush.
 fn affects_table(change: &Change) -> bool {
     match change.action {
         Action::Set { .. } => true,

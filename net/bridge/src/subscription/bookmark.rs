@@ -1,4 +1,4 @@
-//! How far the log of one group has been read: the part of a checkpoint that belongs to it.
+//! The saved read position in the log of one group. A checkpoint has one bookmark per group.
 
 use ringcache_engine::Version;
 use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub(super) struct Bookmark {
     current: Positions,
-    /// Those of the previous primary, until each shard of the new one has a position.
+    /// The positions in the previous primary's history, kept until each shard of the new primary
+    /// has one.
     former: Option<Positions>,
-    /// The last flush that was delivered, or that preceded the first link.
+    /// The version of the last flush that was delivered, or that preceded the first link.
     flushed: Option<u64>,
     skips_copy: bool,
 }
@@ -30,7 +31,8 @@ impl Bookmark {
         Self { skips_copy: !copy, ..Self::default() }
     }
 
-    /// Whether no link was accepted yet, and the first ones start at the end of the log.
+    /// Whether the first links skip the copy and start at the end of the log. False once a link was
+    /// accepted.
     pub fn skips_copy(&self) -> bool {
         self.skips_copy
     }
@@ -64,9 +66,9 @@ impl Bookmark {
         FollowRequest { state, ..FollowRequest::default() }
     }
 
-    /// Continues in the history of a primary that has accepted a link.
+    /// Switches to the history of the primary that has accepted a link with `welcome`.
     pub fn switch_history(&mut self, welcome: &Welcome, shards: u16) {
-        // If these links end without a position, only a copy has the changes since now.
+        // If these links fail before they have a position, only a copy can recover their changes.
         self.skips_copy = false;
         self.flushed.get_or_insert(welcome.flushed.0);
         let shards = usize::from(shards);
@@ -82,7 +84,7 @@ impl Bookmark {
         self.flushed = self.flushed.min(Some(welcome.flushed.0));
     }
 
-    /// Notes that a shard of the current history was read up to `position`.
+    /// Records that a shard of the current history was read up to `position`.
     pub fn advance(&mut self, shard: u16, position: Version) {
         self.current.shards[usize::from(shard)] = position.0;
         if !self.current.shards.contains(&0) {
@@ -90,7 +92,7 @@ impl Bookmark {
         }
     }
 
-    /// Lets the next links begin with a full copy.
+    /// Discards all positions, so that the next links begin with a full copy.
     pub fn rewind(&mut self) {
         *self = Self { flushed: self.flushed, ..Self::default() };
     }
@@ -100,7 +102,8 @@ impl Bookmark {
         self.flushed
     }
 
-    /// Returns whether the flush is new: every link reports it, also after it has reconnected.
+    /// Records a flush, and returns whether it is new. Every link reports the same flush, and
+    /// reports it again after a reconnect.
     pub fn note_flush(&mut self, version: u64) -> bool {
         let is_new = Some(version) > self.flushed;
         self.flushed = self.flushed.max(Some(version));

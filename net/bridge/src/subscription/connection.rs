@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::error::{Error, ErrorContext, Result};
 use crate::tls::{Stream, TlsConfig, connect};
 
-/// Timeout of a handshake, and of sending a few frames.
+/// The timeout for a handshake, and for each send.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const READ_BYTES: usize = 256 << 10;
 
@@ -21,7 +21,7 @@ const READ_BYTES: usize = 256 << 10;
 pub(super) struct NodeDialler {
     secret: Option<Vec<u8>>,
     tls: Option<TlsConfig>,
-    /// A node closes the previous link with the same ID.
+    /// The ID of this subscriber. A node closes an older link with the same ID.
     id: u128,
 }
 
@@ -79,7 +79,7 @@ impl NodeDialler {
 }
 
 impl NodeConnection {
-    /// Sends `bytes` at once.
+    /// Writes and flushes `bytes`.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<()> {
         let sending = async {
             self.stream.write_all(bytes).await?;

@@ -1,4 +1,5 @@
-//! The links to the shards of one primary: turns their frames into changes.
+//! The replication links to the shards of one primary. They decode frames into changes, and queue
+//! them for the source.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,10 +27,10 @@ use crate::change::{Action, Change, Condition, Rejection};
 use crate::error::{Error, ErrorContext, Result};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// Unanswered heartbeats after which a link is closed.
+/// The number of unanswered heartbeats after which a link is closed.
 const HEARTBEATS_MAX: u32 = 40;
 
-/// What the links of a group report, in the order of each link.
+/// An event from the links of a group. The events of each link arrive in order.
 pub(super) enum LinkEvent {
     Welcomed {
         shard: u16,
@@ -49,19 +50,19 @@ pub(super) struct DecodedFrame {
     pub flushed: u64,
     pub changes: Vec<Change>,
     pub rejected: Vec<Rejection>,
-    /// Where a link can resume when the target has these changes.
+    /// The position at which the link can resume once the target has these changes.
     pub position: Option<Version>,
     pub is_end_of_log: bool,
 }
 
-/// What all links to one primary share.
+/// The state that all links to one primary share.
 pub(super) struct GroupLinks {
     pub config: Arc<CacheSourceConfig>,
     pub dialler: Arc<NodeDialler>,
     pub group: u64,
     pub generation: u64,
     pub primary: Primary,
-    /// Where the links start.
+    /// The positions at which the links start.
     pub bookmark: Bookmark,
     pub committed: watch::Receiver<Bookmarks>,
     pub queue: mpsc::Sender<SourceEvent>,
@@ -86,7 +87,7 @@ struct Decoder<'g> {
 }
 
 impl GroupLinks {
-    /// Connects after `pause`, and reports until the first error.
+    /// Connects after `pause`, and queues events until the first error.
     pub async fn run(self, pause: Duration) {
         sleep(pause).await;
         let Err(error) = self.follow().await;
@@ -143,7 +144,7 @@ impl<'g> Link<'g> {
         let mut event = LinkEvent::Welcomed { shard, shards: self.node.shards, welcome };
         loop {
             let mut queued = std::pin::pin!(group.queue.send(group.message(event)));
-            // The node closes a silent link, also if the target is only slow.
+            // Keep acknowledging while the queue is full, because the node closes a silent link.
             while timeout(HEARTBEAT_INTERVAL, &mut queued).await.is_err() {
                 self.acknowledge().await?;
             }
@@ -168,7 +169,7 @@ impl<'g> Link<'g> {
     }
 
     async fn receive(&mut self) -> Result<()> {
-        // A large value can take longer than the node's timeout.
+        // Receiving a large value can take longer than the node's timeout.
         if self.acknowledged_at.elapsed() >= HEARTBEAT_INTERVAL {
             self.acknowledge().await?;
         }

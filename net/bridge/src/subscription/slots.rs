@@ -1,4 +1,4 @@
-//! Sets of slots, as `ringctl` writes them.
+//! A set of slots, parsed from the notation that `ringctl` uses.
 
 use ringcache_engine::Slot;
 use ringcache_engine::limits::SLOTS;
@@ -14,14 +14,14 @@ impl SlotSet {
         Self(vec![true; SLOTS])
     }
 
-    /// Errors: which of the `ranges` is invalid.
+    /// Parses slots and ranges. The error names the first invalid one.
     pub fn of<'r>(ranges: impl Iterator<Item = &'r str>) -> Result<Self, String> {
         let mut slots = vec![false; SLOTS];
         for text in ranges.map(str::trim) {
             let (first, last) = text.split_once('-').unwrap_or((text, text));
             match (first.parse::<usize>(), last.parse()) {
                 (Ok(first), Ok(last @ ..SLOTS)) if first <= last => slots[first..=last].fill(true),
-                _ => return Err(format!("`{text}` is no slot or range within 0-{}", SLOTS - 1)),
+                _ => return Err(format!("`{text}` is not a slot or range within 0-{}", SLOTS - 1)),
             }
         }
         Ok(Self(slots))

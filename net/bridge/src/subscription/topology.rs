@@ -1,4 +1,4 @@
-//! Finds out which primaries there are, and which slots each of them owns.
+//! Discovers the primaries of a cache and the slots that each one owns, and polls for changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::connection::{NodeConnection, NodeDialler};
 use super::slots::SlotSet;
 use crate::error::{Error, ErrorContext, Result};
 
-/// Changes of slots that have moved are delayed by up to this time.
+/// Changes in a slot that has moved are delayed by up to this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPLY_TIME_MAX: Duration = Duration::from_secs(5);
 const REPLY_BYTES_MAX: u64 = 4 << 20;
@@ -45,7 +45,7 @@ impl Layout {
     }
 }
 
-/// The reply to `cluster_status`, as far as it is needed here.
+/// The reply to `cluster_status`, reduced to the fields that the bridge needs.
 #[derive(Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum StatusReply {
@@ -90,7 +90,7 @@ impl ClusterStatus {
     }
 }
 
-/// Returns `None` if the node belongs to no cluster.
+/// Sends `cluster_status`. Returns `None` if the node belongs to no cluster.
 async fn request_status(node: &mut NodeConnection) -> Result<Option<ClusterStatus>> {
     let mut line = Vec::new();
     // A node outside of a cluster replies at once, and may have closed the connection already.
@@ -141,7 +141,8 @@ pub(super) async fn newest_layout(dialler: &NodeDialler, known: &Layout) -> Resu
     Ok(newest)
 }
 
-/// Reports each new layout of a cluster. Asks the same node until it fails or is cut off.
+/// Sends each new layout of a cluster to `queue`. Polls the same node until it fails or loses
+/// contact with the majority.
 pub(super) async fn watch(
     dialler: Arc<NodeDialler>,
     mut known: Layout,

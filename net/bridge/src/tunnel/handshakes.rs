@@ -1,4 +1,5 @@
-//! Limits the handshakes of each network, so that a stranger cannot occupy all connections.
+//! Limits the concurrent handshakes per source network, so that an attacker cannot occupy all
+//! connections.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -15,17 +15,17 @@ use rustls::server::WebPkiClientVerifier;
 use crate::error::{Error, ErrorContext, Result};
 use crate::tls::{TlsConfig, host_of};
 
-/// Links in one connection.
+/// The maximum number of links in one connection.
 pub(super) const STREAMS_MAX: u16 = 1024;
 const PROTOCOL: &[u8] = b"ringcache-tunnel/1";
-/// Unread bytes of one link.
+/// The flow control window of one link.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
-/// Unread or unacknowledged bytes of all links of a connection.
+/// The send and receive window of a whole connection.
 const WINDOW_BYTES: u32 = 64 << 20;
 /// The kernel grants at most `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// As the default of `--replication-timeout-ms`.
+/// Equal to the default of `--replication-timeout-ms`.
 const IDLE_MILLIS_MAX: u32 = 5000;
 
 fn transport() -> Arc<TransportConfig> {
@@ -43,7 +43,7 @@ fn transport() -> Arc<TransportConfig> {
     Arc::new(config)
 }
 
-/// Reads the certificates. The server accepts only clients with a certificate of the authorities.
+/// Reads the certificate files. The server accepts only clients whose certificate the CA signed.
 pub(super) fn server_config(tls: &TlsConfig) -> Result<ServerConfig> {
     let verifier = WebPkiClientVerifier::builder(Arc::new(tls.roots()?)).build().or_stop("--ca")?;
     let (chain, key) = tls.identity()?.ok_or_else(|| Error::fatal("--cert is missing"))?;

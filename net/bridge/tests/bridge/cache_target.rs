@@ -1,4 +1,4 @@
-//! The cache as a target, and what all pipelines share: policies, retries, metrics, dry runs.
+//! The cache as a target, and the features of all pipelines: policies, retries, metrics, dry runs.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

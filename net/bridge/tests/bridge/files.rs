@@ -1,4 +1,4 @@
-//! Imports and exports.
+//! Imports and exports of files in every format, including damaged files and kills.
 
 use std::fs;
 use std::time::Duration;
@@ -19,17 +19,25 @@ fn numbered_lines(count: usize, version: u64) -> String {
     (0..count).map(|key| format!("{{\"event\":\"set\",\"key\":\"{key}\",{rest}}}\n")).collect()
 }
 
+/// Changes with bytes and numbers that the formats must escape or encode.
+const SPECIAL_CASES: &str = concat!(
+    r#"{"event":"set","key":"a,\"b","value":"é\r\n\u0000","flags":7,"expires":4000000000}"#,
+    "\n",
+    r#"{"event":"set","key_base64":"/w==","value_base64":"/wA=","flags":0,"expires":0}"#,
+    "\n",
+    r#"{"event":"set","key":"007","value":"","flags":0,"expires":0}"#,
+    "\n",
+    r#"{"event":"delete","key":"k","version":"18446744073709551615","cause":"expired"}"#,
+    "\n",
+    r#"{"event":"clear","key":""}"#,
+    "\n",
+);
+
 #[test]
 fn every_format_keeps_every_byte() {
     let folder = Folder::new();
-    let lines = r#"{"event":"set","key":"a,\"b","value":"é\r\n\u0000","flags":7,"expires":4000000000}
-{"event":"set","key_base64":"/w==","value_base64":"/wA=","flags":0,"expires":0}
-{"event":"set","key":"007","value":"","flags":0,"expires":0}
-{"event":"delete","key":"k","version":"18446744073709551615","cause":"expired"}
-{"event":"clear","key":""}
-"#;
     for lines in [
-        lines.to_owned()
+        SPECIAL_CASES.to_owned()
             + &numbered_lines(99, 1).replace("ue\":\"", &format!("ue\":\"{:2000}", "")),
         String::new(),
     ] {

@@ -37,8 +37,8 @@ pub const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Finds a program in `PATH` or where Debian puts it. If it is missing, the test should return:
-/// that is reported, and fails with `CI=true`.
+/// Finds a program in `PATH` or in Debian's folders. If it is missing, prints that the test is
+/// skipped and returns `None`. With `CI=true` it panics instead.
 pub fn installed(program: &str) -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -110,7 +110,10 @@ fn redis_is_followed_with_login_and_tls() {
     let Some(old) = OldServer::redis(&folder, &flags) else { return };
     let node = Node::start(&folder, &[]);
     let (mut source, mut target) = (Client::connect(old.port), node.client());
-    let requests = r#"AUTH p@ss;SELECT 2;SET "a b" "\xff";SET a1 1 EX 5000;SET a2 2;SET a3 3;SET b 1;SETRANGE a4 2000000 x"#;
+    let requests = concat!(
+        r#"AUTH p@ss;SELECT 2;SET "a b" "\xff";SET a1 1 EX 5000;"#,
+        "SET a2 2;SET a3 3;SET b 1;SETRANGE a4 2000000 x"
+    );
     requests.split(';').for_each(|request| assert!(!source.request(request).starts_with('-')));
     migrate(&folder, &old.url, &node, "").fails_with("check the login");
     let url = format!("rediss://:p%40ss@127.0.0.1:{port}/2");
@@ -146,7 +149,7 @@ fn servers_keep_the_copies_of_each_other() {
     assert_eq!(["one", "other"].map(|key| node.client().get(key)), [None, Some("2".into())]);
 }
 
-/// Only an old server that keeps its records is killed.
+/// The old server is killed only if `IS_DURABLE`, which means that its records survive a restart.
 struct Migration<const IS_DURABLE: bool> {
     old: OldServer,
     bridge: Bridge,

@@ -1,4 +1,4 @@
-//! Following PostgreSQL, and its recipes.
+//! The `postgres-changes` source, and the PostgreSQL recipes of docs/bridge.md.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -116,7 +116,8 @@ fn values_of_several_tables_are_refreshed() {
     let Some(shop) = Database::postgres().map(Shop::new) else { return };
     let rule = "key = 'user:{id}'\nvalue = '{name}/{color}'\ntables.users = {}
         tables.teams = 'SELECT id FROM users WHERE team = {id}'
-        query = 'SELECT u.*, t.name color FROM users u JOIN teams t ON t.id = team WHERE u.id = {id}'";
+        query = 'SELECT u.*, t.name color FROM users u JOIN teams t ON t.id = team \
+        WHERE u.id = {id}'";
     let config = follow(&shop.database, rule, &(shop.node.as_target() + "\non_error = 'skip'"));
     let _bridge = Bridge::start(&shop.folder, &config).running();
     shop.expect("UPDATE teams SET name = 'blue'", "Ada/blue Bo/blue -");

@@ -1,4 +1,4 @@
-//! The paths between a database and a cluster, while bridge, database and primary are killed.
+//! Loads, following and write-behind, while the bridge, the database and the primary are killed.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -13,7 +13,7 @@ const VICTIMS: &[&str] = &["bridge", "database", "primary"];
 const LOADED_ROWS: u64 = 4000;
 const COUNTERS: u64 = 20;
 
-/// The processes of a path.
+/// The processes of a scenario.
 struct Deployment {
     bridge: Option<Bridge>,
     cluster: SemiSyncCluster,

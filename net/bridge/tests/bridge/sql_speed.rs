@@ -12,7 +12,8 @@ const ROWS: &str = "SET ROLE app; CREATE TABLE people AS
     SELECT id, md5(id::text) AS name, 'user' || id || '@example.com' AS email,
            (id * 0.37)::numeric(12, 2) AS balance, now() - id * interval '1 s' AS created
     FROM generate_series(1, 1000000) id;
-    ALTER TABLE people ADD PRIMARY KEY (id); VACUUM (FREEZE, ANALYZE) people; RESET ROLE; CHECKPOINT";
+    ALTER TABLE people ADD PRIMARY KEY (id); VACUUM (FREEZE, ANALYZE) people; RESET ROLE; \
+    CHECKPOINT";
 
 /// Queries, each with further settings.
 const LOADS: [(&str, &str); 5] = [

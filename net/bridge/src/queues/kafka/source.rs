@@ -33,7 +33,7 @@ pub(crate) struct KafkaSourceConfig {
     #[serde(default)]
     format: Format,
     record: Option<RecordRule>,
-    /// Messages without a version get their offset as one.
+    /// Messages without a version use their offset as the version.
     #[serde(default)]
     version_from_offset: bool,
     #[serde(default)]
@@ -45,9 +45,9 @@ struct KafkaSource {
     cx: PipelineContext,
     /// `None` only while the source is dropped.
     consumer: Option<KafkaConsumer>,
-    /// By partition: the last offset in the current batch.
+    /// The last offset of each partition in the current batch.
     offsets: BTreeMap<i32, i64>,
-    /// The timestamp of the last message in it.
+    /// The timestamp of the last message in the current batch.
     produced_at: Option<Duration>,
 }
 
@@ -169,7 +169,7 @@ impl Source for KafkaSource {
 
     async fn commit(&mut self) -> Result<()> {
         for (id, offset) in &self.offsets {
-            // Fails if another member has the partition by now. That one repeats the messages.
+            // This fails if the partition was reassigned. Its new owner then repeats the messages.
             let _ = self.consumer().store_offset(&self.config.topic, *id, *offset);
         }
         let lag = self.produced_at.map(|at| unix_time().saturating_sub(at));
@@ -186,7 +186,8 @@ impl Drop for KafkaSource {
     }
 }
 
-/// The client panics if a name is not UTF-8, and has no safe way to check that first.
+/// Catches the client's panic on a header name that is not UTF-8. The client has no safe way to
+/// check a name first.
 fn read_headers(headers: &BorrowedHeaders) -> Result<Vec<Header<'_>>, String> {
     let pairs = headers.iter().filter_map(|header| Some((header.key, header.value?.into())));
     std::panic::catch_unwind(|| pairs.collect()).map_err(|_| "a header's name is not UTF-8".into())
@@ -205,7 +206,7 @@ fn is_recoverable(error: &KafkaError) -> bool {
     )
 }
 
-/// Polls a consumer that has no partitions yet.
+/// Polls a consumer that has no partitions yet, until it reports an unrecoverable error.
 async fn next_unrecoverable_error(consumer: &KafkaConsumer) -> KafkaError {
     loop {
         match consumer.recv().await {

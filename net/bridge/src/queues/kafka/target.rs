@@ -66,7 +66,8 @@ impl Target for KafkaTarget {
     async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome> {
         self.confirmed = 0;
         let (mut outcome, mut in_flight) = (WriteOutcome::default(), VecDeque::new());
-        // A broker refuses a whole batch of the client for one large message.
+        // One oversized message makes a broker refuse the client's whole batch. The remaining
+        // messages are then sent one at a time.
         let mut in_flight_max = usize::MAX;
         let mut done = 0;
         while let Some(change) = changes.get(done) {
@@ -106,7 +107,7 @@ impl Target for KafkaTarget {
 type PendingDelivery = Result<Vec<DeliveryFuture>, KafkaError>;
 
 impl KafkaTarget {
-    /// Sends those of the first `most` changes that are not in flight, while the client has room.
+    /// Sends more of `changes`, until `limit` are in flight or the client's queue is full.
     fn send_more(
         &self,
         changes: &[Change],

@@ -1,4 +1,4 @@
-//! Reads a queue of RabbitMQ. A message is acknowledged when the target has it.
+//! Reads a RabbitMQ queue. A message is acknowledged when the target has it.
 
 use std::borrow::Cow;
 use std::num::NonZeroU16;
@@ -41,7 +41,7 @@ struct RabbitSource {
     broker: Broker,
     /// Starts with the first read, so that `check` takes no message from other consumers.
     consumer: Option<Consumer>,
-    /// The delivery tags of the current batch: good messages with their keys, and bad ones.
+    /// The delivery tags of the current batch: valid messages with their keys, and rejected ones.
     accepted: Vec<(u64, Bytes)>,
     rejected: Vec<u64>,
 }
@@ -120,7 +120,8 @@ impl Source for RabbitSource {
     }
 }
 
-/// A string or an integer as text. Other types are empty, which no header may be.
+/// Converts a string or an integer to text. Other types become empty, which is invalid for a key or
+/// a number.
 fn text_of(value: &AMQPValue) -> Cow<'_, [u8]> {
     let number = match *value {
         AMQPValue::LongString(ref text) => return text.as_bytes().into(),

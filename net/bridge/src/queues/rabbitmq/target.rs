@@ -46,14 +46,14 @@ struct RabbitTarget {
     broker: Broker,
     exchange: ShortString,
     routing_key: Option<ShortString>,
-    /// Messages that are sent before their confirms are awaited. Doubles while all are accepted.
+    /// The maximum number of unconfirmed messages. It doubles while the broker accepts them all.
     window: usize,
     confirmed: usize,
     /// A queue has refused a message, and no whole batch was accepted since.
     is_full: bool,
 }
 
-/// What has become of a change.
+/// The result of publishing one change.
 #[derive(PartialEq)]
 enum PublishStatus {
     Stored,

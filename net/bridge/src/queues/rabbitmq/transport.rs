@@ -1,5 +1,5 @@
-//! Runs lapin on a connection of the bridge. Its own TLS would add 50 crates and a second
-//! cryptographic library, and would not use the `tls` table.
+//! Runs lapin on a connection that the bridge has opened. lapin's own TLS support would add 50
+//! crates and a second cryptographic library, and would ignore the `tls` table.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 
 use crate::tls::Stream;
 
-/// Does the handshake of AMQP on `stream`.
+/// Performs the AMQP handshake on `stream`.
 pub(super) async fn log_in(
     stream: Box<dyn Stream>,
     uri: AMQPUri,
@@ -31,7 +31,7 @@ pub(super) async fn log_in(
     Connection::connector(uri, runtime, connect, properties).await
 }
 
-/// A reactor that opens no sockets. It tells lapin the type of its stream.
+/// A reactor that provides only timers. It exists to give lapin the type of the stream.
 #[derive(Clone, Debug)]
 struct Timers(Tokio);
 

@@ -1,4 +1,4 @@
-//! The program under test.
+//! Starts `ringcache-bridge`, and checks how it exits.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Kills the processes of a path at random moments.
+//! Fault injection: kills the processes of a scenario at random moments.
 //!
 //! `RINGCACHE_BRIDGE_KILLS` sets the number of runs. By default, each process is killed once.
 //! `RINGCACHE_BRIDGE_SPARE` names a process that is never killed, because it starts too slowly.
@@ -6,11 +6,11 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-/// A path through the bridge. Each run calls `produce`, `kill` and `verify`.
+/// A set of processes that changes flow through. Each run calls `produce`, `kill` and `verify`.
 pub trait Scenario {
     /// The names of the processes that can be killed.
     const VICTIMS: &[&str];
-    /// The kill follows `produce` after a random part of this time.
+    /// The maximum delay between `produce` and `kill`. Each run picks a random one.
     const WINDOW: Duration = Duration::from_millis(100);
 
     /// Starts the changes of a run, counted from 1. They should be in flight during the window.
@@ -19,7 +19,7 @@ pub trait Scenario {
     /// Kills a process with SIGKILL, and starts it again.
     fn kill(&mut self, victim: &str);
 
-    /// Waits until the target has all changes, and panics if one is lost or a value went back.
+    /// Waits until the target has all changes, and panics if one is lost or a value regressed.
     fn verify(&mut self, run: u64);
 }
 

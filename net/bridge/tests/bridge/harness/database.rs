@@ -1,4 +1,4 @@
-//! Databases, used through their own command line clients.
+//! Starts database servers, and queries them with their own command line clients.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -13,7 +13,7 @@ const NOBODY: u32 = 65534;
 
 /// A database `shop`, which belongs to the user `app`. Sessions are those of a superuser.
 pub struct Database {
-    /// SQLite has none.
+    /// `None` for SQLite.
     pub server: Option<Process>,
     pub port: u16,
     pub url: String,
@@ -22,7 +22,7 @@ pub struct Database {
     pub folder: Folder,
 }
 
-/// A server's program. The servers refuse to run as root.
+/// The command for a server. It runs as `nobody` if the test is root, which the servers refuse.
 fn unprivileged(folder: &Folder, program: &Path, arguments: &str) -> Command {
     let mut command = Command::new(program);
     command.args(arguments.split(' '));

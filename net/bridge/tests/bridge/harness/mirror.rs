@@ -1,4 +1,4 @@
-//! The campaign of a broker: a cluster, a bridge, the broker, another bridge, another cluster.
+//! The kill scenario for brokers: cluster -> bridge -> broker -> bridge -> cluster.
 
 use std::thread::JoinHandle;
 

@@ -1,4 +1,4 @@
-//! Nodes and clusters.
+//! Starts `ringcached` as a single node or as a cluster.
 
 use std::path::Path;
 use std::process::Command;

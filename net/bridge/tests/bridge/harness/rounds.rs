@@ -30,7 +30,7 @@ pub fn expected_state(rounds: impl Iterator<Item = u64>) -> BTreeMap<String, Opt
     state
 }
 
-/// The command of memcached for a change.
+/// The memcached command for a change.
 pub fn command(key: &str, value: Option<u64>) -> String {
     value.map_or(format!("md {key}"), |value| format!("ms {key} 8\r\n{value:08}"))
 }
@@ -38,7 +38,7 @@ pub fn command(key: &str, value: Option<u64>) -> String {
 /// Writes a round on a new thread. Repeats each command until the server has confirmed it.
 pub fn write(port: u16, round: u64, command: fn(&str, Option<u64>) -> String) -> JoinHandle<()> {
     std::thread::spawn(move || {
-        // No key is twice in a chunk, so repeating one never lowers a counter.
+        // No key occurs twice in a chunk, so a retry never lowers a counter.
         for chunk in changes(round).chunks(KEYS as usize) {
             let commands: Vec<_> =
                 chunk.iter().map(|(key, value)| command(key, *value) + "\r\n").collect();
