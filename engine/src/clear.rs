@@ -1,9 +1,9 @@
 //! Clears slots: removes their records before they are copied from another node, or after another
 //! node has taken them over.
 //!
-//! A tombstone for each key would not do, because its version would be above those of the records
-//! that are copied afterwards. So the log does not contain these removals. Instead, followers are
-//! told to clear the same slots before they install later records:
+//! Tombstones cannot be used for this, because their versions would be higher than those of the
+//! records that are copied afterwards. So the log does not contain these removals. Instead,
+//! followers are told to clear the same slots before they install later records:
 //!
 //! ```text
 //! node      clear_slots ... done   install ... install
@@ -29,14 +29,14 @@ pub struct ClearCursor {
 }
 
 impl ClearCursor {
-    /// Clears slots of this node.
+    /// Starts clearing slots on this node's own initiative.
     pub fn new(slots: SlotSpan) -> Self {
         let keys = SlotCursor::new(slots.first, slots.last);
         Self { slots, part: Part::WHOLE, version: None, keys }
     }
 
-    /// Clears slots because the node that this one follows has done so. `part` has the keys that
-    /// the link is for.
+    /// Clears slots because the node that this one follows has done so. Only keys in `part`, the
+    /// shard that the link replicates, are removed.
     pub fn following(clear: SlotClear, part: Part) -> Self {
         Self { part, version: Some(clear.version), ..Self::new(clear.slots) }
     }

@@ -1,5 +1,5 @@
-//! Full copies: a node takes over all records of an authority, such as its primary, while it
-//! continues to serve requests.
+//! Full copies: a node replaces its records with those of an authority, such as its primary, while
+//! it continues to serve requests.
 //!
 //! ```text
 //! begin_copy(mark)   install_in_mode ... install_in_mode   sweep_unmarked
@@ -23,7 +23,7 @@ use crate::version::Version;
 /// The node whose records and flushes replace those of this node in a full copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Authority {
-    /// Identifies a sequence of flushes: the same for the copies of all shards of a node. It
+    /// Identifies the authority's flush history. All shards of a node use the same number. It
     /// changes when another node becomes the authority, and when the same node becomes it again
     /// after this node has executed a flush itself. Never zero.
     pub number: u64,
@@ -108,12 +108,12 @@ impl Shard {
         }
         if cursor.0.is_done() {
             owner.invalidate_positions();
-            owner.end_filling(mark);
+            owner.end_bulk_copy(mark);
         }
         cursor.0.is_done()
     }
 
-    /// Removes the records that `is_unwanted` accepts, without telling followers of the log. Each
+    /// Removes the records for which `is_unwanted` returns true, without logging the removals. Each
     /// call removes up to 256 keys, or scans up to 4,096 buckets.
     pub(crate) fn remove_matching(
         &mut self,

@@ -31,7 +31,7 @@ pub struct SlotDigest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotDigests(Box<[SlotDigest]>);
 
-/// The properties by which records are compared.
+/// The fields by which the records of two nodes are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordDigest {
     /// Hash of the key.
@@ -88,7 +88,7 @@ impl Cut {
         self.hasher.seed()
     }
 
-    /// The highest version of `key` that belongs to the time before the cut.
+    /// The highest version of `key` that was written before the cut.
     fn up_to(&self, key: &[u8]) -> Version {
         let shard = self.hasher.hash(key).shard(self.positions.len() as u16);
         self.positions[usize::from(shard.0)]
@@ -131,7 +131,7 @@ impl SlotSet {
         &self.0
     }
 
-    /// Creates a set from such words.
+    /// Creates a set from the result of [`SlotSet::words`].
     pub fn from_words(words: [u64; SLOTS / 64]) -> Self {
         Self(Box::new(words))
     }
@@ -179,7 +179,7 @@ impl SlotDigests {
 }
 
 impl FromIterator<SlotDigest> for SlotDigests {
-    /// Creates digests from those of the slots in ascending order. Missing slots are empty.
+    /// Collects one digest per slot, starting at slot 0. Missing slots are empty.
     fn from_iter<I: IntoIterator<Item = SlotDigest>>(digests: I) -> Self {
         let mut all = Self::default();
         all.0.iter_mut().zip(digests).for_each(|(own, digest)| *own = digest);
@@ -212,8 +212,8 @@ impl RecordDigest {
 
 impl Shard {
     /// Adds the live records written before `cut` in the cursor's slots, up to 2,048 records or 256
-    /// KiB per call. Returns true at the end. A key that exists all the time is counted exactly
-    /// once, however long the scan takes. Cost: a checksum of each record.
+    /// KiB per call. Returns true at the end. A key that exists throughout the scan is counted
+    /// exactly once, however long the scan takes. Cost: a checksum of each record.
     pub fn digest_step(
         &self,
         cursor: &mut SlotCursor,
@@ -225,8 +225,8 @@ impl Shard {
         self.digest(
             cursor,
             |_| true,
-            |view, life| {
-                if life == RecordState::Alive && view.version() <= cut.up_to(view.key()) {
+            |view, record_state| {
+                if record_state == RecordState::Alive && view.version() <= cut.up_to(view.key()) {
                     digests.add(&RecordDigest::of(view, &hasher));
                 }
             },
@@ -247,8 +247,8 @@ impl Shard {
         self.digest(
             cursor,
             |slot| slots.has(slot),
-            |view, life| {
-                if matches!(life, RecordState::Alive | RecordState::Deleted) {
+            |view, record_state| {
+                if matches!(record_state, RecordState::Alive | RecordState::Deleted) {
                     out.push(RecordDigest::of(view, &hasher));
                 }
             },
@@ -263,9 +263,9 @@ impl Shard {
         let (owner, shared) = (&self.owner, &*self.shared);
         let index = &owner.part(shared).index;
         let mut bytes = 0;
-        for (looked_at, hash) in hashes.iter().enumerate().take(DIGEST_RECORDS) {
+        for (done, hash) in hashes.iter().enumerate().take(DIGEST_RECORDS) {
             if bytes >= DIGEST_BYTES {
-                return looked_at;
+                return done;
             }
             let has_hash = |location| {
                 owner.plausible_record(shared, location).is_some_and(|view| view.hash() == *hash)
@@ -290,7 +290,7 @@ impl Shard {
     ) -> bool {
         let flushed = self.flushed();
         let (mut records, mut bytes) = (0, 0);
-        cursor.walk_some(self, accepts, |view| {
+        cursor.walk_slots(self, accepts, |view| {
             // A record with impossible lengths is skipped, as if it were missing.
             if let Some(view) = self.owner.plausible_record(&self.shared, view.location()) {
                 take(view, state(view, flushed, now));

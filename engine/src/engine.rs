@@ -11,7 +11,7 @@ use crate::limits::{
     ARENA_BYTES_MAX, BUCKETS_MIN, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MEDIUM, SLAB_BYTES_MIN,
     SLABS_PER_SHARD, SLABS_PER_SHARD_MEDIUM,
 };
-use crate::memory::{Arena, PAGE_BYTES, Words};
+use crate::memory::{Arena, AtomicU32Array, PAGE_BYTES};
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
 use crate::shard::Shard;
@@ -78,6 +78,8 @@ pub struct Engine {
 
 impl Engine {
     /// Maps the memory and creates the shards. At most `readers_max` readers can be created later.
+    ///
+    /// Errors: the options are invalid, or the kernel refuses the mapping.
     pub fn open(
         options: &EngineOptions,
         readers_max: u16,
@@ -93,9 +95,12 @@ impl Engine {
     /// # Panics
     /// If more than the `readers_max` of [`Engine::open`] are created.
     pub fn reader(&self) -> Reader {
-        let seat = self.readers.fetch_add(1, Ordering::Relaxed) as usize;
-        assert!(seat < self.shared.turns.seats(), "more readers than the engine was opened for");
-        Reader::new(Arc::clone(&self.shared), seat)
+        let number = self.readers.fetch_add(1, Ordering::Relaxed) as usize;
+        assert!(
+            number < self.shared.turns.readers(),
+            "more readers than the engine was opened for"
+        );
+        Reader::new(Arc::clone(&self.shared), number)
     }
 
     /// Counters of one shard. Any thread may read them while the owner writes.
@@ -103,7 +108,7 @@ impl Engine {
         self.shared.shards[usize::from(shard.0)].counters.snapshot()
     }
 
-    /// The evictions of all shards by age. Any thread may read them.
+    /// The evictions of all shards by age. Any thread may call this.
     pub fn eviction_ages(&self) -> EvictionAges {
         let mut ages = EvictionAges::default();
         self.shared.shards.iter().for_each(|shard| ages.add(&shard.counters.eviction_ages));
@@ -145,12 +150,13 @@ impl Engine {
 /// The configured slab size, or one derived from the memory per shard.
 fn slab_bytes(options: &EngineOptions) -> Result<u64, OpenError> {
     if let Some(bytes) = options.slab_bytes {
-        let is_fit = bytes.is_power_of_two() && (SLAB_BYTES_MIN..=SLAB_BYTES_MAX).contains(&bytes);
-        return is_fit.then_some(u64::from(bytes)).ok_or(OpenError::SlabBytes(bytes));
+        let is_valid =
+            bytes.is_power_of_two() && (SLAB_BYTES_MIN..=SLAB_BYTES_MAX).contains(&bytes);
+        return is_valid.then_some(u64::from(bytes)).ok_or(OpenError::SlabBytes(bytes));
     }
     let per_shard = options.memory_bytes / u64::from(options.shards);
-    let few = (per_shard / SLABS_PER_SHARD).min(u64::from(SLAB_BYTES_MEDIUM));
-    let power = 1u64 << few.max(per_shard / SLABS_PER_SHARD_MEDIUM).max(1).ilog2();
+    let up_to_medium = (per_shard / SLABS_PER_SHARD).min(u64::from(SLAB_BYTES_MEDIUM));
+    let power = 1u64 << up_to_medium.max(per_shard / SLABS_PER_SHARD_MEDIUM).max(1).ilog2();
     Ok(power.clamp(u64::from(SLAB_BYTES_MIN), u64::from(SLAB_BYTES_MAX)))
 }
 
@@ -207,7 +213,8 @@ pub(crate) fn build(
 ) -> Result<(Engine, Vec<Shard>), OpenError> {
     let slabs = slabs(&arena, slab_bytes) as usize;
     let words = || {
-        Words::zeroed(slabs).map_err(|source| OpenError::Map { bytes: slabs as u64 * 4, source })
+        AtomicU32Array::zeroed(slabs)
+            .map_err(|source| OpenError::Map { bytes: slabs as u64 * 4, source })
     };
     let small_bytes = small_table_bytes(options.memory_bytes, options.shards);
     let mut tables_bytes = 0;
@@ -244,8 +251,9 @@ pub(crate) fn build(
         arena,
         options: options.clone(),
     });
-    let made = (0..options.shards).map(|id| Shard::new(Arc::clone(&shared), ShardId(id))).collect();
-    Ok((Engine { shared, readers: AtomicU32::new(0) }, made))
+    let shards =
+        (0..options.shards).map(|id| Shard::new(Arc::clone(&shared), ShardId(id))).collect();
+    Ok((Engine { shared, readers: AtomicU32::new(0) }, shards))
 }
 
 /// Reserves address space through `map`: 40 times the memory limit and at least 40 GiB, so that the

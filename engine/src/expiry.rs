@@ -1,4 +1,4 @@
-//! Classes of time to live. Slabs contain records that expire at about the same time, so that whole
+//! Time-to-live classes. Slabs contain records that expire at about the same time, so that whole
 //! slabs can be freed at once.
 
 use crate::time::{Expiry, Now, Seconds};
@@ -10,8 +10,8 @@ pub(crate) const TTL_CLASSES: usize = 8;
 /// class is for records that never expire.
 const UPPER_ENDS: [u32; TTL_CLASSES - 2] = [60, 900, 4 * 3600, 86_400, 7 * 86_400, 30 * 86_400];
 
-/// The class of a record. `merge` reduces the classes to short, long and never, for shards with few
-/// slabs.
+/// The time-to-live class of a record. `merge` reduces the classes to short, long and never, for
+/// shards with few slabs.
 pub(crate) fn ttl_class(expiry: Expiry, now: Now, merge: bool) -> usize {
     let Some(left) = expiry.left(now) else { return TTL_CLASSES - 1 };
     let class = UPPER_ENDS.iter().position(|&end| left <= end).unwrap_or(TTL_CLASSES - 2);
@@ -22,7 +22,7 @@ pub(crate) fn ttl_class(expiry: Expiry, now: Now, merge: bool) -> usize {
     }
 }
 
-/// When the records of a slab expire, by each of the two clocks.
+/// The range of expiry times in a slab, for each of the two clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExpirySpan {
     steady: Span,
@@ -59,8 +59,8 @@ impl ExpirySpan {
         is_past(self.steady, now.seconds) && is_past(self.wall, now.wall)
     }
 
-    /// Whether sweeping the slab is worthwhile: since the first record expired, half of the span
-    /// has passed, or one minute if some record never expires, but at least 8 seconds.
+    /// Whether enough time has passed since the earliest expiry to make a sweep worthwhile: half of
+    /// the span, or one minute if a record never expires, and at least 8 seconds.
     pub(crate) fn is_worth_sweeping(self, now: Now) -> bool {
         self.steady.is_worth_sweeping(now.seconds) || self.wall.is_worth_sweeping(now.wall)
     }

@@ -27,9 +27,13 @@ pub struct SlotCursor {
 }
 
 impl SlotCursor {
-    /// A cursor over the slots from `first` to `last`, both included.
+    /// A cursor over the slots from `first` to `last`, both included. Panics if the range is empty
+    /// or extends beyond the last slot.
     pub fn new(first: Slot, last: Slot) -> Self {
-        assert!(first <= last && usize::from(last.0) < crate::limits::SLOTS, "a range of slots");
+        assert!(
+            first <= last && usize::from(last.0) < crate::limits::SLOTS,
+            "invalid range of slots"
+        );
         Self { next: Some(Order(0)), first, last, range: HashRange::WHOLE, other: None }
     }
 
@@ -38,8 +42,8 @@ impl SlotCursor {
         Self { next: Some(Order(range.first)), range, ..Self::all() }
     }
 
-    /// Interprets slots and ranges as on the node with this seed. If this node has another seed,
-    /// its index has another order, and the cursor scans all keys.
+    /// Interprets slots and ranges by the hashes of a node with this seed. If this node's seed
+    /// differs, so does the order of its index, and the cursor scans all keys.
     pub fn as_on(self, seed: HashSeed) -> Self {
         if seed == HashSeed::own() {
             return self;
@@ -67,9 +71,9 @@ impl SlotCursor {
         self.next.is_none()
     }
 
-    /// Appends records to `out` until it contains `bytes`, the end is reached, or 4,096 buckets
-    /// were scanned. If a key is written during the scan, the cursor may return the old or the new
-    /// record, or leave the new one to the log.
+    /// Appends live records and tombstones to `out` until it contains `bytes`, the end is reached,
+    /// or 4,096 buckets were scanned. If a key is written during the scan, the cursor may return
+    /// the old or the new record, or leave the new one to the log.
     pub fn read(&mut self, shard: &Shard, now: Now, bytes: usize, out: &mut Vec<u8>) {
         let flushed = shard.owner.flushed(&shard.shared);
         self.walk(shard, |view| {
@@ -108,8 +112,8 @@ impl SlotCursor {
 
     /// Passes live records to `visit` without copying them, until `visit` returns false, the end is
     /// reached, or 4,096 buckets were scanned. The current bucket is always completed. Over all
-    /// calls, a key is visited at most once; a key that exists all the time is visited exactly
-    /// once, even if it is overwritten.
+    /// calls, a key is visited at most once; a key that exists throughout the scan is visited
+    /// exactly once, even if it is overwritten.
     pub fn visit(&mut self, shard: &Shard, now: Now, mut visit: impl FnMut(RecordRef<'_>) -> bool) {
         let flushed = shard.owner.flushed(&shard.shared);
         self.walk(shard, |view| match state(view, flushed, now) {
@@ -123,7 +127,7 @@ impl SlotCursor {
     /// other slots are not read.
     pub fn measure(&mut self, shard: &Shard, slots: &[Slot], sizes: &mut [u64]) {
         let find = |slot| slots.binary_search(&slot).ok();
-        self.walk_some(
+        self.walk_slots(
             shard,
             |slot| find(slot).is_some(),
             |view| {
@@ -137,11 +141,11 @@ impl SlotCursor {
 
     /// Visits one home bucket after another until `visit` returns false.
     pub(crate) fn walk(&mut self, shard: &Shard, visit: impl FnMut(RecordView<'_>) -> bool) {
-        self.walk_some(shard, |_| true, visit);
+        self.walk_slots(shard, |_| true, visit);
     }
 
-    /// Like [`SlotCursor::walk`], but only for those of the cursor's slots that `accepts` accepts.
-    pub(crate) fn walk_some(
+    /// Like [`SlotCursor::walk`], but skips the slots for which `accepts` returns false.
+    pub(crate) fn walk_slots(
         &mut self,
         shard: &Shard,
         accepts: impl Fn(Slot) -> bool,

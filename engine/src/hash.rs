@@ -1,4 +1,4 @@
-//! Key hashes, and what their bits determine.
+//! Key hashes, and how their bits select a key's slot, shard and index bucket.
 //!
 //! ```text
 //!  63          50 49                            18 17         10 9            0

@@ -1,12 +1,12 @@
-//! Large values are received directly into their final memory.
+//! Receives large values directly into their final memory.
 //!
 //! A large record has its own run, so its value is received there instead of being copied into it:
 //!
 //! ```text
-//! Shard::receive          reserves the run and writes the key        any worker
-//! IncomingRecord::room    receives the value as it arrives           the same worker, or the kernel for it
-//! Store::incoming         hands the run to the record's shard,       the shard's owner
-//!                         which adds the header and the index entry
+//! Shard::receive        reserves the run and writes the key    any worker
+//! IncomingRecord::room  receives the value as it arrives       the same worker, or the kernel
+//! Store::incoming       hands the run to the record's shard,   the shard's owner
+//!                       which adds header and index entry
 //! ```
 //!
 //! Unfinished records count towards the memory limit. Once they use a quarter of it, further
@@ -23,8 +23,13 @@ use crate::record::{Draft, HEADER_BYTES, ReceivedRun, Shape};
 use crate::shared::Shared;
 use crate::slab::{RUN_MARGIN, records_start};
 
-/// A large record whose value is being received. If it is dropped before it is stored, its memory
-/// is released.
+/// A large record whose value is being received.
+///
+/// [`Shard::receive`](crate::Shard::receive) creates it. Add the value with
+/// [`IncomingRecord::fill`], or with [`IncomingRecord::room`] and [`IncomingRecord::advance`],
+/// until nothing is [missing](IncomingRecord::missing). Then pass it in
+/// [`Store::incoming`](crate::Store::incoming). If it is dropped before it is stored, its memory is
+/// released.
 pub struct IncomingRecord {
     shared: Arc<Shared>,
     number: SlabNumber,
@@ -40,8 +45,9 @@ pub struct IncomingRecord {
 }
 
 impl Shared {
-    /// Counts an unfinished record. Returns false if the limit is reached. A single record may
-    /// exceed the limit, so that a large one does not wait until all others have finished.
+    /// Charges an unfinished record to the limit for uploads. Returns false if the limit is
+    /// reached. A single record may exceed the limit, so that a large one does not wait until all
+    /// others have finished.
     pub(crate) fn charge_incoming(&self, bytes: u64) -> bool {
         let limit = self.pool.limit() / INCOMING_SHARE;
         let charge = |unfinished| (unfinished < limit).then_some(unfinished + bytes);

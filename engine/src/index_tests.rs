@@ -30,7 +30,7 @@ fn a_bucket_remembers_its_three_newest_ghosts() {
 }
 
 /// The hash of the key at a location is computed from the location.
-fn spread(location: Location) -> KeyHash {
+fn hash_of(location: Location) -> KeyHash {
     KeyHash(
         location
             .to_bits()
@@ -42,10 +42,10 @@ fn spread(location: Location) -> KeyHash {
 
 /// One step of growth, with all the memory that the index asks for.
 fn grow(shared: &IndexShared, index: &mut Index, homes: u64) {
-    if index.lacks_bytes(shared).is_some() {
+    if index.bytes_to_grant(shared).is_some() {
         index.grant(shared);
     }
-    let growth = index.grow(shared, homes, false, |_| (), spread, |_| panic!("lost a key"));
+    let growth = index.grow(shared, homes, false, |_| (), hash_of, |_| panic!("lost a key"));
     index.release_moved(shared);
     if let Growth::Complete { table, .. } = growth {
         index.release(shared, table);
@@ -59,27 +59,28 @@ fn keys_survive_growth_and_removal() {
     let place = |n: u64| Location::from_offset(n * 8);
     for n in 1..=20_000u64 {
         let location = place(n);
-        index.insert(&shared, spread(location), location, spread).expect("room");
+        index.insert(&shared, hash_of(location), location, hash_of).expect("room");
         if index.wants_growth(&shared) {
             index.start_growth(&shared, 16 * 1024).expect("memory");
         }
         grow(&shared, &mut index, 2);
         if n % 3 == 0 {
             let removed_at = place(n / 3);
-            let found =
-                index.find(&shared, spread(removed_at), |l| l == removed_at).expect("still there");
+            let found = index
+                .find(&shared, hash_of(removed_at), |l| l == removed_at)
+                .expect("the key is in the index");
             index.remove(&shared, found);
         }
     }
     for n in 1..=20_000u64 {
         let location = place(n);
-        let found = shared.find(spread(location), |l| (l == location).then_some(l));
+        let found = shared.find(hash_of(location), |l| (l == location).then_some(l));
         assert_eq!(found.is_some(), n > 6_666, "key {n}");
     }
     let mut visited = 0;
     let mut at = Some(Order(0));
     while let Some(from) = at {
-        at = index.visit_home(&shared, from, |_| true, spread, |_| visited += 1);
+        at = index.visit_home(&shared, from, |_| true, hash_of, |_| visited += 1);
     }
     assert_eq!(visited, index.keys());
     while index.is_growing(&shared) {
@@ -99,21 +100,22 @@ fn keys_survive_the_move_to_a_smaller_table() {
         grow(&shared, &mut index, 64);
     }
     for n in 1..=KEYS {
-        index.insert(&shared, spread(place(n)), place(n), spread).expect("room");
+        index.insert(&shared, hash_of(place(n)), place(n), hash_of).expect("room");
     }
-    let buckets = index.fewer_buckets(&shared, 16 * 1024).expect("it has a bucket per key");
+    let buckets = index.shrink_target(&shared, 16 * 1024).expect("one bucket per key is too many");
     index.start_growth_to(&shared, buckets).expect("memory");
     while index.is_growing(&shared) {
         grow(&shared, &mut index, 100);
         let (mut visited, mut at) = (0, Some(Order(0)));
         while let Some(from) = at {
-            at = index.visit_home(&shared, from, |_| true, spread, |_| visited += 1);
+            at = index.visit_home(&shared, from, |_| true, hash_of, |_| visited += 1);
         }
         assert_eq!(visited, KEYS);
     }
-    let is_there =
-        |n: u64| shared.find(spread(place(n)), |other| (other == place(n)).then_some(())).is_some();
-    assert!((1..=KEYS).all(is_there));
+    let is_present = |n: u64| {
+        shared.find(hash_of(place(n)), |other| (other == place(n)).then_some(())).is_some()
+    };
+    assert!((1..=KEYS).all(is_present));
     assert_eq!(index.bytes(), table_bytes(buckets), "the larger table uses no memory");
 }
 
@@ -126,17 +128,17 @@ fn an_index_can_grow_and_shrink_any_number_of_times() {
     for round in 0..2 * TABLES_MAX as u64 {
         let place = |n: u64| Location::from_offset((round * KEYS + n) * 8);
         for location in (1..=KEYS).map(place) {
-            index.insert(&shared, spread(location), location, spread).expect("room");
+            index.insert(&shared, hash_of(location), location, hash_of).expect("room");
             if index.wants_growth(&shared) {
                 index.start_growth(&shared, 16 * 1024).expect("a table");
             }
             grow(&shared, &mut index, 4);
         }
         for location in (1..=KEYS).map(place) {
-            let found = index.find(&shared, spread(location), |other| other == location);
+            let found = index.find(&shared, hash_of(location), |other| other == location);
             index.remove(&shared, found.expect("it was just inserted"));
         }
-        while let Some(buckets) = index.fewer_buckets(&shared, 16 * 1024) {
+        while let Some(buckets) = index.shrink_target(&shared, 16 * 1024) {
             index.start_growth_to(&shared, buckets).expect("a table");
             while index.is_growing(&shared) {
                 grow(&shared, &mut index, GROWTH_STRIDE);
@@ -146,7 +148,7 @@ fn an_index_can_grow_and_shrink_any_number_of_times() {
     }
 }
 
-/// The smallest table gains less than a byte for each stride of the larger one.
+/// For each stride of the large table, the small one is granted less than one byte.
 #[test]
 fn a_very_large_index_can_move_to_the_smallest_table() {
     const BUCKETS: u64 = 5_000_000;
@@ -165,7 +167,7 @@ fn a_scan_visits_every_key_at_each_step_of_growth() {
     let keys = 64 * 5u64;
     for n in 1..=keys {
         let location = Location::from_offset(n * 8);
-        index.insert(&shared, spread(location), location, spread).expect("room");
+        index.insert(&shared, hash_of(location), location, hash_of).expect("room");
     }
     // Growing by an eighth makes homes of the two tables overlap.
     index.start_growth(&shared, 0).expect("memory");
@@ -174,10 +176,10 @@ fn a_scan_visits_every_key_at_each_step_of_growth() {
         let mut visited = 0;
         let mut at = Some(Order(0));
         while let Some(from) = at {
-            at = index.visit_home(&shared, from, |_| true, spread, |_| visited += 1);
+            at = index.visit_home(&shared, from, |_| true, hash_of, |_| visited += 1);
         }
         assert_eq!(visited, keys);
-        index.grow(&shared, 1, false, |_| (), spread, |_| panic!("lost a key"));
+        index.grow(&shared, 1, false, |_| (), hash_of, |_| panic!("lost a key"));
     }
 }
 
@@ -200,7 +202,7 @@ fn a_crowded_bucket_stops_growth_until_a_key_is_removed() {
     for key in 1..=first + second {
         index.insert(&shared, hash_at(location(key)), location(key), hash_at).expect("room");
     }
-    let is_there = |key: u64| {
+    let is_present = |key: u64| {
         let is_key = |other| (other == location(key)).then_some(());
         shared.find(hash_at(location(key)), is_key).is_some()
     };
@@ -212,15 +214,15 @@ fn a_crowded_bucket_stops_growth_until_a_key_is_removed() {
     for removed in 1..=second {
         assert_eq!(grow(&mut index), Growth::Blocked);
         assert_eq!(grow(&mut index), Growth::Blocked);
-        assert!((removed..=first + second).all(is_there), "after {removed}");
+        assert!((removed..=first + second).all(is_present), "after {removed}");
         let removed_at = location(removed);
         let place = index
             .find(&shared, hash_at(removed_at), |other| other == removed_at)
-            .expect("it is there");
+            .expect("the key is in the index");
         index.remove(&shared, place);
     }
     assert!(matches!(grow(&mut index), Growth::Complete { .. }));
-    assert!((second + 1..=first + second).all(is_there) && !is_there(second));
+    assert!((second + 1..=first + second).all(is_present) && !is_present(second));
 }
 
 /// Goal: keys with equal hashes fill the buckets that a lookup reads, and no others. A failed

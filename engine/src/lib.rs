@@ -1,22 +1,27 @@
 //! The storage engine of a Ringcache node: shards, records, index, eviction and expiry.
 //!
-//! The engine has no sockets, threads or clocks, and does not know the memcached protocol. Every
-//! call takes bytes and the current time and returns plain values. A [`Shard`] is the single writer
-//! of its part of the data; a [`Reader`] reads all shards without locks. `docs/ARCHITECTURE.md`
-//! gives the overview, and `docs/memory.md` describes the memory layout.
+//! The engine uses no sockets or clocks, and does not know the memcached protocol. It starts
+//! threads only to save or load a memory file. Every call takes bytes and the current time and
+//! returns plain values. A [`Shard`] is the single writer of its part of the data; a [`Reader`]
+//! reads all shards without locks. `docs/ARCHITECTURE.md` gives the overview, and `docs/memory.md`
+//! describes the memory layout.
+//!
+//! Start with [`Engine::open`]; `examples/embedded.rs` is a complete program. In this crate, a
+//! *follower* is any consumer of a shard's log, such as a replica or a backup, and the *owner* of a
+//! shard is the thread that writes it.
 //!
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
 //! memory pool                                      raw memory, and the memory limit
-//! record slab index metadata                       where a record is, and which bytes it has
+//! record slab index metadata                       record format and record locations
 //! shared                                           the state that all workers use
-//! reader send_buffer incoming                      reading values, sending them, and receiving them
-//! write marks                                      the operations on a key, and the marks of copies
+//! reader send_buffer incoming                      reading, sending and receiving values
+//! write marks                                      write operations, and marks of full copies
 //! shard                                            the only writer of a part of the data
 //! log export digest repeat copy clear              records for other nodes and for files
-//! engine warm                                      opens the memory of a node, also after a restart
+//! engine warm                                      opening a node's memory, and warm restarts
 //! ```
 
 pub mod hash;
@@ -61,7 +66,7 @@ pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot,
 pub use incoming::IncomingRecord;
 pub use log::{LargeRecord, LogCursor, LogStep};
 pub use marks::{CopyMark, Part};
-pub use metadata::{LoadRefusal, Loaded};
+pub use metadata::{LoadRefusal, LoadSummary};
 pub use reader::{
     Candidate, Lookup, Miss, PinnedValue, PrefetchedBucket, Reader, RecordRef, SleepingReader,
     Token,
@@ -72,7 +77,7 @@ pub use record::{
 };
 pub use shard::{
     BackupTimes, ClockGap, Damaged, Evicted, InstallMode, Installed, KeyHistory, LostRecord,
-    Receive, RemovalCause, ScrubCursor, Scrubbed, Shard, SlotClear,
+    Receive, RemovalCause, ScrubCursor, ScrubProgress, Shard, SlotClear,
 };
 pub use shared::EngineOptions;
 pub use stats::{Counter, EvictionAges, ShardStats};

@@ -10,9 +10,10 @@ pub const SLOTS: usize = 1 << SLOT_BITS;
 pub const ITEM_BYTES_MAX: u32 = 1 << 30;
 /// Maximum number of shards, and so of workers, in one node.
 pub const SHARDS_MAX: u16 = 256;
-/// Values that are being received may use `-m` divided by this.
+/// Values that are being received may use at most `1 / INCOMING_SHARE` of the memory limit.
 pub const INCOMING_SHARE: u64 = 4;
-/// Memory that a turn reserves for the writes of later turns; see `Shard::turn_budget`.
+/// When [`Shard::turn_budget`](crate::Shard::turn_budget) falls below this many bytes, writes that
+/// can wait are deferred to the next turn.
 pub const TURN_BUDGET_LOW: u64 = 64 * 1024;
 /// Digits of the longest counter, 2^64 - 1.
 pub const COUNTER_DIGITS_MAX: usize = 20;
@@ -31,10 +32,11 @@ pub const SEARCH_BUCKETS: u64 = 512;
 /// hashes it moves one key per 7 buckets of distance; an attacker who knew the hashes could force
 /// one per bucket.
 pub const DISPLACEMENTS_MAX: u32 = 128;
-/// Home buckets that each insertion moves while the index grows: more than insertions can fill.
+/// Home buckets that each insertion moves while the index grows, so that growth outpaces the
+/// insertions.
 pub const GROW_HOMES_PER_INSERT: u64 = 4;
 /// Home buckets of the older table per growth step: a growing index allocates memory for this many
-/// and then releases their old memory. They fill whole pages.
+/// and then releases their old memory. A stride is a whole number of pages.
 pub const GROWTH_STRIDE: u64 = 1024;
 /// Maximum number of tables of one index, including unused ones, which become current again when
 /// the index needs about their size. Tables first double and then grow by an eighth, so 128 reach
@@ -71,10 +73,10 @@ pub const TOMBSTONE_PERCENT: u64 = 10;
 pub const LOG_HOLD_PERCENT: u64 = 10;
 /// Minimum number of slab bytes that one step of a log cursor scans, even if it finds few records.
 pub const SCAN_BYTES_MIN: u64 = 1 << 20;
-/// The same for a cursor over some slots, which finds few records in each part of the log: about 50
-/// microseconds.
+/// Like [`SCAN_BYTES_MIN`], for a cursor over a range of slots, which finds few records in each
+/// part of the log: about 50 microseconds.
 pub const SCAN_BYTES_OF_SLOTS: u64 = 256 * 1024;
-/// Cleared ranges of slots that a shard remembers for followers of its log.
+/// Maximum number of cleared slot ranges that a shard remembers for followers of its log.
 pub const CLEARS_MAX: usize = 256;
 /// A touch is sent without its record only if the record had at least this many seconds left before
 /// the touch. Otherwise a delayed replica might already have removed the record, so the whole
@@ -89,15 +91,16 @@ pub const DIGEST_BYTES: usize = 256 * 1024;
 pub const MARKS_PER_STEP: usize = 2048;
 /// Maximum number of keys that one step of a sweep removes.
 pub const SWEEP_KEYS: usize = 256;
-/// Evicted records that a shard remembers until the caller collects them.
+/// Maximum number of evicted records that a shard remembers until the caller collects them.
 pub const EVICTED_MAX: usize = 1024;
-/// A shard remembers one removed key, in 8 bytes, for this many bytes of its memory at the start.
+/// A shard's removal history has one 8-byte entry per this many bytes of its initial memory limit.
 pub const BYTES_PER_REMOVAL: u64 = 4096;
-/// The fewest removed keys that a shard remembers.
+/// Minimum number of entries in a shard's removal history.
 pub const REMOVALS_MIN: u64 = 1 << 12;
-/// The most. A worker searches all of them in one turn.
+/// Maximum number of entries in a shard's removal history. A worker searches all of them in one
+/// turn.
 pub const REMOVALS_MAX: u64 = 1 << 18;
-/// Corrupted places that a shard remembers until the caller collects them.
+/// Maximum number of corruption reports that a shard remembers until the caller collects them.
 pub const DAMAGED_MAX: usize = 16 * 1024;
 /// Corrupted slabs that one pass over the index can clean up.
 pub const DAMAGED_SLABS_PER_PASS: usize = 16;
@@ -106,7 +109,7 @@ pub const DAMAGED_SLABS_PER_PASS: usize = 16;
 /// temporarily exceed `-m`. On machines with many workers the limit is four slabs per worker
 /// instead.
 pub const OVERDRAFT_BYTES: u64 = 24 << 20;
-/// Sends may pin `-m` divided by this; further values are copied.
+/// Sends may pin at most `1 / PINNED_SHARE` of the memory limit; further values are copied.
 pub const PINNED_SHARE: u64 = 4;
 /// Free memory in bytes that a node keeps for its next writes instead of returning it to the
 /// kernel.

@@ -1,9 +1,9 @@
-//! The log of a shard as a stream: cursors read what was written, in bounded steps.
+//! The log of a shard as a stream: cursors read its changes in bounded steps.
 //!
 //! ```text
 //! sequence   1    2    3    4    5    6    7
 //!          [####][##..][    ][####][#...][####][##..]      # filled, . free, 3 was retired
-//!             past: up to the end of the          tail: written since then
+//!             backlog: up to the end of the       tail: written since then
 //!             log when the cursor started
 //! ```
 //!
@@ -19,7 +19,7 @@
 //! follower would survive. If such a record leaves the log unread, [`Shard::forgotten`] rises above
 //! the follower's position, and the follower needs a full copy.
 //!
-//! Past and tail are read alternately, so that the tail does not wait for a long full copy. A
+//! Backlog and tail are read alternately, so that the tail does not wait for a long full copy. A
 //! cursor holds no reference into the shard; a clone is a snapshot from which reading can resume.
 //! docs/decisions/0014-log-as-stream.md gives the reasons.
 
@@ -28,11 +28,11 @@ mod reading;
 use std::mem;
 
 use crate::hash::SlotSpan;
-use crate::log::reading::{Reading, RecordFilter};
+use crate::log::reading::{ReadStep, RecordFilter};
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{Draft, RecordView};
 use crate::shard::{LogEnd, Shard, SlotClear};
-use crate::slab::{SlabId, State};
+use crate::slab::{SlabId, SlabState};
 use crate::time::Now;
 use crate::version::Version;
 
@@ -40,10 +40,10 @@ use crate::version::Version;
 pub enum LogStep {
     /// The requested number of bytes, or the limit of one step, was reached. More records follow.
     Full,
-    /// A large record with its own run. It follows the bytes of earlier steps, and its own touch if
-    /// this step returned one.
+    /// A large record with its own run. Send it after all bytes that were appended so far, which
+    /// may end with a touch of this record.
     Large(LargeRecord),
-    /// Nothing is unread: everything up to this version was returned.
+    /// The cursor has caught up: all changes up to this version were returned.
     CaughtUp(Version),
 }
 
@@ -83,7 +83,7 @@ impl LargeRecord {
 /// changed. If [`LogCursor::has_lost`] returns true, the follower needs a full copy.
 #[derive(Clone, Debug)]
 pub struct LogCursor {
-    /// The position that the follower had at first, or at which it last caught up.
+    /// The follower's initial position, or the one at which it last caught up.
     position: Version,
     /// Writes since the cursor started were returned up to this version.
     reached: Version,
@@ -95,22 +95,22 @@ pub struct LogCursor {
     clears: u64,
     /// The last flush that was returned.
     flushed: Version,
-    /// The request of the last delayed flush that was returned.
-    flush_asked: Version,
-    /// Whether the end of the log at the start was recorded, which separates past and tail.
-    has_begun: bool,
-    /// The unread part of what was in the log at the start.
-    past: Past,
+    /// The request version of the last delayed flush that was returned.
+    flush_requested: Version,
+    /// Whether the end of the log at the start was recorded, which separates backlog and tail.
+    has_started: bool,
+    /// The unread records that were already in the log when the cursor started.
+    backlog: Backlog,
     tail: Tail,
     /// Whether the tail is read first in this step.
-    is_tails_turn: bool,
+    reads_tail_first: bool,
     /// Verify the checksum of the next large record before returning it.
-    doubts: bool,
+    verifies_next_large: bool,
 }
 
 /// The log up to the start of the cursor.
 #[derive(Clone, Debug, Default)]
-struct Past {
+struct Backlog {
     /// The slab to read next, and how far it has been read.
     sequence: u64,
     read_to: u64,
@@ -149,12 +149,12 @@ impl LogCursor {
             slots: SlotSpan::ALL,
             clears: 0,
             flushed: Version::ZERO,
-            flush_asked: Version::ZERO,
-            has_begun: false,
-            past: Past::default(),
+            flush_requested: Version::ZERO,
+            has_started: false,
+            backlog: Backlog::default(),
             tail: Tail::default(),
-            is_tails_turn: false,
-            doubts: false,
+            reads_tail_first: false,
+            verifies_next_large: false,
         }
     }
 
@@ -164,42 +164,42 @@ impl LogCursor {
         Self { origins, ..self }
     }
 
-    /// Returns only records in these slots. The follower has other records too, so it is told
-    /// nothing that concerns all slots: it must compare [`Shard::flushed`] itself.
+    /// Returns only records in these slots. The follower also has records of other slots, so it
+    /// receives neither executed flushes nor clears: it must compare [`Shard::flushed`] itself.
     pub fn of_slots(self, slots: SlotSpan) -> Self {
         Self { slots, ..self }
     }
 
-    /// The next slots that a follower must clear before it installs what [`LogCursor::read`]
-    /// returns. Call this before each read until it returns `None`. Cost if nothing was cleared: a
-    /// comparison.
+    /// The next slots that a follower must clear before it installs further records from
+    /// [`LogCursor::read`]. Call this before each read until it returns `None`. Cost if nothing was
+    /// cleared: a comparison.
     pub fn next_clear(&mut self, shard: &mut Shard) -> Option<SlotClear> {
         self.begin(shard);
         let (number, clear) = shard.owner.clears.next(self.clears)?;
         self.clears = number + 1;
-        // The follower of some slots is about to own them.
+        // A follower of a slot range is about to own those slots, and must not clear them.
         Some(clear).filter(|_| self.slots == SlotSpan::ALL)
     }
 
     /// Call this after the follower has reported a corrupted record at this point. The next large
-    /// record, which has no other checksum than its own, is then verified, and skipped if it does
-    /// not match. A transmission error is gone after a retry, but corrupted memory would be sent
-    /// again every time.
+    /// record, which only its own checksum protects, is then verified, and skipped if it does not
+    /// match. A transmission error is gone after a retry, but corrupted memory would be sent again
+    /// every time.
     pub fn expect_corruption(&mut self) {
-        self.doubts = true;
+        self.verifies_next_large = true;
     }
 
-    /// Whether everything was returned that the log contained when the cursor started.
+    /// Whether the backlog is read: all records that the log contained when the cursor started.
     pub fn has_read_past(&self) -> bool {
-        self.has_begun && self.past.is_read()
+        self.has_started && self.backlog.is_read()
     }
 
-    /// Every live record up to this version was returned.
+    /// The version up to which every live record was returned.
     pub fn position(&self) -> Version {
         self.position
     }
 
-    /// Changes up to this version may leave the log without harm to this follower; pass it to
+    /// The version up to which the log may drop changes without affecting this follower; pass it to
     /// [`Shard::set_followed`]. After a broken link the follower resumes at its position, so this
     /// is the position. During a full copy it is higher, because the follower has no older copies
     /// of records that disappear before they are copied.
@@ -210,7 +210,7 @@ impl LogCursor {
     /// Whether the log has lost a change that this cursor has not returned, so that the follower
     /// needs a full copy. Always false for a full copy that has not started.
     pub fn has_lost(&self, shard: &Shard) -> bool {
-        let is_new_copy = !self.has_begun && self.position == Version::ZERO;
+        let is_new_copy = !self.has_started && self.position == Version::ZERO;
         !is_new_copy && shard.forgotten() > self.reached
     }
 
@@ -226,20 +226,22 @@ impl LogCursor {
     ) -> LogStep {
         self.begin(shard);
         let before = out.len();
-        self.show_flush(shard, out);
+        self.emit_flush(shard, out);
         let is_full_copy = self.position == Version::ZERO;
         let (above, origins, slots) = (self.position, self.origins, self.slots);
         let filter = RecordFilter { above, origins, slots, is_full_copy };
-        let mut reading = Reading::new(shard, filter, now, before, bytes, out);
-        self.is_tails_turn = !self.is_tails_turn;
-        let step = if self.is_tails_turn {
-            self.tail.read(&mut reading).or_else(|| self.past.read(&mut reading))
+        let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
+        self.reads_tail_first = !self.reads_tail_first;
+        let step = if self.reads_tail_first {
+            self.tail.read(&mut reading).or_else(|| self.backlog.read(&mut reading))
         } else {
-            self.past.read(&mut reading).or_else(|| self.tail.read(&mut reading))
+            self.backlog.read(&mut reading).or_else(|| self.tail.read(&mut reading))
         };
         let mut damaged = reading.corrupt_at();
         let step = match step {
-            Some(LogStep::Large(large)) if mem::take(&mut self.doubts) && !large.is_intact() => {
+            Some(LogStep::Large(large))
+                if mem::take(&mut self.verifies_next_large) && !large.is_intact() =>
+            {
                 let location = large.value.view().location();
                 damaged = Some((shard.owner.slab_of(&shard.shared, location), location.offset()));
                 Some(LogStep::Full)
@@ -249,8 +251,8 @@ impl LogCursor {
         if let Some((id, offset)) = damaged {
             shard.owner.mark_corrupt(&shard.shared, id, offset);
         }
-        let is_past_read = self.past.is_read();
-        if self.tail.is_read(shard) && (is_full_copy || is_past_read) {
+        let is_backlog_read = self.backlog.is_read();
+        if self.tail.is_read(shard) && (is_full_copy || is_backlog_read) {
             self.reached = shard.position();
         }
         let Some(step) = step else {
@@ -264,7 +266,7 @@ impl LogCursor {
     /// does this if it was not called before. Don't resume from a clone that was made before this
     /// call once the cursor has been read, because it would start later.
     pub fn begin(&mut self, shard: &mut Shard) {
-        if self.has_begun {
+        if self.has_started {
             return;
         }
         let began = shard.position();
@@ -278,24 +280,24 @@ impl LogCursor {
         let mut open: Vec<OpenSlab> = open.collect();
         open.sort_unstable_by_key(|slab| slab.sequence);
         let frontier = slabs.next_sequence();
-        self.past = Past { sequence: 0, read_to: 0, end: LogEnd::of(slabs) };
+        self.backlog = Backlog { sequence: 0, read_to: 0, end: LogEnd::of(slabs) };
         self.tail = Tail { open, frontier, stopped_in: 0 };
         if self.position == Version::ZERO {
             self.reached = began;
         }
-        self.has_begun = true;
+        self.has_started = true;
     }
 
-    /// Returns a flush before the records that were written after it, and again whenever the flush
-    /// version changes. Another shard may have executed the flush. So this shard's positions are
-    /// raised above it, and no follower that has the flush is ahead of them.
-    fn show_flush(&mut self, shard: &mut Shard, out: &mut Vec<u8>) {
-        let asked = shard.shared.pending_flush.requested();
-        if asked != self.flush_asked {
-            self.flush_asked = asked;
-            if let Some((asked, at)) = shard.shared.pending_flush.get() {
-                shard.rise_above(asked);
-                Draft::append_delayed_flush(asked, at, out);
+    /// Appends new flushes and flush requests to `out`, ahead of the records that were written
+    /// after them. Another shard may have executed the flush, so this shard's clock is advanced
+    /// beyond it. Otherwise a follower that has the flush would be ahead of this shard's position.
+    fn emit_flush(&mut self, shard: &mut Shard, out: &mut Vec<u8>) {
+        let requested = shard.shared.pending_flush.requested();
+        if requested != self.flush_requested {
+            self.flush_requested = requested;
+            if let Some((requested, at)) = shard.shared.pending_flush.get() {
+                shard.rise_above(requested);
+                Draft::append_delayed_flush(requested, at, out);
             }
         }
         let flushed = shard.flushed();
@@ -308,12 +310,12 @@ impl LogCursor {
     }
 }
 
-impl Past {
-    fn read(&mut self, reading: &mut Reading<'_>) -> Option<LogStep> {
-        reading.enter_past();
+impl Backlog {
+    fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
+        reading.enter_backlog();
         while let Some((id, slab)) = reading.slabs().first_from(self.sequence) {
             let (sequence, filled, may_be_new) =
-                (slab.sequence, slab.filled, reading.may_ask_for(slab));
+                (slab.sequence, slab.filled, reading.may_have_new_records(slab));
             if sequence >= self.end.until {
                 break;
             }
@@ -336,7 +338,7 @@ impl Past {
 }
 
 impl Tail {
-    fn read(&mut self, reading: &mut Reading<'_>) -> Option<LogStep> {
+    fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
         reading.enter_tail();
         let stopped_in = self.open.iter_mut().find(|open| open.sequence == self.stopped_in);
         if let Some(step) = stopped_in.and_then(|open| open.read(reading)) {
@@ -351,7 +353,9 @@ impl Tail {
             }
             let slabs = reading.slabs();
             let can_grow = |open: &OpenSlab| {
-                slabs.in_log(open.id, open.sequence).is_some_and(|slab| slab.state == State::Open)
+                slabs
+                    .in_log(open.id, open.sequence)
+                    .is_some_and(|slab| slab.state == SlabState::Open)
             };
             self.open.retain(can_grow);
             if self.frontier == slabs.next_sequence() {
@@ -377,7 +381,7 @@ impl Tail {
 }
 
 impl OpenSlab {
-    fn read(&mut self, reading: &mut Reading<'_>) -> Option<LogStep> {
+    fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
         let filled = reading.slabs().in_log(self.id, self.sequence)?.filled;
         reading.read_slab(self.id, &mut self.read_to, filled)
     }

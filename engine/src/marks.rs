@@ -17,7 +17,8 @@ impl CopyMark {
     }
 }
 
-/// The keys of one shard of the sending node, which may have other shards than the receiving one.
+/// The keys of one shard of the sending node, whose number of shards may differ from the
+/// receiver's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
     /// The hash seed of the sending node, which determines the shard of a key.
@@ -33,7 +34,7 @@ impl Part {
     pub const WHOLE: Part = Part { seed: HashSeed(0), shards: 1, shard: ShardId(0) };
 
     /// Whether no key can be in both parts.
-    pub(crate) fn is_apart_from(self, other: Part) -> bool {
+    pub(crate) fn is_disjoint_from(self, other: Part) -> bool {
         (self.seed, self.shards) == (other.seed, other.shards) && self.shard != other.shard
     }
 
@@ -44,7 +45,7 @@ impl Part {
     }
 }
 
-/// The marks that records may have.
+/// The set of marks that a shard's records may currently have.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Marks([u64; 4]);
 

@@ -1,9 +1,9 @@
 //! Raw memory: one reserved mapping for all records, optionally backed by a file, and zeroed cache
 //! lines for the index.
 //!
-//! This module knows only offsets, lengths and atomics. Together with the bucket view and the
-//! record view, it contains all `unsafe` code of the engine. Callers of its unsafe functions must
-//! guarantee these numbered clauses:
+//! This module deals only in offsets, lengths and atomics. Together with the record view, it
+//! contains all `unsafe` code of the engine. Callers of its unsafe functions must guarantee these
+//! numbered clauses:
 //!
 //! 1. *Range*: `offset + len` is inside the mapping.
 //! 2. *Alignment*: an atomic of n bytes is at a multiple of n.
@@ -28,7 +28,7 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Proof of clause 5 for a range. Only the pool creates it, for slabs and runs without an owner.
-pub(crate) struct Vacant {
+pub(crate) struct UnusedRange {
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Reservation {
 /// Proof of clause 3 for the filled part of a slab: nobody writes to it, not even through atomics.
 /// Only an owner creates it, either to save its metadata after the last reader has ended, or to
 /// load a slab before the first reader starts.
-pub(crate) struct Still {
+pub(crate) struct FrozenRange {
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
@@ -156,25 +156,28 @@ impl Arena {
     }
 
     /// The bytes of a slab that nobody writes to.
-    pub(crate) fn still(&self, range: &Still) -> &[u8] {
+    pub(crate) fn frozen(&self, range: &FrozenRange) -> &[u8] {
         let (offset, bytes) = (range.offset, range.bytes);
-        assert!(bytes <= self.bytes && offset <= self.bytes - bytes, "clause 1");
-        // SAFETY: checked above (1); `Still` guarantees clause 3.
+        assert!(
+            bytes <= self.bytes && offset <= self.bytes - bytes,
+            "clause 1: the range is outside the mapping"
+        );
+        // SAFETY: checked above (1); `FrozenRange` guarantees clause 3.
         unsafe { self.published(offset, bytes as usize) }
     }
 
     /// Reserved bytes, for writing.
     #[inline]
-    pub(crate) fn unfilled<'r>(&'r self, room: &'r mut Reservation) -> &'r mut [u8] {
+    pub(crate) fn unfilled<'r>(&'r self, reservation: &'r mut Reservation) -> &'r mut [u8] {
         // SAFETY: a reservation guarantees clauses 1 and 4, and it is borrowed exclusively.
-        unsafe { self.reserved(room.offset, room.bytes) }
+        unsafe { self.reserved(reservation.offset, reservation.bytes) }
     }
 
     /// Reserved bytes that were filled, for reading.
-    pub(crate) fn filled<'r>(&'r self, room: &'r Reservation) -> &'r [u8] {
+    pub(crate) fn filled<'r>(&'r self, reservation: &'r Reservation) -> &'r [u8] {
         // SAFETY: a reservation guarantees clauses 1 and 4, and nobody writes to it while it is
         // borrowed (3).
-        unsafe { self.published(room.offset, room.bytes) }
+        unsafe { self.published(reservation.offset, reservation.bytes) }
     }
 
     /// Length of the mapping in bytes.
@@ -191,30 +194,30 @@ impl Arena {
             "clause 1: {offset} + {len} past {}",
             self.bytes
         );
-        // SAFETY: the caller grants clause 1, so the result stays inside the one mapping.
+        // SAFETY: the caller guarantees clause 1, so the result stays inside the one mapping.
         unsafe { self.map.as_mut_ptr().add(offset as usize) }
     }
 
     /// An atomic byte of a record.
     ///
     /// # Safety
-    /// Clauses 1 and 3 (3 without "never written": only through atomics).
+    /// Clauses 1 and 3, except that the byte may be written through atomics.
     #[inline]
     pub(crate) unsafe fn byte(&self, offset: u64) -> &AtomicU8 {
-        // SAFETY: clause 1 gives a valid pointer, clause 3 keeps plain writes away; a byte is
-        // always aligned.
+        // SAFETY: clause 1 gives a valid pointer, clause 3 excludes plain writes; a byte is always
+        // aligned.
         unsafe { AtomicU8::from_ptr(self.pointer(offset, 1)) }
     }
 
     /// An atomic word of a record.
     ///
     /// # Safety
-    /// Clauses 1, 2 and 3 (3 without "never written": only through atomics).
+    /// Clauses 1, 2 and 3, except that the word may be written through atomics.
     #[inline]
     #[allow(clippy::cast_ptr_alignment)]
     pub(crate) unsafe fn word32(&self, offset: u64) -> &AtomicU32 {
-        debug_assert!(offset.is_multiple_of(4), "clause 2");
-        // SAFETY: the caller grants clauses 1 to 3.
+        debug_assert!(offset.is_multiple_of(4), "clause 2: the word is not aligned");
+        // SAFETY: the caller guarantees clauses 1 to 3.
         unsafe { AtomicU32::from_ptr(self.pointer(offset, 4).cast()) }
     }
 
@@ -224,7 +227,7 @@ impl Arena {
     /// Clauses 1 and 3, for as long as the borrow lives.
     #[inline]
     pub(crate) unsafe fn published(&self, offset: u64, len: usize) -> &[u8] {
-        // SAFETY: clause 1 makes the range valid, clause 3 makes it unchanging.
+        // SAFETY: clause 1 makes the range valid, clause 3 makes it immutable.
         unsafe { std::slice::from_raw_parts(self.pointer(offset, len), len) }
     }
 
@@ -241,9 +244,12 @@ impl Arena {
 
     /// Returns the pages of a range to the kernel; they read as zeros afterwards. Cost: one system
     /// call.
-    pub(crate) fn decommit(&self, vacant: Vacant) {
-        let Vacant { offset, bytes } = vacant;
-        assert!(offset.is_multiple_of(PAGE_BYTES) && offset + bytes <= self.bytes, "clause 1");
+    pub(crate) fn decommit(&self, unused: UnusedRange) {
+        let UnusedRange { offset, bytes } = unused;
+        assert!(
+            offset.is_multiple_of(PAGE_BYTES) && offset + bytes <= self.bytes,
+            "clause 1: the range is outside the mapping"
+        );
         if let Some(file) = &self.file {
             // Punches a hole in the file. If this fails, the file only uses more disk space than
             // necessary.
@@ -255,8 +261,8 @@ impl Arena {
             );
             return;
         }
-        // SAFETY: `Vacant` guarantees clause 5, so nobody reads the bytes that become zeros.
-        unsafe { give_back(&self.map, offset as usize, bytes as usize) };
+        // SAFETY: `UnusedRange` guarantees clause 5, so nobody reads the bytes that become zeros.
+        unsafe { release_pages(&self.map, offset as usize, bytes as usize) };
     }
 
     /// Prefetches the cache line at `offset`. Safe for any value.
@@ -286,16 +292,16 @@ fn allocate(file: &OwnedFd, mode: i32, offset: u64, bytes: u64) -> io::Result<()
 ///
 /// # Safety
 /// The range is inside the mapping (1), and its bytes may become zeros (5).
-unsafe fn give_back(map: &MmapRaw, start: usize, bytes: usize) {
-    // SAFETY: the caller grants both.
+unsafe fn release_pages(map: &MmapRaw, start: usize, bytes: usize) {
+    // SAFETY: the caller guarantees clauses 1 and 5.
     if unsafe { map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, bytes) }.is_ok() {
         return;
     }
     // SAFETY: as above; the kernel checks the range.
-    let given = unsafe {
+    let result = unsafe {
         libc::madvise(map.as_mut_ptr().add(start).cast(), bytes, libc::MADV_DONTNEED_LOCKED)
     };
-    checked(given).expect("the kernel accepts pages of a private anonymous mapping");
+    checked(result).expect("the kernel accepts pages of a private anonymous mapping");
 }
 
 fn checked(result: libc::c_int) -> io::Result<()> {
@@ -304,40 +310,40 @@ fn checked(result: libc::c_int) -> io::Result<()> {
 
 /// Eight words that share a cache line.
 #[repr(C, align(64))]
-pub(crate) struct Line(pub(crate) [AtomicU64; 8]);
+pub(crate) struct CacheLine(pub(crate) [AtomicU64; 8]);
 
 /// Bytes of a cache line.
 pub(crate) const LINE_BYTES: u64 = 64;
 
-const _: () = assert!(size_of::<Line>() as u64 == LINE_BYTES, "a bucket is one cache line");
+const _: () = assert!(size_of::<CacheLine>() as u64 == LINE_BYTES, "a bucket is one cache line");
 
 /// Zeroed lines in their own mapping, so that they use memory only where they are accessed.
-pub(crate) struct Lines {
+pub(crate) struct CacheLines {
     map: MmapRaw,
     count: usize,
 }
 
-impl Lines {
+impl CacheLines {
     /// Maps `count` zeroed lines.
     pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
         let map = MmapRaw::from(
-            MmapOptions::new().len(count * size_of::<Line>()).no_reserve_swap().map_anon()?,
+            MmapOptions::new().len(count * size_of::<CacheLine>()).no_reserve_swap().map_anon()?,
         );
         Ok(Self { map, count })
     }
 
     /// All lines.
     #[inline]
-    pub(crate) fn as_slice(&self) -> &[Line] {
+    pub(crate) fn as_slice(&self) -> &[CacheLine] {
         // SAFETY: the mapping is page-aligned, zeroed, `count` lines long and lives as long as
         // `self`; zeros are valid atomics, and every access to it goes through them.
         unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
     }
 
     /// Allocates the memory of all lines at once, before they are filled. Otherwise a page that is
-    /// read before it is written would cost an interrupt on every processor. Uses huge pages if
-    /// available, because random accesses would miss the translation cache for small pages nearly
-    /// always. Kernels without support allocate each page on its first use.
+    /// read before it is written would cost a TLB shootdown. Uses huge pages if available, because
+    /// random accesses to small pages would nearly always miss the TLB. Kernels without support
+    /// allocate each page on its first use.
     pub(crate) fn populate(&self) {
         let _ = self.map.advise(Advice::HugePage);
         let _ = self.map.advise(Advice::PopulateWrite);
@@ -345,28 +351,32 @@ impl Lines {
 
     /// Releases the memory of some lines, which must start and end at page boundaries. They stay
     /// readable as zeros. Cost: one system call.
-    pub(crate) fn decommit_some(&self, lines: Range<usize>) {
-        let (start, bytes) = (lines.start * size_of::<Line>(), lines.len() * size_of::<Line>());
-        assert!(start.is_multiple_of(PAGE_BYTES as usize) && lines.end <= self.count, "clause 1");
+    pub(crate) fn decommit_range(&self, lines: Range<usize>) {
+        let (start, bytes) =
+            (lines.start * size_of::<CacheLine>(), lines.len() * size_of::<CacheLine>());
+        assert!(
+            start.is_multiple_of(PAGE_BYTES as usize) && lines.end <= self.count,
+            "clause 1: the range is outside the mapping"
+        );
         // SAFETY: as for `decommit`.
-        unsafe { give_back(&self.map, start, bytes) };
+        unsafe { release_pages(&self.map, start, bytes) };
     }
 
     /// Releases the memory of all lines, which stay readable as zeros. For a table that the index
     /// has outgrown.
     pub(crate) fn decommit(&self) {
         // SAFETY: the lines are atomics; zeros appear in them as if they had been stored.
-        unsafe { give_back(&self.map, 0, self.map.len()) };
+        unsafe { release_pages(&self.map, 0, self.map.len()) };
     }
 }
 
-/// Zeroed counters, one per slab, in their own mapping.
-pub(crate) struct Words {
+/// Zeroed atomics in their own mapping, for tables with one entry per slab.
+pub(crate) struct AtomicU32Array {
     map: MmapRaw,
     count: usize,
 }
 
-impl Words {
+impl AtomicU32Array {
     /// Maps `count` words of zero.
     pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
         let map = MmapRaw::from(MmapOptions::new().len(count * 4).no_reserve_swap().map_anon()?);
@@ -376,7 +386,7 @@ impl Words {
     /// All words.
     #[inline]
     pub(crate) fn as_slice(&self) -> &[AtomicU32] {
-        // SAFETY: as for `Lines::as_slice`.
+        // SAFETY: as for `CacheLines::as_slice`.
         unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
     }
 }

@@ -2,26 +2,26 @@
 //! verified when the next one starts.
 //!
 //! ```text
-//! +-------+--------+--------+--------+-----+----------+-------+------+--------+------+------+--------+
-//! | magic | format | record | length | crc | identity | arena | slab | shards | seed | lost | shards |
-//! | 8     | u32    | fmt u32| u64    | u32 | 16       | u64   | u32  | u32    | 16   | u64  |        |
-//! +-------+--------+--------+--------+-----+----------+-------+------+--------+------+------+--------+
-//! shard        position u64, flushed u64, flush at u32, mean, pressure and change of prices u64, count of slabs u32
-//! slab         number u32, queue u8, class u8, form u8, zero, filled u64, records u32, crc u32, a bit per record: alive
-//! form         sealed 0, open 1, run 2
+//! header  magic 8 bytes, format u32, record format u32, length u64, crc u32, identity 16 bytes,
+//!         arena bytes u64, slab bytes u32, number of shards u32, seed 16 bytes, lost u64;
+//!         then the shards
+//! shard   position u64, flushed u64, time of a delayed flush u32, eviction prices 3 x u64,
+//!         number of slabs u32; then the slabs
+//! slab    number u32, queue u8, class u8, form u8 (0 sealed, 1 open, 2 run), zero u8, filled u64,
+//!         records u32, crc u32, then one bit per record that is set if the record is live
 //! ```
 //!
 //! Little-endian. The first CRC32C covers everything after it. A slab's CRC32C covers its filled
 //! bytes in the memory file, including the words that change in place. So only unchanged slabs are
-//! loaded. A forged file is refused at worst: every number is validated against the others before
-//! it is used.
+//! loaded. A forged file can at worst cause a refusal: every number is validated against the others
+//! before it is used.
 
 use std::ops::Range;
 
 use crate::expiry::TTL_CLASSES;
 use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, ITEM_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
-use crate::memory::{Arena, LABEL_BYTES, Still};
+use crate::memory::{Arena, FrozenRange, LABEL_BYTES};
 use crate::pool::{FreeSpace, SlabNumber, run_slabs};
 use crate::record::{HEADER_BYTES, RecordError};
 use crate::slab::{Queue, RUN_MARGIN, records_start};
@@ -32,8 +32,8 @@ const MAGIC: [u8; 8] = *b"RINGBOOK";
 const LABEL_MAGIC: [u8; 8] = *b"RINGMEMO";
 /// Version of the memory file's format.
 const FILE_FORMAT: u32 = 2;
-/// Version of the metadata format. No checksum covers it, so it differs from the previous one in
-/// two bits.
+/// Version of the metadata format. No checksum covers it, so it differs from the previous version
+/// in two bits: a single bit flip cannot turn one into the other.
 const FORMAT: u32 = 4;
 /// The previous format, which has no seed: its keys were hashed by another function.
 const FORMAT_WITHOUT_SEED: u32 = 2;
@@ -44,7 +44,7 @@ const UNCOVERED_BYTES: usize = 28;
 
 /// The result of loading saved memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadSummary {
     /// Number of records loaded.
     pub records: u64,
     /// Bytes of these records.
@@ -55,7 +55,7 @@ pub struct Loaded {
     pub lost: u64,
 }
 
-impl Loaded {
+impl LoadSummary {
     pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             records: self.records + other.records,
@@ -71,8 +71,8 @@ impl Loaded {
 pub enum LoadRefusal {
     /// The metadata has an unknown format.
     #[error("its metadata has an unknown format")]
-    Foreign,
-    /// The metadata has another format version.
+    UnknownFormat,
+    /// The metadata has an unsupported format version.
     #[error(
         "its metadata has format {format}.{record_format}, which this version does not support"
     )]
@@ -84,13 +84,13 @@ pub enum LoadRefusal {
     },
     /// The metadata is truncated or corrupted.
     #[error("its metadata is truncated or corrupted")]
-    Torn,
+    Corrupted,
     /// The metadata belongs to another file, or to another state of this one.
     #[error("its metadata belongs to another memory file")]
     Identity,
     /// Two values in the metadata contradict each other.
     #[error("inconsistent metadata: {0}")]
-    Contradiction(&'static str),
+    Inconsistent(&'static str),
     /// The system can't map the size that the file needs.
     #[error("cannot map its {0} bytes")]
     Mapping(u64),
@@ -113,13 +113,13 @@ pub enum LoadRefusal {
 /// Identifies the memory file and the state of it that the metadata describes.
 pub(crate) type Identity = [u8; 16];
 
-/// Everything that the next process needs to load a memory file.
+/// The description of a memory file that the next process needs to load it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Metadata {
     pub(crate) identity: Identity,
     pub(crate) arena_bytes: u64,
     pub(crate) slab_bytes: u64,
-    /// Decides which shard has a key. `None` in the previous format.
+    /// The hash seed, which determines the shard of each key. `None` in the previous format.
     pub(crate) seed: Option<HashSeed>,
     /// The sum of [`ShardStats::lost`](crate::ShardStats::lost). Zero in the previous format.
     pub(crate) lost: u64,
@@ -145,7 +145,7 @@ pub(crate) struct SlabMetadata {
     pub(crate) number: SlabNumber,
     pub(crate) queue: Queue,
     pub(crate) class: usize,
-    pub(crate) form: Form,
+    pub(crate) form: SlabForm,
     pub(crate) filled: u64,
     pub(crate) records: u32,
     pub(crate) crc: u32,
@@ -154,7 +154,7 @@ pub(crate) struct SlabMetadata {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum SlabForm {
     Sealed = 0,
     Open = 1,
     Run = 2,
@@ -169,24 +169,24 @@ impl ShardMetadata {
 
 impl SlabMetadata {
     pub(crate) fn run_bytes(&self) -> u64 {
-        if self.form == Form::Run { self.filled + RUN_MARGIN } else { 0 }
+        if self.form == SlabForm::Run { self.filled + RUN_MARGIN } else { 0 }
     }
 
     pub(crate) fn is_alive(&self, record: u32) -> bool {
         self.live[record as usize / 8] >> (record % 8) & 1 != 0
     }
 
-    /// Bytes that it uses of the memory limit.
+    /// Bytes that the slab counts towards the memory limit.
     pub(crate) fn cost(&self, slab_bytes: u64) -> u64 {
         match self.form {
-            Form::Run => self.run_bytes().next_multiple_of(crate::memory::PAGE_BYTES),
-            Form::Sealed | Form::Open => slab_bytes,
+            SlabForm::Run => self.run_bytes().next_multiple_of(crate::memory::PAGE_BYTES),
+            SlabForm::Sealed | SlabForm::Open => slab_bytes,
         }
     }
 
     /// Offset of its first record in the arena.
     pub(crate) fn start(&self, slab_bytes: u64) -> u64 {
-        records_start(self.number, self.form == Form::Run, slab_bytes)
+        records_start(self.number, self.form == SlabForm::Run, slab_bytes)
     }
 
     /// The filled bytes, if they match their checksum.
@@ -205,14 +205,14 @@ impl SlabMetadata {
 
     /// The filled bytes.
     pub(crate) fn bytes<'a>(&self, arena: &'a Arena, slab_bytes: u64) -> &'a [u8] {
-        arena.still(&Still { offset: self.start(slab_bytes), bytes: self.filled })
+        arena.frozen(&FrozenRange { offset: self.start(slab_bytes), bytes: self.filled })
     }
 
     /// The range of slab numbers that it occupies.
     pub(crate) fn extent(&self, slab_bytes: u64) -> Range<u64> {
         let first = u64::from(self.number.0);
         let slabs =
-            if self.form == Form::Run { run_slabs(self.run_bytes(), slab_bytes) } else { 1 };
+            if self.form == SlabForm::Run { run_slabs(self.run_bytes(), slab_bytes) } else { 1 };
         first..first + u64::from(slabs)
     }
 }
@@ -258,40 +258,43 @@ impl Metadata {
 
     /// Parses and validates metadata. Never panics, whatever the bytes are.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, LoadRefusal> {
-        let mut rest = Rest(bytes);
-        let magic = rest.bytes(8).ok_or(LoadRefusal::Foreign)?;
+        let mut decoder = Decoder(bytes);
+        let magic = decoder.bytes(8).ok_or(LoadRefusal::UnknownFormat)?;
         if magic != MAGIC {
-            return Err(LoadRefusal::Foreign);
+            return Err(LoadRefusal::UnknownFormat);
         }
-        let (format, record_format) = (rest.u32()?, rest.u32()?);
+        let (format, record_format) = (decoder.u32()?, decoder.u32()?);
         let has_seed = format != FORMAT_WITHOUT_SEED;
         if (has_seed && format != FORMAT) || record_format != RECORD_FORMAT {
             return Err(LoadRefusal::Format { format, record_format });
         }
-        let (length, crc) = (rest.u64()?, rest.u32()?);
+        let (length, crc) = (decoder.u64()?, decoder.u32()?);
         if length != bytes.len() as u64 {
-            return Err(LoadRefusal::Torn);
+            return Err(LoadRefusal::Corrupted);
         }
-        if crc32c::crc32c(rest.0) != crc {
-            return Err(LoadRefusal::Torn);
+        if crc32c::crc32c(decoder.0) != crc {
+            return Err(LoadRefusal::Corrupted);
         }
-        let identity = rest.bytes(16).ok_or(LoadRefusal::Torn)?.try_into().expect("sixteen bytes");
-        let (arena_bytes, slab_bytes, shards) = (rest.u64()?, u64::from(rest.u32()?), rest.u32()?);
+        let identity =
+            decoder.bytes(16).ok_or(LoadRefusal::Corrupted)?.try_into().expect("sixteen bytes");
+        let (arena_bytes, slab_bytes, shards) =
+            (decoder.u64()?, u64::from(decoder.u32()?), decoder.u32()?);
         let (seed, lost) =
-            if has_seed { (Some(HashSeed(rest.u128()?)), rest.u64()?) } else { (None, 0) };
+            if has_seed { (Some(HashSeed(decoder.u128()?)), decoder.u64()?) } else { (None, 0) };
         if shards == 0 || shards > u32::from(SHARDS_MAX) {
-            return Err(LoadRefusal::Contradiction("the number of shards"));
+            return Err(LoadRefusal::Inconsistent("the number of shards"));
         }
-        let shards =
-            (0..shards).map(|_| ShardMetadata::decode(&mut rest)).collect::<Result<Vec<_>, _>>()?;
+        let shards = (0..shards)
+            .map(|_| ShardMetadata::decode(&mut decoder))
+            .collect::<Result<Vec<_>, _>>()?;
         let metadata = Self { identity, arena_bytes, slab_bytes, seed, lost, shards };
-        if !rest.0.is_empty() {
-            return Err(LoadRefusal::Contradiction("bytes after the last shard"));
+        if !decoder.0.is_empty() {
+            return Err(LoadRefusal::Inconsistent("bytes after the last shard"));
         }
         metadata.check()?;
         // In the previous format large records may start at other offsets.
         let mut slabs = metadata.shards.iter().flat_map(|shard| &shard.slabs);
-        if !has_seed && slabs.any(|slab| slab.form == Form::Run) {
+        if !has_seed && slabs.any(|slab| slab.form == SlabForm::Run) {
             return Err(LoadRefusal::Format { format, record_format });
         }
         Ok(metadata)
@@ -301,7 +304,7 @@ impl Metadata {
     fn check(&self) -> Result<(), LoadRefusal> {
         let versions = self.shards.iter().flat_map(|shard| [shard.position, shard.flushed]);
         if versions.into_iter().any(|version| !version.is_possible()) {
-            return Err(LoadRefusal::Contradiction("an impossible version"));
+            return Err(LoadRefusal::Inconsistent("an impossible version"));
         }
         let is_slab = self.slab_bytes.is_power_of_two()
             && (u64::from(SLAB_BYTES_MIN)..=u64::from(SLAB_BYTES_MAX)).contains(&self.slab_bytes);
@@ -309,22 +312,22 @@ impl Metadata {
             && is_slab
             && self.arena_bytes.is_multiple_of(self.slab_bytes);
         if !is_arena {
-            return Err(LoadRefusal::Contradiction("the size of the arena or the slabs"));
+            return Err(LoadRefusal::Inconsistent("the size of the arena or the slabs"));
         }
         for shard in &self.shards {
             let mut opened = [[false; TTL_CLASSES]; 2];
             for slab in &shard.slabs {
                 slab.check(self.slab_bytes)?;
-                if slab.form == Form::Run {
+                if slab.form == SlabForm::Run {
                     continue;
                 }
                 let opened = &mut opened[slab.queue as usize][slab.class];
                 if *opened {
-                    return Err(LoadRefusal::Contradiction(
+                    return Err(LoadRefusal::Inconsistent(
                         "a slab after the open one of its class",
                     ));
                 }
-                *opened = slab.form == Form::Open;
+                *opened = slab.form == SlabForm::Open;
             }
         }
         self.check_extents()
@@ -338,12 +341,12 @@ impl Metadata {
         let mut end = 1;
         for extent in extents {
             if extent.start < end {
-                return Err(LoadRefusal::Contradiction("overlapping slabs"));
+                return Err(LoadRefusal::Inconsistent("overlapping slabs"));
             }
             end = extent.end;
         }
         if end > slabs {
-            Err(LoadRefusal::Contradiction("a slab outside the arena"))
+            Err(LoadRefusal::Inconsistent("a slab outside the arena"))
         } else {
             Ok(())
         }
@@ -396,46 +399,47 @@ impl ShardMetadata {
         }
     }
 
-    fn decode(rest: &mut Rest<'_>) -> Result<Self, LoadRefusal> {
-        let (position, flushed) = (Version(rest.u64()?), Version(rest.u64()?));
-        let flush_at = Some(Seconds(rest.u32()?)).filter(|at| at.0 != 0);
-        let prices = [rest.u64()?, rest.u64()?, rest.u64()?];
-        let count = rest.u32()?;
+    fn decode(decoder: &mut Decoder<'_>) -> Result<Self, LoadRefusal> {
+        let (position, flushed) = (Version(decoder.u64()?), Version(decoder.u64()?));
+        let flush_at = Some(Seconds(decoder.u32()?)).filter(|at| at.0 != 0);
+        let prices = [decoder.u64()?, decoder.u64()?, decoder.u64()?];
+        let count = decoder.u32()?;
         let slabs =
-            (0..count).map(|_| SlabMetadata::decode(rest)).collect::<Result<Vec<_>, _>>()?;
+            (0..count).map(|_| SlabMetadata::decode(decoder)).collect::<Result<Vec<_>, _>>()?;
         Ok(Self { position, flushed, flush_at, prices, slabs })
     }
 }
 
 impl SlabMetadata {
-    fn decode(rest: &mut Rest<'_>) -> Result<Self, LoadRefusal> {
-        let number = SlabNumber(rest.u32()?);
-        let &[queue, class, form, _] = rest.bytes(4).ok_or(LoadRefusal::Torn)? else {
-            return Err(LoadRefusal::Torn);
+    fn decode(decoder: &mut Decoder<'_>) -> Result<Self, LoadRefusal> {
+        let number = SlabNumber(decoder.u32()?);
+        let &[queue, class, form, _] = decoder.bytes(4).ok_or(LoadRefusal::Corrupted)? else {
+            return Err(LoadRefusal::Corrupted);
         };
         let queue = match queue {
             0 => Queue::Small,
             1 => Queue::Main,
-            _ => return Err(LoadRefusal::Contradiction("the queue of a slab")),
+            _ => return Err(LoadRefusal::Inconsistent("the queue of a slab")),
         };
         let form = match form {
-            0 => Form::Sealed,
-            1 => Form::Open,
-            2 => Form::Run,
-            _ => return Err(LoadRefusal::Contradiction("the form of a slab")),
+            0 => SlabForm::Sealed,
+            1 => SlabForm::Open,
+            2 => SlabForm::Run,
+            _ => return Err(LoadRefusal::Inconsistent("the form of a slab")),
         };
-        let (filled, records, crc) = (rest.u64()?, rest.u32()?, rest.u32()?);
-        let live = rest.bytes((records as usize).div_ceil(8)).ok_or(LoadRefusal::Torn)?.to_vec();
+        let (filled, records, crc) = (decoder.u64()?, decoder.u32()?, decoder.u32()?);
+        let live =
+            decoder.bytes((records as usize).div_ceil(8)).ok_or(LoadRefusal::Corrupted)?.to_vec();
         Ok(Self { number, queue, class: usize::from(class), form, filled, records, crc, live })
     }
 
     fn check(&self, slab_bytes: u64) -> Result<(), LoadRefusal> {
         let most = match self.form {
             // A record has its key, flags and CAS in addition to the value.
-            Form::Run => u64::from(ITEM_BYTES_MAX) + u64::from(SLAB_BYTES_MIN),
-            Form::Sealed | Form::Open => slab_bytes,
+            SlabForm::Run => u64::from(ITEM_BYTES_MAX) + u64::from(SLAB_BYTES_MIN),
+            SlabForm::Sealed | SlabForm::Open => slab_bytes,
         };
-        let is_run_of_one = self.form != Form::Run || (self.records == 1 && self.filled > 0);
+        let is_run_of_one = self.form != SlabForm::Run || (self.records == 1 && self.filled > 0);
         let fits =
             self.filled <= most && u64::from(self.records) * HEADER_BYTES as u64 <= self.filled;
         let surplus = self.live.last().map_or(0, |last| match self.records % 8 {
@@ -443,16 +447,16 @@ impl SlabMetadata {
             used => last >> used,
         });
         if self.class >= TTL_CLASSES || !is_run_of_one || !fits || surplus != 0 {
-            return Err(LoadRefusal::Contradiction("the lengths of a slab"));
+            return Err(LoadRefusal::Inconsistent("the lengths of a slab"));
         }
         Ok(())
     }
 }
 
 /// The bytes that have not been parsed.
-struct Rest<'a>(&'a [u8]);
+struct Decoder<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> Decoder<'a> {
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
         let (bytes, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
@@ -460,17 +464,17 @@ impl<'a> Rest<'a> {
     }
 
     fn u32(&mut self) -> Result<u32, LoadRefusal> {
-        let bytes = self.bytes(4).ok_or(LoadRefusal::Torn)?;
+        let bytes = self.bytes(4).ok_or(LoadRefusal::Corrupted)?;
         Ok(u32::from_le_bytes(bytes.try_into().expect("four bytes")))
     }
 
     fn u64(&mut self) -> Result<u64, LoadRefusal> {
-        let bytes = self.bytes(8).ok_or(LoadRefusal::Torn)?;
+        let bytes = self.bytes(8).ok_or(LoadRefusal::Corrupted)?;
         Ok(u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
     }
 
     fn u128(&mut self) -> Result<u128, LoadRefusal> {
-        let bytes = self.bytes(16).ok_or(LoadRefusal::Torn)?;
+        let bytes = self.bytes(16).ok_or(LoadRefusal::Corrupted)?;
         Ok(u128::from_le_bytes(bytes.try_into().expect("sixteen bytes")))
     }
 }

@@ -29,10 +29,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use crate::limits::{OVERDRAFT_BYTES, WARM_BYTES_MAX};
-use crate::memory::{Arena, HUGE_PAGE_BYTES, PAGE_BYTES, Vacant};
+use crate::memory::{Arena, HUGE_PAGE_BYTES, PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
 use limit::Limit;
-use lists::{Lists, WarmRun};
+use lists::{FreeLists, WarmRun};
 pub(crate) use space::FreeSpace;
 
 /// Maximum number of warm runs; the oldest is released first.
@@ -56,7 +56,7 @@ pub(crate) struct Pool {
     slab_bytes: u64,
     limit: Limit,
     /// The lowest limit with which every shard can work.
-    least: u64,
+    bytes_min: u64,
     /// Maximum bytes by which memory in use and retired memory may exceed the limit.
     overdraft: u64,
     used: AtomicU64,
@@ -66,7 +66,7 @@ pub(crate) struct Pool {
     unowned: AtomicU64,
     /// The largest reservation that is waiting for memory.
     demand: AtomicU64,
-    lists: Mutex<Lists>,
+    lists: Mutex<FreeLists>,
     /// Allocate the pages of a slab at once instead of one by one when they are written.
     populates: AtomicBool,
     /// The second of the last [`Pool::tick`].
@@ -87,13 +87,13 @@ impl Pool {
         Self {
             slab_bytes,
             limit: Limit::new(limit, used),
-            least: 16 * slab_per_shard,
+            bytes_min: 16 * slab_per_shard,
             overdraft: OVERDRAFT_BYTES.max(4 * slab_per_shard),
             used: AtomicU64::new(used),
             retired: AtomicU64::new(0),
             unowned: AtomicU64::new(0),
             demand: AtomicU64::new(0),
-            lists: Mutex::new(Lists::new(free)),
+            lists: Mutex::new(FreeLists::new(free)),
             populates: AtomicBool::new(false),
             last_tick: AtomicU32::new(0),
         }
@@ -104,7 +104,7 @@ impl Pool {
         self.lists().free.put(slabs);
     }
 
-    fn lists(&self) -> MutexGuard<'_, Lists> {
+    fn lists(&self) -> MutexGuard<'_, FreeLists> {
         self.lists.lock().expect("a panic ends the process before another worker gets here")
     }
 
@@ -120,10 +120,10 @@ impl Pool {
 
     /// Sets the limit. Returns false if it is lower than the shards need.
     pub(crate) fn set_limit(&self, bytes: u64) -> bool {
-        if bytes >= self.least {
+        if bytes >= self.bytes_min {
             self.limit.set(bytes, self.used());
         }
-        bytes >= self.least
+        bytes >= self.bytes_min
     }
 
     /// Whether the limit was lowered and shards still evict down to it.
@@ -132,14 +132,15 @@ impl Pool {
         self.limit.is_falling()
     }
 
-    /// Applies a lowered limit at once.
+    /// Applies a lowered limit immediately instead of step by step.
     pub(crate) fn apply_limit(&self) {
         self.limit.fall(0, 0);
     }
 
-    /// Lets a lowered limit fall further, but not below `least`, the bytes that cannot be evicted.
-    pub(crate) fn lower_limit(&self, least: u64) {
-        self.limit.fall(self.used() + self.retired.load(Ordering::Relaxed), least);
+    /// Reduces a falling limit further, but not below `bytes_min`, the bytes that cannot be
+    /// evicted.
+    pub(crate) fn lower_limit(&self, bytes_min: u64) {
+        self.limit.fall(self.used() + self.retired.load(Ordering::Relaxed), bytes_min);
     }
 
     /// Bytes in use by slabs, runs and index tables.
@@ -158,18 +159,19 @@ impl Pool {
     }
 
     /// Maximum number of bytes in use, including the overdraft.
-    pub(crate) fn most(&self) -> u64 {
+    pub(crate) fn hard_limit(&self) -> u64 {
         self.limit() + self.overdraft
     }
 
-    /// Like [`Pool::most`], for runs. A quarter of the overdraft is reserved for small records.
-    pub(crate) fn most_for_runs(&self) -> u64 {
+    /// Like [`Pool::hard_limit`], for runs. A quarter of the overdraft is reserved for small
+    /// records.
+    pub(crate) fn hard_limit_for_runs(&self) -> u64 {
         self.limit() + self.overdraft / 4 * 3
     }
 
-    /// Bytes that can be written before retired memory must be recycled.
+    /// Bytes that can be allocated before retired memory must be recycled.
     pub(crate) fn writable(&self) -> u64 {
-        self.most().saturating_sub(self.used() + self.retired.load(Ordering::Relaxed))
+        self.hard_limit().saturating_sub(self.used() + self.retired.load(Ordering::Relaxed))
     }
 
     /// Whether memory will become free once all readers have ended their turns.
@@ -179,7 +181,7 @@ impl Pool {
 
     /// Records that a reservation of `bytes` is waiting. Shards above their share evict until this
     /// much is free.
-    pub(crate) fn ask(&self, bytes: u64) {
+    pub(crate) fn add_demand(&self, bytes: u64) {
         self.demand.fetch_max(bytes, Ordering::Relaxed);
     }
 
@@ -195,9 +197,9 @@ impl Pool {
     /// Whether a reservation of `bytes` leaves enough memory for a larger one that is waiting.
     /// Otherwise small reservations could repeatedly take the memory that is evicted for the large
     /// one.
-    pub(crate) fn is_next(&self, bytes: u64, most: u64) -> bool {
+    pub(crate) fn leaves_room_for_demand(&self, bytes: u64, bytes_max: u64) -> bool {
         let demand = self.demand();
-        bytes >= demand || self.has(bytes + demand, most)
+        bytes >= demand || self.has(bytes + demand, bytes_max)
     }
 
     /// Drops the waiting reservation, because nothing can be evicted for it.
@@ -205,19 +207,19 @@ impl Pool {
         self.demand.store(0, Ordering::Relaxed);
     }
 
-    /// Whether `bytes` can be allocated without exceeding `most` bytes in use.
-    pub(crate) fn has(&self, bytes: u64, most: u64) -> bool {
-        self.used() + bytes <= self.ceiling(most)
+    /// Whether `bytes` can be allocated without exceeding `bytes_max` bytes in use.
+    pub(crate) fn has(&self, bytes: u64, bytes_max: u64) -> bool {
+        self.used() + bytes <= self.ceiling(bytes_max)
     }
 
-    /// The highest value of `used` that `most` and the retired memory allow.
-    fn ceiling(&self, most: u64) -> u64 {
-        self.most().saturating_sub(self.retired.load(Ordering::Relaxed)).min(most)
+    /// The highest value of `used` that `bytes_max` and the retired memory allow.
+    fn ceiling(&self, bytes_max: u64) -> u64 {
+        self.hard_limit().saturating_sub(self.retired.load(Ordering::Relaxed)).min(bytes_max)
     }
 
-    /// Charges `bytes` to the budget, unless more than `most` bytes would be in use.
-    fn charge(&self, bytes: u64, most: u64) -> bool {
-        let ceiling = self.ceiling(most);
+    /// Charges `bytes` to the budget, unless more than `bytes_max` bytes would be in use.
+    fn charge(&self, bytes: u64, bytes_max: u64) -> bool {
+        let ceiling = self.ceiling(bytes_max);
         let charged = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
             Some(used + bytes).filter(|after| *after <= ceiling)
         });
@@ -237,9 +239,9 @@ impl Pool {
         self.refund(bytes);
     }
 
-    /// Allocates a slab, unless more than `most` bytes would be in use.
-    pub(crate) fn take_slab(&self, arena: &Arena, most: u64) -> Option<SlabNumber> {
-        if !self.charge(self.slab_bytes, most) {
+    /// Allocates a slab, unless more than `bytes_max` bytes would be in use.
+    pub(crate) fn take_slab(&self, arena: &Arena, bytes_max: u64) -> Option<SlabNumber> {
+        if !self.charge(self.slab_bytes, bytes_max) {
             return None;
         }
         let mut lists = self.lists();
@@ -255,10 +257,16 @@ impl Pool {
         Some(SlabNumber(number))
     }
 
-    /// Allocates contiguous free slabs and makes `bytes` of them writable. The bytes were already
-    /// charged. If address space or disk space runs out, first releases warm memory, then lowers
-    /// the available limit to the memory in use, however little that is.
-    fn take_space(&self, lists: &mut Lists, arena: &Arena, slabs: u32, bytes: u64) -> Option<u32> {
+    /// Allocates contiguous free slabs and makes `bytes` of them writable. The caller has already
+    /// charged the bytes. If address space or disk space runs out, this first releases warm memory.
+    /// If that is not enough, it lowers the limit to the memory in use and returns `None`.
+    fn take_space(
+        &self,
+        lists: &mut FreeLists,
+        arena: &Arena,
+        slabs: u32,
+        bytes: u64,
+    ) -> Option<u32> {
         loop {
             if let Some(number) = lists.free.take(slabs) {
                 if arena.commit(self.offset(number), bytes) {
@@ -266,11 +274,11 @@ impl Pool {
                 }
                 lists.free.put(number..number + slabs);
             }
-            if !self.cool_one(lists, arena) {
+            if !self.release_one_warm(lists, arena) {
                 self.refund(bytes);
-                // Retired memory can soon be used again. Any more would let shards believe that
-                // there is enough, so none would evict, and writes would wait without an end.
-                self.limit.lack(self.used() + self.retired.load(Ordering::Relaxed));
+                // Retired memory counts because it can soon be reused. With a higher limit no shard
+                // would evict, and writes would wait indefinitely.
+                self.limit.restrict(self.used() + self.retired.load(Ordering::Relaxed));
                 return None;
             }
         }
@@ -315,11 +323,11 @@ impl Pool {
         self.trim(&mut lists, arena, WARM_BYTES_MAX);
     }
 
-    /// Allocates a contiguous run for `bytes`, unless more than `most` bytes would be in use. Only
-    /// its pages are charged.
-    pub(crate) fn take_run(&self, arena: &Arena, bytes: u64, most: u64) -> Option<SlabNumber> {
+    /// Allocates a contiguous run for `bytes`, unless more than `bytes_max` bytes would be in use.
+    /// Only its pages are charged.
+    pub(crate) fn take_run(&self, arena: &Arena, bytes: u64, bytes_max: u64) -> Option<SlabNumber> {
         let pages = bytes.next_multiple_of(PAGE_BYTES);
-        if !self.charge(pages, most) {
+        if !self.charge(pages, bytes_max) {
             return None;
         }
         let slabs = run_slabs(bytes, self.slab_bytes);
@@ -340,9 +348,14 @@ impl Pool {
 
     /// Like [`Pool::take_run`], for a run that belongs to no shard yet. If there is no memory,
     /// shards above their share evict for it.
-    pub(crate) fn reserve_run(&self, arena: &Arena, bytes: u64, most: u64) -> Option<ReservedRun> {
-        let Some(number) = self.take_run(arena, bytes, most) else {
-            self.ask(bytes);
+    pub(crate) fn reserve_run(
+        &self,
+        arena: &Arena,
+        bytes: u64,
+        bytes_max: u64,
+    ) -> Option<ReservedRun> {
+        let Some(number) = self.take_run(arena, bytes, bytes_max) else {
+            self.add_demand(bytes);
             return None;
         };
         self.unowned.fetch_add(bytes.next_multiple_of(PAGE_BYTES), Ordering::Relaxed);
@@ -355,7 +368,7 @@ impl Pool {
         run.number
     }
 
-    /// Releases a reserved run whose value will not arrive. No reader can know of it.
+    /// Releases a reserved run whose value will not arrive. No reader can refer to it.
     pub(crate) fn cancel_run(&self, arena: &Arena, run: ReservedRun) {
         let bytes = run.bytes;
         let number = self.hand_over_run(run);
@@ -395,15 +408,15 @@ impl Pool {
         });
         lists.warm += resident;
         if lists.runs.len() > WARM_RUNS_MAX {
-            self.cool_one(&mut lists, arena);
+            self.release_one_warm(&mut lists, arena);
         }
         self.trim(&mut lists, arena, WARM_BYTES_MAX);
     }
 
-    /// Charges an index table, which has its own mapping, unless more than `most` bytes would be in
-    /// use.
-    pub(crate) fn take_table(&self, bytes: u64, most: u64) -> bool {
-        self.charge(bytes, most)
+    /// Charges an index table, which has its own mapping, unless more than `bytes_max` bytes would
+    /// be in use.
+    pub(crate) fn take_table(&self, bytes: u64, bytes_max: u64) -> bool {
+        self.charge(bytes, bytes_max)
     }
 
     /// Retires a table that the index has outgrown.
@@ -411,7 +424,7 @@ impl Pool {
         self.retire(bytes);
     }
 
-    /// Removes a retired table from the budget after its memory was returned to the kernel.
+    /// Removes a retired table from the budget after the table's memory was returned to the kernel.
     pub(crate) fn recycle_table(&self, bytes: u64) {
         self.recycle(bytes);
     }
@@ -428,21 +441,21 @@ impl Pool {
         if self.last_tick.swap(now.0, Ordering::Relaxed) == now.0 {
             return;
         }
-        self.limit.regain();
+        self.limit.recover();
         let mut lists = self.lists();
-        let needed = lists.warm - lists.warm_least;
+        let needed = lists.warm - lists.warm_min;
         self.trim(&mut lists, arena, needed);
-        lists.warm_least = lists.warm;
+        lists.warm_min = lists.warm;
     }
 
-    /// Returns warm memory to the kernel until at most `most` bytes of it are left.
-    fn trim(&self, lists: &mut Lists, arena: &Arena, most: u64) {
-        while lists.warm > most && self.cool_one(lists, arena) {}
+    /// Returns warm memory to the kernel until at most `bytes_max` bytes of it are left.
+    fn trim(&self, lists: &mut FreeLists, arena: &Arena, bytes_max: u64) {
+        while lists.warm > bytes_max && self.release_one_warm(lists, arena) {}
     }
 
     /// Returns the memory of the oldest warm run, or else of a warm slab, to the kernel. False if
     /// nothing is warm.
-    fn cool_one(&self, lists: &mut Lists, arena: &Arena) -> bool {
+    fn release_one_warm(&self, lists: &mut FreeLists, arena: &Arena) -> bool {
         let oldest = lists.runs.pop_front();
         let slab = |number| WarmRun { number, slabs: 1, resident: self.slab_bytes };
         let Some(run) = oldest.or_else(|| lists.slabs.pop().map(slab)) else { return false };
@@ -455,7 +468,7 @@ impl Pool {
     /// Returns memory to the kernel. The caller has taken it from a list or is about to assign it,
     /// so it has no owner, and it was recycled, so no reader uses it.
     fn decommit(&self, arena: &Arena, offset: u64, bytes: u64) {
-        arena.decommit(Vacant { offset, bytes });
+        arena.decommit(UnusedRange { offset, bytes });
     }
 
     fn offset(&self, number: u32) -> u64 {

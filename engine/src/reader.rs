@@ -14,8 +14,8 @@ use crate::shared::{ShardShared, Shared};
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
-/// Reads every shard of a node. Each worker has one reader, with its own seat for memory
-/// reclamation.
+/// Reads every shard of a node. Each worker has one reader, whose turns determine when memory can
+/// be reused.
 ///
 /// Records that it returns borrow the reader, and [`Reader::end_turn`] takes `&mut self`, so no
 /// record can outlive the turn in which it was found. Memory freed during a turn is reused only
@@ -42,7 +42,8 @@ use crate::version::Version;
 /// ```
 pub struct Reader {
     shared: Arc<Shared>,
-    seat: usize,
+    /// Identifies this reader in `Turns`.
+    number: usize,
     _not_sync: PhantomData<Cell<()>>,
 }
 
@@ -62,7 +63,7 @@ pub struct Candidate<'r> {
 
 /// The number of bytes of a record that [`Reader::prefetch_record`] prefetches. The processor's own
 /// prefetcher loads the rest, because it is read sequentially.
-const EXPECTED_BYTES_MAX: u64 = 1024;
+const PREFETCH_BYTES_MAX: u64 = 1024;
 
 /// The result of a read.
 pub enum Lookup<'r> {
@@ -101,9 +102,9 @@ pub struct Token {
 }
 
 impl Reader {
-    pub(crate) fn new(shared: Arc<Shared>, seat: usize) -> Self {
-        shared.turns.begin(seat);
-        Self { shared, seat, _not_sync: PhantomData }
+    pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
+        shared.turns.begin(number);
+        Self { shared, number, _not_sync: PhantomData }
     }
 
     #[inline]
@@ -131,13 +132,13 @@ impl Reader {
         Candidate { location, _reader: PhantomData }
     }
 
-    /// Reads the record's length and prefetches what [`Reader::probe`] did not. Call this some time
-    /// after `probe`.
+    /// Reads the record's length and prefetches the cache lines after those that [`Reader::probe`]
+    /// requested. Call this some time after `probe`.
     #[inline]
     pub fn prefetch_record(&self, candidate: Candidate<'_>) {
         let Some(location) = candidate.location else { return };
         let arena = &self.shared.arena;
-        let total = (RecordView::at(arena, location).total() as u64).min(EXPECTED_BYTES_MAX);
+        let total = (RecordView::at(arena, location).total() as u64).min(PREFETCH_BYTES_MAX);
         for line in (2 * LINE_BYTES..total).step_by(LINE_BYTES as usize) {
             arena.prefetch(location.offset() + line);
         }
@@ -157,7 +158,7 @@ impl Reader {
     ) -> Lookup<'r> {
         let Some(location) = candidate.location else { return self.miss(hash) };
         let view = RecordView::at(&self.shared.arena, location);
-        if view.has_key(key) { self.judge(hash, view, now) } else { self.get(hash, key, now) }
+        if view.has_key(key) { self.classify(hash, view, now) } else { self.get(hash, key, now) }
     }
 
     /// Looks up a single key without prefetching. Cost: two or three cache lines.
@@ -167,7 +168,7 @@ impl Reader {
         let same_key =
             |location| Some(RecordView::at(arena, location)).filter(|view| view.has_key(key));
         match self.shard(hash).index.find(hash, same_key) {
-            Some(view) => self.judge(hash, view, now),
+            Some(view) => self.classify(hash, view, now),
             None => self.miss(hash),
         }
     }
@@ -184,7 +185,7 @@ impl Reader {
     }
 
     #[inline]
-    fn judge<'r>(&'r self, hash: KeyHash, view: RecordView<'r>, now: Now) -> Lookup<'r> {
+    fn classify<'r>(&'r self, hash: KeyHash, view: RecordView<'r>, now: Now) -> Lookup<'r> {
         let flushed = Version(self.shard(hash).flushed.load(Ordering::Acquire));
         match state(view, flushed, now) {
             RecordState::Alive if self.shared.has_plausible_length(view) => {
@@ -212,20 +213,20 @@ impl Reader {
     /// and one fence.
     #[inline]
     pub fn end_turn(&mut self) {
-        self.shared.turns.begin(self.seat);
+        self.shared.turns.begin(self.number);
     }
 
     /// Puts the reader to sleep: until the guard is dropped, memory reclamation does not wait for
     /// it.
     pub fn sleep(&mut self) -> SleepingReader<'_> {
-        self.shared.turns.sleep(self.seat);
+        self.shared.turns.sleep(self.number);
         SleepingReader { reader: self }
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.shared.turns.sleep(self.seat);
+        self.shared.turns.sleep(self.number);
     }
 }
 

@@ -1,16 +1,16 @@
 //! The record format: the same bytes in memory, on replication links and in files.
 //!
 //! ```text
-//!  0        8         12        16          20     24      25     26     27     28
-//! +--------+---------+---------+-----------+------+-------+------+------+------+- - - - -+- - - -+-----+-------+
-//! | version| expiry  | access  | value len | crc  | key   | kind | token| mark | flags   | cas   | key | value |
-//! | u64    | u32 (a) | u32 (a) | u32       | u32  | len u8| u8   | u8(a)| u8(a)| u32 (o) | u64(o)|     |       |
-//! +--------+---------+---------+-----------+------+-------+------+------+------+- - - - -+- - - -+-----+-------+
+//! 0         8        12       16      20    24    25     26     27     28
+//! +---------+--------+--------+-------+-----+-----+------+------+------+- - - +- - - +-----+-----+
+//! | version | expiry | access | value | crc | key | kind | token| mark | flags| cas  | key |value|
+//! |         | (a)    | (a)    | len   |     | len |      | (a)  | (a)  | 4 (o)| 8 (o)|     |     |
+//! +---------+--------+--------+-------+-----+-----+------+------+------+- - - +- - - +-----+-----+
 //! ```
 //!
-//! Integers are little-endian. Records start at a multiple of 4 bytes and are padded to one. (a):
-//! changed in place through atomics; all other fields never change after publication and are
-//! covered by the CRC32C. (o): present only if its bit in `kind` is set.
+//! Integers are little-endian. Records are aligned and padded to 4 bytes. (a): changed in place
+//! through atomics; all other fields never change after publication and are covered by the CRC32C.
+//! (o): present only if its bit in `kind` is set.
 //!
 //! docs/memory.md describes the bits of `access`, `token` and `kind`. `mark` and the higher bits of
 //! `token` are local metadata, zero on the wire: how the record was installed, and why it was
@@ -39,10 +39,10 @@ pub use dated::{date_head, date_records};
 pub(crate) use dead::*;
 pub(crate) use draft::{Draft, ReceivedRun, Shape};
 pub use head::RecordHead;
-pub(crate) use received::{Received, parse, parse_verified};
+pub(crate) use received::{ParsedRecord, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
-pub(crate) use sum::Sum;
-pub(crate) use touched::Touched;
+pub(crate) use sum::PartialChecksum;
+pub(crate) use touched::ExpiryChange;
 
 /// Size of the header: the bytes before the optional fields.
 pub(crate) const HEADER_BYTES: usize = 28;
@@ -126,16 +126,16 @@ pub struct RecordParts<'r> {
 
 /// The place of a published record in the arena, in units of 4 bytes; 40 bits, never zero.
 ///
-/// A `Location` proves to [`RecordView::at`] that a record was published. Only the owner's slab,
-/// when it publishes a record, and a bucket, from a word that the owner stored, create one. A
-/// reader must drop it before its turn ends, and an owner before it retires the slab.
+/// A `Location` proves to [`RecordView::at`] that a record was published. It is created only by the
+/// owner, for a record in its slabs, and by a bucket, from a word that the owner stored. A reader
+/// must drop it before its turn ends, and an owner before it retires the slab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location(u64);
 
 impl Location {
     pub(crate) const BITS: u32 = 40;
 
-    /// From the byte offset of a published record.
+    /// Converts the byte offset of a published record.
     #[inline]
     pub(crate) fn from_offset(offset: u64) -> Self {
         debug_assert!(offset != 0 && offset.is_multiple_of(RECORD_ALIGN as u64));
@@ -163,15 +163,15 @@ impl Location {
 }
 
 /// Writes a record into reserved memory. Readers find it once its location is stored in a bucket.
-pub(crate) fn publish(arena: &Arena, mut room: Reservation, draft: &Draft<'_>) -> Location {
+pub(crate) fn publish(arena: &Arena, mut reservation: Reservation, draft: &Draft<'_>) -> Location {
     match draft.received {
         Some(run) => {
-            room.bytes = HEADER_BYTES;
-            draft.fill_header_of(run, arena.unfilled(&mut room));
+            reservation.bytes = HEADER_BYTES;
+            draft.fill_header_of(run, arena.unfilled(&mut reservation));
         }
-        None => draft.fill(arena.unfilled(&mut room)),
+        None => draft.fill(arena.unfilled(&mut reservation)),
     }
-    Location::from_offset(room.offset)
+    Location::from_offset(reservation.offset)
 }
 
 /// The access word of a record stored at `now`.
@@ -286,7 +286,7 @@ impl<'a> RecordView<'a> {
         self.count_access(now, true);
     }
 
-    /// Counts an access that did not fetch the value, by an `add` that found the record.
+    /// Counts an access that did not fetch the value: an `add` that found the key.
     pub(crate) fn mark_found(self, now: Seconds) {
         self.count_access(now, self.access() & ACCESS_FETCHED != 0);
     }
@@ -371,7 +371,7 @@ impl<'a> RecordView<'a> {
 
     #[inline]
     fn bytes(self, at: usize, len: usize) -> &'a [u8] {
-        // SAFETY: the callers stay inside the record's shape (1) and off its mutable words (3).
+        // SAFETY: callers stay inside the record (1) and avoid its mutable words (3).
         unsafe { self.arena.published(self.offset + at as u64, len) }
     }
 

@@ -13,10 +13,10 @@ use crate::time::Now;
 const HOMES_PER_STEP: usize = 4096;
 
 impl Shard {
-    /// Appends the record of a key that a follower has lost to the log again. Followers that have
-    /// it ignore it. Does nothing if the key was deleted or evicted meanwhile. Returns false if the
-    /// search is not complete; `trace` then has the place to continue from. Costs as much as a set,
-    /// and a few thousand buckets if little of the key's hash is known.
+    /// Appends the record of a key that a follower has lost to the log again. Followers that still
+    /// have the record ignore it. Does nothing if the key was deleted or evicted meanwhile. Returns
+    /// false if the search is not complete; call it again with the same `trace`. Cost: that of a
+    /// set, plus a scan of up to 4,096 buckets if the trace covers a wide range.
     pub fn repeat(&mut self, trace: &mut KeyTrace, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let mut keys: Vec<Box<[u8]>> = Vec::new();
@@ -30,8 +30,7 @@ impl Shard {
                 |slot| slot == slot_of_tag(trace.tag),
                 |location| view(location).hash(),
                 |location| {
-                    if trace.fits(view(location).hash())
-                        && owner.is_to_repeat(shared, location, now)
+                    if trace.fits(view(location).hash()) && owner.can_repeat(shared, location, now)
                     {
                         keys.push(view(location).key().into());
                     }
@@ -45,8 +44,8 @@ impl Shard {
     }
 
     /// Like [`Shard::repeat`], for keys that a node with another hash seed has lost. `cursor` must
-    /// come from [`SlotCursor::as_on`] with that seed. Passes over all keys of this shard, a few
-    /// thousand per call. Returns true at the end.
+    /// come from [`SlotCursor::as_on`] with that seed. Scans all keys of this shard, 4,096 buckets
+    /// per call. Returns true at the end.
     pub fn repeat_for_other(
         &mut self,
         cursor: &mut SlotCursor,
@@ -57,13 +56,13 @@ impl Shard {
         let mut slots = SlotSet::default();
         traces.iter().for_each(|trace| slots.insert(slot_of_tag(trace.tag)));
         let mut keys: Vec<Box<[u8]>> = Vec::new();
-        cursor.walk_some(
+        cursor.walk_slots(
             shard,
             |slot| slots.has(slot),
             |view| {
                 let hash = hasher.hash(view.key());
                 let is_lost = traces.iter().any(|trace| trace.fits(hash));
-                if is_lost && shard.owner.is_to_repeat(&shard.shared, view.location(), now) {
+                if is_lost && shard.owner.can_repeat(&shard.shared, view.location(), now) {
                     keys.push(view.key().into());
                 }
                 true
@@ -76,8 +75,9 @@ impl Shard {
 }
 
 impl Owner {
-    /// A record that is corrupted here too cannot help.
-    fn is_to_repeat(&self, shared: &Shared, location: Location, now: Now) -> bool {
+    /// Whether the record is current and intact. Sending a corrupted one would not repair the
+    /// follower.
+    fn can_repeat(&self, shared: &Shared, location: Location, now: Now) -> bool {
         self.plausible_record(shared, location).is_some_and(|view| {
             matches!(
                 state(view, self.flushed(shared), now),
@@ -95,7 +95,7 @@ impl Owner {
         }
         // Making room may have moved or evicted it.
         if let Some(place) = self.find(shared, hash, key) {
-            self.renew(shared, place, now);
+            self.append_as_new(shared, place, now);
         }
     }
 }

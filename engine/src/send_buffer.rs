@@ -17,7 +17,7 @@ use crate::limits::OUTPUT_BYTES_HIGH;
 use crate::reader::PinnedValue;
 
 /// A pinned value and its position in the byte stream.
-pub struct Pinned {
+pub struct PinnedSegment {
     /// Offset in [`SendBuffer::bytes`] before which the value is sent.
     pub at: usize,
     /// The value.
@@ -31,7 +31,7 @@ pub struct SendBuffer {
     /// Encoded replies.
     pub bytes: Vec<u8>,
     /// Pinned values between the encoded bytes, in order of `at`.
-    pub pinned: VecDeque<Pinned>,
+    pub pinned: VecDeque<PinnedSegment>,
     pinned_bytes: usize,
     /// Bytes reserved for pending replies.
     pub reserved: usize,
@@ -58,11 +58,11 @@ impl SendBuffer {
     /// Appends a pinned value without copying it.
     pub fn push_pinned(&mut self, value: PinnedValue) {
         self.pinned_bytes += value.bytes().len();
-        self.pinned.push_back(Pinned { at: self.bytes.len(), value });
+        self.pinned.push_back(PinnedSegment { at: self.bytes.len(), value });
     }
 
     /// Appends the part of `other` whose encoded bytes are in `range`, with its pinned values. The
-    /// parts of one output have to be taken in order.
+    /// parts of `other` must be taken in order.
     pub fn take(&mut self, other: &mut SendBuffer, range: Range<usize>) {
         let base = self.bytes.len();
         // A value at the end of the range belongs to this part, because its header is before it.
@@ -71,8 +71,10 @@ impl SendBuffer {
             let value_bytes = pinned.value.bytes().len();
             other.pinned_bytes -= value_bytes;
             self.pinned_bytes += value_bytes;
-            self.pinned
-                .push_back(Pinned { at: base + pinned.at - range.start, value: pinned.value });
+            self.pinned.push_back(PinnedSegment {
+                at: base + pinned.at - range.start,
+                value: pinned.value,
+            });
         }
         self.bytes.extend_from_slice(&other.bytes[range]);
     }
@@ -85,8 +87,8 @@ impl SendBuffer {
             from = pinned.at;
             [bytes, pinned.value.bytes()]
         });
-        let behind = self.pinned.back().map_or(0, |pinned| pinned.at);
-        parts.chain(iter::once(&self.bytes[behind..]))
+        let tail_start = self.pinned.back().map_or(0, |pinned| pinned.at);
+        parts.chain(iter::once(&self.bytes[tail_start..]))
     }
 
     /// Number of unsent bytes, including pinned values.

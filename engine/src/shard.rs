@@ -4,9 +4,9 @@
 //! only this thread accesses. Methods of the owner receive the shared state as an argument.
 //!
 //! ```text
-//! apply -> store | delete | arithmetic | touch | flush     one operation per write
-//!            \--> append                                   reserve -> fill -> publish
-//!                   \--> reclaim                           expiry, cleaning, eviction: bounded steps
+//! apply -> store | delete | arithmetic | touch | flush   one operation per write
+//!            \--> append                                 reserve -> fill -> publish
+//!                   \--> reclaim                         expiry, cleaning and eviction, in steps
 //! ```
 
 mod append;
@@ -43,7 +43,7 @@ pub use damage::{Damaged, LostRecord};
 pub use install::{BackupTimes, ClockGap, InstallMode, Installed};
 pub use receive::Receive;
 pub use removals::{Evicted, KeyHistory, RemovalCause};
-pub use scrub::{ScrubCursor, Scrubbed};
+pub use scrub::{ScrubCursor, ScrubProgress};
 
 use crate::hash::{KeyHash, ShardId};
 use crate::index::{Index, Place};
@@ -52,7 +52,7 @@ use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::clears::Clears;
 use crate::shard::damage::Damage;
-use crate::shard::filling::Filling;
+use crate::shard::filling::BulkLoad;
 use crate::shard::flush::FlushRules;
 use crate::shard::followed::LogState;
 use crate::shard::reclaim::Reclaimer;
@@ -66,8 +66,9 @@ use crate::write::{Op, Outcome, Write};
 
 /// Home buckets that each turn moves while the index grows.
 const GROW_HOMES_PER_TURN: u64 = 64;
-/// The same while the memory limit falls, so that a smaller index soon replaces the present one.
-const GROW_HOMES_IN_DEBT: u64 = 512;
+/// Home buckets per turn while the memory limit falls, so that a smaller index soon replaces the
+/// present one.
+const GROW_HOMES_WHILE_SHRINKING: u64 = 512;
 
 /// The single writer of one part of the data. It can be moved to its worker's thread, and must be
 /// used only there.
@@ -96,7 +97,7 @@ pub struct Shard {
 }
 
 /// The state of a shard that only its owner accesses. All operations use the index, the slabs and
-/// the clock. Each other part belongs to the module that defines its type.
+/// the clock. Every other field belongs to the module that defines its type.
 pub(crate) struct Owner {
     id: ShardId,
     pub(crate) index: Index,
@@ -117,8 +118,8 @@ pub(crate) struct Owner {
     /// none.
     pub(crate) authority: u64,
     damage: Damage,
-    /// The copies into this shard since it was empty.
-    filling: Filling,
+    /// The full copies that this shard has received since it was empty.
+    bulk_load: BulkLoad,
 }
 
 impl Shard {
@@ -138,7 +139,7 @@ impl Shard {
             marks: Marks::default(),
             authority: 0,
             damage: Damage::default(),
-            filling: Filling::default(),
+            bulk_load: BulkLoad::default(),
         };
         let shard = Self { shared, owner, _not_sync: PhantomData };
         shard.owner.publish_sizes(&shard.shared);
@@ -164,7 +165,7 @@ impl Shard {
             matches!(write.op, Op::Flush { .. })
                 || write.hash.shard(shared.options.shards) == owner.id
         );
-        owner.keep_up(shared, now);
+        owner.observe_flush(shared, now);
         let outcome = match &write.op {
             Op::Store(store) => owner.store(shared, write, store, now),
             Op::Delete(delete) => owner.delete(shared, write, delete, now),
@@ -190,7 +191,8 @@ impl Shard {
         owner.recycle(shared);
         shared.lower_limit();
         shared.pool.tick(&shared.arena, now.seconds);
-        let homes = if shared.pool.is_falling() { GROW_HOMES_IN_DEBT } else { GROW_HOMES_PER_TURN };
+        let homes =
+            if shared.pool.is_falling() { GROW_HOMES_WHILE_SHRINKING } else { GROW_HOMES_PER_TURN };
         let is_growing = owner.grow_index(shared, homes, now);
         let is_reclaiming = owner.reclaim_in_background(shared, now);
         let is_evacuating = owner.evacuate(shared, now);
@@ -204,9 +206,9 @@ impl Shard {
         self.owner.part(&self.shared).is_drained.store(true, Ordering::Relaxed);
     }
 
-    /// Number of bytes that the node can still write before all readers have ended their turns or
-    /// shards have evicted. When it approaches zero, writes that can wait should be left for the
-    /// next turn.
+    /// Bytes that the node can still allocate without waiting for readers to end their turns or for
+    /// shards to evict. When it approaches zero, writes that can wait should be left for the next
+    /// turn.
     #[inline]
     pub fn turn_budget(&self) -> u64 {
         self.shared.pool.writable()
@@ -220,7 +222,7 @@ impl Shard {
         self.shared.options.evictions && (pool.left() == 0 || pool.demand() != 0)
     }
 
-    /// For nodes of which several accept writes to the same keys, so that versions must resolve all
+    /// Configures the shard for multi-primary replication, where versions must resolve all
     /// conflicts. `exchanged` is the version up to which writes have been exchanged in both
     /// directions. `None`, the initial value, means that no other node accepts writes.
     ///
@@ -234,11 +236,12 @@ impl Shard {
 }
 
 impl Owner {
+    /// The part of this shard that other threads can read.
     pub(crate) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
         &shared.shards[usize::from(self.id.0)]
     }
 
-    pub(crate) fn part_id(&self) -> ShardId {
+    pub(crate) fn shard_id(&self) -> ShardId {
         self.id
     }
 
@@ -252,7 +255,8 @@ impl Owner {
         Version(self.part(shared).flushed.load(Ordering::Relaxed))
     }
 
-    /// Finds the live record of a key. Removes an expired or flushed record; a tombstone stays.
+    /// Finds the live record of a key. Removes the record if it is expired or flushed, but keeps a
+    /// tombstone.
     fn find_live(&mut self, shared: &Shared, write: &Write<'_>, now: Now) -> Option<Place> {
         let place = self.find(shared, write.hash, write.key)?;
         let view = RecordView::at(&shared.arena, place.location);
@@ -270,7 +274,7 @@ impl Owner {
             RecordState::Expired | RecordState::Flushed => {
                 self.count_reclaimed(shared, view);
                 self.remember_removal(shared, write.hash, view, now);
-                self.end(shared, place, now);
+                self.remove_or_tombstone(shared, place, now);
                 None
             }
         }

@@ -1,5 +1,5 @@
 //! The state that the owners of all shards share with each other and with all readers: memory, its
-//! limit, and what a shard publishes.
+//! limit, and each shard's index and counters.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use crossbeam_utils::CachePadded;
 
 use crate::index::IndexShared;
-use crate::memory::{Arena, Words};
+use crate::memory::{Arena, AtomicU32Array};
 use crate::pool::{Pool, ReservedRun, SlabNumber};
 use crate::record::RecordView;
 use crate::slab::{Queue, RUN_MARGIN};
@@ -83,11 +83,11 @@ pub(crate) struct Shared {
     pub(crate) pool: Pool,
     pub(crate) turns: Turns,
     /// By slab number: the number of sends that are reading from the run.
-    pub(crate) pins: Words,
+    pub(crate) pins: AtomicU32Array,
     /// Total bytes of pinned runs.
     pub(crate) pinned: AtomicU64,
     /// By slab number: the slab's id in its owner's slab table.
-    pub(crate) ids: Words,
+    pub(crate) ids: AtomicU32Array,
     pub(crate) shards: Box<[ShardShared]>,
     pub(crate) pending_flush: PendingFlush,
     /// Bytes of records whose values are still being received.
@@ -143,9 +143,9 @@ impl Shared {
     /// evict.
     pub(crate) fn must_all_evict(&self) -> bool {
         let share = self.share_bytes();
-        let mut rich =
+        let mut over_share =
             self.shards.iter().filter(|shard| shard.counters.committed_bytes.value() > share);
-        rich.all(|shard| shard.is_drained.load(Ordering::Relaxed))
+        over_share.all(|shard| shard.is_drained.load(Ordering::Relaxed))
     }
 
     /// After the memory limit was lowered, reduces the effective limit as shards free memory.
@@ -172,8 +172,8 @@ impl Shared {
     pub(crate) fn limit_for(&self, is_run: bool) -> u64 {
         match (self.options.evictions, is_run) {
             (false, _) => self.pool.limit(),
-            (true, true) => self.pool.most_for_runs(),
-            (true, false) => self.pool.most(),
+            (true, true) => self.pool.hard_limit_for_runs(),
+            (true, false) => self.pool.hard_limit(),
         }
     }
 
@@ -197,8 +197,8 @@ impl Shared {
     /// [`OVERDRAFT_BYTES`](crate::limits::OVERDRAFT_BYTES); shards above their share evict in the
     /// meantime.
     ///
-    /// Errors: after a temporary shortage the caller retries in its next turn; after a lasting one
-    /// the write fails.
+    /// Errors: after a temporary shortage the caller retries in its next turn; after a permanent
+    /// one the write fails.
     pub(crate) fn reserve_run(&self, bytes: u64) -> Result<ReservedRun, Shortage> {
         if bytes + self.low_bytes > self.pool.configured() {
             return Err(Shortage::Permanent);
@@ -212,9 +212,9 @@ impl Shared {
     }
 
     /// Whether an allocation of `bytes` must leave the memory to a larger one that is waiting. If
-    /// nothing can be evicted for the larger one, it no longer counts.
+    /// nothing can be evicted for the larger one, its demand is dropped.
     pub(crate) fn has_to_yield(&self, bytes: u64) -> bool {
-        if self.pool.is_next(bytes, self.pool.most_for_runs()) {
+        if self.pool.leaves_room_for_demand(bytes, self.pool.hard_limit_for_runs()) {
             return false;
         }
         let is_temporary = self.shortage(bytes) == Shortage::Temporary;
@@ -248,7 +248,7 @@ impl GhostMisses {
 /// flush is pending.
 #[derive(Default)]
 pub(crate) struct PendingFlush {
-    /// The time when it is due, as the word of an [`Expiry`]; 0: none is pending.
+    /// The time when it is due, as the bits of an [`Expiry`]; 0: none is pending.
     at: AtomicU32,
     /// The version of the latest request.
     requested: AtomicU64,
@@ -269,7 +269,7 @@ impl PendingFlush {
         }
     }
 
-    /// Cancels every request, because another node decides from now on.
+    /// Cancels every request, because a new authority now controls flushes.
     pub(crate) fn forget(&self) {
         let _guard = self.lock();
         self.at.store(0, Ordering::Relaxed);
@@ -299,7 +299,7 @@ impl PendingFlush {
         (at != 0).then(|| (self.requested(), Expiry::from_bits(at)))
     }
 
-    /// Whether a flush is pending and its time has come. Cost: one load while none is pending.
+    /// Whether a flush is pending and due. Cost: one load while none is pending.
     #[inline]
     pub(crate) fn is_due(&self, now: Now) -> bool {
         let at = self.at.load(Ordering::Acquire);

@@ -40,8 +40,8 @@ impl Queue {
 
 /// The state of a slab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
-    /// Records are appended.
+pub(crate) enum SlabState {
+    /// Accepts new records.
     Open,
     /// Full; waits in its queue.
     Sealed,
@@ -72,7 +72,7 @@ pub(crate) fn records_start(number: SlabNumber, is_run: bool, slab_bytes: u64) -
 #[derive(Debug)]
 pub(crate) struct Slab {
     pub(crate) number: SlabNumber,
-    pub(crate) state: State,
+    pub(crate) state: SlabState,
     pub(crate) queue: Queue,
     pub(crate) class: usize,
     /// Position of the slab in the log: slabs are numbered in the order in which they were opened.
@@ -193,7 +193,7 @@ impl Slabs {
     ) -> SlabId {
         let slab = Slab {
             number,
-            state: if run_bytes == 0 { State::Open } else { State::Sealed },
+            state: if run_bytes == 0 { SlabState::Open } else { SlabState::Sealed },
             queue,
             class,
             sequence: self.next_sequence,
@@ -234,7 +234,7 @@ impl Slabs {
     /// Seals the open slab of a queue and class.
     pub(crate) fn seal(&mut self, queue: Queue, class: usize) {
         if let Some(id) = self.open[queue as usize][class].take() {
-            self.get_mut(id).state = State::Sealed;
+            self.get_mut(id).state = SlabState::Sealed;
             self.enqueue(id);
         }
     }
@@ -246,8 +246,8 @@ impl Slabs {
         first.into_iter().chain(moved).min_by_key(|&id| self.get(id).age)
     }
 
-    /// Includes the age of a slab from which a record was moved into the open slab of moved records
-    /// of this class.
+    /// Raises the age of this class's open slab in [`Queue::Moved`] to at least `age`, the age of a
+    /// slab from which it has received a record.
     pub(crate) fn include_age(&mut self, class: usize, age: u64) {
         if let Some(id) = self.open(Queue::Moved, class) {
             let slab = self.get_mut(id);
@@ -272,7 +272,7 @@ impl Slabs {
 
     fn is_queued(&self, (id, stamp): (SlabId, u64), queue: Queue) -> bool {
         self.slabs[id.0 as usize].as_ref().is_some_and(|slab| {
-            slab.state == State::Sealed && slab.queue == queue && slab.queued == stamp
+            slab.state == SlabState::Sealed && slab.queue == queue && slab.queued == stamp
         })
     }
 
@@ -290,12 +290,12 @@ impl Slabs {
     /// Removes a corrupted slab from its queue.
     pub(crate) fn discard(&mut self, id: SlabId) {
         let Slab { state, queue, class, .. } = *self.get(id);
-        if state == State::Open {
+        if state == SlabState::Open {
             self.seal(queue, class);
         }
         let slab = self.get_mut(id);
-        assert_eq!(slab.state, State::Sealed, "only open and sealed slabs hold live records");
-        slab.state = State::Damaged;
+        assert_eq!(slab.state, SlabState::Sealed, "only open and sealed slabs hold live records");
+        slab.state = SlabState::Damaged;
     }
 
     /// Moves a run to the end of a queue. Its record keeps its place in memory and in the log.
@@ -303,7 +303,10 @@ impl Slabs {
         let (stamp, slab_bytes) = (self.next_sequence, self.slab_bytes);
         self.next_sequence += 1;
         let slab = self.get_mut(id);
-        assert!(slab.is_run() && slab.state == State::Sealed, "only sealed runs can be requeued");
+        assert!(
+            slab.is_run() && slab.state == SlabState::Sealed,
+            "only sealed runs can be requeued"
+        );
         let (before, cost) = (slab.queue, slab.cost(slab_bytes));
         slab.queue = queue;
         slab.queued = stamp;
@@ -325,10 +328,10 @@ impl Slabs {
         let slab = self.get_mut(id);
         assert_eq!(slab.records, 0, "only dead slabs are held");
         assert!(
-            matches!(slab.state, State::Sealed | State::Damaged),
+            matches!(slab.state, SlabState::Sealed | SlabState::Damaged),
             "open slabs may receive records"
         );
-        slab.state = State::Held;
+        slab.state = SlabState::Held;
         let (queue, cost) = (slab.queue as usize, slab.cost(slab_bytes));
         self.queue_bytes[queue] -= cost;
     }
@@ -336,13 +339,13 @@ impl Slabs {
     /// Retires a slab: removes it from its queue and the log, and its bytes from the shard's
     /// memory.
     pub(crate) fn retire(&mut self, id: SlabId) {
-        if self.get(id).state != State::Held {
+        if self.get(id).state != SlabState::Held {
             self.hold(id);
         }
         let slab_bytes = self.slab_bytes;
         let slab = self.get_mut(id);
-        assert_eq!(slab.state, State::Held, "only sealed and held slabs are retired");
-        slab.state = State::Retired;
+        assert_eq!(slab.state, SlabState::Held, "only sealed and held slabs are retired");
+        slab.state = SlabState::Retired;
         let (sequence, cost) = (slab.sequence, slab.cost(slab_bytes));
         self.log.remove(&sequence);
         self.committed -= cost;
@@ -352,7 +355,7 @@ impl Slabs {
     /// Removes a retired slab from the table.
     pub(crate) fn remove(&mut self, id: SlabId) -> Slab {
         let slab = self.slabs[id.0 as usize].take().expect("a retired slab is removed only once");
-        assert_eq!(slab.state, State::Retired, "only retired slabs are removed");
+        assert_eq!(slab.state, SlabState::Retired, "only retired slabs are removed");
         self.free.push(id.0);
         slab
     }
@@ -380,7 +383,7 @@ impl Slabs {
     /// The slab with this id if it still has this sequence and is in the log. Cost: O(1).
     pub(crate) fn in_log(&self, id: SlabId, sequence: u64) -> Option<&Slab> {
         let slab = self.slabs.get(id.0 as usize)?.as_ref()?;
-        (slab.sequence == sequence && slab.state != State::Retired).then_some(slab)
+        (slab.sequence == sequence && slab.state != SlabState::Retired).then_some(slab)
     }
 
     /// All open and sealed slabs in the order in which they can be added again after a restart: the
@@ -393,7 +396,7 @@ impl Slabs {
         sealed.chain(self.open.iter().flatten().flatten().copied()).collect()
     }
 
-    /// Length of the table, for a scan that resumes.
+    /// Length of the table, including free entries.
     pub(crate) fn len(&self) -> usize {
         self.slabs.len()
     }
@@ -401,7 +404,8 @@ impl Slabs {
     /// The slab at a position of the table, if it is open or sealed.
     pub(crate) fn at(&self, position: usize) -> Option<(SlabId, &Slab)> {
         let slab = self.slabs.get(position)?.as_ref()?;
-        matches!(slab.state, State::Open | State::Sealed).then_some((SlabId(position as u32), slab))
+        matches!(slab.state, SlabState::Open | SlabState::Sealed)
+            .then_some((SlabId(position as u32), slab))
     }
 
     /// The sealed slab that frees the most memory when its live records are copied elsewhere, and
@@ -412,7 +416,8 @@ impl Slabs {
         let gain = |slab: &Slab| {
             slab.filled - slab.live + (self.slab_bytes - slab.filled).saturating_sub(tail_bytes)
         };
-        let sealed = self.iter().filter(|(_, slab)| slab.state == State::Sealed && !slab.is_run());
+        let sealed =
+            self.iter().filter(|(_, slab)| slab.state == SlabState::Sealed && !slab.is_run());
         let (id, slab) = sealed.max_by_key(|(_, slab)| gain(slab))?;
         Some((id, gain(slab) * 100 / self.slab_bytes))
     }

@@ -63,7 +63,8 @@ impl EvictionAges {
     }
 }
 
-/// The live counters of [`EvictionAges`]. Their buckets take one instruction to find.
+/// The live counters of [`EvictionAges`]. The buckets are powers of two, so that one instruction
+/// selects a bucket.
 #[derive(Default)]
 pub(crate) struct AgeCounters {
     by_log2: [Counter; u32::BITS as usize],
@@ -141,9 +142,9 @@ shard_stats! {
     /// Tombstones received for records that a peer evicted, possibly before it had sent them to
     /// this node.
     evicted_by_peers,
-    /// Records that were lost before this node received the rest of its data: by an earlier process
-    /// with the same memory file, by a restart that had no space for them (shard 0 counts both), or
-    /// by the source of a full copy.
+    /// Records that were lost before this node started or was copied: by an earlier process with
+    /// the same memory file, by a restart that had no space for them, or by the source of a full
+    /// copy. Shard 0 counts the first two for the whole node.
     lost_before_start,
     /// Tombstones kept for peers.
     tombstones,

@@ -34,7 +34,7 @@ pub const WALL_SECONDS_MIN: u32 = 1_600_000_000;
 
 impl Now {
     /// The time `unix_millis` on a node whose clocks were never corrected. Before 2020 both clocks
-    /// show the same.
+    /// show the same time.
     pub const fn from_unix_millis(unix_millis: u64) -> Self {
         let wall = (unix_millis / 1000) as u32;
         let steady = if wall < STEADY_EPOCH_SECONDS { wall } else { wall - STEADY_EPOCH_SECONDS };
@@ -150,7 +150,8 @@ pub struct OncePerSecond {
 }
 
 impl OncePerSecond {
-    /// Whether the event is admitted. Returns the number of events suppressed since the last one.
+    /// Returns `None` if the event is suppressed. Otherwise returns the number of events that were
+    /// suppressed since the last admitted one.
     pub fn admit(&self, now: Seconds) -> Option<u32> {
         if self.admitted_seconds.swap(now.0, Ordering::Relaxed) == now.0 {
             self.suppressed.fetch_add(1, Ordering::Relaxed);

@@ -9,55 +9,55 @@
 //! A reader pays one load, one store and one fence per *turn*, and nothing per read. Sleeping
 //! readers hold no references, so reclamation does not wait for them.
 //!
-//! Why this is correct: `retire` raises the global count after a place was unpublished. A seat with
-//! the raised count belongs to a reader that has ended its turn and now sees the place as
-//! unpublished. A reader that wakes up takes its seat with a sequentially consistent store and
-//! fence before it reads. So either the owner sees the seat as taken, or the reader's first read
-//! comes after the owner's check and therefore after the unpublishing. `tests/turn_model.rs`
-//! verifies this with loom.
+//! Why this is correct: `retire` raises the global count after a place was unpublished. A reader
+//! that has announced the raised count has ended its turn and now sees the place as unpublished. A
+//! reader that wakes up announces the count with a sequentially consistent store and fence before
+//! it reads. So either the owner sees that announcement, or the reader's first read comes after the
+//! owner's check and therefore after the unpublishing. `tests/turn_model.rs` verifies this with
+//! loom.
 
 use crossbeam_utils::CachePadded;
 
 use crate::sync::{AtomicU64, Ordering, fence};
 
-/// Seat value of a sleeping reader.
+/// The count that a sleeping reader announces.
 const ASLEEP: u64 = u64::MAX;
 
-/// The global turn count and one seat per reader.
+/// The global turn count and the count that each reader announced at the start of its turn.
 ///
 /// After unpublishing memory, the owner calls [`Turns::retire`]. It may reuse the memory once
 /// [`Turns::passed`] returns true for the returned stamp.
 pub struct Turns {
     count: CachePadded<AtomicU64>,
-    seats: Box<[CachePadded<AtomicU64>]>,
+    announced: Box<[CachePadded<AtomicU64>]>,
 }
 
 impl Turns {
-    /// Creates `seats` seats for readers that are all asleep.
-    pub fn new(seats: usize) -> Self {
+    /// Creates the state for `readers` readers, which are all asleep.
+    pub fn new(readers: usize) -> Self {
         Self {
             count: CachePadded::new(AtomicU64::new(0)),
-            seats: (0..seats).map(|_| CachePadded::new(AtomicU64::new(ASLEEP))).collect(),
+            announced: (0..readers).map(|_| CachePadded::new(AtomicU64::new(ASLEEP))).collect(),
         }
     }
 
-    /// The number of seats.
-    pub fn seats(&self) -> usize {
-        self.seats.len()
+    /// The maximum number of readers.
+    pub fn readers(&self) -> usize {
+        self.announced.len()
     }
 
     /// Starts the reader's next turn, or wakes it. It must not use anything it read before.
     #[inline]
-    pub fn begin(&self, seat: usize) {
+    pub fn begin(&self, reader: usize) {
         let count = self.count.load(Ordering::SeqCst);
-        self.seats[seat].store(count, Ordering::SeqCst);
+        self.announced[reader].store(count, Ordering::SeqCst);
         fence(Ordering::SeqCst);
     }
 
     /// Puts the reader to sleep. It must hold no references, and read nothing until `begin`.
     #[inline]
-    pub fn sleep(&self, seat: usize) {
-        self.seats[seat].store(ASLEEP, Ordering::Release);
+    pub fn sleep(&self, reader: usize) {
+        self.announced[reader].store(ASLEEP, Ordering::Release);
     }
 
     /// Returns the stamp to wait for. Call this after the memory was unpublished.
@@ -70,6 +70,6 @@ impl Turns {
     /// reader.
     pub fn passed(&self, stamp: u64) -> bool {
         fence(Ordering::SeqCst);
-        self.seats.iter().all(|seat| seat.load(Ordering::SeqCst) >= stamp)
+        self.announced.iter().all(|count| count.load(Ordering::SeqCst) >= stamp)
     }
 }

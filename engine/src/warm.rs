@@ -3,12 +3,12 @@
 //!
 //! ```text
 //! file      label | slab 1 | slab 2 | ...                  mapped, written as records are stored
-//! metadata  what each slab is, which records are alive     written once, after the last write
+//! metadata  a description of each slab, its live records   written once, after the last write
 //! ```
 //!
 //! Metadata describes one state of one file. Both contain the file's identity, which changes at
 //! every start, and the metadata contains a checksum of each slab. Loading reads and checks all
-//! records and rebuilds the index. So a node serves either exactly what was saved or nothing.
+//! records and rebuilds the index. So a node starts either with exactly the saved records or empty.
 //! docs/decisions/0010-warm-restart.md gives the reasons.
 
 mod load;
@@ -21,7 +21,7 @@ use crate::engine::{Contents, Engine, OpenError, build, check, reserve};
 use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, SLAB_BYTES_MAX};
 use crate::memory::Arena;
-use crate::metadata::{LoadRefusal, Loaded, Metadata, identity_of, label};
+use crate::metadata::{LoadRefusal, LoadSummary, Metadata, identity_of, label};
 use crate::shard::Shard;
 use crate::shared::EngineOptions;
 use crate::time::Now;
@@ -45,7 +45,7 @@ pub enum StartOutcome {
     /// Without records, because the saved memory can't be used.
     Refused(LoadRefusal),
     /// With the saved records.
-    Adopted(Loaded),
+    Adopted(LoadSummary),
 }
 
 /// Why the metadata can't be saved.
@@ -56,17 +56,17 @@ pub enum SaveError {
     NoFile,
     /// A reader is still active, so memory could change after it was checksummed.
     #[error("a reader is still active")]
-    Read,
+    ReaderActive,
     /// The file could not be written.
     #[error("cannot write the memory file: {0}")]
     Io(#[from] io::Error),
 }
 
 impl Engine {
-    /// Like [`Engine::open`], with the memory in a file. `metadata` is what [`Engine::save`]
-    /// returned when the file was last used. Before this call, the caller must make sure that no
-    /// later start uses the same metadata. One thread per shard reads all records; these threads
-    /// have ended when this returns.
+    /// Like [`Engine::open`], with the memory in a file. `metadata` is the result of
+    /// [`Engine::save`] from when the file was last used. Before this call, the caller must make
+    /// sure that no later start uses the same metadata. One thread per shard reads all records;
+    /// these threads have ended when this returns.
     pub fn open_in_file(
         options: &EngineOptions,
         readers_max: u16,
@@ -80,12 +80,12 @@ impl Engine {
             Some(Err(refusal)) => StartOutcome::Refused(refusal),
             Some(Ok(metadata)) => {
                 match load(options, slab_bytes, readers_max, &memory, &metadata, now) {
-                    Ok((engine, shards, adopted)) => {
+                    Ok((engine, shards, loaded)) => {
                         engine.shared.shards[0]
                             .counters
                             .lost_before_start
-                            .set(metadata.lost + adopted.lost);
-                        return Ok((engine, shards, StartOutcome::Adopted(adopted)));
+                            .set(metadata.lost + loaded.lost);
+                        return Ok((engine, shards, StartOutcome::Adopted(loaded)));
                     }
                     Err(refusal) => StartOutcome::Refused(refusal),
                 }
@@ -114,12 +114,12 @@ impl Engine {
             return Err(SaveError::NoFile);
         }
         if !shared.turns.passed(shared.turns.retire()) {
-            return Err(SaveError::Read);
+            return Err(SaveError::ReaderActive);
         }
-        let keep = |mut shard: Shard| shard.save(now);
+        let save = |mut shard: Shard| shard.save(now);
         let shards = thread::scope(|scope| {
             let threads: Vec<_> =
-                shards.into_iter().map(|shard| scope.spawn(move || keep(shard))).collect();
+                shards.into_iter().map(|shard| scope.spawn(move || save(shard))).collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().expect("a panic ends the process"))

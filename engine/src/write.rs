@@ -71,8 +71,8 @@ pub enum Op<'a> {
     /// flush_all: deletes everything that the node has stored up to now, or up to a later second.
     /// Any shard can execute it.
     Flush {
-        /// `None`: immediately. `Some`: when the coarse clock reaches this time. Replaces a pending
-        /// flush.
+        /// `None`: immediately. `Some`: at this time, which is interpreted as in [`Expiry::at`].
+        /// Replaces a pending flush.
         at: Option<crate::time::Seconds>,
     },
 }

@@ -15,23 +15,23 @@ const STEADY: u64 = 200_000_000_000;
 const WALL: u64 = 1_800_000_000_000;
 
 /// A node whose clocks are ahead of the true time by these numbers of milliseconds.
-struct Timed {
+struct SkewedNode {
     node: Node,
     steady: i64,
     wall: i64,
 }
 
-impl Timed {
+impl SkewedNode {
     fn open(shards: u16, number: u8, steady: i64, wall: i64) -> Self {
         let options =
             EngineOptions { shards, node: number, log_changes: true, ..EngineOptions::default() };
-        let mut timed = Self { node: Node::open(&options), steady, wall };
-        timed.pass(0);
-        timed
+        let mut skewed = Self { node: Node::open(&options), steady, wall };
+        skewed.advance(0);
+        skewed
     }
 
     /// Sets the true time to `millis` after the start.
-    fn pass(&mut self, millis: u64) {
+    fn advance(&mut self, millis: u64) {
         let at = |start: u64, ahead| (start + millis).saturating_add_signed(ahead);
         self.node.now = Now::of_clocks(at(STEADY, self.steady), at(WALL, self.wall));
         self.node.maintain();
@@ -47,11 +47,11 @@ impl Timed {
     }
 
     fn has(&self, key: &str) -> bool {
-        self.node.show(key.as_bytes()).is_some()
+        self.node.get(key.as_bytes()).is_some()
     }
 
     /// Installs the records that `source` has logged since the last call.
-    fn follow(&mut self, source: &mut Timed, cursors: &mut [LogCursor]) {
+    fn follow(&mut self, source: &mut SkewedNode, cursors: &mut [LogCursor]) {
         let there = source.node.now;
         let gap = ClockGap::between(there.seconds, there.wall, self.node.now);
         for (shard, cursor) in source.node.shards.iter_mut().zip(cursors) {
@@ -99,8 +99,8 @@ fn a_time_to_live_is_the_same_on_a_replica_with_other_clocks() {
         let mut random = Random(seed);
         let mut step =
             || (random.below(5) as i64 - 2) * [3_600_000, 2 * DAY_MILLIS][random.below(2) as usize];
-        let mut primary = Timed::open(2, 1, step(), step());
-        let mut replica = Timed::open(3, 2, step(), step());
+        let mut primary = SkewedNode::open(2, 1, step(), step());
+        let mut replica = SkewedNode::open(3, 2, step(), step());
         let mut cursors = cursors(2);
         for key in 0..20 {
             primary.set(&format!("{key}"), 600);
@@ -110,17 +110,17 @@ fn a_time_to_live_is_the_same_on_a_replica_with_other_clocks() {
                 Op::Touch { expiry: primary.after(5000), fetches: true },
             );
         }
-        for (second, lives) in [(1, true), (597, true), (603, false)] {
+        for (second, is_live) in [(1, true), (597, true), (603, false)] {
             // The wall clocks are set repeatedly, but never the steady ones.
             (primary.wall, replica.wall) = (step(), step());
-            primary.pass(second * 1000);
-            replica.pass(second * 1000);
+            primary.advance(second * 1000);
+            replica.advance(second * 1000);
             replica.follow(&mut primary, &mut cursors);
             for key in 0..20 {
                 let (key, long) = (format!("{key}"), format!("long{key}"));
                 assert_eq!(
                     (primary.has(&key), replica.has(&key)),
-                    (lives, lives),
+                    (is_live, is_live),
                     "seed {seed}, {second} s"
                 );
                 assert!(primary.has(&long) && replica.has(&long), "seed {seed}, {second} s");
@@ -132,8 +132,8 @@ fn a_time_to_live_is_the_same_on_a_replica_with_other_clocks() {
 #[test]
 fn a_delayed_flush_reaches_replicas_and_hides_no_later_write() {
     for late in [0, 1500, -1500, 2 * DAY_MILLIS] {
-        let mut primary = Timed::open(2, 1, 0, 0);
-        let mut replica = Timed::open(3, 2, late, late);
+        let mut primary = SkewedNode::open(2, 1, 0, 0);
+        let mut replica = SkewedNode::open(3, 2, late, late);
         replica.node.shards.iter_mut().for_each(|shard| shard.set_replica(true));
         let mut cursors = cursors(2);
         (0..50).for_each(|key| primary.set(&format!("{key}"), 0));
@@ -147,16 +147,16 @@ fn a_delayed_flush_reaches_replicas_and_hides_no_later_write() {
         assert!(replica.has("1") && replica.has("until then"));
 
         // The primary continues.
-        primary.pass(10_000);
+        primary.advance(10_000);
         primary.set("after", 0);
         assert!(!primary.has("1") && !primary.has("until then") && primary.has("after"));
-        replica.pass(9_000);
+        replica.advance(9_000);
         replica.follow(&mut primary, &mut cursors);
-        replica.pass(20_000);
+        replica.advance(20_000);
         assert!(!replica.has("1") && !replica.has("until then") && replica.has("after"), "{late}");
 
         // It fails before the next flush is due.
-        primary.pass(20_000);
+        primary.advance(20_000);
         primary.node.shards[1].apply(
             &ringcache_engine::Write {
                 hash,
@@ -166,13 +166,13 @@ fn a_delayed_flush_reaches_replicas_and_hides_no_later_write() {
             primary.node.now,
         );
         replica.follow(&mut primary, &mut cursors);
-        replica.pass(25_000);
+        replica.advance(25_000);
         assert!(replica.has("after"), "{late}");
         replica.node.shards.iter_mut().for_each(|shard| shard.set_replica(false));
-        replica.pass(33_000);
+        replica.advance(33_000);
         assert!(!replica.has("after"), "{late}");
         replica.set("new", 0);
-        replica.pass(40_000);
+        replica.advance(40_000);
         assert!(replica.has("new"), "{late}");
     }
 }
@@ -182,7 +182,8 @@ fn a_delayed_flush_reaches_replicas_and_hides_no_later_write() {
 #[test]
 fn a_full_copy_cancels_an_earlier_delayed_flush() {
     for number in [1, 2] {
-        let (mut primary, mut replica) = (Timed::open(1, 1, 0, 0), Timed::open(1, 2, 0, 0));
+        let (mut primary, mut replica) =
+            (SkewedNode::open(1, 1, 0, 0), SkewedNode::open(1, 2, 0, 0));
         replica.node.shards[0].set_replica(true);
         let authority = Authority { number: 1, flushed: Version::ZERO, lost: 0 };
         replica.node.shards[0].begin_copy(CopyMark::FIRST, authority);
@@ -191,13 +192,13 @@ fn a_full_copy_cancels_an_earlier_delayed_flush() {
         primary.node.shards[0].apply(&flush, primary.node.now);
         replica.follow(&mut primary, &mut cursors(1));
 
-        primary.pass(11_000);
+        primary.advance(11_000);
         let flushed = if number == 1 { primary.node.shards[0].flushed() } else { Version::ZERO };
         replica.node.shards[0]
             .begin_copy(CopyMark::FIRST.next(), Authority { number, flushed, lost: 0 });
         replica.set("kept", 0);
         replica.node.shards[0].set_replica(false);
-        replica.pass(20_000);
+        replica.advance(20_000);
         assert!(replica.has("kept"), "authority {number}");
     }
 }
@@ -205,7 +206,7 @@ fn a_full_copy_cancels_an_earlier_delayed_flush() {
 #[test]
 fn client_changes_win_over_a_backup() {
     for (then, since) in [(0, 0), (2 * DAY_MILLIS, 0), (0, 2 * DAY_MILLIS)] {
-        let mut node = Timed::open(2, 1, 0, then);
+        let mut node = SkewedNode::open(2, 1, 0, then);
         ["touched", "deleted", "written", "same"].iter().for_each(|key| node.set(key, 100));
         let taken = node.node.now;
         let mut backup = Vec::new();
@@ -213,23 +214,23 @@ fn client_changes_win_over_a_backup() {
             LogCursor::new(Version::ZERO).read(shard, taken, 1 << 20, &mut backup);
         }
         date_records(&mut backup, None, taken);
-        let restore = |node: &mut Timed| {
+        let restore = |node: &mut SkewedNode| {
             node.install(&backup, |shard, bytes, now| {
                 let times = BackupTimes { taken: taken.wall, flush: None };
                 shard.restore(bytes, times, now)
             });
         };
         node.wall = since;
-        node.pass(10_000);
+        node.advance(10_000);
         let expiry = node.after(5000);
         node.node.apply(b"touched", Op::Touch { expiry, fetches: false });
         node.node.apply(b"deleted", Op::Delete(Delete::default()));
         node.set("written", 1000);
         restore(&mut node);
-        let left = |node: &Timed, key: &str| {
+        let left = |node: &SkewedNode, key: &str| {
             node.node
-                .show(key.as_bytes())
-                .map(|shown| shown.expiry.left(node.node.now).expect("it ends"))
+                .get(key.as_bytes())
+                .map(|visible| visible.expiry.left(node.node.now).expect("it ends"))
         };
         assert_eq!(left(&node, "touched"), Some(5000));
         assert_eq!(left(&node, "deleted"), None);
@@ -237,8 +238,8 @@ fn client_changes_win_over_a_backup() {
         assert_eq!(left(&node, "same"), Some(90));
 
         // An empty node to which clients write before the backup is restored.
-        let mut other = Timed::open(3, 2, 5 * DAY_MILLIS, since);
-        other.pass(10_000);
+        let mut other = SkewedNode::open(3, 2, 5 * DAY_MILLIS, since);
+        other.advance(10_000);
         other.set("written", 1000);
         restore(&mut other);
         assert_eq!(left(&other, "written"), Some(1000));

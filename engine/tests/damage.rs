@@ -5,8 +5,8 @@ mod bed;
 
 use std::fs::File;
 
-use bed::memory::{flip, in_file, is_intact, places};
-use bed::{Node, Random, seeds, whole};
+use bed::memory::{flip, in_file, is_intact, record_offsets};
+use bed::{Node, Random, seeds, wire_bytes};
 use ringcache_engine::{
     Arithmetic, Authority, ClockGap, CopyMark, Delete, Engine, EngineOptions, Expiry, InstallMode,
     Installed, KeyHash, LogCursor, LogStep, LostRecord, MemoryFile, Now, Op, Part, RecordError,
@@ -17,16 +17,16 @@ const KEYS: u64 = 500;
 
 /// Offsets at which a bit is flipped: in the version, the lengths, the checksum, the kind, the key
 /// and the value.
-const PLACES: [u64; 13] = [0, 3, 7, 16, 17, 18, 19, 20, 24, 25, 28, 33, 40];
+const FLIP_OFFSETS: [u64; 13] = [0, 3, 7, 16, 17, 18, 19, 20, 24, 25, 28, 33, 40];
 
 fn name(number: u64) -> Vec<u8> {
     format!("key:{number:04}").into_bytes()
 }
 
 /// The latest value of each key; empty if the key was deleted or may have been lost.
-struct Written(Vec<Vec<u8>>);
+struct ExpectedValues(Vec<Vec<u8>>);
 
-impl Written {
+impl ExpectedValues {
     fn write(&mut self, node: &mut Node, random: &mut Random, count: u64) {
         for _ in 0..count {
             let number = random.below(KEYS);
@@ -40,9 +40,12 @@ impl Written {
 
     /// Keys that were written and are missing.
     fn missing(&self, node: &Node, case: &str) -> Vec<u64> {
-        let is_missing = |(number, value): (u64, &Vec<u8>)| match node.show(&name(number)) {
-            Some(shown) => {
-                assert!(shown.value == *value, "{case}: {number} has a value that was not written");
+        let is_missing = |(number, value): (u64, &Vec<u8>)| match node.get(&name(number)) {
+            Some(visible) => {
+                assert!(
+                    visible.value == *value,
+                    "{case}: {number} has a value that was not written"
+                );
                 None
             }
             None => (!value.is_empty()).then_some(number),
@@ -55,10 +58,16 @@ impl Written {
 /// record.
 fn damage(file: &File, random: &mut Random) -> Option<u64> {
     let victim = random.below(KEYS);
-    let places: Vec<u64> =
-        places(file, &name(victim)).into_iter().filter(|start| is_intact(file, *start)).collect();
-    let start = places.get(random.below(places.len().max(1) as u64) as usize)?;
-    flip(file, start + PLACES[random.below(PLACES.len() as u64) as usize], random.below(8));
+    let record_offsets: Vec<u64> = record_offsets(file, &name(victim))
+        .into_iter()
+        .filter(|start| is_intact(file, *start))
+        .collect();
+    let start = record_offsets.get(random.below(record_offsets.len().max(1) as u64) as usize)?;
+    flip(
+        file,
+        start + FLIP_OFFSETS[random.below(FLIP_OFFSETS.len() as u64) as usize],
+        random.below(8),
+    );
     Some(victim)
 }
 
@@ -83,7 +92,7 @@ fn scrub(node: &mut Node) -> Vec<LostRecord> {
 fn a_flipped_bit_costs_only_its_record() {
     let mut random = Random(seeds(1).start);
     let (mut node, file) = in_file(1 << 20);
-    let mut written = Written(vec![Vec::new(); KEYS as usize]);
+    let mut written = ExpectedValues(vec![Vec::new(); KEYS as usize]);
     let mut found = [0; 2];
     for round in 0..200 {
         written.write(&mut node, &mut random, 200);
@@ -122,7 +131,7 @@ fn corruption_stops_neither_cleaning_nor_eviction() {
     for seed in seeds(3) {
         let mut random = Random(seed);
         let (mut node, file) = in_file((100 + 20 * (seed % 3)) << 10);
-        let mut written = Written(vec![Vec::new(); KEYS as usize]);
+        let mut written = ExpectedValues(vec![Vec::new(); KEYS as usize]);
         for _ in 0..150 {
             written.write(&mut node, &mut random, 100);
             damage(&file, &mut random);
@@ -180,7 +189,7 @@ impl Link {
                     break;
                 }
                 LogStep::Full => install(target, &out, mark),
-                LogStep::Large(large) => install(target, &[out, whole(&large)].concat(), mark),
+                LogStep::Large(large) => install(target, &[out, wire_bytes(&large)].concat(), mark),
             }
             source.maintain();
         }
@@ -225,7 +234,8 @@ fn primary_and_replica_are_equal_after_corruption() {
         let mut random = Random(seed);
         let (mut primary, primary_file) = in_file(1 << 20);
         let (mut replica, replica_file) = in_file(4 << 20);
-        let (mut link, mut written) = (Link::new(), Written(vec![Vec::new(); KEYS as usize]));
+        let (mut link, mut written) =
+            (Link::new(), ExpectedValues(vec![Vec::new(); KEYS as usize]));
         let mut repeated = 0;
         for round in 0..60 {
             let case = format!("seed {seed}, round {round}");
@@ -237,7 +247,7 @@ fn primary_and_replica_are_equal_after_corruption() {
                 link.catch_up(&mut primary, &mut replica);
             }
             for lost in scrub(&mut primary) {
-                if let Some(key) = lost.key.filter(|key| primary.show(key).is_none()) {
+                if let Some(key) = lost.key.filter(|key| primary.get(key).is_none()) {
                     primary.apply(&key, Op::Delete(Delete::default()));
                 }
             }
@@ -281,11 +291,11 @@ fn a_large_record_is_scrubbed_in_parts() {
     };
     assert!(pass(&mut node) > 90);
     assert!(node.shards[0].take_damaged().is_empty());
-    let [start] = places(&file, b"large")[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, b"large")[..] else { panic!("one record is there") };
     flip(&file, start + 33 + 899_999, 5);
     pass(&mut node);
     node.maintain();
-    assert!(node.show(b"large").is_none());
+    assert!(node.get(b"large").is_none());
     assert_eq!(node.shards[0].take_damaged().len(), 2, "the corrupted place, and the lost record");
 }
 
@@ -296,7 +306,7 @@ fn a_warm_restart_drops_only_corrupted_records() {
     (0..KEYS).for_each(|number| {
         node.apply(&name(number), Op::Store(Store::set(b"some value", 0, Expiry::NEVER)));
     });
-    let [start] = places(&file, &name(77))[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, &name(77))[..] else { panic!("one record is there") };
     flip(&file, start + 18, 0);
     let Node { engine, shards, reader, now } = node;
     drop(reader);
@@ -318,8 +328,7 @@ fn a_warm_restart_drops_only_corrupted_records() {
         shards,
         now: Now::from_unix_millis(now.unix_millis),
     };
-    let missing: Vec<u64> =
-        (0..KEYS).filter(|number| node.show(&name(*number)).is_none()).collect();
+    let missing: Vec<u64> = (0..KEYS).filter(|number| node.get(&name(*number)).is_none()).collect();
     assert_eq!(missing, [77]);
 }
 
@@ -338,7 +347,7 @@ fn a_corrupted_key_is_found_when_the_index_grows() {
         (0..300).for_each(|number| set(&mut node, number));
         let victims: Vec<u64> = (0..300).filter(|_| random.one_in(10)).collect();
         let records: Vec<u64> =
-            victims.iter().map(|number| places(&file, &name(*number))[0]).collect();
+            victims.iter().map(|number| record_offsets(&file, &name(*number))[0]).collect();
         records.iter().for_each(|start| flip(&file, start + 29 + random.below(7), random.below(8)));
         (1_000..6_000).for_each(|number| set(&mut node, number));
         while node.shards[0].maintain(node.now) {
@@ -358,7 +367,7 @@ fn a_corrupted_key_is_found_when_the_index_grows() {
             victims.len()
         );
         assert_eq!(lost.len(), victims.len(), "seed {seed}");
-        let there = (0..300).filter(|number| node.show(&name(*number)).is_some()).count();
+        let there = (0..300).filter(|number| node.get(&name(*number)).is_some()).count();
         assert_eq!(there, 300 - victims.len(), "seed {seed}: the others are still there");
     }
 }
@@ -370,15 +379,15 @@ fn a_record_with_a_corrupted_length_is_a_miss() {
         let (mut node, file) = in_file(1 << 20);
         node.apply(b"before", Op::Store(Store::set(b"1", 0, Expiry::NEVER)));
         node.apply(b"victim", Op::Store(Store::set(b"2", 0, Expiry::NEVER)));
-        flip(&file, places(&file, b"victim")[0] + 16 + bit / 8, bit % 8);
-        assert!(node.show(b"victim").is_none(), "bit {bit}");
+        flip(&file, record_offsets(&file, b"victim")[0] + 16 + bit / 8, bit % 8);
+        assert!(node.get(b"victim").is_none(), "bit {bit}");
         let mut out = Vec::new();
         SlotCursor::all().read(&node.shards[0], node.now, usize::MAX, &mut out);
         assert!(out.len() < 100, "bit {bit}: {} bytes are returned", out.len());
         let append = Store { mode: StoreMode::Append, ..Store::set(b"3", 0, Expiry::NEVER) };
         assert_eq!(node.apply(b"victim", Op::Store(append)).status, Status::NotStored, "bit {bit}");
         assert_eq!(scrub(&mut node).len(), 1, "bit {bit}");
-        assert!(node.show(b"before").is_some());
+        assert!(node.get(b"before").is_some());
     }
 }
 
@@ -397,11 +406,11 @@ fn corruption_is_not_copied_into_new_records() {
     for op in [Op::Store(append), Op::Arithmetic(more)] {
         let (mut node, file) = in_file(1 << 20);
         node.apply(b"number", Op::Store(Store::set(b"5", 0, Expiry::NEVER)));
-        flip(&file, places(&file, b"number")[0] + 28 + 6, 1);
+        flip(&file, record_offsets(&file, b"number")[0] + 28 + 6, 1);
         let outcome = node.apply(b"number", op);
         assert!(matches!(outcome.status, Status::NotStored | Status::NotFound), "{outcome:?}");
         assert_eq!(scrub(&mut node).len(), 1);
-        assert!(node.show(b"number").is_none());
+        assert!(node.get(b"number").is_none());
     }
 }
 
@@ -412,13 +421,13 @@ fn a_corrupted_large_record_is_sent_only_once() {
     let (mut node, file) = in_file(4 << 20);
     node.apply(b"small", Op::Store(Store::set(b"value", 0, Expiry::NEVER)));
     node.apply(b"large", Op::Store(Store::set(&[7; 50_000], 0, Expiry::NEVER)));
-    flip(&file, places(&file, b"large")[0] + 40_000, 5);
+    flip(&file, record_offsets(&file, b"large")[0] + 40_000, 5);
     let mut acknowledged = LogCursor::new(Version::ZERO);
     acknowledged.begin(&mut node.shards[0]);
     let mut large = 0;
-    for doubts in [false, true] {
+    for expects_corruption in [false, true] {
         let mut cursor = acknowledged.clone();
-        if doubts {
+        if expects_corruption {
             cursor.expect_corruption();
         }
         for _ in 0..20 {
@@ -432,5 +441,5 @@ fn a_corrupted_large_record_is_sent_only_once() {
         assert!(cursor.position() > Version::ZERO, "everything else was returned");
         assert_eq!(large, 1, "only before its checksum was verified");
     }
-    assert!(node.show(b"large").is_none() && node.show(b"small").is_some());
+    assert!(node.get(b"large").is_none() && node.get(b"small").is_some());
 }

@@ -18,22 +18,22 @@ const BUCKETS_MIN: u64 = 64;
 
 /// The part of the hash that an attacker's keys share.
 #[derive(Clone, Copy, Debug)]
-enum Shape {
+enum Collision {
     /// The same 512th part of the order of buckets.
     Order,
     Slot,
     Shard,
 }
 
-impl Shape {
+impl Collision {
     /// Returns `count` keys that share this part.
     fn keys(self, count: usize) -> Vec<Vec<u8>> {
         let fits = move |key: &Vec<u8>| {
             let hash = KeyHash::of(key);
             match self {
-                Shape::Order => hash.0 << 14 >> 55 == 77,
-                Shape::Slot => hash.slot() == Slot(77),
-                Shape::Shard => hash.shard(2).0 == 1,
+                Collision::Order => hash.0 << 14 >> 55 == 77,
+                Collision::Slot => hash.slot() == Slot(77),
+                Collision::Shard => hash.shard(2).0 == 1,
             }
         };
         let name = |number: u64| format!("attack:{number}").into_bytes();
@@ -63,11 +63,13 @@ fn stats(node: &Node) -> Vec<ShardStats> {
 
 #[test]
 fn crowded_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
-    for (shape, count) in [(Shape::Order, 5_000), (Shape::Slot, 300), (Shape::Shard, 20_000)] {
+    for (collision, count) in
+        [(Collision::Order, 5_000), (Collision::Slot, 300), (Collision::Shard, 20_000)]
+    {
         let mut node = node(true);
-        for key in shape.keys(count) {
-            assert_eq!(set(&mut node, &key), Status::Stored, "{shape:?}");
-            assert!(node.show(&key).is_some(), "{shape:?}: the newest record stays");
+        for key in collision.keys(count) {
+            assert_eq!(set(&mut node, &key), Status::Stored, "{collision:?}");
+            assert!(node.get(&key).is_some(), "{collision:?}: the newest record stays");
             node.maintain();
         }
         for shard in stats(&node) {
@@ -75,28 +77,35 @@ fn crowded_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
                 shard.items.max(u64::from(VICTIMS) / 2).max(BUCKETS_MIN * LOAD) / LOAD * 5 / 2;
             assert!(
                 shard.index_buckets <= most,
-                "{shape:?}: {} of {most} buckets",
+                "{collision:?}: {} of {most} buckets",
                 shard.index_buckets
             );
-            assert_eq!(shard.evictions, shard.crowded, "{shape:?}: memory was not short");
+            assert_eq!(shard.evictions, shard.crowded, "{collision:?}: memory was not short");
         }
-        let left = (0..VICTIMS).filter(|key| node.show(&victim(*key)).is_some()).count();
-        assert!(left as u32 > VICTIMS * 98 / 100, "{shape:?}: {left} of the other records remain");
+        let left = (0..VICTIMS).filter(|key| node.get(&victim(*key)).is_some()).count();
+        assert!(
+            left as u32 > VICTIMS * 98 / 100,
+            "{collision:?}: {left} of the other records remain"
+        );
         let crowded: u64 = stats(&node).iter().map(|shard| shard.crowded).sum();
-        let is_crowded = matches!(shape, Shape::Order);
-        assert_eq!(crowded > 0, is_crowded, "{shape:?}: {crowded} keys found their bucket full");
+        let is_crowded = matches!(collision, Collision::Order);
+        assert_eq!(
+            crowded > 0,
+            is_crowded,
+            "{collision:?}: {crowded} keys found their bucket full"
+        );
     }
 }
 
 #[test]
 fn without_evictions_only_the_write_to_a_full_bucket_fails() {
     let mut node = node(false);
-    let keys = Shape::Order.keys(200);
+    let keys = Collision::Order.keys(200);
     let refused = keys.iter().filter(|key| set(&mut node, key) == Status::NoMemory).count();
     assert!((1..200).contains(&refused), "{refused} keys were refused");
     assert_eq!(stats(&node).iter().map(|shard| shard.crowded).sum::<u64>(), refused as u64);
-    assert!((0..VICTIMS).all(|key| node.show(&victim(key)).is_some()));
-    let is_stored = |key: &&Vec<u8>| node.show(key).is_some();
+    assert!((0..VICTIMS).all(|key| node.get(&victim(key)).is_some()));
+    let is_stored = |key: &&Vec<u8>| node.get(key).is_some();
     assert_eq!(keys.iter().filter(is_stored).count(), 200 - refused);
 }
 

@@ -3,7 +3,7 @@
 
 mod bed;
 
-use bed::{Model, Node, Random, WriteMix, seeds, whole};
+use bed::{Model, Node, Random, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
     Authority, CopyMark, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op, Part,
     Seconds, Shard, Store, SweepCursor, Version, Write,
@@ -102,7 +102,7 @@ impl Follower {
             LogStep::Full => (false, out),
             LogStep::CaughtUp(_) => (true, out),
             LogStep::Large(large) => {
-                out.extend(whole(&large));
+                out.extend(wire_bytes(&large));
                 (false, out)
             }
         }
@@ -206,7 +206,7 @@ fn run(seed: u64, pace: Pace, steps: u64) -> Run {
             model.write(&mut source, &mut random, mix);
         }
         if random.one_in(4) {
-            model.pass(&mut source, random.below(1500));
+            model.advance(&mut source, random.below(1500));
             target.now = source.now;
             target.maintain();
         }
@@ -276,13 +276,13 @@ fn a_full_copy_replaces_local_writes() {
             follower.catch_up(&mut source, &mut target);
             model.compare(&source, &target, &format!("seed {seed}, round {round}"));
             let is_own =
-                |key: &&Vec<u8>| !model.keys.contains_key(*key) && target.show(key).is_some();
+                |key: &&Vec<u8>| !model.keys.contains_key(*key) && target.get(key).is_some();
             assert_eq!(
                 own.keys.keys().find(is_own),
                 None,
                 "seed {seed}: a key that the source lacks"
             );
-            model.pass(&mut source, 500);
+            model.advance(&mut source, 500);
             target.now = source.now;
         }
     }
@@ -304,7 +304,7 @@ fn a_follower_of_a_follower_is_equal() {
         for round in 0..2_000 {
             (0..random.below(12)).for_each(|_| model.write(&mut source, &mut random, mix));
             if random.one_in(4) {
-                model.pass(&mut source, random.below(800));
+                model.advance(&mut source, random.below(800));
                 (between.now, last.now) = (source.now, source.now);
                 between.maintain();
                 last.maintain();
@@ -332,7 +332,7 @@ fn a_follower_of_a_follower_is_equal() {
 #[test]
 fn a_late_touch_restores_an_expired_record() {
     let (mut source, mut target) = (Node::open(&large(1, 1)), Node::open(&large(2, 2)));
-    let end = |seconds| Expiry::at(Seconds(source_seconds() + seconds));
+    let end = |seconds| Expiry::at(Seconds(start_seconds() + seconds));
     source.apply(b"session", Op::Store(Store::set(b"state", 0, end(2))));
     let mut follower = Follower::new(&mut source, &mut target);
     follower.catch_up(&mut source, &mut target);
@@ -341,10 +341,10 @@ fn a_late_touch_restores_an_expired_record() {
         node.now = Now::from_unix_millis(node.now.unix_millis + 5_000);
         (0..100).for_each(|_| node.maintain());
     }
-    assert!(target.show(b"session").is_none(), "it has expired there");
+    assert!(target.get(b"session").is_none(), "it has expired there");
     follower.catch_up(&mut source, &mut target);
-    assert_eq!(target.show(b"session"), source.show(b"session"));
-    assert!(source.show(b"session").is_some());
+    assert_eq!(target.get(b"session"), source.get(b"session"));
+    assert!(source.get(b"session").is_some());
 }
 
 /// A cursor returns flushes that another shard has executed. Its positions must not be below them.
@@ -362,6 +362,6 @@ fn positions_are_above_the_flushes_sent_with_them() {
     assert!(position >= source.shards[0].flushed(), "{position:?}");
 }
 
-fn source_seconds() -> u32 {
+fn start_seconds() -> u32 {
     (bed::START / 1000) as u32
 }

@@ -6,7 +6,7 @@ use ringcache_engine::{Engine, EngineOptions, Expiry, KeyHash, Now, Op, Store, W
 const KEY_BYTES: u64 = 20;
 
 /// Bytes per record in addition to key and value, measured after all first records were evicted.
-fn bytes_over_the_data(memory_bytes: u64, value_bytes: u64) -> f64 {
+fn overhead_per_record(memory_bytes: u64, value_bytes: u64) -> f64 {
     let options = EngineOptions { memory_bytes, ..EngineOptions::default() };
     let (engine, mut shards) = Engine::open(&options, 1).expect("memory");
     let mut reader = engine.reader();
@@ -33,10 +33,10 @@ fn a_full_cache_has_little_overhead() {
     for (megabytes, value_bytes, most) in
         [(64, 10, 44.0), (64, 64, 44.0), (256, 200, 44.0), (256, 1000, 44.0)]
     {
-        let over = bytes_over_the_data(megabytes << 20, value_bytes);
+        let overhead = overhead_per_record(megabytes << 20, value_bytes);
         println!(
-            "{value_bytes} bytes of value in {megabytes} MiB: {over:.1} bytes per record over key and value"
+            "{value_bytes} bytes of value in {megabytes} MiB: {overhead:.1} bytes per record over key and value"
         );
-        assert!(over <= most, "{over:.1} bytes over the data with values of {value_bytes}");
+        assert!(overhead <= most, "{overhead:.1} bytes over the data with values of {value_bytes}");
     }
 }

@@ -89,7 +89,7 @@ fn items(node: &Node) -> u64 {
 /// Goal: a restart that has to copy all records completes and loses few of them. Method: no disk
 /// space is free for the first copies.
 #[test]
-fn a_restart_with_more_shards_ends() {
+fn a_restart_with_more_shards_completes() {
     let Some(disk) = Disk::mount("full-restart") else { return };
     let file = disk.create("memory");
     let (mut node, _) = open(&file, 1, 1, None);

@@ -26,16 +26,17 @@ mod hash;
 
 #[allow(dead_code)]
 mod memory {
-    pub struct Line(pub [loom::sync::atomic::AtomicU64; 8]);
-    pub struct Lines(Vec<Line>);
+    pub struct CacheLine(pub [loom::sync::atomic::AtomicU64; 8]);
+    pub struct CacheLines(Vec<CacheLine>);
 
-    impl Lines {
+    impl CacheLines {
         pub fn zeroed(count: usize) -> std::io::Result<Self> {
-            let line = |_| Line(std::array::from_fn(|_| loom::sync::atomic::AtomicU64::new(0)));
+            let line =
+                |_| CacheLine(std::array::from_fn(|_| loom::sync::atomic::AtomicU64::new(0)));
             Ok(Self((0..count).map(line).collect()))
         }
 
-        pub fn as_slice(&self) -> &[Line] {
+        pub fn as_slice(&self) -> &[CacheLine] {
             &self.0
         }
 
@@ -45,7 +46,7 @@ mod memory {
 
         /// The kernel flushes the pages from the TLB of every CPU before it returns. Release stores
         /// model this order.
-        pub fn decommit_some(&self, lines: std::ops::Range<usize>) {
+        pub fn decommit_range(&self, lines: std::ops::Range<usize>) {
             let words = self.0[lines].iter().flat_map(|line| &line.0);
             words.for_each(|word| word.store(0, loom::sync::atomic::Ordering::Release));
         }
@@ -110,7 +111,7 @@ fn filled(keys: impl Iterator<Item = u64>) -> (Arc<IndexShared>, Index) {
     (shared, index)
 }
 
-fn is_there(shared: &IndexShared, location: Location) -> bool {
+fn is_present(shared: &IndexShared, location: Location) -> bool {
     shared.find(hash_of(location), |other| (other == location).then_some(())).is_some()
 }
 
@@ -126,7 +127,7 @@ fn a_key_is_found_while_its_bucket_moves_to_a_larger_table() {
         let (shared, mut index) = filled([2, 3].into_iter());
         let reader = Arc::clone(&shared);
         let thread = loom::thread::spawn(move || {
-            assert!(is_there(&reader, Location(3)), "lost while growing");
+            assert!(is_present(&reader, Location(3)), "lost while growing");
         });
         index.start_growth(&shared, u64::MAX).expect("memory");
         for _ in 0..2 {
@@ -135,7 +136,7 @@ fn a_key_is_found_while_its_bucket_moves_to_a_larger_table() {
             index.release_moved(&shared);
         }
         thread.join().expect("the reader");
-        assert!(is_there(&shared, Location(2)) && is_there(&shared, Location(3)));
+        assert!(is_present(&shared, Location(2)) && is_present(&shared, Location(3)));
     });
 }
 
@@ -148,12 +149,12 @@ fn a_key_is_found_while_it_is_displaced() {
         let (shared, mut index) = filled(keys);
         let reader = Arc::clone(&shared);
         let thread = loom::thread::spawn(move || {
-            assert!(is_there(&reader, Location(3)), "lost while it moved to the next bucket");
+            assert!(is_present(&reader, Location(3)), "lost while it moved to the next bucket");
         });
         index
             .insert(&shared, hash_of(Location(100)), Location(100), hash_of)
             .expect("one can move");
         thread.join().expect("the reader");
-        assert!(is_there(&shared, Location(100)) && is_there(&shared, Location(3)));
+        assert!(is_present(&shared, Location(100)) && is_present(&shared, Location(3)));
     });
 }

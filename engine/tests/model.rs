@@ -34,7 +34,7 @@ struct Expected {
     cas: u64,
 }
 
-struct Pair {
+struct ModelCheck {
     shards: Vec<Shard>,
     reader: Reader,
     engine: Engine,
@@ -45,7 +45,7 @@ struct Pair {
 
 const START: u64 = 1_800_000_000_000;
 
-impl Pair {
+impl ModelCheck {
     fn open(options: &EngineOptions) -> Self {
         let (engine, shards) = Engine::open(options, 1).expect("memory");
         let reader = engine.reader();
@@ -101,11 +101,11 @@ impl Pair {
     /// Checks that a returned record is the expected one, and that a missing one may be missing.
     fn check(&mut self, key: &[u8], evictions: bool) {
         match (self.read(key), self.alive(key).cloned()) {
-            (Some(shown), Some(expected)) => {
-                assert_eq!(shown, expected, "{}", String::from_utf8_lossy(key))
+            (Some(visible), Some(expected)) => {
+                assert_eq!(visible, expected, "{}", String::from_utf8_lossy(key))
             }
-            (Some(shown), None) => {
-                panic!("{} should be gone: {shown:?}", String::from_utf8_lossy(key))
+            (Some(visible), None) => {
+                panic!("{} should be gone: {visible:?}", String::from_utf8_lossy(key))
             }
             (None, Some(_)) => {
                 assert!(evictions, "{} is lost", String::from_utf8_lossy(key));
@@ -130,18 +130,18 @@ fn expiry(random: &mut Random, now: Seconds) -> Expiry {
     }
 }
 
-fn step(pair: &mut Pair, random: &mut Random, keys: u64, longest: u64) {
+fn step(checker: &mut ModelCheck, random: &mut Random, keys: u64, longest: u64) {
     let key = format!("key:{}", random.below(keys)).into_bytes();
-    pair.check(&key, true);
-    let present = pair.alive(&key).cloned();
+    checker.check(&key, true);
+    let present = checker.alive(&key).cloned();
     match random.below(12) {
         0..=5 => {
             let (value, flags) = (value(random, longest), random.below(3) as u32);
-            let end = expiry(random, pair.now.seconds);
+            let end = expiry(random, checker.now.seconds);
             let mode = [StoreMode::Set, StoreMode::Set, StoreMode::Add, StoreMode::Replace]
                 [random.below(4) as usize];
             let outcome =
-                pair.apply(&key, Op::Store(Store { mode, ..Store::set(&value, flags, end) }));
+                checker.apply(&key, Op::Store(Store { mode, ..Store::set(&value, flags, end) }));
             let stores = match mode {
                 StoreMode::Add => present.is_none(),
                 StoreMode::Replace => present.is_some(),
@@ -150,24 +150,24 @@ fn step(pair: &mut Pair, random: &mut Random, keys: u64, longest: u64) {
             if outcome.status == Status::NoMemory {
                 // Other shards use the memory and evict on their next writes. A failed set removes
                 // the old record.
-                pair.refused += 1;
+                checker.refused += 1;
                 if mode == StoreMode::Set {
-                    pair.model.remove(&key);
+                    checker.model.remove(&key);
                 }
                 return;
             }
             assert_eq!(outcome.status, if stores { Status::Stored } else { Status::NotStored });
             if stores {
-                pair.model.insert(key, Expected { value, flags, expiry: end, cas: outcome.cas });
+                checker.model.insert(key, Expected { value, flags, expiry: end, cas: outcome.cas });
             }
         }
         6 => {
             let part = value(random, 100);
             let mode = if random.below(2) == 0 { StoreMode::Append } else { StoreMode::Prepend };
-            let outcome =
-                pair.apply(&key, Op::Store(Store { mode, ..Store::set(&part, 9, Expiry::NEVER) }));
+            let outcome = checker
+                .apply(&key, Op::Store(Store { mode, ..Store::set(&part, 9, Expiry::NEVER) }));
             if outcome.status == Status::Stored {
-                let expected = pair.model.get_mut(&key).expect("joined to something");
+                let expected = checker.model.get_mut(&key).expect("joined to something");
                 let joined = [&expected.value[..], &part[..]];
                 expected.value = if mode == StoreMode::Append {
                     joined.concat()
@@ -181,34 +181,34 @@ fn step(pair: &mut Pair, random: &mut Random, keys: u64, longest: u64) {
             let asked = present.as_ref().map_or(7, |p| p.cas) + random.below(2);
             let value = value(random, 300);
             let store = Store { compare: Some(asked), ..Store::set(&value, 0, Expiry::NEVER) };
-            let outcome = pair.apply(&key, Op::Store(store));
+            let outcome = checker.apply(&key, Op::Store(store));
             let wanted = match &present {
                 None => Status::NotFound,
                 Some(present) if present.cas == asked => Status::Stored,
                 Some(_) => Status::Exists,
             };
             if outcome.status == Status::NoMemory {
-                pair.refused += 1;
-                pair.model.remove(&key);
+                checker.refused += 1;
+                checker.model.remove(&key);
                 return;
             }
             assert_eq!(outcome.status, wanted);
             if wanted == Status::Stored {
-                pair.model.insert(
+                checker.model.insert(
                     key,
                     Expected { value, flags: 0, expiry: Expiry::NEVER, cas: outcome.cas },
                 );
             }
         }
         8 => {
-            let outcome = pair.apply(&key, Op::Delete(Delete::default()));
+            let outcome = checker.apply(&key, Op::Delete(Delete::default()));
             assert_eq!(
                 outcome.status,
                 if present.is_some() { Status::Deleted } else { Status::NotFound }
             );
-            pair.model.remove(&key);
+            checker.model.remove(&key);
         }
-        9 => touch(pair, random, &key),
+        9 => touch(checker, random, &key),
         10 => {
             let counter = format!("count:{}", random.below(20)).into_bytes();
             let add = Arithmetic {
@@ -219,55 +219,55 @@ fn step(pair: &mut Pair, random: &mut Random, keys: u64, longest: u64) {
                 create: Some((Expiry::NEVER, 5)),
                 expiry: None,
             };
-            pair.check(&counter, true);
-            let before = pair
+            checker.check(&counter, true);
+            let before = checker
                 .alive(&counter)
                 .map(|e| String::from_utf8_lossy(&e.value).trim().parse::<u64>());
-            let outcome = pair.apply(&counter, Op::Arithmetic(add));
+            let outcome = checker.apply(&counter, Op::Arithmetic(add));
             if outcome.status == Status::NoMemory {
-                pair.refused += 1;
+                checker.refused += 1;
                 return;
             }
             let number = before.map_or(5, |n| n.expect("a counter holds a number") + add.delta);
             assert_eq!(outcome.number, number);
             let value = number.to_string().into_bytes();
-            pair.model.insert(
+            checker.model.insert(
                 counter,
                 Expected { value, flags: 0, expiry: Expiry::NEVER, cas: outcome.cas },
             );
         }
         _ => {
-            pair.now = Now::from_unix_millis(pair.now.unix_millis + random.below(3) * 700);
-            pair.maintain();
+            checker.now = Now::from_unix_millis(checker.now.unix_millis + random.below(3) * 700);
+            checker.maintain();
         }
     }
 }
 
-fn touch(pair: &mut Pair, random: &mut Random, key: &[u8]) {
-    let is_present = pair.alive(key).is_some();
-    let (end, fetches) = (expiry(random, pair.now.seconds), random.below(2) == 0);
-    let fetched = pair.fetched(key);
-    let outcome = pair.apply(key, Op::Touch { expiry: end, fetches });
+fn touch(checker: &mut ModelCheck, random: &mut Random, key: &[u8]) {
+    let is_present = checker.alive(key).is_some();
+    let (end, fetches) = (expiry(random, checker.now.seconds), random.below(2) == 0);
+    let fetched = checker.fetched(key);
+    let outcome = checker.apply(key, Op::Touch { expiry: end, fetches });
     assert_eq!(outcome.status, if is_present { Status::Touched } else { Status::NotFound });
-    if let Some(now_fetched) = pair.fetched(key) {
+    if let Some(now_fetched) = checker.fetched(key) {
         assert_eq!(Some(now_fetched), fetched.map(|before| before || fetches));
     }
-    if let Some(expected) = pair.model.get_mut(key).filter(|_| is_present) {
+    if let Some(expected) = checker.model.get_mut(key).filter(|_| is_present) {
         expected.expiry = end;
     }
 }
 
-fn run(options: &EngineOptions, seed: u64, steps: u64, keys: u64, longest: u64) -> Pair {
-    let mut pair = Pair::open(options);
+fn run(options: &EngineOptions, seed: u64, steps: u64, keys: u64, longest: u64) -> ModelCheck {
+    let mut checker = ModelCheck::open(options);
     let mut random = Random(seed);
     for _ in 0..steps {
-        step(&mut pair, &mut random, keys, longest);
+        step(&mut checker, &mut random, keys, longest);
     }
-    let keys: Vec<_> = pair.model.keys().cloned().collect();
+    let keys: Vec<_> = checker.model.keys().cloned().collect();
     for key in keys {
-        pair.check(&key, true);
+        checker.check(&key, true);
     }
-    pair
+    checker
 }
 
 #[test]
@@ -279,16 +279,16 @@ fn random_writes_agree_with_a_map_while_records_are_evicted() {
             slab_bytes: Some(4096),
             ..EngineOptions::default()
         };
-        let pair = run(&options, seed, 60_000, 3_000, 20_000);
+        let checker = run(&options, seed, 60_000, 3_000, 20_000);
         let evictions: u64 =
-            pair.shards.iter().map(|shard| pair.engine.stats(shard.id()).evictions).sum();
+            checker.shards.iter().map(|shard| checker.engine.stats(shard.id()).evictions).sum();
         assert!(
-            pair.refused < 100 && (pair.refused == 0 || options.shards > 1),
+            checker.refused < 100 && (checker.refused == 0 || options.shards > 1),
             "refused {}",
-            pair.refused
+            checker.refused
         );
         assert!(evictions > 0, "the memory was too large to test eviction");
-        assert!(pair.engine.memory_used() <= pair.engine.memory_limit());
+        assert!(checker.engine.memory_used() <= checker.engine.memory_limit());
     }
 }
 
@@ -300,8 +300,8 @@ fn nothing_is_evicted_while_everything_fits() {
             slab_bytes: Some(16 << 10),
             ..EngineOptions::default()
         };
-        let pair = run(&options, seed, 60_000, 2_000, 5_000);
-        let stats = pair.engine.stats(pair.shards[0].id());
+        let checker = run(&options, seed, 60_000, 2_000, 5_000);
+        let stats = checker.engine.stats(checker.shards[0].id());
         assert_eq!(stats.evictions, 0, "seed {seed}: {stats:?}");
     }
 }
@@ -310,118 +310,118 @@ fn nothing_is_evicted_while_everything_fits() {
 fn records_in_three_quarters_of_the_memory_survive_overwrites() {
     for value_bytes in [100usize, 1000, 40_000] {
         let options = EngineOptions { memory_bytes: 16 << 20, ..EngineOptions::default() };
-        let mut pair = Pair::open(&options);
+        let mut checker = ModelCheck::open(&options);
         let footprint = (28 + 12 + value_bytes).next_multiple_of(4) as u64;
         let keys = options.memory_bytes * 3 / 4 / footprint;
         let mut random = Random(7);
         let mut versions = vec![0u8; keys as usize];
         for key in 0..keys {
-            overwrite(&mut pair, key, 0, value_bytes);
+            overwrite(&mut checker, key, 0, value_bytes);
         }
         let mut written = 0;
         while written < 10 * options.memory_bytes {
             let key = random.below(keys);
             versions[key as usize] = versions[key as usize].wrapping_add(1);
-            overwrite(&mut pair, key, versions[key as usize], value_bytes);
+            overwrite(&mut checker, key, versions[key as usize], value_bytes);
             written += footprint;
-            pair.maintain();
+            checker.maintain();
         }
-        let stats = pair.engine.stats(pair.shards[0].id());
+        let stats = checker.engine.stats(checker.shards[0].id());
         assert_eq!(stats.evictions, 0, "{value_bytes}: {stats:?}");
         for key in 0..keys {
-            let shown = pair
+            let visible = checker
                 .read(format!("key:{key:08}").as_bytes())
                 .unwrap_or_else(|| panic!("key {key} is lost"));
-            assert_eq!(shown.value, vec![versions[key as usize]; value_bytes]);
+            assert_eq!(visible.value, vec![versions[key as usize]; value_bytes]);
         }
     }
 }
 
-fn overwrite(pair: &mut Pair, key: u64, byte: u8, value_bytes: usize) {
+fn overwrite(checker: &mut ModelCheck, key: u64, byte: u8, value_bytes: usize) {
     let key = format!("key:{key:08}").into_bytes();
     let outcome =
-        pair.apply(&key, Op::Store(Store::set(&vec![byte; value_bytes], 0, Expiry::NEVER)));
+        checker.apply(&key, Op::Store(Store::set(&vec![byte; value_bytes], 0, Expiry::NEVER)));
     assert_eq!(outcome.status, Status::Stored);
 }
 
 #[test]
 fn expired_records_free_their_memory() {
     let options = EngineOptions { memory_bytes: 8 << 20, ..EngineOptions::default() };
-    let mut pair = Pair::open(&options);
+    let mut checker = ModelCheck::open(&options);
     let mut random = Random(3);
     for key in 0..20_000u64 {
-        let end = Expiry::at(Seconds(pair.now.seconds.0 + 1 + random.below(5000) as u32));
+        let end = Expiry::at(Seconds(checker.now.seconds.0 + 1 + random.below(5000) as u32));
         let name = format!("key:{key}").into_bytes();
-        pair.apply(&name, Op::Store(Store::set(&[7; 150], 0, end)));
+        checker.apply(&name, Op::Store(Store::set(&[7; 150], 0, end)));
     }
-    assert!(pair.engine.stats(pair.shards[0].id()).items > 15_000);
-    pair.now = Now::from_unix_millis(pair.now.unix_millis + 5_001_000);
+    assert!(checker.engine.stats(checker.shards[0].id()).items > 15_000);
+    checker.now = Now::from_unix_millis(checker.now.unix_millis + 5_001_000);
     for _ in 0..5_000 {
-        pair.maintain();
+        checker.maintain();
     }
-    let stats = pair.engine.stats(pair.shards[0].id());
+    let stats = checker.engine.stats(checker.shards[0].id());
     assert_eq!((stats.items, stats.bytes, stats.slabs_used), (0, 0, 0), "{stats:?}");
-    assert_eq!(pair.engine.memory_used(), stats.index_bytes);
+    assert_eq!(checker.engine.memory_used(), stats.index_bytes);
 }
 
 #[test]
 fn a_flush_hides_everything_before_it_and_nothing_after() {
-    let mut pair = Pair::open(&EngineOptions::default());
-    overwrite(&mut pair, 1, 1, 10);
-    pair.apply(b"", Op::Flush { at: None });
-    assert!(pair.read(b"key:00000001").is_none());
-    overwrite(&mut pair, 2, 2, 10);
-    assert!(pair.read(b"key:00000002").is_some());
-    let at = Seconds(pair.now.seconds.0 + 10);
-    pair.apply(b"", Op::Flush { at: Some(at) });
-    assert!(pair.read(b"key:00000002").is_some());
-    pair.now = Now::from_unix_millis(pair.now.unix_millis + 10_500);
-    overwrite(&mut pair, 3, 3, 10);
-    assert!(pair.read(b"key:00000002").is_none());
-    assert!(pair.read(b"key:00000003").is_some());
+    let mut checker = ModelCheck::open(&EngineOptions::default());
+    overwrite(&mut checker, 1, 1, 10);
+    checker.apply(b"", Op::Flush { at: None });
+    assert!(checker.read(b"key:00000001").is_none());
+    overwrite(&mut checker, 2, 2, 10);
+    assert!(checker.read(b"key:00000002").is_some());
+    let at = Seconds(checker.now.seconds.0 + 10);
+    checker.apply(b"", Op::Flush { at: Some(at) });
+    assert!(checker.read(b"key:00000002").is_some());
+    checker.now = Now::from_unix_millis(checker.now.unix_millis + 10_500);
+    overwrite(&mut checker, 3, 3, 10);
+    assert!(checker.read(b"key:00000002").is_none());
+    assert!(checker.read(b"key:00000003").is_some());
 }
 
 #[test]
 fn without_evictions_a_full_cache_refuses_new_records() {
     let options =
         EngineOptions { memory_bytes: 1 << 20, evictions: false, ..EngineOptions::default() };
-    let mut pair = Pair::open(&options);
+    let mut checker = ModelCheck::open(&options);
     let mut stored = Vec::new();
     for key in 0..20_000u64 {
         let name = format!("key:{key}").into_bytes();
-        let outcome = pair.apply(&name, Op::Store(Store::set(&[1; 100], 0, Expiry::NEVER)));
+        let outcome = checker.apply(&name, Op::Store(Store::set(&[1; 100], 0, Expiry::NEVER)));
         match outcome.status {
             Status::Stored => stored.push(name),
             status => assert_eq!(status, Status::NoMemory),
         }
     }
     assert!(stored.len() > 3_000 && stored.len() < 20_000, "{}", stored.len());
-    assert!(stored.iter().all(|name| pair.read(name).is_some()));
+    assert!(stored.iter().all(|name| checker.read(name).is_some()));
 }
 
 #[test]
 fn without_evictions_a_lower_limit_refuses_writes() {
     let options =
         EngineOptions { memory_bytes: 4 << 20, evictions: false, ..EngineOptions::default() };
-    let mut pair = Pair::open(&options);
+    let mut checker = ModelCheck::open(&options);
     for key in 0..20_000u64 {
         let name = format!("key:{key}").into_bytes();
-        pair.apply(&name, Op::Store(Store::set(&[1; 100], 0, Expiry::NEVER)));
+        checker.apply(&name, Op::Store(Store::set(&[1; 100], 0, Expiry::NEVER)));
         if key % 3 == 0 {
-            pair.apply(&name, Op::Delete(Delete::default()));
+            checker.apply(&name, Op::Delete(Delete::default()));
         }
     }
-    assert!(pair.engine.set_memory_limit(1 << 20));
+    assert!(checker.engine.set_memory_limit(1 << 20));
     let op = Op::Store(Store::set(&[2; 100], 0, Expiry::NEVER));
-    let mut status = pair.apply(b"key:1", op).status;
+    let mut status = checker.apply(b"key:1", op).status;
     // The memory of deleted records is collected in several turns.
     while status == Status::TryAgain {
-        pair.maintain();
-        status = pair.apply(b"key:1", op).status;
+        checker.maintain();
+        status = checker.apply(b"key:1", op).status;
     }
     assert_eq!(status, Status::NoMemory);
-    assert!(pair.read(b"key:1").is_none(), "a refused set removes the old record");
-    assert!(pair.read(b"key:2").is_some());
+    assert!(checker.read(b"key:1").is_none(), "a refused set removes the old record");
+    assert!(checker.read(b"key:2").is_some());
 }
 
 #[test]
@@ -431,16 +431,16 @@ fn a_value_larger_than_the_limit_evicts_nothing() {
         item_bytes_max: 12 << 20,
         ..EngineOptions::default()
     };
-    let mut pair = Pair::open(&options);
+    let mut checker = ModelCheck::open(&options);
     for key in 0..200 {
-        overwrite(&mut pair, key, 1, 1000);
+        overwrite(&mut checker, key, 1, 1000);
     }
-    assert!(pair.engine.set_memory_limit(4 << 20));
+    assert!(checker.engine.set_memory_limit(4 << 20));
     let value = vec![3; 10 << 20];
-    let outcome = pair.apply(b"large", Op::Store(Store::set(&value, 0, Expiry::NEVER)));
+    let outcome = checker.apply(b"large", Op::Store(Store::set(&value, 0, Expiry::NEVER)));
     assert_eq!(outcome.status, Status::NoMemory);
     for _ in 0..1000 {
-        pair.maintain();
+        checker.maintain();
     }
-    assert_eq!(pair.engine.stats(pair.shards[0].id()).evictions, 0);
+    assert_eq!(checker.engine.stats(checker.shards[0].id()).evictions, 0);
 }

@@ -36,8 +36,8 @@ fn follow(links: &mut [LogCursor], source: &mut Node, target: &mut Node) {
         let part = Part { seed: HashSeed::own(), shards, shard: ShardId(at as u16) };
         let mut is_end = false;
         while !is_end {
-            while let Some(order) = link.next_clear(&mut source.shards[at]) {
-                clear(target, &ClearCursor::following(order, part));
+            while let Some(slot_clear) = link.next_clear(&mut source.shards[at]) {
+                clear(target, &ClearCursor::following(slot_clear, part));
             }
             let mut out = Vec::new();
             let step = link.read(&mut source.shards[at], source.now, 10_000, &mut out);
@@ -76,7 +76,7 @@ fn cleared_slots_take_older_records() {
             false => (at % 3 != 0 || at % 7 == 0).then_some(&b"leftover"[..]),
         };
         for node in [&owner, &replica] {
-            let found = node.show(key.as_bytes()).map(|record| record.value);
+            let found = node.get(key.as_bytes()).map(|record| record.value);
             assert_eq!(found.as_deref(), expected, "{key}");
         }
     }

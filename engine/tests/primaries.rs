@@ -5,7 +5,7 @@ mod bed;
 
 use std::collections::HashMap;
 
-use bed::{Model, Node, Random, START, WriteMix, seeds, whole};
+use bed::{Model, Node, Random, START, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
     Cut, Delete, EngineOptions, Expiry, LogCursor, LogStep, Now, Op, RecordContent, Seconds,
     SlotCursor, SlotDigests, Status, Store, Version,
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    fn pass(&mut self, random: &mut Random) {
+    fn advance(&mut self, random: &mut Random) {
         self.millis += random.below(400);
         for (node, ahead) in self.nodes.iter_mut().zip(&mut self.ahead) {
             if random.one_in(10) {
@@ -116,7 +116,7 @@ impl World {
         let step = link.cursor.read(&mut source.shards[link.shard], source.now, bytes, &mut out);
         let is_end = matches!(step, LogStep::CaughtUp(_));
         if let LogStep::Large(large) = step {
-            out.extend(whole(&large));
+            out.extend(wire_bytes(&large));
         }
         if !is_lost {
             self.nodes[link.to].install(&out, None);
@@ -165,7 +165,7 @@ fn nodes_that_accept_writes_converge() {
                 world.write(&mut random, mix);
             }
             if random.one_in(8) {
-                world.pass(&mut random);
+                world.advance(&mut random);
             }
             if random.one_in(500) {
                 world.nodes[0].flush(None);
@@ -174,9 +174,9 @@ fn nodes_that_accept_writes_converge() {
                 disconnected = random.below(4) as usize;
             }
             let at = random.below(world.links.len() as u64) as usize;
-            let is_parted =
+            let is_partitioned =
                 world.links[at].to == disconnected || world.links[at].from == disconnected;
-            if !is_parted {
+            if !is_partitioned {
                 let bytes = 1 + random.below(30_000) as usize;
                 world.step(at, bytes, random.one_in(5), random.one_in(5));
             }
@@ -193,18 +193,18 @@ fn check(world: &World, case: &str) {
     for at in 1..world.nodes.len() {
         let differing = first.differing(&world.digests(at));
         let keys = world.values.keys();
-        let shown = |key: &Vec<u8>| {
-            let (one, other) = (world.nodes[0].show(key), world.nodes[at].show(key));
+        let visible = |key: &Vec<u8>| {
+            let (one, other) = (world.nodes[0].get(key), world.nodes[at].get(key));
             (one != other).then(|| (String::from_utf8_lossy(key).into_owned(), one, other))
         };
-        let different: Vec<_> = keys.filter_map(shown).take(3).collect();
+        let different: Vec<_> = keys.filter_map(visible).take(3).collect();
         assert!(differing.is_empty(), "{case}: node {at} differs from the first in {different:?}");
     }
     for (key, (after, _)) in &world.deletes {
         let is_last = world.values.get(key).is_none_or(|value| value < after);
-        let shown = world.nodes[0].show(key);
+        let visible = world.nodes[0].get(key);
         assert!(
-            !is_last || shown.is_none(),
+            !is_last || visible.is_none(),
             "{case}: {} was restored",
             String::from_utf8_lossy(key)
         );
@@ -223,7 +223,7 @@ fn an_absent_peer_costs_little_memory() {
         for key in 0..300_000u32 {
             node.apply(&key.to_le_bytes(), Op::Store(Store::set(&[7; 100], 0, Expiry::NEVER)));
         }
-        (0..300_000u32).filter(|key| node.show(&key.to_le_bytes()).is_some()).count()
+        (0..300_000u32).filter(|key| node.get(&key.to_le_bytes()).is_some()).count()
     };
     let (alone, waiting) = (kept(None), kept(Some(Version::ZERO)));
     assert!(alone > 30_000 && waiting * 100 > alone * 80, "{waiting} records instead of {alone}");
@@ -306,6 +306,6 @@ fn a_touch_in_place_is_not_returned_to_its_sender() {
     let touch = read_log(&mut source, &mut source_log);
     assert!(!touch.is_empty());
     (0..2).for_each(|_| node.install(&touch, None));
-    assert_ne!(node.show(b"k").map(|shown| shown.expiry), Some(Expiry::NEVER));
+    assert_ne!(node.get(b"k").map(|visible| visible.expiry), Some(Expiry::NEVER));
     assert!(read_log(&mut node, &mut node_log).is_empty());
 }

@@ -38,9 +38,9 @@ struct Worker {
     /// The most turns that any write has waited.
     longest_wait: u32,
     /// The last result of [`Shard::maintain`].
-    maintains: bool,
+    has_background_work: bool,
     /// Values that slow clients receive.
-    sent: VecDeque<PinnedValue>,
+    pinned: VecDeque<PinnedValue>,
 }
 
 struct Node {
@@ -67,8 +67,8 @@ impl Node {
             writes: VecDeque::new(),
             waited: 0,
             longest_wait: 0,
-            maintains: false,
-            sent: VecDeque::new(),
+            has_background_work: false,
+            pinned: VecDeque::new(),
         };
         let workers = shards.into_iter().map(worker).collect();
         let (value, now) = (vec![7; item_bytes_max as usize], Now::from_unix_millis(START));
@@ -87,7 +87,7 @@ impl Node {
         for number in 0..self.workers.len() {
             let is_needed = self.workers.iter().any(|worker| worker.shard.needs_others());
             let worker = &mut self.workers[number];
-            if worker.writes.is_empty() && !worker.maintains && !is_needed {
+            if worker.writes.is_empty() && !worker.has_background_work && !is_needed {
                 drop(worker.reader.sleep());
                 continue;
             }
@@ -135,7 +135,7 @@ impl Worker {
             self.waited = 0;
             self.writes.pop_front();
         }
-        self.maintains = self.shard.maintain(now);
+        self.has_background_work = self.shard.maintain(now);
         self.reader.end_turn();
     }
 
@@ -143,7 +143,7 @@ impl Worker {
     fn send(&mut self, key: u64, now: Now) {
         let key = key.to_le_bytes();
         if let Lookup::Hit(record) = self.reader.get(KeyHash::of(&key), &key, now) {
-            self.sent.extend(record.pin());
+            self.pinned.extend(record.pin());
         }
     }
 }
@@ -196,8 +196,8 @@ fn no_write_fails_while_anything_can_be_evicted() {
                 left = left.saturating_sub(bytes);
                 let (worker, now) = (random.below(u64::from(shards)) as usize, node.now);
                 node.workers[worker].send(random.below(100_000), now);
-                if node.workers[worker].sent.len() > 40 {
-                    node.workers[worker].sent.pop_front();
+                if node.workers[worker].pinned.len() > 40 {
+                    node.workers[worker].pinned.pop_front();
                 }
             }
             node.turn();
@@ -281,11 +281,11 @@ fn the_index_shrinks_with_the_limit() {
     }
     node.finish();
     assert!(index_bytes(&node) < 4 << 20, "{}", index_bytes(&node));
-    let is_there = |key: &u64| {
+    let is_present = |key: &u64| {
         let key = key.to_le_bytes();
         matches!(node.workers[0].reader.get(KeyHash::of(&key), &key, node.now), Lookup::Hit(_))
     };
-    assert!((2_019_000..2_020_000).all(|key| is_there(&key)), "the latest records stay");
+    assert!((2_019_000..2_020_000).all(|key| is_present(&key)), "the latest records stay");
 }
 
 /// Goal: an index that shrinks has room for the records that are written meanwhile. Method: a flush
@@ -317,11 +317,11 @@ fn a_shrinking_index_evicts_no_new_record() {
         }
     }
     node.finish();
-    let is_there = |key: &u64| {
+    let is_present = |key: &u64| {
         let key = key.to_le_bytes();
         matches!(node.workers[0].reader.get(KeyHash::of(&key), &key, node.now), Lookup::Hit(_))
     };
-    assert_eq!(keys.filter(is_there).count(), 20_000);
+    assert_eq!(keys.filter(is_present).count(), 20_000);
     assert!(node.engine.memory_used() < used / 2, "the index has shrunk");
 }
 

@@ -27,10 +27,10 @@ fn value(key: u64, round: u64) -> Vec<u8> {
 fn check(reader: &Reader, key: u64, now: Now) -> bool {
     let name = name(key);
     let Lookup::Hit(record) = reader.get(KeyHash::of(&name), &name, now) else { return false };
-    let shown = record.value();
-    let word = |at: usize| u64::from_le_bytes(shown[at..at + 8].try_into().expect("eight bytes"));
+    let visible = record.value();
+    let word = |at: usize| u64::from_le_bytes(visible[at..at + 8].try_into().expect("eight bytes"));
     assert_eq!(word(0), key, "another key's bytes");
-    assert_eq!(shown, value(key, word(8)), "a torn value");
+    assert_eq!(visible, value(key, word(8)), "a torn value");
     assert!(record.is_intact());
     record.mark_access(now.seconds);
     true
@@ -71,8 +71,8 @@ fn readers_never_see_a_torn_record_while_memory_is_reused() {
     let options =
         EngineOptions { memory_bytes: 4 << 20, shards: THREADS, ..EngineOptions::default() };
     let (engine, shards) = Engine::open(&options, THREADS).expect("memory");
-    let seats: Vec<_> = shards.into_iter().map(|shard| (shard, engine.reader())).collect();
-    let workers: Vec<_> = seats
+    let pairs: Vec<_> = shards.into_iter().map(|shard| (shard, engine.reader())).collect();
+    let workers: Vec<_> = pairs
         .into_iter()
         .zip(1..)
         .map(|((shard, reader), seed)| std::thread::spawn(move || work(shard, reader, seed)))

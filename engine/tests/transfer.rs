@@ -114,12 +114,12 @@ fn a_scan_returns_each_lasting_key_exactly_once() {
     (0..STABLE).for_each(|key| node.set(&name(key), b"first"));
     let buckets = node.engine.stats(node.shards[0].id()).index_buckets;
     let mut cursor = SlotCursor::new(Slot(0), LAST_SLOT);
-    let mut shown: HashMap<Vec<u8>, u32> = HashMap::new();
+    let mut visible: HashMap<Vec<u8>, u32> = HashMap::new();
     let mut round = 0;
     while !cursor.is_done() {
         let mut left = 5;
         cursor.visit(&node.shards[0], NOW, |record| {
-            *shown.entry(record.key().to_vec()).or_default() += 1;
+            *visible.entry(record.key().to_vec()).or_default() += 1;
             left -= 1;
             left > 0
         });
@@ -134,8 +134,8 @@ fn a_scan_returns_each_lasting_key_exactly_once() {
         node.engine.stats(node.shards[0].id()).index_buckets > buckets,
         "the index grew meanwhile"
     );
-    assert!(shown.values().all(|count| *count == 1), "no key is returned twice");
-    assert!((0..STABLE).all(|key| shown.contains_key(&name(key))), "no key is missing");
+    assert!(visible.values().all(|count| *count == 1), "no key is returned twice");
+    assert!((0..STABLE).all(|key| visible.contains_key(&name(key))), "no key is missing");
 }
 
 #[test]
@@ -298,13 +298,13 @@ fn verified_records_keep_their_checksums() {
         target.reader.end_turn();
         rest = &rest[total..];
     }
-    let mut shown = 0;
+    let mut visible = 0;
     SlotCursor::new(Slot(0), LAST_SLOT).visit(&target.shards[0], NOW, |record| {
         assert!(record.is_intact(), "{}", String::from_utf8_lossy(record.key()));
-        shown += 1;
+        visible += 1;
         true
     });
-    assert_eq!(shown, 202);
+    assert_eq!(visible, 202);
     assert_eq!(target.value(b"large"), source.value(b"large"));
     assert_eq!(target.value(b"plain"), source.value(b"plain"));
 }

@@ -56,7 +56,7 @@ fn uploads_become_complete_records_or_free_their_memory() {
         }
         for (key, value) in stored.iter().enumerate() {
             assert_eq!(
-                node.show(&name(key as u64)).map(|shown| shown.value),
+                node.get(&name(key as u64)).map(|visible| visible.value),
                 *value,
                 "seed {seed}, key {key}"
             );

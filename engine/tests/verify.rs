@@ -5,7 +5,7 @@ mod bed;
 use std::collections::HashSet;
 use std::os::unix::fs::FileExt;
 
-use bed::memory::{in_file, places};
+use bed::memory::{in_file, record_offsets};
 use bed::{Model, Node, Random, WriteMix, seeds};
 use ringcache_engine::{
     Cut, EngineOptions, Expiry, HashRange, HashSeed, KeyHash, KeyHasher, Op, Seconds, Slot,
@@ -58,13 +58,13 @@ fn digests_show_differences_but_not_the_number_of_shards() {
         for round in 0..8_000 {
             model.write(&mut one, &mut random, mix);
             if round % 50 == 0 {
-                model.pass(&mut one, 100);
+                model.advance(&mut one, 100);
             }
         }
         other.now = one.now;
         copy(&one, &mut other);
         assert_eq!(digests(&one, &Cut::never()), digests(&other, &Cut::never()));
-        let live = |key: &&Vec<u8>| one.show(key).is_some();
+        let live = |key: &&Vec<u8>| one.get(key).is_some();
         let key = model.keys.keys().filter(live).min().expect("some key lives").clone();
         let before = digests(&one, &Cut::never());
         let records: u64 = before.iter().map(|(_, digest)| digest.records).sum();
@@ -150,7 +150,7 @@ fn no_flipped_bit_has_an_equal_digest() {
     let (mut node, file) = in_file(1 << 20);
     node.apply(b"key", Op::Store(Store::set(b"some value", 0, Expiry::NEVER)));
     let before = digests(&node, &Cut::never());
-    let [start] = places(&file, b"key")[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, b"key")[..] else { panic!("one record is there") };
     // The last access and the win token say nothing about the value, and change in place.
     for place in (0..12).chain(16..26).chain(28..41) {
         for bit in 0..8 {
@@ -170,7 +170,7 @@ fn no_flipped_bit_has_an_equal_digest() {
 fn cleaning_does_not_hide_corruption() {
     let (mut node, file) = in_file(1 << 20);
     node.apply(b"victim", Op::Store(Store::set(b"some value", 0, Expiry::NEVER)));
-    let [start] = places(&file, b"victim")[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, b"victim")[..] else { panic!("one record is there") };
     file.write_all_at(b"S", start + 34).expect("writable");
     // Random overwrites leave slabs with a few live records.
     let mut random = Random(7);
@@ -182,7 +182,10 @@ fn cleaning_does_not_hide_corruption() {
         node.maintain();
         node.reader.end_turn();
     }
-    assert!(places(&file, b"victim").iter().any(|place| *place != start), "the cleaner moved it");
+    assert!(
+        record_offsets(&file, b"victim").iter().any(|place| *place != start),
+        "the cleaner moved it"
+    );
     let mut seen = Vec::new();
     node.shards[0].look(&[KeyHash::of(b"victim")], node.now, &mut seen);
     let [record] = seen[..] else { panic!("nothing had to be evicted") };

@@ -43,7 +43,7 @@ struct Node {
 
 /// Everything that a reader can see of a record.
 #[derive(Clone, Debug, PartialEq)]
-struct Shown {
+struct VisibleRecord {
     value: Vec<u8>,
     flags: u32,
     expiry: Expiry,
@@ -57,10 +57,10 @@ type Stopped = (File, u64, Vec<u8>, Now);
 
 impl Node {
     fn open(options: &EngineOptions) -> Self {
-        Self::begin(options, (file(), 0, Vec::new(), Now::from_unix_millis(START)), false).0
+        Self::start(options, (file(), 0, Vec::new(), Now::from_unix_millis(START)), false).0
     }
 
-    fn begin(
+    fn start(
         options: &EngineOptions,
         (file, starts, metadata, now): Stopped,
         with_metadata: bool,
@@ -102,10 +102,10 @@ impl Node {
         self.reader.end_turn();
     }
 
-    fn show(&self, key: &[u8]) -> Option<Shown> {
+    fn get(&self, key: &[u8]) -> Option<VisibleRecord> {
         match self.reader.get(KeyHash::of(key), key, self.now) {
             Lookup::Miss(_) => None,
-            Lookup::Hit(record) => Some(Shown {
+            Lookup::Hit(record) => Some(VisibleRecord {
                 value: record.value().to_vec(),
                 flags: record.flags(),
                 expiry: record.expiry(),
@@ -190,13 +190,13 @@ impl Node {
 /// Restarts a node, and compares the records of all keys.
 fn restart(node: Node, options: &EngineOptions, keys: u64, seed: u64) -> Node {
     let name = |number: u64| format!("key{number}").into_bytes();
-    let before: Vec<_> = (0..keys).map(|number| node.show(&name(number))).collect();
-    let (node, outcome) = Node::begin(options, node.stop(), true);
+    let before: Vec<_> = (0..keys).map(|number| node.get(&name(number))).collect();
+    let (node, outcome) = Node::start(options, node.stop(), true);
     let present = before.iter().flatten().count() as u64;
-    let StartOutcome::Adopted(adopted) = outcome else { panic!("seed {seed}: {outcome:?}") };
-    assert_eq!((adopted.records, node.items()), (present, present), "seed {seed}");
-    for (number, shown) in before.into_iter().enumerate() {
-        assert_eq!(node.show(&name(number as u64)), shown, "seed {seed}, key{number}");
+    let StartOutcome::Adopted(loaded) = outcome else { panic!("seed {seed}: {outcome:?}") };
+    assert_eq!((loaded.records, node.items()), (present, present), "seed {seed}");
+    for (number, visible) in before.into_iter().enumerate() {
+        assert_eq!(node.get(&name(number as u64)), visible, "seed {seed}, key{number}");
     }
     node
 }
@@ -245,7 +245,7 @@ fn versions_ascend_across_restarts_although_the_clock_went_back() {
         (0..100).map(|number: u32| node.set(&number.to_le_bytes(), b"v")).max().expect("some");
     let mut stopped = node.stop();
     stopped.3 = Now::from_unix_millis(START - 86_400_000);
-    let (mut node, outcome) = Node::begin(&options, stopped, true);
+    let (mut node, outcome) = Node::start(&options, stopped, true);
     assert!(matches!(outcome, StartOutcome::Adopted(_)));
     assert!(node.set(b"new", b"v") > before);
 }
@@ -261,10 +261,10 @@ fn a_restart_keeps_executed_and_pending_flushes() {
     node.set(b"key", b"v");
     let at = Some(Seconds(node.now.seconds.0 + 10));
     node.shards[0].apply(&flush(at), node.now);
-    let (mut node, _) = Node::begin(&options, node.stop(), true);
-    assert!(node.show(b"hidden").is_none() && node.show(b"key").is_some());
+    let (mut node, _) = Node::start(&options, node.stop(), true);
+    assert!(node.get(b"hidden").is_none() && node.get(b"key").is_some());
     node.maintain(11);
-    assert!(node.show(b"key").is_none());
+    assert!(node.get(b"key").is_none());
 }
 
 #[test]
@@ -276,10 +276,10 @@ fn records_that_expire_during_a_restart_are_dropped() {
     node.set(b"long", b"v");
     let mut stopped = node.stop();
     stopped.3 = Now::from_unix_millis(START + 6_000);
-    let (node, outcome) = Node::begin(&options, stopped, true);
-    let StartOutcome::Adopted(adopted) = outcome else { panic!("{outcome:?}") };
-    assert_eq!((adopted.records, adopted.expired, node.items()), (1, 1, 1));
-    assert!(node.show(b"short").is_none() && node.show(b"long").is_some());
+    let (node, outcome) = Node::start(&options, stopped, true);
+    let StartOutcome::Adopted(loaded) = outcome else { panic!("{outcome:?}") };
+    assert_eq!((loaded.records, loaded.expired, node.items()), (1, 1, 1));
+    assert!(node.get(b"short").is_none() && node.get(b"long").is_some());
 }
 
 /// If the slab size stays the same, the records stay in place.
@@ -293,9 +293,9 @@ fn a_restart_may_change_the_memory_limit() {
     let mut node = Node::open(&with(2 << 20));
     (0..5_000u64).for_each(|number| _ = node.set(format!("key{number}").as_bytes(), &[b'v'; 100]));
     let node = restart(node, &with(4 << 20), 5_000, 0);
-    let (mut node, outcome) = Node::begin(&with(512 << 10), node.stop(), true);
+    let (mut node, outcome) = Node::start(&with(512 << 10), node.stop(), true);
     assert!(
-        matches!(outcome, StartOutcome::Adopted(adopted) if adopted.records == 5_000),
+        matches!(outcome, StartOutcome::Adopted(loaded) if loaded.records == 5_000),
         "{outcome:?}"
     );
     for _ in 0..10_000 {
@@ -321,9 +321,9 @@ fn small() -> (EngineOptions, Stopped) {
 }
 
 fn refused(options: &EngineOptions, stopped: Stopped) -> (Stopped, LoadRefusal) {
-    let (node, outcome) = Node::begin(options, stopped, true);
+    let (node, outcome) = Node::start(options, stopped, true);
     assert_eq!(node.items(), 0);
-    assert!((0..50u64).all(|number| node.show(format!("key{number}").as_bytes()).is_none()));
+    assert!((0..50u64).all(|number| node.get(format!("key{number}").as_bytes()).is_none()));
     let StartOutcome::Refused(refusal) = outcome else { panic!("{outcome:?}") };
     (node.stop(), refusal)
 }
@@ -341,7 +341,7 @@ fn corrupted_metadata_is_refused() {
         assert!(
             matches!(
                 refusal,
-                LoadRefusal::Foreign | LoadRefusal::Format { .. } | LoadRefusal::Torn
+                LoadRefusal::UnknownFormat | LoadRefusal::Format { .. } | LoadRefusal::Corrupted
             ),
             "{refusal}"
         );
@@ -351,14 +351,14 @@ fn corrupted_metadata_is_refused() {
         (stopped, _) = refused(&options, stopped);
     }
     stopped.2 = [&metadata[..], b"more"].concat();
-    assert_eq!(refused(&options, stopped).1, LoadRefusal::Torn);
+    assert_eq!(refused(&options, stopped).1, LoadRefusal::Corrupted);
 }
 
 #[test]
 fn metadata_belongs_to_one_state_of_one_file() {
     let (options, stopped) = small();
     let old = stopped.2.clone();
-    let (node, _) = Node::begin(&options, stopped, true);
+    let (node, _) = Node::start(&options, stopped, true);
     let mut stopped = node.stop();
     stopped.2 = old;
     assert_eq!(refused(&options, stopped).1, LoadRefusal::Identity);
@@ -390,7 +390,7 @@ fn a_changed_slab_is_refused() {
             stopped.0.read_exact_at(&mut page[..1], start + byte).expect("inside");
             page[0] ^= 1;
             stopped.0.write_all_at(&page[..1], start + byte).expect("inside");
-            let (node, outcome) = Node::begin(&options, stopped, true);
+            let (node, outcome) = Node::start(&options, stopped, true);
             assert!(
                 matches!(outcome, StartOutcome::Refused(LoadRefusal::Slab { .. })),
                 "{start}: {outcome:?}"
@@ -410,7 +410,7 @@ fn saving_needs_a_file_and_no_active_reader() {
     let (engine, shards) = Engine::open(&options, 1).expect("memory");
     assert!(matches!(engine.save(shards, Now::from_unix_millis(START)), Err(SaveError::NoFile)));
     let node = Node::open(&options);
-    assert!(matches!(node.engine.save(node.shards, node.now), Err(SaveError::Read)));
+    assert!(matches!(node.engine.save(node.shards, node.now), Err(SaveError::ReaderActive)));
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn keys_after_restart(change: impl Fn(&mut Vec<u8>) -> Option<HashSeed>) -> u32 
     let first_shard_bytes = shard_bytes(&metadata[SHARDS_AT..]);
     metadata[SHARDS_AT..].rotate_left(first_shard_bytes);
     let seed = change(&mut metadata);
-    seal(&mut metadata);
+    update_checksum(&mut metadata);
     assert_eq!(Engine::seed_in(&metadata), seed);
     let (engine, _, outcome) =
         Engine::open_in_file(&options, 1, memory(2), Some(&metadata), now).expect("memory");
@@ -80,7 +80,7 @@ fn shard_bytes(metadata: &[u8]) -> usize {
 }
 
 /// Updates the length and the checksum of changed metadata.
-fn seal(metadata: &mut [u8]) {
+fn update_checksum(metadata: &mut [u8]) {
     let length = metadata.len() as u64;
     metadata[LENGTH].copy_from_slice(&length.to_le_bytes());
     let checksum = crc32c::crc32c(&metadata[CHECKSUM.end..]);

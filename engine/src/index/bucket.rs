@@ -4,26 +4,26 @@
 //!   word 0 .. 6: places                                 word 7: control
 //!  63      40 39                             0          63    48 47    32 31    16 15        0
 //! +----------+--------------------------------+        +--------+--------+--------+-----------+
-//! | tag (24) | location (40), 0 = free        |        | ghost 2| ghost 1| ghost 0| passed by |
+//! | tag (24) | location (40), 0 = free        |        | ghost 2| ghost 1| ghost 0| overflow  |
 //! +----------+--------------------------------+        +--------+--------+--------+-----------+
 //! ```
 //!
-//! `passed by` is the overflow count: the number of keys that are stored in later buckets because
-//! this one was full. A ghost identifies a recently evicted key by 15 bits of its hash, and one bit
-//! for its queue; ghost 0 is the newest. Only the owner writes. Places are stored with release
-//! ordering and loaded with acquire ordering, which publishes the records.
+//! `overflow` is the number of keys that are stored in later buckets because this one was full. A
+//! ghost identifies a recently evicted key by 15 bits of its hash, and one bit for its queue; ghost
+//! 0 is the newest. Only the owner writes. Places are stored with release ordering and loaded with
+//! acquire ordering, which publishes the records.
 
 use std::sync::atomic::Ordering;
 
 use crate::hash::KeyHash;
-use crate::memory::Line;
+use crate::memory::CacheLine;
 use crate::record::Location;
 use crate::slab::Queue;
 
 /// Places per bucket.
 pub(crate) const BUCKET_PLACES: usize = 7;
 const CONTROL: usize = 7;
-const PASSED_MASK: u64 = 0xffff;
+const FIELD_MASK: u64 = 0xffff;
 const GHOST_BITS: u32 = 16;
 const GHOSTS: u32 = 3;
 
@@ -33,7 +33,7 @@ const _: () =
 
 /// View of one bucket.
 #[derive(Clone, Copy)]
-pub(super) struct Bucket<'a>(pub(super) &'a Line);
+pub(super) struct Bucket<'a>(pub(super) &'a CacheLine);
 
 impl Bucket<'_> {
     /// Returns a bit mask of the places whose tag matches; free places may match too. All seven
@@ -92,21 +92,21 @@ impl Bucket<'_> {
     /// The overflow count: keys stored in later buckets because this one was full.
     #[inline]
     pub(super) fn overflow_count(self) -> u64 {
-        self.0.0[CONTROL].load(Ordering::Acquire) & PASSED_MASK
+        self.0.0[CONTROL].load(Ordering::Acquire) & FIELD_MASK
     }
 
-    pub(super) fn add_passed(self) {
+    pub(super) fn increment_overflow(self) {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         assert!(
-            control & PASSED_MASK < PASSED_MASK,
+            control & FIELD_MASK < FIELD_MASK,
             "at most {BUCKET_PLACES} keys per searched bucket can overflow"
         );
         self.0.0[CONTROL].store(control + 1, Ordering::Release);
     }
 
-    pub(super) fn sub_passed(self) {
+    pub(super) fn decrement_overflow(self) {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
-        assert!(control & PASSED_MASK > 0, "every overflowing key was counted");
+        assert!(control & FIELD_MASK > 0, "every overflowing key was counted");
         self.0.0[CONTROL].store(control - 1, Ordering::Release);
     }
 
@@ -114,7 +114,7 @@ impl Bucket<'_> {
     pub(super) fn push_ghost(self, hash: KeyHash, queue: Queue) {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         let ghosts = (control >> GHOST_BITS) << GHOST_BITS | fingerprint(hash, queue);
-        self.0.0[CONTROL].store(ghosts << GHOST_BITS | control & PASSED_MASK, Ordering::Release);
+        self.0.0[CONTROL].store(ghosts << GHOST_BITS | control & FIELD_MASK, Ordering::Release);
     }
 
     /// The queue from which the key was evicted, if the bucket remembers it.
@@ -122,11 +122,11 @@ impl Bucket<'_> {
         self.position_of_ghost(hash).map(|(_, queue)| queue)
     }
 
-    /// Like [`Bucket::find_ghost`], and forgets the key.
+    /// Like [`Bucket::find_ghost`], but also removes the ghost.
     pub(super) fn take_ghost(self, hash: KeyHash) -> Option<Queue> {
         let (shift, queue) = self.position_of_ghost(hash)?;
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
-        self.0.0[CONTROL].store(control & !(PASSED_MASK << shift), Ordering::Release);
+        self.0.0[CONTROL].store(control & !(FIELD_MASK << shift), Ordering::Release);
         Some(queue)
     }
 
@@ -134,7 +134,7 @@ impl Bucket<'_> {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         let shifts = (1..=GHOSTS).map(|ghost| ghost * GHOST_BITS);
         let queue_at = |shift: u32| {
-            let ghost = control >> shift & PASSED_MASK;
+            let ghost = control >> shift & FIELD_MASK;
             [Queue::Small, Queue::Main].into_iter().find(|&queue| ghost == fingerprint(hash, queue))
         };
         shifts.into_iter().find_map(|shift| Some((shift, queue_at(shift)?)))
@@ -142,14 +142,14 @@ impl Bucket<'_> {
 
     /// Copies the ghosts to the bucket that takes over this bucket's hashes.
     pub(super) fn copy_ghosts(self, to: Bucket<'_>) {
-        let ghosts = self.0.0[CONTROL].load(Ordering::Relaxed) & !PASSED_MASK;
+        let ghosts = self.0.0[CONTROL].load(Ordering::Relaxed) & !FIELD_MASK;
         let control = to.0.0[CONTROL].load(Ordering::Relaxed);
-        to.0.0[CONTROL].store(ghosts | control & PASSED_MASK, Ordering::Release);
+        to.0.0[CONTROL].store(ghosts | control & FIELD_MASK, Ordering::Release);
     }
 }
 
 /// 15 bits of the tag, which does not determine the bucket, and one bit for the queue; never zero.
 fn fingerprint(hash: KeyHash, queue: Queue) -> u64 {
-    let tag = u64::from(hash.tag()) & PASSED_MASK >> 1;
+    let tag = u64::from(hash.tag()) & FIELD_MASK >> 1;
     tag.max(1) << 1 | queue as u64
 }

@@ -8,15 +8,15 @@ use crate::index::{Index, IndexShared, buckets_for, next_size, table_bytes};
 use crate::limits::{
     GROW_HOMES_PER_INSERT, GROWTH_STRIDE, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX,
 };
-use crate::memory::Line;
+use crate::memory::CacheLine;
 use crate::record::Location;
 use crate::sync::Ordering;
 
 /// The result of [`Index::grow`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Growth {
-    /// Homes remain in the older table, or there is none.
-    Begun,
+    /// The older table still has home buckets to move, or the index is not growing.
+    InProgress,
     /// The older table is empty. The caller retires its remaining bytes, and calls
     /// [`Index::release`] once no reader can be in it.
     Complete {
@@ -25,14 +25,14 @@ pub(crate) enum Growth {
         /// Its remaining bytes.
         bytes: u64,
     },
-    /// The next home has a key without a place in the current table. It can move once one of its
-    /// neighbours is removed.
+    /// A key of the next home bucket does not fit into the current table. Growth resumes once one
+    /// of its neighbours is removed.
     Blocked,
 }
 
 impl Index {
-    /// Whether the index can start to grow: it is not growing already, and there can be another
-    /// table.
+    /// Whether the index can start to grow: it is not growing already, and another table is
+    /// available.
     pub(crate) fn can_grow(&self, shared: &IndexShared) -> bool {
         !self.is_growing(shared) && (self.can_create() || !self.unused.is_empty())
     }
@@ -41,14 +41,15 @@ impl Index {
         (self.created as usize) < TABLES_MAX
     }
 
-    /// Whether the index is so full that it should grow, and can.
+    /// Whether the index has exceeded its load factor and can grow.
     pub(crate) fn wants_growth(&self, shared: &IndexShared) -> bool {
         self.keys > shared.current().1.buckets * LOAD_PER_BUCKET && self.can_grow(shared)
     }
 
-    /// The number of buckets that the index needs, if it has at least twice as many and can move to
-    /// another table: enough for the present keys and those that are inserted during the move.
-    pub(crate) fn fewer_buckets(&self, shared: &IndexShared, small_bytes: u64) -> Option<u64> {
+    /// The size in buckets to which the index should shrink: enough for its keys and for those that
+    /// are inserted during the move. `None` if that would not halve the index, or if it cannot move
+    /// to another table.
+    pub(crate) fn shrink_target(&self, shared: &IndexShared, small_bytes: u64) -> Option<u64> {
         let present = self.buckets(shared);
         let insertions = (present / GROW_HOMES_PER_INSERT).max(self.keys / 4);
         let buckets = buckets_for(self.keys + insertions, small_bytes);
@@ -58,7 +59,7 @@ impl Index {
 
     /// Maximum number of additional bytes that the index will need soon. Zero unless it is growing
     /// or close to its next growth.
-    pub(crate) fn bytes_to_come(&self, shared: &IndexShared, small_bytes: u64) -> u64 {
+    pub(crate) fn upcoming_bytes(&self, shared: &IndexShared, small_bytes: u64) -> u64 {
         let (_, table) = shared.current();
         let is_near = self.keys > table.buckets * (LOAD_PER_BUCKET - 1);
         let buckets = match self.is_growing(shared) {
@@ -69,7 +70,8 @@ impl Index {
         (table_bytes(buckets) + 2 * table_bytes(GROWTH_STRIDE)).saturating_sub(self.bytes)
     }
 
-    /// Starts growth to the next table size. The new table uses no memory until it is granted.
+    /// Starts growth to the next table size. The new table uses no memory until [`Index::grant`] is
+    /// called.
     pub(crate) fn start_growth(
         &mut self,
         shared: &IndexShared,
@@ -120,7 +122,7 @@ impl Index {
 
     /// Bytes that a growing index must be granted before it can continue; `None` if it can. Zero if
     /// the index moves to a much smaller table.
-    pub(crate) fn lacks_bytes(&self, shared: &IndexShared) -> Option<u64> {
+    pub(crate) fn bytes_to_grant(&self, shared: &IndexShared) -> Option<u64> {
         let (_, table) = shared.current();
         if table.moved.load(Ordering::Relaxed) != self.granted || !self.is_growing(shared) {
             return None;
@@ -130,9 +132,9 @@ impl Index {
         Some(bytes_for(self.granted + GROWTH_STRIDE) - bytes_for(self.granted))
     }
 
-    /// Records that the caller has reserved the bytes that [`Index::lacks_bytes`] asked for.
+    /// Records that the caller has reserved the bytes that [`Index::bytes_to_grant`] asked for.
     pub(crate) fn grant(&mut self, shared: &IndexShared) {
-        self.bytes += self.lacks_bytes(shared).unwrap_or(0);
+        self.bytes += self.bytes_to_grant(shared).unwrap_or(0);
         self.granted += GROWTH_STRIDE;
     }
 
@@ -147,24 +149,24 @@ impl Index {
         }
         let emptied = self.released..self.released + GROWTH_STRIDE;
         self.released = emptied.end;
-        shared.older(table).1.lines.decommit_some(emptied.start as usize..emptied.end as usize);
-        let bytes = GROWTH_STRIDE * size_of::<Line>() as u64;
+        shared.older(table).1.lines.decommit_range(emptied.start as usize..emptied.end as usize);
+        let bytes = GROWTH_STRIDE * size_of::<CacheLine>() as u64;
         self.bytes -= bytes;
         bytes
     }
 
     /// Moves up to `homes` home buckets to the current table, or fewer if more memory must be
-    /// granted (`lacks_bytes`). `prefetch` prefetches the record at a location; `read` then returns
-    /// the hash of its key.
+    /// granted (`bytes_to_grant`). `prefetch` prefetches the record at a location; `read` then
+    /// returns the hash of its key.
     ///
-    /// `lost` receives keys for which there is no place, unless `keeps_all`, and entries whose
-    /// record is corrupted and now has another key. The latter are still in the index and must be
-    /// removed.
+    /// `lost` receives two kinds of entries: keys that do not fit into the current table, unless
+    /// `must_keep_all` is set, and entries whose key is corrupted. The latter are still in the
+    /// index and must be removed.
     pub(crate) fn grow(
         &mut self,
         shared: &IndexShared,
         homes: u64,
-        keeps_all: bool,
+        must_keep_all: bool,
         prefetch: impl Fn(Location),
         read: impl Fn(Location) -> KeyHash,
         mut lost: impl FnMut(IndexEntry),
@@ -172,33 +174,34 @@ impl Index {
         let (_, table) = shared.current();
         let from = table.moved.load(Ordering::Relaxed);
         if from == ALL_MOVED {
-            return Growth::Begun;
+            return Growth::InProgress;
         }
         let (older_number, older) = shared.older(table);
         let to = (from + homes).min(older.buckets).min(self.granted);
         for home in from..to {
-            // The first bucket that this move does not read.
+            // Prefetch for the first bucket that is beyond the reach of this home.
             let ahead = older.bucket(home + PROBE_BUCKETS);
             (0..BUCKET_PLACES).filter_map(|place| ahead.location(place)).for_each(&prefetch);
-            if !self.move_home(shared, home, keeps_all, &read, &mut lost) {
+            if !self.move_home(shared, home, must_keep_all, &read, &mut lost) {
                 return Growth::Blocked;
             }
         }
         if to < older.buckets {
-            return Growth::Begun;
+            return Growth::InProgress;
         }
         table.moved.store(ALL_MOVED, Ordering::Release);
-        let bytes = table_bytes(older.buckets) - self.released * size_of::<Line>() as u64;
+        let bytes = table_bytes(older.buckets) - self.released * size_of::<CacheLine>() as u64;
         self.bytes -= bytes;
         Growth::Complete { table: older_number, bytes }
     }
 
-    /// Returns false, and moves nothing, if `keeps_all` and there is no place for one of the keys.
+    /// Returns false, and moves nothing, if `must_keep_all` and there is no place for one of the
+    /// keys.
     fn move_home(
         &mut self,
         shared: &IndexShared,
         home: u64,
-        keeps_all: bool,
+        must_keep_all: bool,
         read: &impl Fn(Location) -> KeyHash,
         lost: &mut impl FnMut(IndexEntry),
     ) -> bool {
@@ -213,7 +216,7 @@ impl Index {
                     continue;
                 }
                 if !table.insert(hash, entry.location, read) {
-                    if keeps_all {
+                    if must_keep_all {
                         table.undo_inserts(older, &taken[..taken_len], read);
                         return false;
                     }
@@ -243,8 +246,8 @@ impl Index {
         true
     }
 
-    /// Releases the memory of an older table, which no reader may use any more. It can then be the
-    /// next table of about its size.
+    /// Releases the memory of an older table, which no reader may use any more. The table is reused
+    /// when the index next needs one of about its size.
     pub(crate) fn release(&mut self, shared: &IndexShared, table: u32) {
         shared.table(table).lines.decommit();
         self.unused.push(table);

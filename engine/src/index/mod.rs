@@ -15,7 +15,8 @@
 //! turn:
 //!
 //! ```text
-//! older    [.. moved, cleared ..|.. not yet moved ..]      moved = first home that is still in the older table
+//!                               v `moved`: the first home that is still in the older table
+//! older    [.. moved, cleared ..|.. not yet moved ..]
 //! current  [.. filled ..........|..... empty .......]
 //! ```
 //!
@@ -40,7 +41,7 @@ use crate::index::bucket::{BUCKET_PLACES, Bucket};
 use crate::index::table::{ALL_MOVED, Table};
 use crate::index::walk::IndexEntry;
 use crate::limits::{BUCKETS_MIN, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX};
-use crate::memory::{Line, prefetch};
+use crate::memory::{CacheLine, prefetch};
 use crate::record::Location;
 use crate::slab::Queue;
 use crate::sync::{AtomicU64, Ordering};
@@ -48,8 +49,8 @@ use crate::sync::{AtomicU64, Ordering};
 /// The part of the index that readers share with the owner.
 pub(crate) struct IndexShared {
     tables: Box<[OnceLock<Table>]>,
-    /// The number of the current table, and in the upper half the number of tables before it. No
-    /// value occurs twice, although tables are used again.
+    /// Lower half: the number of the current table. Upper half: its generation, which prevents the
+    /// ABA problem when a table is reused.
     current: AtomicU64,
 }
 
@@ -80,13 +81,13 @@ impl IndexShared {
         (number, self.table(number))
     }
 
-    /// The table that `table` has replaced, or still replaces.
+    /// The predecessor of `table`, from which keys may still be moving.
     fn older(&self, table: &Table) -> (u32, &Table) {
         let number = table.older.load(Ordering::Relaxed);
         (number, self.table(number))
     }
 
-    /// The number of tables before the current one.
+    /// How often the index has switched to another table.
     fn generation(&self) -> u32 {
         (self.current.load(Ordering::Relaxed) >> 32) as u32
     }
@@ -148,7 +149,7 @@ impl IndexShared {
     }
 }
 
-/// The home of a key, which is being prefetched.
+/// A key's home bucket, whose prefetch is in flight.
 #[derive(Clone, Copy)]
 pub(crate) struct Home<'s>(Bucket<'s>);
 
@@ -191,7 +192,7 @@ pub(crate) struct Index {
 
 /// The index has no free place for a key.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Full;
+pub(crate) struct IndexFull;
 
 impl Index {
     /// The owner's part of an empty index.
@@ -226,7 +227,7 @@ impl Index {
         (number, table, order.bucket(table.buckets))
     }
 
-    /// Finds the key whose location `accept` recognises.
+    /// Finds the entry with a matching tag for whose location `accept` returns true.
     pub(crate) fn find(
         &self,
         shared: &IndexShared,
@@ -247,10 +248,10 @@ impl Index {
         hash: KeyHash,
         location: Location,
         read: impl Fn(Location) -> KeyHash,
-    ) -> Result<(), Full> {
+    ) -> Result<(), IndexFull> {
         let (_, table, _) = self.home(shared, hash.order());
         if !table.insert(hash, location, &read) {
-            return Err(Full);
+            return Err(IndexFull);
         }
         self.keys += 1;
         Ok(())
@@ -283,14 +284,14 @@ impl Index {
         table.bucket(home).push_ghost(hash, queue);
     }
 
-    /// Like [`IndexShared::find_ghost`], and forgets the key.
+    /// Like [`IndexShared::find_ghost`], but also removes the ghost.
     pub(crate) fn take_ghost(&self, shared: &IndexShared, hash: KeyHash) -> Option<Queue> {
         let (_, table, home) = self.home(shared, hash.order());
         table.bucket(home).take_ghost(hash)
     }
 
-    /// Visits the keys in the home bucket of `from` whose slots `accepts` accepts. Returns the
-    /// start of the next home, or `None` at the end. A cursor that keeps only this value stays
+    /// Visits the keys in the home bucket of `from` for whose slots `accepts` returns true. Returns
+    /// the start of the next home, or `None` at the end. A cursor that keeps only this value stays
     /// valid while the index grows.
     pub(crate) fn visit_home(
         &self,
@@ -319,8 +320,9 @@ impl Index {
         next.into_iter().chain(boundary).min()
     }
 
-    /// While the index grows, the first order that is still in the older table, if `table_number`
-    /// is the current table. A home of the current table may extend beyond it.
+    /// The first position that is still in the older table. `None` unless the index is growing and
+    /// `table_number` is the current table. A home of the current table may extend beyond this
+    /// position.
     fn first_unmoved(&self, shared: &IndexShared, table_number: u32) -> Option<Order> {
         let (number, table) = shared.current();
         let moved = table.moved.load(Ordering::Relaxed);
@@ -338,7 +340,7 @@ impl Index {
 
 /// Size of a table in bytes.
 pub(crate) fn table_bytes(buckets: u64) -> u64 {
-    (buckets + PROBE_BUCKETS) * size_of::<Line>() as u64
+    (buckets + PROBE_BUCKETS) * size_of::<CacheLine>() as u64
 }
 
 /// Buckets of the smallest table size with room for `keys` keys.

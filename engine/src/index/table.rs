@@ -1,12 +1,12 @@
 //! One table of the index: search, insertion, and displacement of keys where buckets are full.
 //!
-//! After the last bucket that is the home of any key, a table has [`PROBE_BUCKETS`] more for keys
-//! that overflow.
+//! A table has [`PROBE_BUCKETS`] extra buckets at its end, for keys that overflow from the last
+//! homes.
 
 use crate::hash::KeyHash;
 use crate::index::bucket::{BUCKET_PLACES, Bucket};
 use crate::limits::{DISPLACEMENTS_MAX, PROBE_BUCKETS, SEARCH_BUCKETS};
-use crate::memory::{Line, Lines};
+use crate::memory::{CacheLine, CacheLines};
 use crate::record::Location;
 use crate::sync::{AtomicU32, AtomicU64};
 
@@ -14,7 +14,7 @@ use crate::sync::{AtomicU32, AtomicU64};
 pub(super) const ALL_MOVED: u64 = u64::MAX;
 
 pub(super) struct Table {
-    pub(super) lines: Lines,
+    pub(super) lines: CacheLines,
     pub(super) buckets: u64,
     /// First home bucket of the older table that has not moved to this one.
     pub(super) moved: AtomicU64,
@@ -24,12 +24,12 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn zeroed(buckets: u64, moved: u64) -> std::io::Result<Self> {
-        let lines = Lines::zeroed((buckets + PROBE_BUCKETS) as usize)?;
+        let lines = CacheLines::zeroed((buckets + PROBE_BUCKETS) as usize)?;
         Ok(Self { lines, buckets, moved: AtomicU64::new(moved), older: AtomicU32::new(0) })
     }
 
     #[inline]
-    pub(super) fn line(&self, number: u64) -> &Line {
+    pub(super) fn line(&self, number: u64) -> &CacheLine {
         &self.lines.as_slice()[number as usize]
     }
 
@@ -84,7 +84,7 @@ impl Table {
         for _ in 0..=DISPLACEMENTS_MAX {
             let Some((number, place)) = free else { return false };
             if number < home + PROBE_BUCKETS {
-                (home..number).for_each(|passed| self.bucket(passed).add_passed());
+                (home..number).for_each(|passed| self.bucket(passed).increment_overflow());
                 self.bucket(number).store(place, hash.tag(), location);
                 return true;
             }
@@ -111,7 +111,7 @@ impl Table {
                 {
                     continue;
                 }
-                (earlier..number).for_each(|passed| self.bucket(passed).add_passed());
+                (earlier..number).for_each(|passed| self.bucket(passed).increment_overflow());
                 self.bucket(number).store(place, hash.tag(), location);
                 self.bucket(earlier).clear(from);
                 return Some((earlier, from));
@@ -141,7 +141,7 @@ impl Table {
     pub(super) fn remove(&self, home: u64, number: u64, place: usize) {
         self.bucket(number).clear(place);
         for passed in home..number {
-            self.bucket(passed).sub_passed();
+            self.bucket(passed).decrement_overflow();
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Scans of the whole index, a few buckets at a time, for entries whose keys can't be read.
+//! Incremental scans of the whole index that read no records, so that they also find entries whose
+//! keys are corrupted.
 
 use crate::hash::{KeyTrace, Order};
 use crate::index::bucket::BUCKET_PLACES;
@@ -13,8 +14,8 @@ const BUCKETS_PER_STEP: usize = 2048;
 /// Progress of a scan. Keys only move to later buckets of their table and to later tables, so a
 /// scan misses no key.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pass {
-    /// The number of tables before the one that is being scanned.
+pub(crate) struct IndexScan {
+    /// The generation of the table that is being scanned.
     generation: u32,
     bucket: usize,
 }
@@ -47,39 +48,42 @@ impl IndexEntry {
 
 impl Index {
     /// Starts a scan.
-    pub(crate) fn pass(&self, shared: &IndexShared) -> Pass {
-        Pass { generation: shared.generation() - u32::from(self.is_growing(shared)), bucket: 0 }
+    pub(crate) fn start_scan(&self, shared: &IndexShared) -> IndexScan {
+        IndexScan {
+            generation: shared.generation() - u32::from(self.is_growing(shared)),
+            bucket: 0,
+        }
     }
 
-    /// Continues a scan and appends the entries whose locations `accepts` accepts. Returns true at
-    /// the end.
-    pub(crate) fn resume(
+    /// Continues a scan and appends the entries for whose locations `accepts` returns true. Returns
+    /// true at the end.
+    pub(crate) fn scan_step(
         &self,
         shared: &IndexShared,
-        pass: &mut Pass,
+        scan: &mut IndexScan,
         accepts: impl Fn(Location) -> bool,
         found: &mut Vec<IndexEntry>,
     ) -> bool {
-        let first = self.pass(shared);
-        if pass.generation < first.generation {
+        let first = self.start_scan(shared);
+        if scan.generation < first.generation {
             // All keys of the table have moved to later ones since.
-            *pass = first;
+            *scan = first;
         }
-        let Pass { generation, bucket: from } = *pass;
+        let IndexScan { generation, bucket: from } = *scan;
         let is_last = generation == shared.generation();
         let (number, current) = shared.current();
-        let (number, walked) = if is_last { (number, current) } else { shared.older(current) };
-        let end = walked.lines.as_slice().len();
+        let (number, scanned) = if is_last { (number, current) } else { shared.older(current) };
+        let end = scanned.lines.as_slice().len();
         let to = end.min(from + BUCKETS_PER_STEP);
         let entries =
-            (from..to).flat_map(|bucket| IndexEntry::all_of(number, walked, bucket as u64));
+            (from..to).flat_map(|bucket| IndexEntry::all_of(number, scanned, bucket as u64));
         found.extend(entries.filter(|entry| accepts(entry.location)));
-        pass.bucket = to;
+        scan.bucket = to;
         if to < end {
             return false;
         }
         if !is_last {
-            *pass = Pass { generation: generation + 1, bucket: 0 };
+            *scan = IndexScan { generation: generation + 1, bucket: 0 };
         }
         is_last
     }
@@ -108,7 +112,7 @@ impl Index {
 
     /// Subtracts keys whose entries were dropped with an older table because their homes were
     /// unknown.
-    pub(crate) fn miss(&mut self, keys: u64) {
+    pub(crate) fn subtract_keys(&mut self, keys: u64) {
         self.keys -= keys;
     }
 }

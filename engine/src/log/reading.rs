@@ -6,8 +6,8 @@ use crate::log::{LargeRecord, LogStep};
 use crate::memory::LINE_BYTES;
 use crate::reader::RecordRef;
 use crate::record::{
-    Draft, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_OF_CLIENTS, Touched,
-    token_after_expiry,
+    Draft, ExpiryChange, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST,
+    TOKEN_OF_CLIENTS, token_after_expiry,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -16,7 +16,7 @@ use crate::time::Now;
 use crate::version::Version;
 
 /// How far ahead of the current record memory is prefetched, in bytes.
-const LOADED_AHEAD_BYTES: u64 = 32 * 1024;
+const PREFETCH_AHEAD_BYTES: u64 = 32 * 1024;
 
 /// Selects the records that are new to a follower.
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ pub(super) struct RecordFilter {
 }
 
 /// The input, output and limits of one step.
-pub(super) struct Reading<'a> {
+pub(super) struct ReadStep<'a> {
     shard: &'a Shard,
     filter: RecordFilter,
     /// Whether to return dead records that no newer record of their key replaced.
@@ -43,7 +43,7 @@ pub(super) struct Reading<'a> {
     out: &'a mut Vec<u8>,
     /// Length of `out` before this step, and the length at which the step ends.
     before: usize,
-    enough: usize,
+    end_len: usize,
     /// Bytes of slabs that this step may still scan.
     left: u64,
     /// Whether the records were written long ago, so that they are not in the processor's caches.
@@ -52,7 +52,7 @@ pub(super) struct Reading<'a> {
     corrupt: Option<(SlabId, u64)>,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> ReadStep<'a> {
     /// A step that appends about `bytes` to `out`, which already contains `before` bytes.
     pub(super) fn new(
         shard: &'a Shard,
@@ -62,7 +62,7 @@ impl<'a> Reading<'a> {
         bytes: usize,
         out: &'a mut Vec<u8>,
     ) -> Self {
-        let (flushed, enough) = (shard.flushed(), before.saturating_add(bytes));
+        let (flushed, end_len) = (shard.flushed(), before.saturating_add(bytes));
         let least =
             if filter.slots == SlotSpan::ALL { SCAN_BYTES_MIN } else { SCAN_BYTES_OF_SLOTS };
         let left = least.max(4 * bytes as u64);
@@ -74,7 +74,7 @@ impl<'a> Reading<'a> {
             now,
             out,
             before,
-            enough,
+            end_len,
             left,
             is_cold: false,
             corrupt: None,
@@ -82,7 +82,7 @@ impl<'a> Reading<'a> {
     }
 
     /// Prepares for the part of the log that existed when the cursor started.
-    pub(super) fn enter_past(&mut self) {
+    pub(super) fn enter_backlog(&mut self) {
         self.returns_dead = !self.filter.is_full_copy;
         self.is_cold = true;
     }
@@ -98,7 +98,7 @@ impl<'a> Reading<'a> {
     }
 
     /// Whether a slab may contain records that are new to the follower.
-    pub(super) fn may_ask_for(&self, slab: &Slab) -> bool {
+    pub(super) fn may_have_new_records(&self, slab: &Slab) -> bool {
         slab.version_max > self.filter.above || slab.has_late
     }
 
@@ -112,7 +112,7 @@ impl<'a> Reading<'a> {
     pub(super) fn read_slab(&mut self, id: SlabId, read_to: &mut u64, end: u64) -> Option<LogStep> {
         let (owner, shared) = self.parts();
         let start = owner.slabs.get(id).start(shared.slab_bytes);
-        let mut loaded_to = *read_to;
+        let mut prefetched_to = *read_to;
         while *read_to < end {
             if self.left == 0 {
                 return Some(LogStep::Full);
@@ -120,11 +120,11 @@ impl<'a> Reading<'a> {
             if self.is_cold {
                 // A record's length gives the start of the next one, so without prefetching every
                 // record would cost a cache miss.
-                let ahead = (*read_to + LOADED_AHEAD_BYTES).min(end);
-                (loaded_to..ahead)
+                let ahead = (*read_to + PREFETCH_AHEAD_BYTES).min(end);
+                (prefetched_to..ahead)
                     .step_by(LINE_BYTES as usize)
                     .for_each(|at| shared.arena.prefetch(start + at));
-                loaded_to = ahead.next_multiple_of(LINE_BYTES);
+                prefetched_to = ahead.next_multiple_of(LINE_BYTES);
             }
             let view = RecordView::at(&shared.arena, Location::from_offset(start + *read_to));
             let Some(shape) = view.plausible_shape(end - *read_to) else {
@@ -132,12 +132,12 @@ impl<'a> Reading<'a> {
                 return Some(LogStep::Full);
             };
             let bytes = shape.total() as u64;
-            if let Some(shown) = self.select(view) {
-                if self.out.len() >= self.enough {
+            if let Some(selected) = self.select(view) {
+                if self.out.len() >= self.end_len {
                     return Some(LogStep::Full);
                 }
-                let touch = Some(view).filter(|view| view.kind() != shown.kind());
-                match self.show(shown, touch) {
+                let touch = Some(view).filter(|view| view.kind() != selected.kind());
+                match self.emit(selected, touch) {
                     Some(LogStep::Full) => return Some(LogStep::Full),
                     Some(step) => {
                         *read_to += bytes;
@@ -156,13 +156,13 @@ impl<'a> Reading<'a> {
         (&self.shard.owner, &self.shard.shared)
     }
 
-    /// Returns a record to the follower.
+    /// Adds a record to the output of this step.
     ///
     /// An expired record is returned as a tombstone, because the follower may have an older copy
     /// that has not expired. A large record ends the step. If this step has already returned other
     /// records, the large one is left for the next step. If a touch is the reason for returning the
     /// record, the touch comes first, so that receivers can forward it with its time.
-    fn show(&mut self, view: RecordView<'_>, touch: Option<RecordView<'_>>) -> Option<LogStep> {
+    fn emit(&mut self, view: RecordView<'_>, touch: Option<RecordView<'_>>) -> Option<LogStep> {
         if view.expiry().is_past(self.now) {
             let token = token_after_expiry(view.kind(), view.token() & TOKEN_OF_CLIENTS);
             Draft { token, ..Draft::tombstone(view.version(), view.key(), self.now) }
@@ -219,22 +219,22 @@ impl<'a> Reading<'a> {
     /// Returns a touch that is still in effect, or the touched record if the follower may have
     /// dropped it already. If a later touch exists, it follows in the log.
     fn touch_or_touched(&self, view: RecordView<'a>) -> Option<RecordView<'a>> {
-        let touched = Touched::of(view.value())?;
+        let change = ExpiryChange::of(view.value())?;
         let Some(present) = self.find(view, |other| self.view(other).has_key(view.key())) else {
             return Some(view).filter(|_| self.returns_dead);
         };
         let (owner, shared) = self.parts();
-        // The scan has not validated this record, so its lengths may be corrupted.
+        // The step has not validated this record, so its lengths may be corrupted.
         let present = owner.plausible_record(shared, present)?;
-        if present.version() == touched.version && present.kind() == RecordKind::Tombstone {
+        if present.version() == change.version && present.kind() == RecordKind::Tombstone {
             // The touch made the record expire.
             return Some(present);
         }
-        if (present.version(), present.expiry()) != (touched.version, touched.expiry) {
+        if (present.version(), present.expiry()) != (change.version, change.expiry) {
             return None;
         }
         let soon = self.now.plus(TOUCH_ALONE_SECONDS);
-        Some(if touched.before.is_past(soon) { present } else { view })
+        Some(if change.before.is_past(soon) { present } else { view })
     }
 
     fn view(&self, location: Location) -> RecordView<'a> {

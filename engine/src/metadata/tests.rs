@@ -13,8 +13,11 @@ fn metadata() -> Metadata {
         crc: 7,
         live: vec![1; usize::from(records > 0)],
     };
-    let slabs =
-        vec![slab(1, Form::Sealed, 40, 1), slab(2, Form::Open, 0, 0), slab(3, Form::Run, 5000, 1)];
+    let slabs = vec![
+        slab(1, SlabForm::Sealed, 40, 1),
+        slab(2, SlabForm::Open, 0, 0),
+        slab(3, SlabForm::Run, 5000, 1),
+    ];
     let shard = ShardMetadata {
         position: Version(9),
         flushed: Version(3),
@@ -32,7 +35,7 @@ fn metadata_survives_encoding() {
     let mut former = Metadata { seed: None, lost: 0, ..metadata() };
     let refusal = LoadRefusal::Format { format: FORMAT_WITHOUT_SEED, record_format: RECORD_FORMAT };
     assert_eq!(Metadata::decode(&former.encode()), Err(refusal), "it has a large record");
-    former.shards[0].slabs.retain(|slab| slab.form != Form::Run);
+    former.shards[0].slabs.retain(|slab| slab.form != SlabForm::Run);
     assert_eq!(Metadata::decode(&former.encode()), Ok(former));
 }
 
@@ -53,6 +56,6 @@ fn inconsistent_metadata_is_refused() {
         let mut metadata = metadata();
         change(&mut metadata);
         let decoded = Metadata::decode(&metadata.encode());
-        assert!(matches!(decoded, Err(LoadRefusal::Contradiction(_))), "{number}: {decoded:?}");
+        assert!(matches!(decoded, Err(LoadRefusal::Inconsistent(_))), "{number}: {decoded:?}");
     }
 }

@@ -1,23 +1,24 @@
-//! The memory limit that applies at present. It differs from the configured one in two cases:
+//! The effective memory limit. It differs from the configured one in two cases:
 //!
 //! - Address space or disk space has run out. The limit is then the memory in use at that time, and
 //!   rises again slowly.
-//! - The configured limit was lowered below the memory in use. The limit then falls with that
-//!   memory, while shards evict. At once, it would leave no room for writes until the last of them
-//!   had finished, which takes seconds.
+//! - The configured limit was lowered below the memory in use. The limit then falls step by step
+//!   while shards evict. Applying it immediately would block writes until the last shard had
+//!   finished, which takes seconds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The available memory grows by the limit divided by this per second, after a shortage had reduced
-/// it.
-const REGAINED_PER_SECOND: u64 = 64;
+/// After a shortage, the limit recovers by `1 / RECOVERY_SECONDS` of its configured value per
+/// second.
+const RECOVERY_SECONDS: u64 = 64;
 
 /// The memory limit of a node, in bytes.
 pub(super) struct Limit {
     configured: AtomicU64,
-    /// Applies while it is below the configured limit.
+    /// The limit after a shortage. Applies while it is below the configured one.
     available: AtomicU64,
-    /// Applies while it is above the configured limit.
+    /// The limit while shards evict down to a lowered one. Applies while it is above the configured
+    /// one.
     falling: AtomicU64,
     /// Bytes that were freed since the limit last fell.
     freed: AtomicU64,
@@ -39,14 +40,15 @@ impl Limit {
         self.configured.load(Ordering::Relaxed)
     }
 
-    /// The limit that applies at present.
+    /// The effective limit.
     pub(super) fn current(&self) -> u64 {
-        let most = self.configured().max(self.falling.load(Ordering::Relaxed));
-        most.min(self.available.load(Ordering::Relaxed))
+        let bytes_max = self.configured().max(self.falling.load(Ordering::Relaxed));
+        bytes_max.min(self.available.load(Ordering::Relaxed))
     }
 
-    /// Changes the configured limit while `used` bytes are in use. Below them, the limit falls step
-    /// by step. An earlier lack of memory is forgotten.
+    /// Changes the configured limit while `used` bytes are in use. If the new limit is below
+    /// `used`, the effective one falls step by step. Any restriction from an earlier shortage is
+    /// lifted.
     pub(super) fn set(&self, bytes: u64, used: u64) {
         let falling = self.current().min(used);
         self.falling.store(falling, Ordering::Relaxed);
@@ -69,12 +71,12 @@ impl Limit {
     }
 
     /// Lowers a falling limit to the memory in use, and by half of what was freed since the last
-    /// call: writes may use the other half. Stops at `least`, which evictions cannot reach.
-    pub(super) fn fall(&self, used: u64, least: u64) {
+    /// call: writes may use the other half. Stops at `bytes_min`, which evictions cannot reach.
+    pub(super) fn fall(&self, used: u64, bytes_min: u64) {
         let freed = self.freed.swap(0, Ordering::Relaxed);
-        let least = least.max(self.configured());
+        let bytes_min = bytes_min.max(self.configured());
         let lower = |falling: u64| {
-            let lower = falling.saturating_sub(freed / 2).min(used).max(least);
+            let lower = falling.saturating_sub(freed / 2).min(used).max(bytes_min);
             (lower < falling).then_some(lower)
         };
         // Without a lower value there is nothing to change.
@@ -82,20 +84,20 @@ impl Limit {
     }
 
     /// Limits the memory to `bytes`, because no more is available.
-    pub(super) fn lack(&self, bytes: u64) {
+    pub(super) fn restrict(&self, bytes: u64) {
         self.available.fetch_min(bytes, Ordering::Relaxed);
     }
 
-    /// Raises a limit that [`Limit::lack`] has lowered. Call it once per second.
-    pub(super) fn regain(&self) {
+    /// Raises a limit that [`Limit::restrict`] has lowered. Call it once per second.
+    pub(super) fn recover(&self) {
         let available = self.available.load(Ordering::Relaxed);
         if available < self.configured() {
-            let regained = available + self.configured() / REGAINED_PER_SECOND;
+            let recovered = available + self.configured() / RECOVERY_SECONDS;
             // If the exchange fails, another shortage has lowered the value again, which takes
             // precedence.
             let _ = self.available.compare_exchange(
                 available,
-                regained,
+                recovered,
                 Ordering::Relaxed,
                 Ordering::Relaxed,
             );

@@ -13,7 +13,7 @@ pub(super) struct WarmRun {
 }
 
 /// The free lists, protected by the lock.
-pub(super) struct Lists {
+pub(super) struct FreeLists {
     pub(super) free: FreeSpace,
     /// Warm slabs.
     pub(super) slabs: Vec<u32>,
@@ -21,15 +21,15 @@ pub(super) struct Lists {
     pub(super) runs: VecDeque<WarmRun>,
     /// Total bytes of warm memory.
     pub(super) warm: u64,
-    /// The minimum of `warm` since memory was last returned to the kernel. This much was not
-    /// needed.
-    pub(super) warm_least: u64,
+    /// The minimum of `warm` since memory was last returned to the kernel. This many bytes have
+    /// been idle since then.
+    pub(super) warm_min: u64,
 }
 
-impl Lists {
+impl FreeLists {
     /// Lists without warm memory.
     pub(super) fn new(free: FreeSpace) -> Self {
-        Self { free, slabs: Vec::new(), runs: VecDeque::new(), warm: 0, warm_least: 0 }
+        Self { free, slabs: Vec::new(), runs: VecDeque::new(), warm: 0, warm_min: 0 }
     }
 
     /// Takes the warm run of exactly `slabs` slabs that was freed last.
@@ -43,6 +43,6 @@ impl Lists {
     /// Updates the counters after warm memory was allocated or returned to the kernel.
     pub(super) fn use_warm(&mut self, bytes: u64) {
         self.warm -= bytes;
-        self.warm_least = self.warm_least.min(self.warm);
+        self.warm_min = self.warm_min.min(self.warm);
     }
 }

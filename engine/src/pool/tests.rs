@@ -32,12 +32,12 @@ fn the_budget_is_kept_and_address_space_is_reused() {
 fn memory_in_use_and_retired_memory_exceed_the_limit_by_the_overdraft_at_most() {
     let (pool, arena) = pool(16, 4096);
     let mut taken = Vec::new();
-    while let Some(run) = pool.take_run(&arena, SLAB, pool.most()) {
+    while let Some(run) = pool.take_run(&arena, SLAB, pool.hard_limit()) {
         taken.push(run);
     }
     assert_eq!(taken.len() as u64 * SLAB, 16 * SLAB + OVERDRAFT_BYTES);
     taken.iter().for_each(|_| pool.retire_run(SLAB));
-    assert!(pool.take_slab(&arena, pool.most()).is_none(), "nothing was recycled yet");
+    assert!(pool.take_slab(&arena, pool.hard_limit()).is_none(), "nothing was recycled yet");
     assert_eq!((pool.used(), pool.writable()), (0, 0));
     pool.recycle_run(&arena, taken[0], SLAB);
     assert!(pool.take_run(&arena, SLAB, pool.limit()).is_some());
@@ -93,7 +93,7 @@ fn a_shortage_of_address_space_lowers_the_limit_temporarily() {
         pool.retire_run(1);
         pool.recycle_run(&arena, number, 1);
     });
-    assert!(pool.take_run(&arena, 20 * SLAB, pool.most()).is_some(), "free addresses merge");
+    assert!(pool.take_run(&arena, 20 * SLAB, pool.hard_limit()).is_some(), "free addresses merge");
     (0..64).for_each(|second| pool.tick(&arena, Seconds(second)));
     assert_eq!(pool.limit(), 64 * SLAB);
 }

@@ -7,7 +7,7 @@ use crate::record::{
 };
 use crate::version::Version;
 
-/// What a record means for its key.
+/// The change that a record makes to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordContent<'a> {
     /// The key has a value.

@@ -65,7 +65,8 @@ impl<'a> Draft<'a> {
         Self::change(RecordKind::Tombstone, version, key, &[], now)
     }
 
-    /// A record of a changed expiry. `value` is a serialized [`Touched`](crate::record::Touched).
+    /// A record of a changed expiry. `value` is a serialized
+    /// [`ExpiryChange`](crate::record::ExpiryChange).
     pub(crate) fn touch(version: Version, key: &'a [u8], value: &'a [u8], now: Now) -> Self {
         Self::change(RecordKind::Touch, version, key, value, now)
     }
@@ -98,10 +99,10 @@ impl<'a> Draft<'a> {
         Draft::flush(version, Expiry::NEVER, &version.0.to_le_bytes()).append_to(out);
     }
 
-    /// Appends a delayed flush in wire format: everything will be deleted at `at`. `asked` is the
-    /// version of the request. Earlier releases read it as a flush that deletes nothing.
-    pub(crate) fn append_delayed_flush(asked: Version, at: Expiry, out: &mut Vec<u8>) {
-        Draft::flush(asked, at, &[0; 8]).append_to(out);
+    /// Appends a delayed flush in wire format: everything will be deleted at `at`. `requested` is
+    /// the version of the request. Earlier releases read it as a flush that deletes nothing.
+    pub(crate) fn append_delayed_flush(requested: Version, at: Expiry, out: &mut Vec<u8>) {
+        Draft::flush(requested, at, &[0; 8]).append_to(out);
     }
 
     fn flush(version: Version, expiry: Expiry, value: &[u8]) -> Draft<'_> {
@@ -167,7 +168,7 @@ impl Draft<'_> {
         });
     }
 
-    /// Writes the header. `crc` receives the key length and the kind.
+    /// Writes the header. `crc` computes the checksum from the key length and the kind byte.
     #[inline]
     fn fill_header(&self, header: &mut [u8], crc: impl FnOnce([u8; 2]) -> u32) {
         let shape = self.shape();

@@ -1,8 +1,8 @@
 //! The fields of a serialized record that determine where it is installed.
 
 use crate::hash::KeyHash;
-use crate::record::received::{RecordError, parse, parse_verified};
-use crate::record::{Draft, Received, RecordKind};
+use crate::record::received::{RecordError, parse, parse_without_checksum};
+use crate::record::{Draft, ParsedRecord, RecordKind};
 use crate::time::Expiry;
 use crate::version::Version;
 
@@ -30,7 +30,7 @@ impl<'a> RecordHead<'a> {
     /// Errors: `bytes` is truncated, the kind is unknown, or the key length is invalid for the
     /// kind.
     pub fn read(bytes: &'a [u8]) -> Result<Self, RecordError> {
-        parse_verified(bytes).map(|received| Self::of(&received, bytes))
+        parse_without_checksum(bytes).map(|received| Self::of(&received, bytes))
     }
 
     /// Like [`RecordHead::read`], and verifies the checksum. Cost: one pass over the record.
@@ -40,8 +40,8 @@ impl<'a> RecordHead<'a> {
         parse(bytes).map(|received| Self::of(&received, bytes))
     }
 
-    pub(super) fn of(received: &Received<'a>, bytes: &[u8]) -> Self {
-        let Received { draft: Draft { version, expiry, kind, key, .. }, total } = *received;
+    pub(super) fn of(received: &ParsedRecord<'a>, bytes: &[u8]) -> Self {
+        let ParsedRecord { draft: Draft { version, expiry, kind, key, .. }, total } = *received;
         let crc = u32::from_le_bytes(bytes[20..24].try_into().expect("a whole header was read"));
         Self { total, version, expiry, kind, crc, key }
     }

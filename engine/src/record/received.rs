@@ -33,7 +33,7 @@ pub enum RecordError {
 }
 
 /// A validated record from a link, a batch or a file.
-pub(crate) struct Received<'a> {
+pub(crate) struct ParsedRecord<'a> {
     pub(crate) draft: Draft<'a>,
     /// Length of the record in the input, in bytes.
     pub(crate) total: usize,
@@ -41,8 +41,8 @@ pub(crate) struct Received<'a> {
 
 /// Parses the record at the start of `bytes` and verifies its checksum. Never panics, whatever the
 /// input.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Received<'_>, RecordError> {
-    let received = parse_verified(bytes)?;
+pub(crate) fn parse(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
+    let received = parse_without_checksum(bytes)?;
     let end = received.draft.shape().end();
     let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
@@ -52,7 +52,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Received<'_>, RecordError> {
 
 /// Length of the record at the start of `bytes`, including padding. Does not verify the checksum.
 pub fn record_bytes(bytes: &[u8]) -> Result<usize, RecordError> {
-    Ok(parse_verified(bytes)?.total)
+    Ok(parse_without_checksum(bytes)?.total)
 }
 
 /// Returns a tombstone in wire format for a record that is too large to be accepted. `head`
@@ -99,7 +99,7 @@ fn parse_header(bytes: &[u8]) -> Result<(RecordKind, Shape), RecordError> {
 
 /// Like [`parse`], but does not verify the checksum. For bytes whose enclosing checksum was
 /// verified.
-pub(crate) fn parse_verified(bytes: &[u8]) -> Result<Received<'_>, RecordError> {
+pub(crate) fn parse_without_checksum(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
     let (kind, shape) = parse_header(bytes)?;
     if bytes.len() < shape.total() {
         return Err(RecordError::Short { have: bytes.len(), need: shape.total() });
@@ -122,5 +122,5 @@ pub(crate) fn parse_verified(bytes: &[u8]) -> Result<Received<'_>, RecordError> 
         value: [&bytes[key_at + shape.key_len..shape.end()], &[]],
         received: None,
     };
-    Ok(Received { draft, total: shape.total() })
+    Ok(ParsedRecord { draft, total: shape.total() })
 }

@@ -8,7 +8,7 @@ use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, RecordView, Sh
 
 /// A partially computed checksum.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sum {
+pub(crate) struct PartialChecksum {
     crc: u32,
     /// Number of bytes after the header that are included.
     done: usize,
@@ -43,24 +43,28 @@ impl RecordView<'_> {
 
     /// Whether the record matches its checksum. Cost: one pass over the record.
     pub(crate) fn is_intact(self) -> bool {
-        self.sum(&mut None, usize::MAX) == Some(true)
+        self.checksum_step(&mut None, usize::MAX) == Some(true)
     }
 
     /// Like [`RecordView::is_intact`], but reads at most `bytes` bytes. `None` means that the check
-    /// is incomplete: call this again with the same `sum`.
-    pub(crate) fn sum(self, sum: &mut Option<Sum>, bytes: usize) -> Option<bool> {
+    /// is incomplete: call this again with the same `partial`.
+    pub(crate) fn checksum_step(
+        self,
+        partial: &mut Option<PartialChecksum>,
+        bytes: usize,
+    ) -> Option<bool> {
         let shape = self.shape();
         let [key_len, kind] = self.key_len_and_kind();
-        let begin = || Sum {
+        let begin = || PartialChecksum {
             crc: checksum(self.version(), shape.value_len as u32, key_len, kind, &[]),
             done: 0,
         };
-        let Sum { crc, done } = sum.take().unwrap_or_else(begin);
+        let PartialChecksum { crc, done } = partial.take().unwrap_or_else(begin);
         let left = shape.end() - HEADER_BYTES - done;
-        let some = left.min(bytes);
-        let crc = crc32c::crc32c_append(crc, self.bytes(HEADER_BYTES + done, some));
-        if some < left {
-            *sum = Some(Sum { crc, done: done + some });
+        let chunk_len = left.min(bytes);
+        let crc = crc32c::crc32c_append(crc, self.bytes(HEADER_BYTES + done, chunk_len));
+        if chunk_len < left {
+            *partial = Some(PartialChecksum { crc, done: done + chunk_len });
             return None;
         }
         Some(crc == self.crc())

@@ -6,13 +6,13 @@ use crate::version::Version;
 /// The value of a touch record: the version whose expiry changed (u64), its old expiry (u32) and
 /// its new expiry (u32), little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Touched {
+pub(crate) struct ExpiryChange {
     pub(crate) version: Version,
     pub(crate) before: Expiry,
     pub(crate) expiry: Expiry,
 }
 
-impl Touched {
+impl ExpiryChange {
     /// Parses the value of a touch record.
     pub(crate) fn of(value: &[u8]) -> Option<Self> {
         let (version, expiries) = value.split_first_chunk::<8>()?;

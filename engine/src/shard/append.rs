@@ -13,32 +13,32 @@ use crate::record::{
     TOKEN_EXPIRED, TOKEN_LATE, publish, with_credit,
 };
 use crate::shard::Owner;
-use crate::shard::retired::Retired;
+use crate::shard::retired::RetiredBlock;
 use crate::shared::{Shared, Shortage};
-use crate::slab::{Queue, RUN_MARGIN, SlabId, State};
+use crate::slab::{Queue, RUN_MARGIN, SlabId, SlabState};
 use crate::time::{Expiry, Now};
 
-/// Shards with fewer slabs than this use fewer classes of time to live.
+/// Shards with fewer slabs than this use fewer time-to-live classes.
 const SLABS_FOR_ALL_CLASSES: u64 = 512;
 /// Home buckets that an insertion into a full bucket moves, to catch up with growth that waited for
 /// memory.
 const GROW_HOMES_WHEN_CROWDED: u64 = 1024;
 /// Records that one round of `make_room` reclaims.
 const RECORDS_PER_ROUND: usize = 64;
-/// Such rounds in one turn. All clients of the worker wait for them, so further writes exceed the
-/// limit or wait for the next turn.
+/// Maximum number of `make_room` rounds in one turn. All clients of the worker wait for them, so
+/// further writes exceed the limit or wait for the next turn.
 const ROUNDS_PER_TURN: u64 = 32;
 /// Rounds per slab after which even frequently read records are evicted: readers can raise credits
 /// as fast as the queues lower them.
-const ROUNDS_PATIENT: u64 = 64;
+const ROUNDS_BEFORE_FORCE: u64 = 64;
 
-/// The rounds in which writes have evicted to make room.
+/// Counts the rounds of reclamation that writes have run in `make_room`.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
-    /// In this turn.
+pub(super) struct ReclaimRounds {
+    /// Rounds in the current turn.
     pub(super) in_turn: u64,
-    /// Since a write last found room.
-    fruitless: u64,
+    /// Rounds since a write last found room.
+    since_success: u64,
 }
 
 impl Owner {
@@ -48,8 +48,8 @@ impl Owner {
         ttl_class(expiry, now, shared.pool.limit() < slabs_bytes)
     }
 
-    /// Publishes `draft` as the record of its key, replacing a present one. Make room first: that
-    /// may move or evict the present record.
+    /// Publishes `draft` as the record of its key, replacing any existing one. Call
+    /// [`Owner::make_room`] first, and note that it may move or evict the existing record.
     pub(crate) fn put(
         &mut self,
         shared: &Shared,
@@ -79,7 +79,7 @@ impl Owner {
         Ok(location)
     }
 
-    /// Returns the first queue and access word of a record. An overwrite keeps the queue and half
+    /// Returns the initial queue and access word of a record. An overwrite keeps the queue and half
     /// of the credit of its key. A key that was evicted recently belongs in the main queue
     /// (S3-FIFO, section 4.2), and its return counts as an access.
     fn initial_queue(
@@ -107,8 +107,8 @@ impl Owner {
     }
 
     /// Adds a key to the index. If the key's bucket and the buckets after it are full, evicts a
-    /// record of that bucket. The index does not grow for this reason: no size separates keys with
-    /// equal hashes.
+    /// record of that bucket. A full bucket does not trigger growth, because no table size
+    /// separates keys with equal hashes.
     ///
     /// Errors: the bucket is full and evictions are off.
     pub(super) fn insert(
@@ -156,14 +156,14 @@ impl Owner {
         let place = self
             .index
             .find(&self.part(shared).index, view.hash(), |other| other == victim.location);
-        let Some(place) = place else { return self.forget_unreadable(shared, &victim) };
+        let Some(place) = place else { return self.remove_unreadable(shared, &victim) };
         self.note_eviction(shared, view.hash(), victim.location, now);
         self.remove_key(shared, place);
     }
 
     /// Ensures that `bytes` can be appended. A shard that uses more than its share of the memory
-    /// evicts immediately, as far as the length of a turn allows. Any other may exceed the limit,
-    /// and the shards above their share evict in their next turns.
+    /// evicts immediately, as far as the length of a turn allows. Any other shard may exceed the
+    /// limit, and the shards above their share evict in their next turns.
     pub(crate) fn make_room(
         &mut self,
         shared: &Shared,
@@ -191,9 +191,9 @@ impl Owner {
             .pool
             .has(bytes, shared.pool.limit().saturating_sub(self.index_bytes_held(shared)))
         {
-            shared.pool.ask(bytes);
-            let is_forced =
-                self.reclaimer.rounds.fruitless > ROUNDS_PATIENT * (self.slabs.used() + 16);
+            shared.pool.add_demand(bytes);
+            let is_forced = self.reclaimer.rounds.since_success
+                > ROUNDS_BEFORE_FORCE * (self.slabs.used() + 16);
             let can_wait = shared.options.evictions && self.bytes_held() <= shared.share_bytes();
             let has_to_wait = self.reclaimer.rounds.in_turn >= ROUNDS_PER_TURN;
             // Evicted memory can be reused only in a later turn, so evicting helps only while other
@@ -217,9 +217,9 @@ impl Owner {
                 });
             }
             self.reclaimer.rounds.in_turn += 1;
-            self.reclaimer.rounds.fruitless += 1;
+            self.reclaimer.rounds.since_success += 1;
         }
-        self.reclaimer.rounds.fruitless = 0;
+        self.reclaimer.rounds.since_success = 0;
         Ok(())
     }
 
@@ -237,27 +237,27 @@ impl Owner {
         if shared.options.evictions {
             return 0;
         }
-        self.index.bytes_to_come(&self.part(shared).index, shared.small_table_bytes())
+        self.index.upcoming_bytes(&self.part(shared).index, shared.small_table_bytes())
     }
 
     /// Appends a record to the open slab of its queue and class, or as a run. Returns `None` if the
-    /// node would then use more than `most` bytes.
+    /// node would then use more than `bytes_max` bytes.
     pub(super) fn append(
         &mut self,
         shared: &Shared,
         draft: &Draft<'_>,
         queue: Queue,
         now: Now,
-        most: u64,
+        bytes_max: u64,
     ) -> Option<Location> {
         let bytes = draft.shape().total();
         let class = self.class(shared, draft.expiry, now);
         let id = match self.slabs.open(queue, class) {
             _ if bytes as u64 > shared.run_bytes_min => {
-                self.open_run(shared, draft, queue, class, most)?
+                self.open_run(shared, draft, queue, class, bytes_max)?
             }
             Some(id) if self.slabs.get(id).filled + bytes as u64 <= shared.slab_bytes => id,
-            _ => self.open_slab(shared, queue, class, most)?,
+            _ => self.open_slab(shared, queue, class, bytes_max)?,
         };
         let slab = self.slabs.get_mut(id);
         let offset = slab.start(shared.slab_bytes) + slab.filled;
@@ -275,12 +275,12 @@ impl Owner {
         shared: &Shared,
         queue: Queue,
         class: usize,
-        most: u64,
+        bytes_max: u64,
     ) -> Option<SlabId> {
-        if self.is_filling() {
+        if self.is_bulk_loading() {
             shared.pool.warm_up(&shared.arena);
         }
-        let number = shared.pool.take_slab(&shared.arena, most)?;
+        let number = shared.pool.take_slab(&shared.arena, bytes_max)?;
         if let Some(full) = self.slabs.open(queue, class) {
             self.slabs.seal(queue, class);
             self.retire_if_dead(shared, full);
@@ -296,12 +296,12 @@ impl Owner {
         draft: &Draft<'_>,
         queue: Queue,
         class: usize,
-        most: u64,
+        bytes_max: u64,
     ) -> Option<SlabId> {
         let bytes = draft.shape().total() as u64 + RUN_MARGIN;
         let number = match draft.received {
             Some(run) => run.number,
-            None => shared.pool.take_run(&shared.arena, bytes, most)?,
+            None => shared.pool.take_run(&shared.arena, bytes, bytes_max)?,
         };
         let id = self.slabs.add(number, queue, class, bytes);
         shared.ids.as_slice()[number.0 as usize].store(id.0, Ordering::Relaxed);
@@ -310,10 +310,10 @@ impl Owner {
 
     /// Removes an expired or evicted key. Leaves a tombstone of its version if an older record may
     /// still arrive from another node that accepts writes.
-    pub(super) fn end(&mut self, shared: &Shared, place: Place, now: Now) {
+    pub(super) fn remove_or_tombstone(&mut self, shared: &Shared, place: Place, now: Now) {
         let view = RecordView::at(&shared.arena, place.location);
-        let may_come_back = self.exchanged.is_some_and(|exchanged| view.version() > exchanged);
-        if may_come_back
+        let may_be_restored = self.exchanged.is_some_and(|exchanged| view.version() > exchanged);
+        if may_be_restored
             && view.kind() == RecordKind::Value
             && view.version() > self.flushed(shared)
         {
@@ -321,7 +321,7 @@ impl Owner {
             let tombstone = Draft { token, ..Draft::tombstone(view.version(), view.key(), now) };
             if self.has_room_for_tombstones(shared, tombstone.shape().total())
                 && let Some(location) =
-                    self.append(shared, &tombstone, Queue::Small, now, shared.pool.most())
+                    self.append(shared, &tombstone, Queue::Small, now, shared.pool.hard_limit())
             {
                 let part = self.part(shared);
                 part.counters.bytes.add(tombstone.shape().total() as u64);
@@ -341,7 +341,7 @@ impl Owner {
         count * bytes as u64 <= shared.share_bytes() * TOMBSTONE_PERCENT / 100
     }
 
-    /// Whether a tombstone may still be needed against an older record from another node that
+    /// Whether a tombstone may still be needed to reject an older record from another node that
     /// accepts writes.
     pub(super) fn is_tombstone_needed(&self, shared: &Shared, view: RecordView<'_>) -> bool {
         view.kind() == RecordKind::Tombstone
@@ -355,7 +355,7 @@ impl Owner {
         self.drop_record(shared, place);
     }
 
-    /// Removes a key without telling followers of the log.
+    /// Removes a key without logging the removal.
     pub(crate) fn drop_record(&mut self, shared: &Shared, place: Place) {
         self.index.remove(&self.part(shared).index, place);
         self.mark_dead(shared, place.location);
@@ -384,7 +384,7 @@ impl Owner {
     pub(super) fn retire_if_dead(&mut self, shared: &Shared, id: SlabId) {
         let slab = self.slabs.get(id);
         let in_job = self.reclaimer.job.as_ref().is_some_and(|job| job.id == id);
-        if slab.state != State::Sealed || slab.records != 0 || in_job {
+        if slab.state != SlabState::Sealed || slab.records != 0 || in_job {
             return;
         }
         if self.is_needed(id) { self.hold(shared, id) } else { self.retire(shared, id) }
@@ -400,6 +400,6 @@ impl Owner {
         } else {
             shared.pool.retire_slab()
         }
-        self.retired.push(shared, Retired::Slab(id));
+        self.retired.push(shared, RetiredBlock::Slab(id));
     }
 }

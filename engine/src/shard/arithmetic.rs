@@ -22,7 +22,7 @@ impl Owner {
         if view.value().is_empty() {
             return Outcome::bare(Status::NonNumeric);
         }
-        if arithmetic.compare.is_some_and(|asked| asked != 0 && asked != view.cas()) {
+        if arithmetic.compare.is_some_and(|requested| requested != 0 && requested != view.cas()) {
             return Outcome::bare(Status::Exists);
         }
         let Some(present) = parse_counter(view.value()) else {
@@ -36,7 +36,8 @@ impl Owner {
         let mut digits = [b' '; COUNTER_TEXT_MAX];
         let digits_len = write_decimal(number, &mut digits);
         // memcached writes a result that is not longer in place and pads it with spaces, so clients
-        // see the old length. A longer result is a new item there, neither stale nor fetched.
+        // see the old length. A longer result becomes a new item in memcached, neither stale nor
+        // fetched.
         let has_grown = digits_len > view.value().len();
         let value_len = digits_len.max(view.value().len());
         let mut longer = Vec::new();

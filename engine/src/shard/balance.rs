@@ -2,14 +2,14 @@
 //! (docs/decisions/0005-eviction.md).
 //!
 //! The small queue holds records that wait for their first read. If it is too small, they are
-//! evicted before it. If it is too large, the main queue loses records that are read repeatedly.
-//! Both errors cause a miss on a ghost, a key that was evicted recently. The small queue grows with
-//! each miss on one of its ghosts and shrinks with each miss on a ghost of the main queue. A miss
-//! has more weight if few records were evicted from that queue.
+//! evicted before that read. If it is too large, the main queue loses records that are read
+//! repeatedly. Both errors cause a miss on a ghost, a key that was evicted recently. The small
+//! queue grows with each miss on one of its ghosts and shrinks with each miss on a ghost of the
+//! main queue. A miss has more weight if few records were evicted from that queue.
 //!
-//! Misses without a later store have more weight, because the client cannot repair them. They also
-//! reserve a part of the memory for the small queue, which a full main queue cannot take back at
-//! once.
+//! A miss is *repaired* if the client stores the key again. Unrepaired misses have more weight,
+//! because the value is lost for good. They also reserve a part of the memory for the small queue,
+//! which a full main queue cannot take back at once.
 //!
 //! If nearly half of the records that leave the small queue are missed afterwards, most are evicted
 //! shortly before their read. The small queue then keeps at least its present length, until only
@@ -32,23 +32,23 @@ const UNREPAIRED_WEIGHT: f64 = 4.0;
 const RARITY_MAX: f64 = 8.0;
 /// Fraction of ghost misses whose store may still be in flight.
 const REPAIRS_IN_FLIGHT: f64 = 0.1;
-/// Misses and repairs are halved when they exceed this fraction of the records, and the minimum
-/// below, at which stores in flight are a small part of them.
-const REPAIRS_MEMORY: f64 = 0.02;
+/// The counts of misses and repairs are halved when their sum exceeds this fraction of the records.
+const REPAIRS_WINDOW: f64 = 0.02;
+/// The counts are never halved below this sum, so that stores in flight stay a small part of it.
 const REPAIRS_MIN: f64 = 512.0;
 /// Fraction of a main queue's slab that must be in use for it to count as full.
 const IN_USE_MIN: f64 = 0.75;
-/// Share that the small queue loses per such slab, relative to its present share, and the decrease
-/// of its reservation.
+/// Fraction of its current share that the small queue yields for each full slab of the main queue.
 const YIELD: f64 = 0.02;
+/// Decrease of the reserved share for each full slab of the main queue.
 const RESERVED_YIELD: f64 = 0.002;
 /// The small queue keeps its length if more than this fraction of its evicted records are missed.
 const MISSED_MAX: f64 = 0.4;
-/// Number of evictions for this measurement, relative to the number of records: the minimum, and
-/// the number at which they are halved.
+/// The window in which [`MISSED_MAX`] is measured, in evictions per record: its minimum size, and
+/// the size at which its counts are halved.
 const MISSED_WINDOW: [f64; 2] = [0.05, 0.2];
-/// Decrease of the kept length if the number of ghost misses equals the number of records: for the
-/// small queue, below that fraction, and for the main queue.
+/// Rates at which ghost misses lower `kept`: misses of the small queue while they are below
+/// [`MISSED_MAX`], and misses of the main queue. Same unit as [`RATE`].
 const KEPT_RATE: [f64; 2] = [10.0, 4.0];
 /// Additional credit that a record needs to enter the main queue, per unit of the small queue's
 /// share.
@@ -56,7 +56,7 @@ const PROMOTION_SLOPE: f64 = 2.0;
 
 /// The division of one shard's memory between its queues.
 #[derive(Clone, Debug)]
-pub(crate) struct Balance {
+pub(crate) struct QueueBalance {
     /// The small queue's share of the memory.
     share: f64,
     /// The part of the share that a full main queue cannot take back.
@@ -74,7 +74,7 @@ pub(crate) struct Balance {
     recent: [f64; 2],
 }
 
-impl Default for Balance {
+impl Default for QueueBalance {
     fn default() -> Self {
         Self {
             share: SHARE_MIN,
@@ -89,7 +89,7 @@ impl Default for Balance {
     }
 }
 
-impl Balance {
+impl QueueBalance {
     /// Chooses the queue to evict from. `small_share` is the present share of the small queue.
     pub(crate) fn choose(&mut self, misses: &GhostMisses, records: u64, small_share: f64) -> Queue {
         self.learn(misses.counts(), records.max(1) as f64, small_share);
@@ -116,7 +116,7 @@ impl Balance {
         }
     }
 
-    /// Factor on the price for entering the main queue. In a long small queue one read is weak
+    /// Multiplier of the price for entering the main queue. In a long small queue one read is weak
     /// evidence, because most records may be read exactly once.
     pub(crate) fn promotion_factor(&self) -> f64 {
         1.0 + PROMOTION_SLOPE * (self.share() - SHARE_MIN)
@@ -176,7 +176,7 @@ impl Balance {
     fn count_unrepaired(&mut self, missed: f64, records: f64) -> f64 {
         self.missed += missed;
         let fraction = (self.missed - self.repaired) / (self.missed + 1.0) - REPAIRS_IN_FLIGHT;
-        if self.missed + self.repaired > (records * REPAIRS_MEMORY).max(REPAIRS_MIN) {
+        if self.missed + self.repaired > (records * REPAIRS_WINDOW).max(REPAIRS_MIN) {
             (self.missed, self.repaired) = (self.missed / 2.0, self.repaired / 2.0);
         }
         missed * fraction.max(0.0)

@@ -16,11 +16,11 @@ use crate::version::Version;
 pub struct SlotClear {
     /// The slots.
     pub slots: SlotSpan,
-    /// A version between those of earlier and later positions of the log.
+    /// The version of the clear, which orders it among the positions of the log.
     pub version: Version,
 }
 
-/// The end of a shard's log at some time.
+/// A snapshot of the end of a shard's log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogEnd {
     /// The first slab that did not exist yet.
@@ -36,17 +36,17 @@ impl LogEnd {
         Self { until: slabs.next_sequence(), open: open.collect() }
     }
 
-    /// How far a slab was filled that was open.
+    /// The filled bytes of a slab at that time; `None` unless it was open.
     pub(crate) fn filled(&self, sequence: u64) -> Option<u64> {
         self.open.iter().find(|open| open.0 == sequence).map(|open| open.1)
     }
 
-    /// Whether a record was in the log already.
+    /// Whether the record at `offset` in a slab was appended before this end.
     fn is_after(&self, sequence: u64, offset: u64) -> bool {
         sequence < self.until && self.filled(sequence).is_none_or(|filled| offset < filled)
     }
 
-    /// Whether no record of that time is in the log any more.
+    /// Whether all records before this end have left the log.
     fn is_gone(&self, slabs: &Slabs) -> bool {
         slabs.first_from(0).is_none_or(|(_, first)| first.sequence >= self.until)
     }
@@ -56,14 +56,14 @@ impl LogEnd {
 #[derive(Debug, Default)]
 pub(crate) struct Clears {
     /// Oldest first. Empty on nodes whose slots have never moved.
-    recent: VecDeque<Cleared>,
-    /// Number of the next one.
+    recent: VecDeque<ClearEntry>,
+    /// Number of the next clear.
     end: u64,
     latest: Version,
 }
 
 #[derive(Debug)]
-struct Cleared {
+struct ClearEntry {
     number: u64,
     clear: SlotClear,
     part: Part,
@@ -77,7 +77,7 @@ impl Clears {
         self.end
     }
 
-    /// The first clear from `number` on, and its number.
+    /// The first clear with at least this number, and its actual number.
     pub(crate) fn next(&self, number: u64) -> Option<(u64, SlotClear)> {
         if number == self.end {
             return None;
@@ -96,7 +96,7 @@ impl Clears {
             !(is_done || is_covered)
         });
         let (number, log_end) = (self.end, LogEnd::of(slabs));
-        self.recent.push_back(Cleared { number, clear, part, log_end });
+        self.recent.push_back(ClearEntry { number, clear, part, log_end });
         self.end += 1;
         self.latest = self.latest.max(clear.version);
         let has_too_many = self.recent.len() > CLEARS_MAX;
@@ -116,7 +116,7 @@ impl Shard {
 }
 
 impl Owner {
-    /// Notes that all records of `part` in some slots have been removed. `version` is that of the
+    /// Records that all records of `part` in some slots have been removed. `version` is that of the
     /// clear in the log that this node follows, if it follows one.
     pub(crate) fn note_cleared(&mut self, slots: SlotSpan, part: Part, version: Option<Version>) {
         let version = version.unwrap_or_else(|| self.clock.next(0));
@@ -128,7 +128,7 @@ impl Owner {
         }
     }
 
-    /// Whether a dead record is from before its slot was cleared. Such records stay in the log
+    /// Whether a dead record was written before its slot was cleared. Such records stay in the log
     /// until their slab is reused.
     pub(crate) fn was_cleared(&self, shared: &Shared, view: RecordView<'_>) -> bool {
         if self.clears.recent.is_empty() {

@@ -1,13 +1,13 @@
 //! Handles corrupted slabs and rescues their records.
 //!
 //! A corrupted length breaks every walk over a slab, and a record with a corrupted key cannot be
-//! looked up. So nothing in such a slab is trusted: a pass over the index, a few buckets at a time,
-//! finds the records that still count as alive there.
+//! looked up. So nothing in such a slab is trusted: an incremental scan of the index finds the
+//! slab's live records.
 //!
 //! ```text
-//! mark_corrupt   the slab leaves its queue                   by the scrubber, a job or a log reader
-//! evacuate       intact records are copied, others removed   in the background
-//! clear          the empty slab is retired
+//! mark_corrupt      the slab leaves its queue                  scrubber, job or log cursor
+//! evacuate          intact records are copied, others removed  in the background
+//! retire_evacuated  the empty slab is retired
 //! ```
 //!
 //! docs/decisions/0021-scrubber.md has the reasons.
@@ -16,17 +16,17 @@ use std::ops::Range;
 
 use crate::hash::KeyTrace;
 use crate::index::Place;
-use crate::index::walk::{IndexEntry, Pass};
+use crate::index::walk::{IndexEntry, IndexScan};
 use crate::limits::{DAMAGED_MAX, DAMAGED_SLABS_PER_PASS};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slab::{SlabId, State};
+use crate::slab::{SlabId, SlabState};
 use crate::time::Now;
 use crate::write::Write;
 
-/// A corrupted place in memory.
+/// A report of corrupted memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damaged {
     /// Byte offset in the node's memory, and in its memory file if there is one.
@@ -40,31 +40,31 @@ pub struct Damaged {
 pub struct LostRecord {
     /// The key, unless it is corrupted too.
     pub key: Option<Box<[u8]>>,
-    /// The part of the key's hash that the index has.
+    /// The part of the key's hash that the index stores.
     pub trace: KeyTrace,
 }
 
-/// Corrupted slabs and the places found in them.
+/// Corrupted slabs, and the reports about them.
 #[derive(Default)]
 pub(super) struct Damage {
     /// Slabs that wait for an evacuation.
     slabs: Vec<SlabId>,
     /// The current evacuation.
     evacuation: Option<Evacuation>,
-    /// Places that [`Shard::take_damaged`] has not returned yet.
+    /// Reports that [`Shard::take_damaged`] has not returned yet.
     found: Vec<Damaged>,
 }
 
-/// A pass over the index for live records in these slabs.
+/// A scan of the index for live records in these slabs.
 struct Evacuation {
-    pass: Pass,
+    scan: IndexScan,
     slabs: Vec<(SlabId, Range<u64>)>,
 }
 
 impl Shard {
-    /// Returns the corrupted places found since the last call, at most [`DAMAGED_MAX`];
-    /// [`ShardStats`](crate::ShardStats) counts all of them. Their live records are misses from now
-    /// on. Followers of a primary may have an older record of the key, or none: a delete makes them
+    /// Returns the reports of corruption since the last call, at most [`DAMAGED_MAX`];
+    /// [`ShardStats`](crate::ShardStats) counts all of them. Reads of the lost records miss.
+    /// Followers of a primary may have an older record of the key, or none: a delete makes them
     /// consistent. A replica can ask its primary to [repeat](Shard::repeat) the record.
     pub fn take_damaged(&mut self) -> Vec<Damaged> {
         std::mem::take(&mut self.owner.damage.found)
@@ -72,11 +72,11 @@ impl Shard {
 }
 
 impl Owner {
-    /// Marks a slab as corrupted because of the place at `offset`. Its records stay readable until
-    /// they are copied.
+    /// Marks a slab as corrupted; `offset` is where the corruption was found. Its records stay
+    /// readable until they are copied.
     pub(crate) fn mark_corrupt(&mut self, shared: &Shared, id: SlabId, offset: u64) {
         let state = self.slabs.get(id).state;
-        if matches!(state, State::Damaged | State::Retired) {
+        if matches!(state, SlabState::Damaged | SlabState::Retired) {
             return;
         }
         if self.reclaimer.job.as_ref().is_some_and(|job| job.id == id) {
@@ -84,10 +84,10 @@ impl Owner {
         }
         self.part(shared).counters.damaged_slabs.add(1);
         self.note_damage(Damaged { offset, lost: None });
-        if state == State::Held {
+        if state == SlabState::Held {
             // Its records are no longer reliable for followers, and retiring the slab invalidates
             // their positions.
-            return self.give_up(shared, id);
+            return self.force_retire(shared, id);
         }
         self.slabs.discard(id);
         self.damage.slabs.push(id);
@@ -105,9 +105,9 @@ impl Owner {
         view.is_plausible(end - location.offset()).then_some(view)
     }
 
-    /// As [`Owner::find_live`], for a record that is copied into another one: a new checksum
-    /// would hide corruption permanently. A corrupted record counts as missing. Costs a pass over
-    /// its bytes.
+    /// Like [`Owner::find_live`], for a record that is copied into another one: a new checksum
+    /// would hide corruption permanently. A corrupted record counts as missing. Cost: one pass over
+    /// the record.
     pub(super) fn find_intact(
         &mut self,
         shared: &Shared,
@@ -134,8 +134,8 @@ impl Owner {
         }
     }
 
-    /// Continues to empty corrupted slabs. Returns true if there is more to do. Costs a few
-    /// thousand index buckets and a copy of each record found there.
+    /// Continues to empty corrupted slabs. Returns true if there is more to do. Cost: a scan of
+    /// 2,048 index buckets, and a copy of each record found there.
     pub(super) fn evacuate(&mut self, shared: &Shared, now: Now) -> bool {
         let index = &self.part(shared).index;
         let Some(mut evacuation) =
@@ -143,19 +143,19 @@ impl Owner {
         else {
             return false;
         };
-        let Evacuation { pass, slabs } = &mut evacuation;
+        let Evacuation { scan, slabs } = &mut evacuation;
         let is_inside =
             |location: Location| slabs.iter().any(|(_, bytes)| bytes.contains(&location.offset()));
         let mut entries = Vec::new();
-        let is_over = self.index.resume(index, pass, is_inside, &mut entries);
+        let is_done = self.index.scan_step(index, scan, is_inside, &mut entries);
         for entry in entries {
             self.move_or_remove(shared, &entry, now);
         }
-        if !is_over {
+        if !is_done {
             self.damage.evacuation = Some(evacuation);
             return true;
         }
-        evacuation.slabs.into_iter().for_each(|(id, _)| self.clear(shared, id));
+        evacuation.slabs.into_iter().for_each(|(id, _)| self.retire_evacuated(shared, id));
         !self.damage.slabs.is_empty()
     }
 
@@ -172,48 +172,48 @@ impl Owner {
         };
         let slabs = self.damage.slabs.iter().take(count).copied().map(with_bytes).collect();
         self.damage.slabs.drain(..count);
-        Some(Evacuation { pass: self.index.pass(&self.part(shared).index), slabs })
+        Some(Evacuation { scan: self.index.start_scan(&self.part(shared).index), slabs })
     }
 
-    /// Copies or removes a record that the index has in a corrupted slab.
+    /// Copies a live record out of a corrupted slab, or removes it.
     fn move_or_remove(&mut self, shared: &Shared, entry: &IndexEntry, now: Now) {
         let index = &self.part(shared).index;
-        // If the index does not have it under its key, the key is corrupted.
+        // If a lookup of the record's key does not find this entry, the key is corrupted.
         let found = self.plausible_record(shared, entry.location).and_then(|view| {
             Some((view, self.index.find(index, view.hash(), |other| other == entry.location)?))
         });
-        let Some((view, place)) = found else { return self.forget_unreadable(shared, entry) };
+        let Some((view, place)) = found else { return self.remove_unreadable(shared, entry) };
         if !view.is_intact() {
             let lost =
                 LostRecord { key: Some(view.key().into()), trace: KeyTrace::of(view.hash()) };
             self.drop_record(shared, place);
-            return self.forget_damaged(shared, entry.location, lost);
+            return self.report_lost(shared, entry.location, lost);
         }
         if matches!(
             state(view, self.flushed(shared), now),
             RecordState::Expired | RecordState::Flushed
         ) {
-            return self.end(shared, place, now);
+            return self.remove_or_tombstone(shared, place, now);
         }
         // Append it again: readers of the log may have skipped it because of a corrupted length.
-        if !self.renew(shared, place, now) {
+        if !self.append_as_new(shared, place, now) {
             self.note_eviction(shared, view.hash(), place.location, now);
-            self.end(shared, place, now);
+            self.remove_or_tombstone(shared, place, now);
         }
     }
 
     /// Removes an index entry whose record has a corrupted key.
-    pub(super) fn forget_unreadable(&mut self, shared: &Shared, entry: &IndexEntry) {
+    pub(super) fn remove_unreadable(&mut self, shared: &Shared, entry: &IndexEntry) {
         let index = &self.part(shared).index;
         let trace = self.index.trace(index, entry);
         self.index.remove_entry(index, entry);
         self.mark_dead(shared, entry.location);
         // Followers with an older record of that key would not learn of the loss otherwise.
         self.invalidate_positions();
-        self.forget_damaged(shared, entry.location, LostRecord { key: None, trace });
+        self.report_lost(shared, entry.location, LostRecord { key: None, trace });
     }
 
-    fn forget_damaged(&mut self, shared: &Shared, location: Location, lost: LostRecord) {
+    fn report_lost(&mut self, shared: &Shared, location: Location, lost: LostRecord) {
         self.part(shared).counters.damaged.add(1);
         if self.damage.found.len() >= DAMAGED_MAX {
             // This loss will not be reported, so followers would not learn of it.
@@ -223,11 +223,11 @@ impl Owner {
     }
 
     /// Retires an emptied slab. Changes in it that followers have not read are lost.
-    fn clear(&mut self, shared: &Shared, id: SlabId) {
+    fn retire_evacuated(&mut self, shared: &Shared, id: SlabId) {
         let slab = self.slabs.get_mut(id);
         let (keys, bytes) = (std::mem::take(&mut slab.records), std::mem::take(&mut slab.live));
-        self.index.miss(u64::from(keys));
+        self.index.subtract_keys(u64::from(keys));
         self.part(shared).counters.bytes.sub(bytes);
-        self.give_up(shared, id);
+        self.force_retire(shared, id);
     }
 }

@@ -1,4 +1,4 @@
-//! The operation delete, and its meta variants that keep a stale or emptied record.
+//! The delete operation, and its meta variants that keep a stale or emptied record.
 
 use crate::index::Place;
 use crate::record::{
@@ -19,8 +19,8 @@ impl Owner {
     ) -> Outcome {
         let token = if delete.is_discard { TOKEN_DISCARDED } else { TOKEN_DELETED };
         let Some(place) = self.find_live(shared, write, now) else {
-            // The key may have been evicted here and still exist on followers. With a compare it is
-            // unknown whether their record is meant.
+            // The key may have been evicted here and still exist on followers. A conditional delete
+            // is not logged, because the CAS of their record is unknown.
             let is_logged = self.exchanged.is_none() && self.is_deleted(shared, write);
             if !is_logged && delete.compare.is_none() {
                 self.remove(shared, write, token, now);
@@ -28,7 +28,7 @@ impl Owner {
             return Outcome::bare(Status::NotFound);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        if delete.compare.is_some_and(|asked| asked != view.cas()) {
+        if delete.compare.is_some_and(|requested| requested != view.cas()) {
             return Outcome::bare(Status::Exists);
         }
         let outcome = Outcome {
@@ -38,7 +38,7 @@ impl Owner {
             ..Outcome::bare(Status::Deleted)
         };
         if delete.invalidate || delete.clear {
-            return self.leave_behind(shared, write, delete, outcome, now);
+            return self.invalidate_or_clear(shared, write, delete, outcome, now);
         }
         self.remove(shared, write, token, now);
         outcome
@@ -46,7 +46,7 @@ impl Owner {
 
     /// Removes a key, if it exists. If changes are logged, a tombstone replaces it, so that no
     /// older copy returns from another node. Without memory for the tombstone the key is removed
-    /// anyway. `token` has the cause.
+    /// anyway. `token` is the cause that the tombstone records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
             return self.remove_if_present(shared, write, now);
@@ -85,9 +85,10 @@ impl Owner {
         }
     }
 
-    /// `I` marks the record as stale with a new CAS and releases its win token. `x` empties it and
-    /// keeps its CAS, unless `I` or `E` changes that.
-    fn leave_behind(
+    /// Replaces the record instead of deleting it. Meta `I` marks the record as stale with a new
+    /// CAS and releases its win token. `x` empties it and keeps its CAS, unless `I` or `E` changes
+    /// that.
+    fn invalidate_or_clear(
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
@@ -108,15 +109,15 @@ impl Owner {
         let Some(place) = self.find_live(shared, write, now) else {
             return Outcome::bare(Status::NotFound);
         };
-        let left = self.left_behind(shared, delete, place, expiry, now);
-        let cas = left.explicit_cas.unwrap_or(left.version.0);
-        match self.put(shared, write.hash, &left, now) {
-            Ok(_) => Outcome { cas, expiry, flags: left.flags, ..outcome },
+        let replacement = self.replacement_draft(shared, delete, place, expiry, now);
+        let cas = replacement.explicit_cas.unwrap_or(replacement.version.0);
+        match self.put(shared, write.hash, &replacement, now) {
+            Ok(_) => Outcome { cas, expiry, flags: replacement.flags, ..outcome },
             Err(shortage) => self.fail(shared, shortage),
         }
     }
 
-    fn left_behind<'s>(
+    fn replacement_draft<'s>(
         &mut self,
         shared: &'s Shared,
         delete: &Delete,
@@ -125,20 +126,20 @@ impl Owner {
         now: Now,
     ) -> Draft<'s> {
         let view = RecordView::at(&shared.arena, place.location);
-        let mut left =
+        let mut replacement =
             Draft { version: self.clock.next(now.unix_millis), expiry, mark: 0, ..view.draft() };
-        left.explicit_cas = delete.explicit_cas;
+        replacement.explicit_cas = delete.explicit_cas;
         if delete.clear {
-            left.flags = delete.flags;
-            left.value = [&[], &[]];
-            left.token = 0;
+            replacement.flags = delete.flags;
+            replacement.value = [&[], &[]];
+            replacement.token = 0;
             if !delete.invalidate {
-                left.explicit_cas = Some(delete.explicit_cas.unwrap_or(view.cas()));
+                replacement.explicit_cas = Some(delete.explicit_cas.unwrap_or(view.cas()));
             }
         }
         if delete.invalidate {
-            left.token = TOKEN_STALE;
+            replacement.token = TOKEN_STALE;
         }
-        left
+        replacement
     }
 }

@@ -1,5 +1,5 @@
-//! Bulk loading: full copies and backups into an empty shard, with an index of the right size,
-//! memory by the slab, and no sweep afterwards.
+//! Bulk loading: full copies and backups into an empty shard. The index is sized in advance, memory
+//! is allocated in large pieces, and no sweep is needed afterwards.
 //!
 //! A copy writes as fast as memory allows. An index that grows meanwhile would move every key
 //! several times, page faults would cost more than the writes, and a sweep afterwards would read
@@ -16,20 +16,21 @@ use crate::time::Now;
 /// The copies that have filled this shard since it was empty. Discarded if there were other writes
 /// before them, or if two copies contained the same keys.
 #[derive(Default)]
-pub(crate) struct Filling {
-    copies: Vec<Filled>,
+pub(crate) struct BulkLoad {
+    copies: Vec<BulkCopy>,
     /// The marks of the copies.
     marks: Marks,
-    /// The expected number of changes of the shard. It differs once there are other writes.
+    /// The shard's change count if only these copies have written. Any other write makes the two
+    /// differ.
     changes: u64,
     /// See [`Shard::set_bulk`].
     is_bulk: bool,
 }
 
-struct Filled {
+struct BulkCopy {
     part: Part,
     mark: CopyMark,
-    is_over: bool,
+    is_done: bool,
 }
 
 impl Shard {
@@ -50,16 +51,16 @@ impl Shard {
     pub fn prepare_copy(&mut self, part: Part, mark: CopyMark, keys: u64) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let is_empty = owner.index.keys() == 0;
-        let filling = &mut owner.filling;
-        let is_other_part = |filled: &Filled| filled.part.is_apart_from(part);
+        let bulk_load = &mut owner.bulk_load;
+        let is_other_part = |copy: &BulkCopy| copy.part.is_disjoint_from(part);
         if is_empty {
-            *filling = Filling { changes: owner.log.changes, ..Filling::default() };
-        } else if filling.copies.is_empty() || !filling.copies.iter().all(is_other_part) {
-            *filling = Filling::default();
+            *bulk_load = BulkLoad { changes: owner.log.changes, ..BulkLoad::default() };
+        } else if bulk_load.copies.is_empty() || !bulk_load.copies.iter().all(is_other_part) {
+            *bulk_load = BulkLoad::default();
             return;
         }
-        filling.copies.push(Filled { part, mark, is_over: false });
-        filling.marks.add(mark);
+        bulk_load.copies.push(BulkCopy { part, mark, is_done: false });
+        bulk_load.marks.add(mark);
         owner.reserve_index(shared, keys);
     }
 
@@ -85,10 +86,10 @@ impl Shard {
             && !owner.reclaim(shared, now, RECLAIMED_PER_CALL, false)
     }
 
-    /// Announces that records arrive in bulk, or no longer. Meanwhile the shard requests its memory
-    /// from the kernel in large pieces instead of page by page.
+    /// Turns bulk mode on or off. In bulk mode the shard requests its memory from the kernel in
+    /// large pieces instead of page by page.
     pub fn set_bulk(&mut self, is_bulk: bool) {
-        self.owner.filling.is_bulk = is_bulk;
+        self.owner.bulk_load.is_bulk = is_bulk;
     }
 
     /// Runs `write`, which installs about `keys` keys in bulk, such as a backup. Costs the same as
@@ -105,32 +106,32 @@ impl Shard {
 
 impl Owner {
     /// Whether the shard is being filled, so that new slabs will soon be full.
-    pub(super) fn is_filling(&self) -> bool {
-        self.filling.is_bulk || self.filling.copies.iter().any(|filled| !filled.is_over)
+    pub(super) fn is_bulk_loading(&self) -> bool {
+        self.bulk_load.is_bulk || self.bulk_load.copies.iter().any(|copy| !copy.is_done)
     }
 
-    /// Counts an installed record of the copy with this mark. `before`: the number of changes
-    /// before it.
+    /// Counts an installed record of the copy with this mark. `before` is the shard's change count
+    /// before the install.
     #[inline]
     pub(crate) fn note_copied(&mut self, mark: CopyMark, before: u64) {
-        if self.filling.marks.has(mark) {
-            self.filling.changes += self.log.changes - before;
+        if self.bulk_load.marks.has(mark) {
+            self.bulk_load.changes += self.log.changes - before;
         }
     }
 
     /// Whether all records of `part` are known to have this mark.
     pub(crate) fn has_only_copied(&self, part: Part, mark: CopyMark) -> bool {
-        let is_asked = |filled: &Filled| filled.part == part && filled.mark == mark;
-        self.filling.changes == self.log.changes && self.filling.copies.iter().any(is_asked)
+        let is_this_copy = |copy: &BulkCopy| copy.part == part && copy.mark == mark;
+        self.bulk_load.changes == self.log.changes && self.bulk_load.copies.iter().any(is_this_copy)
     }
 
     /// Marks the copy with this mark as complete.
-    pub(crate) fn end_filling(&mut self, mark: CopyMark) {
-        self.filling
+    pub(crate) fn end_bulk_copy(&mut self, mark: CopyMark) {
+        self.bulk_load
             .copies
             .iter_mut()
-            .filter(|filled| filled.mark == mark)
-            .for_each(|filled| filled.is_over = true);
+            .filter(|copy| copy.mark == mark)
+            .for_each(|copy| copy.is_done = true);
     }
 
     /// Switches to a table for `keys` keys, if the present one is small enough to be moved at once

@@ -1,10 +1,10 @@
-//! The operation flush_all: removes all records of the node, now or at a later time.
+//! The flush_all operation: removes all records of the node, now or at a later time.
 //!
 //! A flush is a version: records up to it are hidden. A delayed flush gets that version when it is
 //! due, because it also hides what is written until then. Before that it is identified by the
 //! version of its request, and a flush up to a later version cancels it. A replica stores the
-//! request but receives the flush itself from its primary. Only if it is promoted before, it
-//! executes the flush.
+//! request but receives the flush itself from its primary. It executes the flush only if it is
+//! promoted first.
 
 use std::sync::atomic::Ordering;
 
@@ -14,27 +14,27 @@ use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 use crate::write::{Outcome, Status};
 
-/// The part of a flush that other nodes decide.
+/// The settings by which other nodes control this shard's flushes.
 #[derive(Default)]
 pub(super) struct FlushRules {
     /// The primary executes delayed flushes, not this node.
     is_replica: bool,
-    /// The version that the next flush deletes everything up to, if other nodes have agreed on it.
+    /// The version of the next flush, if it was agreed with other nodes.
     agreed: Option<Version>,
 }
 
 impl Shard {
     /// Sets whether this node is a replica. A replica leaves a delayed flush to its primary: a
-    /// version made here could hide later writes of the primary.
+    /// version issued here could hide later writes of the primary.
     pub fn set_replica(&mut self, is_replica: bool) {
         self.owner.flushes.is_replica = is_replica;
     }
 
-    /// Makes the next flush of this shard delete everything up to exactly `version`, which other
-    /// nodes do too. So records that move between these nodes later are neither deleted by a flush
-    /// from before they were written, nor survive one.
+    /// Makes the next flush of this shard delete everything up to exactly `version`, as agreed with
+    /// other nodes. A record that later moves between these nodes is then flushed if and only if it
+    /// was written before the flush.
     ///
-    /// Errors: this node has newer records; the latest version.
+    /// Errors: this node has a version above `version`. The error is its latest version.
     pub fn agree_on_flush(&mut self, version: Version) -> Result<(), Version> {
         self.owner.observe_all(&self.shared);
         let latest = self.owner.clock.latest();
@@ -51,7 +51,7 @@ impl Shard {
 impl Owner {
     /// Flushes every write that any shard has answered before this call returns, because its
     /// version is published by then. Writes after this call are not flushed, on any shard (see
-    /// [`Owner::keep_up`]).
+    /// [`Owner::observe_flush`]).
     pub(super) fn flush(&mut self, shared: &Shared, at: Option<Seconds>, now: Now) -> Outcome {
         self.observe_all(shared);
         let agreed = self.flushes.agreed.take().filter(|agreed| *agreed >= self.clock.latest());
@@ -92,7 +92,7 @@ impl Owner {
     /// Advances this shard's clock beyond a flush by another shard, so that the flush does not hide
     /// later writes.
     #[inline]
-    pub(super) fn keep_up(&mut self, shared: &Shared, now: Now) {
+    pub(super) fn observe_flush(&mut self, shared: &Shared, now: Now) {
         self.flush_if_due(shared, now);
         let flushed = self.flushed(shared);
         if flushed > self.clock.latest() {

@@ -3,20 +3,20 @@
 //! Most dead records are not needed, because the log has a newer record of their key. Some have no
 //! successor: touches, and records that were evicted or have expired. A dead slab with such a
 //! record is held until followers have read it, up to a limit. Beyond the limit it is released, and
-//! `forgotten` says which positions are too old to resume from.
+//! [`Shard::forgotten`] reports which positions are too old to resume from.
 
 use std::collections::VecDeque;
 
 use crate::index::Place;
 use crate::limits::LOG_HOLD_PERCENT;
-use crate::record::{Draft, Location, RecordView, TOKEN_LATE, Touched};
+use crate::record::{Draft, ExpiryChange, Location, RecordView, TOKEN_LATE};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::{Queue, Slab, SlabId};
 use crate::time::Now;
 use crate::version::Version;
 
-/// What a shard's log contains, and how far its followers have read it.
+/// The state of a shard's log, and how far its followers have read it.
 #[derive(Default)]
 pub(crate) struct LogState {
     /// Number of changes that were ever logged.
@@ -24,7 +24,7 @@ pub(crate) struct LogState {
     /// Version of the last logged change of a record in place.
     touched: Version,
     /// The latest position that was returned; followers may have it.
-    pub(crate) given: Version,
+    pub(crate) issued: Version,
     /// All followers have read the log up to this version.
     pub(super) followed: Option<Version>,
     /// The highest version of a change that is no longer in the log.
@@ -38,13 +38,13 @@ impl Shard {
     /// The current position of the shard's log: every write so far has a version at or below it,
     /// and every later one a greater version. It does not change while the log is idle.
     pub fn position(&mut self) -> Version {
-        self.owner.log.given = self.owner.clock.latest();
-        self.owner.log.given
+        self.owner.log.issued = self.owner.clock.latest();
+        self.owner.log.issued
     }
 
-    /// A position that nobody has reached yet. A follower that reaches it also has all records that
-    /// this shard has received from other nodes with older versions, which
-    /// [`position`](Self::position) does not tell.
+    /// Issues a position that no follower has reached yet. A follower that reaches it also has all
+    /// records with older versions that this shard has received from other nodes.
+    /// [`position`](Self::position) does not guarantee that.
     pub fn new_position(&mut self) -> Version {
         self.owner.clock.next(0);
         self.position()
@@ -69,15 +69,15 @@ impl Shard {
         self.owner.log.changes
     }
 
-    /// Makes every later version of this shard greater than `version`, as when the node takes over
-    /// from another whose positions its followers have.
+    /// Makes every later version of this shard greater than `version`. A node needs this when it
+    /// takes over from another one, because followers still have the other node's positions.
     pub fn rise_above(&mut self, version: Version) {
         self.owner.clock.observe(version);
     }
 
     /// Sets the version up to which all followers have read the log: the lowest
     /// [`LogCursor::followed`](crate::LogCursor::followed) that they have acknowledged. `None`:
-    /// there are no followers. Costs a check of each held slab.
+    /// there are no followers. Cost: a check of each held slab.
     pub fn set_followed(&mut self, followed: Option<Version>) {
         self.owner.log.followed = followed;
         self.owner.release_held(&self.shared, |slab| {
@@ -114,7 +114,7 @@ impl Owner {
     pub(crate) fn invalidate_positions(&mut self) {
         self.clock.next(0);
         self.forget(self.clock.latest());
-        self.log.given = Version::ZERO;
+        self.log.issued = Version::ZERO;
     }
 
     /// Appends a record that only followers of the log need. It is dead from the start and has no
@@ -122,8 +122,8 @@ impl Owner {
     pub(crate) fn append_dead(&mut self, shared: &Shared, draft: &Draft<'_>, now: Now) {
         let has_room = self.make_room(shared, draft.shape().total(), draft.expiry, now).is_ok();
         // The open slab may have space although there is no memory for another one.
-        let most = if has_room { shared.limit_for_writes() } else { 0 };
-        let Some(location) = self.append(shared, draft, Queue::Small, now, most) else {
+        let bytes_max = if has_room { shared.limit_for_writes() } else { 0 };
+        let Some(location) = self.append(shared, draft, Queue::Small, now, bytes_max) else {
             return self.forget(draft.version);
         };
         self.log.changes += 1;
@@ -135,14 +135,20 @@ impl Owner {
     }
 
     /// Logs a change that a touch has made in place.
-    pub(crate) fn log_touch(&mut self, shared: &Shared, key: &[u8], touched: Touched, now: Now) {
+    pub(crate) fn log_touch(
+        &mut self,
+        shared: &Shared,
+        key: &[u8],
+        change: ExpiryChange,
+        now: Now,
+    ) {
         if !shared.options.log_changes {
             return;
         }
         self.log.touched = self.clock.next(now.unix_millis);
         self.append_dead(
             shared,
-            &Draft::touch(self.log.touched, key, &touched.to_bytes(), now),
+            &Draft::touch(self.log.touched, key, &change.to_bytes(), now),
             now,
         );
     }
@@ -155,8 +161,8 @@ impl Owner {
             return;
         }
         view.set_lost();
-        // Earlier positions do not tell whether a record that was appended again was read; only
-        // later ones do.
+        // A late record has an old version, so only a new position proves that a follower has read
+        // it.
         let version = if view.token() & TOKEN_LATE != 0 { self.clock.next(0) } else { version };
         let id = self.slab_of(shared, location);
         let slab = self.slabs.get_mut(id);
@@ -201,7 +207,7 @@ impl Owner {
     }
 
     /// Retires a dead slab even if followers need it.
-    pub(super) fn give_up(&mut self, shared: &Shared, id: SlabId) {
+    pub(super) fn force_retire(&mut self, shared: &Shared, id: SlabId) {
         match self.log.held.iter().position(|held| *held == id) {
             Some(at) => {
                 self.log.held.remove(at);
@@ -216,9 +222,9 @@ impl Owner {
         self.retire(shared, id);
     }
 
-    /// Replaces a record by a copy that is new to all followers of the log. Returns false if there
-    /// is no memory.
-    pub(crate) fn renew(&mut self, shared: &Shared, place: Place, now: Now) -> bool {
+    /// Replaces a record with a copy that is new to all followers of the log. Returns false if
+    /// there is no memory.
+    pub(crate) fn append_as_new(&mut self, shared: &Shared, place: Place, now: Now) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
         let queue = self.slabs.get(self.slab_of(shared, place.location)).queue.base();
         let token = view.token() | if shared.options.log_changes { TOKEN_LATE } else { 0 };

@@ -1,30 +1,30 @@
-//! Growth of a shard's index, in steps that writes and turns pay for.
+//! Grows and shrinks a shard's index incrementally: a few buckets per insertion and per turn.
 
 use super::Owner;
-use super::retired::Retired;
+use super::retired::RetiredBlock;
 use crate::index::growth::Growth;
 use crate::record::{Location, RecordView};
 use crate::shared::Shared;
 use crate::time::Now;
 
 impl Owner {
-    /// Starts growing to the next larger table, if there can be one.
+    /// Starts growing to the next larger table, if one is available.
     fn start_growth(&mut self, shared: &Shared) -> bool {
         let index = &self.part(shared).index;
         self.index.can_grow(index)
             && self.index.start_growth(index, shared.small_table_bytes()).is_ok()
     }
 
-    /// Moves `homes` home buckets to the larger table, and starts a new one if the load requires
-    /// it. Returns false if nothing can move: the index does not grow, the next part of the table
-    /// needs memory first, or a key has no place there and evictions are off.
+    /// Moves `homes` home buckets to the new table, and starts growing or shrinking the index if
+    /// necessary. Returns false if nothing can move: the index does not grow, the next part of the
+    /// table needs memory first, or a key has no place there and evictions are off.
     pub(super) fn grow_index(&mut self, shared: &Shared, homes: u64, now: Now) -> bool {
         let part = self.part(shared);
         if self.index.wants_growth(&part.index) {
             self.start_growth(shared);
         } else if shared.pool.is_falling()
             && shared.options.evictions
-            && let Some(buckets) = self.index.fewer_buckets(&part.index, shared.small_table_bytes())
+            && let Some(buckets) = self.index.shrink_target(&part.index, shared.small_table_bytes())
         {
             // The index alone could exceed the new limit. If no address space is left for a smaller
             // table, it stays as it is.
@@ -41,13 +41,13 @@ impl Owner {
             arena.prefetch(location.offset() + 63);
         };
         let read = |location| RecordView::at(arena, location).hash();
-        let keeps_all = !shared.options.evictions;
+        let must_keep_all = !shared.options.evictions;
         let growth = self
             .index
-            .grow(&part.index, homes, keeps_all, prefetch, read, |entry| lost.push(entry));
+            .grow(&part.index, homes, must_keep_all, prefetch, read, |entry| lost.push(entry));
         for entry in lost {
             if read(entry.location).tag() != entry.tag {
-                self.forget_unreadable(shared, &entry);
+                self.remove_unreadable(shared, &entry);
                 continue;
             }
             self.note_eviction(shared, read(entry.location), entry.location, now);
@@ -61,7 +61,7 @@ impl Owner {
         }
         if let Growth::Complete { table, bytes } = growth {
             shared.pool.retire_table(bytes);
-            self.retired.push(shared, Retired::OlderTable { table, bytes });
+            self.retired.push(shared, RetiredBlock::OlderTable { table, bytes });
         }
         growth != Growth::Blocked
     }
@@ -69,7 +69,7 @@ impl Owner {
     /// Allocates the next part of a growing table if the present part is used up.
     fn grant_growth(&mut self, shared: &Shared) -> bool {
         let index = &self.part(shared).index;
-        let Some(bytes) = self.index.lacks_bytes(index) else { return true };
+        let Some(bytes) = self.index.bytes_to_grant(index) else { return true };
         let is_granted = shared.pool.take_table(bytes, shared.limit_for_writes());
         if is_granted {
             self.index.grant(index);

@@ -12,8 +12,8 @@ use crate::hash::KeyHash;
 use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
-    Draft, Received, RecordError, RecordKind, RecordView, TOKEN_EVICTED, TOKEN_LATE,
-    TOKEN_RESTORED, Touched, parse, parse_verified, token_after_expiry, tombstone_cause,
+    Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, TOKEN_EVICTED,
+    TOKEN_LATE, TOKEN_RESTORED, parse, parse_without_checksum, token_after_expiry, tombstone_cause,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::{Shared, Shortage};
@@ -67,16 +67,16 @@ impl Shard {
         times: BackupTimes,
         now: Now,
     ) -> Result<(Installed, usize), RecordError> {
-        self.install_as(parse_verified(bytes)?, InstallMode::of_backup(times, now), now)
+        self.install_as(parse_without_checksum(bytes)?, InstallMode::of_backup(times, now), now)
     }
 
     fn install_as(
         &mut self,
-        received: Received<'_>,
+        received: ParsedRecord<'_>,
         mode: InstallMode,
         now: Now,
     ) -> Result<(Installed, usize), RecordError> {
-        let Received { mut draft, total } = received;
+        let ParsedRecord { mut draft, total } = received;
         let (owner, shared) = (&mut self.owner, &*self.shared);
         if !draft.version.is_possible() {
             return Err(RecordError::Version(draft.version.0));
@@ -113,7 +113,7 @@ impl Owner {
     ) -> Installed {
         let hash = KeyHash::of(draft.key);
         let home = hash.shard(shared.options.shards);
-        if home != self.part_id() {
+        if home != self.shard_id() {
             return Installed::ElsewhereHere(home);
         }
         if draft.kind == RecordKind::Tombstone && tombstone_cause(draft.token) == TOKEN_EVICTED {
@@ -132,29 +132,29 @@ impl Owner {
                 return Installed::Older;
             }
             match compare(view, draft, mode.copy, self.exchanged.is_some()) {
-                Compared::Same if mode.is_backup && !is_restored => return Installed::Older,
-                Compared::Newer => return Installed::Older,
-                Compared::Same => {
+                RelativeAge::Same if mode.is_backup && !is_restored => return Installed::Older,
+                RelativeAge::Newer => return Installed::Older,
+                RelativeAge::Same => {
                     view.set_mark(mode.copy.map_or(view.mark(), |mark| mark.0));
                     return self.install_expiry(shared, draft.key, view, draft.expiry, now);
                 }
-                Compared::Older => {}
+                RelativeAge::Older => {}
             }
         }
         let draft = &Draft {
             token: draft.token
-                | if draft.version <= self.log.given.max(mode.known) { TOKEN_LATE } else { 0 }
+                | if draft.version <= self.log.issued.max(mode.known) { TOKEN_LATE } else { 0 }
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft
         };
         if draft.expiry.is_past(now) {
-            return self.install_ended(shared, hash, draft, now);
+            return self.install_expired(shared, hash, draft, now);
         }
         self.replace(shared, hash, draft, now)
     }
 
-    /// Replaces the present record. If no memory is left, removes it.
+    /// Replaces the key's record with `draft`. If no memory is left, removes the old record.
     fn replace(
         &mut self,
         shared: &Shared,
@@ -176,8 +176,9 @@ impl Owner {
     }
 
     /// Installs a record that expired in transit. It still deletes older records. If changes are
-    /// logged, a tombstone is stored for followers, and against older records that arrive later.
-    fn install_ended(
+    /// logged, a tombstone is stored, both for followers and to reject older records that arrive
+    /// later.
+    fn install_expired(
         &mut self,
         shared: &Shared,
         hash: KeyHash,
@@ -185,8 +186,8 @@ impl Owner {
         now: Now,
     ) -> Installed {
         let present = self.find(shared, hash, draft.key);
-        let is_lately = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
-        if shared.options.log_changes && (present.is_some() || is_lately) {
+        let is_recent = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
+        if shared.options.log_changes && (present.is_some() || is_recent) {
             let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
             let tombstone =
                 Draft { token, mark, ..Draft::tombstone(draft.version, draft.key, now) };
@@ -207,35 +208,36 @@ impl Owner {
         mode: InstallMode,
         now: Now,
     ) -> Result<Installed, RecordError> {
-        let touched =
-            Touched::of(draft.value[0]).ok_or(RecordError::Kind(RecordKind::Touch as u8))?;
-        let before = mode.expiry(touched.before, now);
-        let touched = Touched { before, expiry: mode.value_expiry(touched.expiry, now), ..touched };
+        let change =
+            ExpiryChange::of(draft.value[0]).ok_or(RecordError::Kind(RecordKind::Touch as u8))?;
+        let before = mode.expiry(change.before, now);
+        let change =
+            ExpiryChange { before, expiry: mode.value_expiry(change.expiry, now), ..change };
         let hash = KeyHash::of(draft.key);
         let home = hash.shard(shared.options.shards);
-        if home != self.part_id() {
+        if home != self.shard_id() {
             return Ok(Installed::ElsewhereHere(home));
         }
         self.clock.observe(draft.version);
         let place = self.find(shared, hash, draft.key);
         let view = place.map(|place| RecordView::at(&shared.arena, place.location));
-        let is_of_client =
+        let is_client_write =
             |view: RecordView<'_>| mode.is_backup && view.token() & TOKEN_RESTORED == 0;
-        if view.is_some_and(|view| view.version() > touched.version || is_of_client(view)) {
+        if view.is_some_and(|view| view.version() > change.version || is_client_write(view)) {
             return Ok(Installed::Older);
         }
-        let is_meant = |view: &RecordView<'_>| {
-            view.version() == touched.version && view.kind() == RecordKind::Value
+        let is_target = |view: &RecordView<'_>| {
+            view.version() == change.version && view.kind() == RecordKind::Value
         };
-        if let Some(view) = view.filter(is_meant)
-            && self.install_expiry(shared, draft.key, view, touched.expiry, now)
+        if let Some(view) = view.filter(is_target)
+            && self.install_expiry(shared, draft.key, view, change.expiry, now)
                 == Installed::Applied
         {
             return Ok(Installed::Applied);
         }
         // The record arrives with its new expiry, or after this touch. Followers may already have
         // the old one.
-        self.forward_touch(shared, draft.key, touched, now);
+        self.forward_touch(shared, draft.key, change, now);
         Ok(Installed::Older)
     }
 
@@ -248,22 +250,22 @@ impl Owner {
         expiry: Expiry,
         now: Now,
     ) -> Installed {
-        let touched = Touched { version: view.version(), before: view.expiry(), expiry };
-        if touched.before == expiry || view.kind() == RecordKind::Tombstone {
+        let change = ExpiryChange { version: view.version(), before: view.expiry(), expiry };
+        if change.before == expiry || view.kind() == RecordKind::Tombstone {
             return Installed::Older;
         }
         view.set_expiry(expiry);
         let id = self.slab_of(shared, view.location());
         self.widen_expiry(id, expiry);
-        self.forward_touch(shared, key, touched, now);
+        self.forward_touch(shared, key, change, now);
         Installed::Applied
     }
 
     /// Logs a received touch for followers of this node. If several nodes accept writes, touches
     /// are not forwarded, because the nodes would return them to each other endlessly.
-    fn forward_touch(&mut self, shared: &Shared, key: &[u8], touched: Touched, now: Now) {
+    fn forward_touch(&mut self, shared: &Shared, key: &[u8], change: ExpiryChange, now: Now) {
         if self.exchanged.is_none() {
-            self.log_touch(shared, key, touched, now);
+            self.log_touch(shared, key, change, now);
         }
     }
 
@@ -290,8 +292,8 @@ impl Owner {
     }
 }
 
-/// The age of the present record relative to the received one.
-enum Compared {
+/// The age of the stored record relative to the received one.
+enum RelativeAge {
     Older,
     Same,
     Newer,
@@ -302,19 +304,19 @@ fn compare(
     draft: &Draft<'_>,
     mark: Option<CopyMark>,
     has_peers: bool,
-) -> Compared {
-    let is_to_yield = mark.is_some_and(|mark| view.mark() != mark.0);
+) -> RelativeAge {
+    let lacks_copy_mark = mark.is_some_and(|mark| view.mark() != mark.0);
     match view.version().cmp(&draft.version) {
-        Ordering::Equal if is_same(view, draft) => Compared::Same,
+        Ordering::Equal if is_same(view, draft) => RelativeAge::Same,
         // If several nodes accept writes, a record that one node evicts stays on the others. A
         // delete would have its own version.
-        Ordering::Equal if has_peers && draft.kind == RecordKind::Tombstone => Compared::Newer,
+        Ordering::Equal if has_peers && draft.kind == RecordKind::Tombstone => RelativeAge::Newer,
         // The record expired at its origin, or it expired here before a touch arrived that would
         // have extended it.
-        Ordering::Equal if is_to_yield || draft.kind != view.kind() => Compared::Older,
-        Ordering::Greater if is_to_yield => Compared::Older,
-        Ordering::Less => Compared::Older,
-        Ordering::Equal | Ordering::Greater => Compared::Newer,
+        Ordering::Equal if lacks_copy_mark || draft.kind != view.kind() => RelativeAge::Older,
+        Ordering::Greater if lacks_copy_mark => RelativeAge::Older,
+        Ordering::Less => RelativeAge::Older,
+        Ordering::Equal | Ordering::Greater => RelativeAge::Newer,
     }
 }
 

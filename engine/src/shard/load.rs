@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::hash::KeyHash;
 use crate::marks::Marks;
-use crate::metadata::{Form, LoadRefusal, Loaded, ShardMetadata, SlabMetadata};
-use crate::record::{Location, Received, RecordKind, RecordView, parse_verified};
+use crate::metadata::{LoadRefusal, LoadSummary, ShardMetadata, SlabForm, SlabMetadata};
+use crate::record::{Location, ParsedRecord, RecordKind, RecordView, parse_without_checksum};
 use crate::shard::install::{InstallMode, Installed};
 use crate::shard::price::Prices;
 use crate::shard::{Owner, Shard};
@@ -21,15 +21,15 @@ use crate::version::Version;
 
 /// Records whose index buckets are prefetched together.
 const BATCH: usize = 32;
-/// How often a shard without records to install checks whether it has to evict for others.
+/// The interval at which an idle shard checks whether it has to evict for others.
 const PAUSE: Duration = Duration::from_micros(100);
 
-/// How often a shard waits for memory while it installs a group of slabs, before it counts the
-/// records that find none as lost. With pauses of 100 us this is a second.
+/// Maximum number of waits for memory while a shard installs a group of slabs: about one second.
+/// After that, records without memory count as lost.
 const WAITS_MAX: u32 = 10_000;
 
-/// A verified record. It borrows nothing, because marks are written into the records' bytes
-/// meanwhile.
+/// A verified record. It must not borrow the record's bytes, because loading writes marks into
+/// them.
 struct LoadedRecord {
     version: Version,
     expiry: Expiry,
@@ -41,9 +41,13 @@ struct LoadedRecord {
 }
 
 impl Shard {
-    /// Loads the slabs in the metadata in place. After an error the shard must not be used. Costs a
-    /// pass over all bytes and an index insertion per live record.
-    pub(crate) fn load(&mut self, saved: &ShardMetadata, now: Now) -> Result<Loaded, LoadRefusal> {
+    /// Loads the slabs in the metadata in place. After an error the shard must not be used. Cost:
+    /// one pass over all bytes and an index insertion per live record.
+    pub(crate) fn load(
+        &mut self,
+        saved: &ShardMetadata,
+        now: Now,
+    ) -> Result<LoadSummary, LoadRefusal> {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.clock.observe(saved.position.max(saved.flushed));
         owner.raise_flushed(shared, saved.flushed);
@@ -51,13 +55,13 @@ impl Shard {
         owner.reclaimer.prices = Prices::from_words(saved.prices);
         owner.begin_after(saved.position);
         owner.part(shared).index.populate();
-        let mut adopted = Loaded::default();
+        let mut loaded = LoadSummary::default();
         for slab in &saved.slabs {
-            owner.load_slab(shared, slab, now, &mut adopted)?;
+            owner.load_slab(shared, slab, now, &mut loaded)?;
         }
         owner.flush_if_due(shared, now);
         owner.publish_sizes(shared);
-        Ok(adopted)
+        Ok(loaded)
     }
 }
 
@@ -66,7 +70,7 @@ impl Shard {
     pub(crate) fn continue_from(&mut self, metadata: &[ShardMetadata], now: Now) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         metadata.iter().for_each(|saved| owner.clock.observe(saved.position.max(saved.flushed)));
-        // The lowest one: a later flush of another shard must not hide live records.
+        // Use the lowest version: a later flush of another shard must not hide live records.
         let flushed = metadata.iter().map(|saved| saved.flushed).min();
         owner.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
         owner.continue_flush(shared, metadata.iter().filter_map(|saved| saved.flush_at).min());
@@ -81,45 +85,41 @@ impl Shard {
         slabs: &[&SlabMetadata],
         slab_bytes: u64,
         now: Now,
-    ) -> Result<Loaded, LoadRefusal> {
+    ) -> Result<LoadSummary, LoadRefusal> {
         let shared = &*Arc::clone(&self.shared);
-        let (mut adopted, mut waits_left) = (Loaded::default(), WAITS_MAX);
+        let (mut loaded, mut waits_left) = (LoadSummary::default(), WAITS_MAX);
         for slab in slabs {
             let bytes = slab.bytes(&shared.arena, slab_bytes);
             let (mut at, mut record) = (0, 0);
             while at < bytes.len() && record < slab.records {
-                let received = parse_verified(&bytes[at..]);
+                let received = parse_without_checksum(&bytes[at..]);
                 let received = received
                     .map_err(|reason| LoadRefusal::Record { slab: slab.number.0, reason })?;
                 if slab.is_alive(record) {
-                    adopted = adopted.plus(self.install_former(
-                        shared,
-                        &received,
-                        &mut waits_left,
-                        now,
-                    )?);
+                    loaded =
+                        loaded.plus(self.install_saved(shared, &received, &mut waits_left, now)?);
                 }
                 at += received.total;
                 record += 1;
             }
         }
         self.owner.publish_sizes(shared);
-        Ok(adopted)
+        Ok(loaded)
     }
 
     /// Installs a live record. While memory is short, this shard and the others evict.
-    fn install_former(
+    fn install_saved(
         &mut self,
         shared: &Shared,
-        received: &Received<'_>,
+        received: &ParsedRecord<'_>,
         waits_left: &mut u32,
         now: Now,
-    ) -> Result<Loaded, LoadRefusal> {
+    ) -> Result<LoadSummary, LoadRefusal> {
         if !matches!(received.draft.kind, RecordKind::Value | RecordKind::Tombstone) {
-            return Err(LoadRefusal::Contradiction("a live record of the wrong kind"));
+            return Err(LoadRefusal::Inconsistent("a live record of the wrong kind"));
         }
         self.owner.check_version(received.draft.version)?;
-        let nothing = Loaded::default();
+        let nothing = LoadSummary::default();
         loop {
             let installed =
                 self.owner.install_value(shared, &received.draft, InstallMode::default(), now);
@@ -130,10 +130,10 @@ impl Shard {
                     continue;
                 }
                 Installed::Applied => {
-                    Loaded { records: 1, bytes: received.total as u64, ..nothing }
+                    LoadSummary { records: 1, bytes: received.total as u64, ..nothing }
                 }
-                Installed::Expired => Loaded { expired: 1, ..nothing },
-                Installed::NoMemory | Installed::TryAgain => Loaded { lost: 1, ..nothing },
+                Installed::Expired => LoadSummary { expired: 1, ..nothing },
+                Installed::NoMemory | Installed::TryAgain => LoadSummary { lost: 1, ..nothing },
                 Installed::Older | Installed::ElsewhereHere(_) => nothing,
             });
         }
@@ -159,17 +159,17 @@ impl Owner {
     /// Followers of a previous shard may have any position up to its last one, and it is unknown
     /// what its log had lost.
     fn begin_after(&mut self, position: Version) {
-        self.log.given = position;
+        self.log.issued = position;
         self.forget(position);
         self.marks = Marks::ALL;
     }
 
-    /// No version of the previous process is above its clock, which this shard's clock has
-    /// observed.
+    /// Rejects a version above the saved clock of the previous process, which cannot have issued
+    /// it.
     fn check_version(&self, version: Version) -> Result<(), LoadRefusal> {
         let is_later = version > self.clock.latest();
         if is_later {
-            Err(LoadRefusal::Contradiction("a record with a future version"))
+            Err(LoadRefusal::Inconsistent("a record with a future version"))
         } else {
             Ok(())
         }
@@ -180,12 +180,12 @@ impl Owner {
         shared: &Shared,
         saved: &SlabMetadata,
         now: Now,
-        adopted: &mut Loaded,
+        loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
         let offset = saved.start(shared.slab_bytes);
         let filled = saved.verify(&shared.arena, shared.slab_bytes)?.len();
         // An open slab needs its whole memory for further records, even in a copy of the file.
-        if saved.form == Form::Open && !shared.arena.commit(offset, shared.slab_bytes) {
+        if saved.form == SlabForm::Open && !shared.arena.commit(offset, shared.slab_bytes) {
             return Err(LoadRefusal::Mapping(offset + shared.slab_bytes));
         }
         let id = self.slabs.add(saved.number, saved.queue, saved.class, saved.run_bytes());
@@ -204,13 +204,13 @@ impl Owner {
                 records += 1;
             }
             for found in batch.iter().flatten() {
-                self.load_record(shared, id, found, now, adopted)?;
+                self.load_record(shared, id, found, now, loaded)?;
             }
         }
         if records != saved.records {
-            return Err(LoadRefusal::Contradiction("the number of records in a slab"));
+            return Err(LoadRefusal::Inconsistent("the number of records in a slab"));
         }
-        if saved.form == Form::Sealed {
+        if saved.form == SlabForm::Sealed {
             self.slabs.seal(saved.queue, saved.class);
         }
         self.retire_if_dead(shared, id);
@@ -226,13 +226,13 @@ impl Owner {
         record: u32,
     ) -> Result<LoadedRecord, LoadRefusal> {
         if record >= saved.records {
-            return Err(LoadRefusal::Contradiction("the number of records in a slab"));
+            return Err(LoadRefusal::Inconsistent("the number of records in a slab"));
         }
-        let received = parse_verified(&saved.bytes(&shared.arena, shared.slab_bytes)[at..])
+        let received = parse_without_checksum(&saved.bytes(&shared.arena, shared.slab_bytes)[at..])
             .map_err(|reason| LoadRefusal::Record { slab: saved.number.0, reason })?;
         // Sending relies on every large record having its own run.
-        if saved.form != Form::Run && received.total as u64 > shared.run_bytes_min {
-            return Err(LoadRefusal::Contradiction("a large record in a slab"));
+        if saved.form != SlabForm::Run && received.total as u64 > shared.run_bytes_min {
+            return Err(LoadRefusal::Inconsistent("a large record in a slab"));
         }
         self.check_version(received.draft.version)?;
         let hash = KeyHash::of(received.draft.key);
@@ -254,7 +254,7 @@ impl Owner {
         id: SlabId,
         found: &LoadedRecord,
         now: Now,
-        adopted: &mut Loaded,
+        loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
         let LoadedRecord { version, expiry, kind, hash, location, total, is_alive } = found;
         let slab = self.slabs.get_mut(id);
@@ -268,11 +268,11 @@ impl Owner {
         if !matches!(kind, RecordKind::Value | RecordKind::Tombstone)
             || hash.shard(shared.options.shards) != self.id
         {
-            return Err(LoadRefusal::Contradiction("a live record in the wrong place"));
+            return Err(LoadRefusal::Inconsistent("a live record in the wrong place"));
         }
         if *version <= self.flushed(shared) || expiry.is_past(now) {
             view.set_dead();
-            adopted.expired += 1;
+            loaded.expired += 1;
             return Ok(());
         }
         let slab = self.slabs.get_mut(id);
@@ -284,8 +284,8 @@ impl Owner {
         if *kind == RecordKind::Tombstone {
             counters.tombstones.add(1);
         }
-        adopted.records += 1;
-        adopted.bytes += total;
+        loaded.records += 1;
+        loaded.bytes += total;
         if view.is_dead() {
             // The metadata says that it is alive. The mark was set by a previous process, and no
             // checksum covers it.

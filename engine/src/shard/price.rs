@@ -31,21 +31,21 @@ pub(crate) struct Prices {
     /// Number of times that all prices are doubled. Each walk that frees too little raises it, so
     /// that eviction always ends.
     pressure: u32,
-    /// Rotates with each payment, to round fractions of a credit up or down in the right
-    /// proportion.
-    change: u64,
+    /// Dither that changes with each payment, so that fractions of a credit are rounded up or down
+    /// in the right proportion.
+    dither: u64,
 }
 
 impl Prices {
     /// The state as three numbers, for the metadata of a memory file.
     pub(crate) fn to_words(&self) -> [u64; 3] {
-        [self.mean, u64::from(self.pressure), self.change]
+        [self.mean, u64::from(self.pressure), self.dither]
     }
 
     /// Restores the state from the metadata of a memory file. Clamps each number to its range.
-    pub(crate) fn from_words([mean, pressure, change]: [u64; 3]) -> Self {
+    pub(crate) fn from_words([mean, pressure, dither]: [u64; 3]) -> Self {
         let mean = mean.min(u64::from(crate::limits::ITEM_BYTES_MAX) * MEAN_SCALE);
-        Self { mean, pressure: pressure.min(u64::from(PRESSURE_MAX)) as u32, change: change % ONE }
+        Self { mean, pressure: pressure.min(u64::from(PRESSURE_MAX)) as u32, dither: dither % ONE }
     }
 
     /// Returns the price of a record of `bytes`, and includes it in the mean.
@@ -70,8 +70,8 @@ impl Prices {
         if u64::from(credit) * ONE < price {
             return None;
         }
-        self.change = (self.change + 11) % ONE;
-        Some(credit - ((price + self.change) / ONE).min(u64::from(credit)) as u32)
+        self.dither = (self.dither + 11) % ONE;
+        Some(credit - ((price + self.dither) / ONE).min(u64::from(credit)) as u32)
     }
 
     /// Adjusts the prices after a walk over a slab that kept `kept` of its `filled` bytes.

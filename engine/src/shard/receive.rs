@@ -1,4 +1,4 @@
-//! Reserves memory for large values, which clients then send directly into it (`incoming.rs`).
+//! Reserves the memory into which a large value is received directly (`incoming.rs`).
 
 use crate::incoming::IncomingRecord;
 use crate::record::{Draft, Shape};

@@ -16,17 +16,17 @@ use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
 };
 use crate::shard::Owner;
-use crate::shard::append::Rounds;
-use crate::shard::balance::Balance;
+use crate::shard::append::ReclaimRounds;
+use crate::shard::balance::QueueBalance;
 use crate::shard::price::Prices;
 use crate::shard::search::SlabSearch;
 use crate::shared::Shared;
-use crate::slab::{Queue, SlabId, State};
+use crate::slab::{Queue, SlabId, SlabState};
 use crate::time::{Expiry, Now};
 
 /// Minimum percentage of a slab that cleaning it must free.
 const CLEAN_PERCENT_MIN: u64 = 12;
-/// The same without evictions, when nearly every gain is worth it.
+/// The minimum percentage without evictions, when nearly every gain is worth the copy.
 const CLEAN_PERCENT_MIN_NO_EVICTIONS: u64 = 2;
 /// Bytes of a large record whose copy or release takes as long as the eviction of a small one. Work
 /// is counted in small records: with a value of 1 MB, a record counts as 245.
@@ -35,8 +35,8 @@ const BYTES_PER_RECORD: u64 = 4096;
 const RECORDS_PER_WRITE: usize = 16;
 /// Records that one turn reclaims in the background.
 const RECORDS_PER_TURN: usize = 256;
-/// The same while the node exceeds its memory limit.
-const RECORDS_PER_TURN_IN_DEBT: usize = 2048;
+/// Records that one turn reclaims while the node exceeds its memory limit.
+const RECORDS_PER_TURN_OVER_LIMIT: usize = 2048;
 /// Records whose index buckets are prefetched together.
 pub(super) const BATCH: usize = 16;
 
@@ -63,7 +63,7 @@ pub(crate) struct Job {
     /// Offset of the next record.
     offset: u64,
     /// Expiry times of the remaining records, for a sweep.
-    stays: ExpirySpan,
+    remaining_expiry: ExpirySpan,
     /// Bytes of records that an eviction kept.
     kept: u64,
     /// The part of `kept` that was read repeatedly.
@@ -76,11 +76,11 @@ pub(super) struct Reclaimer {
     /// The slab that is currently swept, cleaned or evicted.
     pub job: Option<Job>,
     pub search: SlabSearch,
-    /// The credit that records pay to stay.
+    /// The prices that records pay from their credit to stay.
     pub prices: Prices,
     /// How memory is divided between the two eviction queues.
-    pub balance: Balance,
-    pub rounds: Rounds,
+    pub balance: QueueBalance,
+    pub rounds: ReclaimRounds,
 }
 
 impl Owner {
@@ -115,13 +115,13 @@ impl Owner {
 
     /// Evicts if this shard has to. Shards above their share come first.
     fn evict_in_background(&mut self, shared: &Shared, now: Now) -> bool {
-        let has_to = shared.is_short()
+        let must_evict = shared.is_short()
             && (self.bytes_held() > shared.share_bytes() || shared.must_all_evict());
         let records =
-            if shared.pool.left() == 0 { RECORDS_PER_TURN_IN_DEBT } else { RECORDS_PER_TURN };
+            if shared.pool.left() == 0 { RECORDS_PER_TURN_OVER_LIMIT } else { RECORDS_PER_TURN };
         let evicts =
-            has_to && (self.reclaim(shared, now, records, false) || self.release_all(shared));
-        self.part(shared).is_drained.store(has_to && !evicts, Ordering::Relaxed);
+            must_evict && (self.reclaim(shared, now, records, false) || self.release_all(shared));
+        self.part(shared).is_drained.store(must_evict && !evicts, Ordering::Relaxed);
         evicts
     }
 
@@ -148,11 +148,11 @@ impl Owner {
             .map(|job| job.id);
         self.step(shared, now, records, force);
         // If cleaning found no memory, it has left a slab with live records: nothing can be freed.
-        let has_given_up = |id| {
+        let has_failed = |id| {
             let slab = self.slabs.get(id);
-            self.reclaimer.job.is_none() && slab.state == State::Sealed && slab.records > 0
+            self.reclaimer.job.is_none() && slab.state == SlabState::Sealed && slab.records > 0
         };
-        !cleaned.is_some_and(has_given_up)
+        !cleaned.is_some_and(has_failed)
     }
 
     fn find_expired(&mut self, shared: &Shared, now: Now) -> Option<Job> {
@@ -170,9 +170,10 @@ impl Owner {
     /// Chooses a slab to clean or to evict from.
     fn choose(&mut self, shared: &Shared) -> Option<Job> {
         let evictions = shared.options.evictions;
-        let worth = if evictions { CLEAN_PERCENT_MIN } else { CLEAN_PERCENT_MIN_NO_EVICTIONS };
+        let percent_min =
+            if evictions { CLEAN_PERCENT_MIN } else { CLEAN_PERCENT_MIN_NO_EVICTIONS };
         if let Some((id, percent)) = self.slabs.sparsest(shared.run_bytes_min)
-            && percent >= worth
+            && percent >= percent_min
         {
             return Some(Job::new(id, Purpose::Clean));
         }
@@ -206,7 +207,7 @@ impl Owner {
     /// Seals the fullest slab, for the case that all slabs are open.
     fn seal_fullest(&mut self) -> Option<SlabId> {
         let open =
-            self.slabs.iter().filter(|(_, slab)| slab.state == State::Open && slab.filled > 0);
+            self.slabs.iter().filter(|(_, slab)| slab.state == SlabState::Open && slab.filled > 0);
         let (id, slab) = open.max_by_key(|(_, slab)| slab.filled)?;
         let (queue, class) = (slab.queue, slab.class);
         self.slabs.seal(queue, class);
@@ -280,11 +281,11 @@ impl Owner {
     pub(crate) fn widen_expiry(&mut self, id: SlabId, expiry: Expiry) {
         self.slabs.get_mut(id).expiry.include(expiry);
         if let Some(job) = self.reclaimer.job.as_mut().filter(|job| job.id == id) {
-            job.stays.include(expiry);
+            job.remaining_expiry.include(expiry);
         }
     }
 
-    /// Decides what happens to one record of the job's slab.
+    /// Removes, moves or keeps one record of the job's slab.
     fn decide(&mut self, shared: &Shared, location: Location, now: Now, force: bool) {
         let view = RecordView::at(&shared.arena, location);
         let (index, hash) = (&self.part(shared).index, view.hash());
@@ -297,12 +298,12 @@ impl Owner {
             (RecordState::Expired | RecordState::Flushed, _) => {
                 self.count_reclaimed(shared, view);
                 self.remember_removal(shared, hash, view, now);
-                self.end(shared, place, now);
+                self.remove_or_tombstone(shared, place, now);
             }
-            (_, Purpose::Sweep) => job.stays.include(view.expiry()),
+            (_, Purpose::Sweep) => job.remaining_expiry.include(view.expiry()),
             (_, Purpose::Clean) => {
                 let queue = self.slabs.get(job.id).queue.when_cleaned();
-                self.carry(shared, place, queue, view.access(), now);
+                self.relocate(shared, place, queue, view.access(), now);
             }
             (_, Purpose::Evict) => self.evict_or_keep(shared, hash, place, now, force),
         }
@@ -323,7 +324,7 @@ impl Owner {
         let price = self.reclaimer.prices.price(view.total() as u64);
         let factor =
             if queue == Queue::Small { self.reclaimer.balance.promotion_factor() } else { 1.0 };
-        let stays_with = match force {
+        let kept_access = match force {
             true => None,
             false if self.is_tombstone_needed(shared, view) => Some(view.access()),
             false if !self.reclaimer.prices.is_covered(view.credit(), price, factor) => None,
@@ -333,13 +334,13 @@ impl Owner {
                 .pay(view.credit(), price)
                 .map(|left| with_credit(view.access(), left)),
         };
-        if let Some(access) = stays_with {
+        if let Some(access) = kept_access {
             let job = self.reclaimer.job.as_mut().expect("records are only checked during a job");
             job.kept += view.total() as u64;
             if view.credit() > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS {
                 job.in_use += view.total() as u64;
             }
-            return self.carry(shared, place, Queue::Main, access, now);
+            return self.relocate(shared, place, Queue::Main, access, now);
         }
         self.reclaimer.balance.count_eviction(queue);
         self.index.remember_ghost(&self.part(shared).index, hash, queue);
@@ -348,12 +349,12 @@ impl Owner {
 
     fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
         self.note_eviction(shared, hash, place.location, now);
-        self.end(shared, place, now);
+        self.remove_or_tombstone(shared, place, now);
     }
 
     /// Keeps a live record by copying it to the end of a queue. It is lost only if even the
     /// reserved memory is used up.
-    pub(super) fn carry(
+    pub(super) fn relocate(
         &mut self,
         shared: &Shared,
         place: Place,
@@ -381,8 +382,8 @@ impl Owner {
         }
     }
 
-    /// Replaces a record by a copy with the same checksum: a new one would hide corruption. Returns
-    /// false if there is no memory.
+    /// Replaces a record with a copy with the same checksum: a new one would hide corruption.
+    /// Returns false if there is no memory.
     pub(super) fn append_again(
         &mut self,
         shared: &Shared,
@@ -393,7 +394,8 @@ impl Owner {
     ) -> bool {
         let crc = Some(RecordView::at(&shared.arena, place.location).crc());
         let draft = Draft { crc, ..*draft };
-        let Some(location) = self.append(shared, &draft, queue, now, shared.pool.most()) else {
+        let Some(location) = self.append(shared, &draft, queue, now, shared.pool.hard_limit())
+        else {
             return false;
         };
         let part = self.part(shared);
@@ -410,7 +412,7 @@ impl Owner {
         let Some(job) = self.reclaimer.job.take() else { return };
         let slab = self.slabs.get_mut(job.id);
         let may_stay = match job.purpose {
-            Purpose::Sweep => !job.stays.is_empty(),
+            Purpose::Sweep => !job.remaining_expiry.is_empty(),
             Purpose::Clean | Purpose::Evict => slab.is_run() && job.kept > 0,
         };
         if slab.records > 0 && !may_stay {
@@ -419,9 +421,9 @@ impl Owner {
             return self.mark_corrupt(shared, job.id, start);
         }
         if job.purpose == Purpose::Sweep {
-            slab.expiry = job.stays;
+            slab.expiry = job.remaining_expiry;
         }
-        // A run has only one record, so it says nothing about prices.
+        // A run has only one record, so it is too small a sample to adjust the prices.
         let (is_dead, filled, queue) = (slab.records == 0, slab.filled, slab.queue);
         if job.purpose == Purpose::Evict && !slab.is_run() {
             self.reclaimer.prices.end_walk(job.kept, filled);
@@ -438,6 +440,6 @@ impl Owner {
 
 impl Job {
     fn new(id: SlabId, purpose: Purpose) -> Self {
-        Self { id, purpose, offset: 0, stays: ExpirySpan::EMPTY, kept: 0, in_use: 0 }
+        Self { id, purpose, offset: 0, remaining_expiry: ExpirySpan::EMPTY, kept: 0, in_use: 0 }
     }
 }

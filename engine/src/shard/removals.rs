@@ -1,7 +1,7 @@
 //! Remembers why keys were removed, so that an operator can ask why a read misses.
 //!
 //! The history is a ring of 8 bytes per removal. Adding to it is a sequential write without a cache
-//! miss. Only the rare question pays for the search.
+//! miss. A query scans the ring, but queries are rare.
 
 use std::collections::VecDeque;
 
@@ -16,17 +16,17 @@ use crate::time::{Expiry, Now, Seconds};
 /// Why a record no longer exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalCause {
-    /// By a delete, or by a set whose value could not be stored.
+    /// A client deleted it, or a set of its key failed.
     Deleted,
     /// Its time to live ended.
     Expired,
     /// Its memory was needed.
     Evicted,
-    /// By `flush_all`.
+    /// A `flush_all` removed it.
     Flushed,
 }
 
-/// What a shard knows about a key.
+/// The result of [`Shard::history`]: a key's record, or the reason why it has none.
 pub enum KeyHistory<'s> {
     /// The key has a live record.
     Present(RecordRef<'s>),
@@ -38,8 +38,8 @@ pub enum KeyHistory<'s> {
         /// Unix time of the removal. `None` for an eviction that only the index remembers.
         at: Option<Seconds>,
     },
-    /// The key has no record, and none was removed for a [`RemovalCause`] since the shard was
-    /// opened.
+    /// The key has no record, and the history, which is complete since the shard was opened, has no
+    /// removal of it.
     NeverSeen,
     /// The key has no record, and the shard has forgotten its oldest removals.
     Unknown {
@@ -65,7 +65,7 @@ pub struct Evicted {
 
 /// The latest removals of a shard.
 pub(super) struct Removals {
-    /// The oldest first. Its memory is only touched as it fills.
+    /// Oldest first. The ring's memory is only touched as it fills.
     ring: VecDeque<Removal>,
     /// Records evicted since the last [`Shard::take_evicted`]; `None` if they are not collected.
     evicted: Option<Vec<Evicted>>,
@@ -124,8 +124,8 @@ impl Shard {
         self.owner.removals.evicted.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Tells what happened to a key of this shard. It does not count as an access. Cost: a scan of
-    /// at most 2 MiB.
+    /// Returns the record of a key of this shard, or the reason why it has none. This does not
+    /// count as an access. Cost: a scan of at most 2 MiB.
     pub fn history(&self, key: &[u8], now: Now) -> KeyHistory<'_> {
         let (owner, shared, hash) = (&self.owner, &self.shared, KeyHash::of(key));
         let place = owner.find(shared, hash, key);
@@ -195,7 +195,7 @@ impl Owner {
         self.removals.push(hash, cause, at);
     }
 
-    /// Why and since when a record that is still in the index is not alive.
+    /// The cause and time of removal for a tombstone, or for an expired or flushed record.
     fn removal_of(
         &self,
         shared: &Shared,

@@ -7,7 +7,7 @@ use crate::shard::Owner;
 use crate::shared::Shared;
 use crate::slab::SlabId;
 
-pub(super) enum Retired {
+pub(super) enum RetiredBlock {
     Slab(SlabId),
     OlderTable { table: u32, bytes: u64 },
 }
@@ -15,15 +15,15 @@ pub(super) enum Retired {
 /// Memory that can be reused after every reader has ended its turn.
 #[derive(Default)]
 pub(super) struct RetiredMemory {
-    /// With its stamp, oldest first.
-    waiting: VecDeque<(u64, Retired)>,
+    /// Retired memory with its stamp from `Turns::retire`, oldest first.
+    waiting: VecDeque<(u64, RetiredBlock)>,
     /// Runs that were still pinned after all readers had ended their turns.
     pinned: Vec<(SlabNumber, u64)>,
 }
 
 impl RetiredMemory {
-    /// Adds memory that no reader can find from now on.
-    pub fn push(&mut self, shared: &Shared, memory: Retired) {
+    /// Adds memory that was unpublished, so that no new lookup can find it.
+    pub fn push(&mut self, shared: &Shared, memory: RetiredBlock) {
         self.waiting.push_back((shared.turns.retire(), memory));
     }
 
@@ -40,8 +40,8 @@ impl Owner {
             && shared.turns.passed(*stamp)
         {
             match self.retired.waiting.pop_front().expect("checked above").1 {
-                Retired::Slab(id) => self.recycle_slab(shared, id),
-                Retired::OlderTable { table, bytes } => {
+                RetiredBlock::Slab(id) => self.recycle_slab(shared, id),
+                RetiredBlock::OlderTable { table, bytes } => {
                     self.index.release(&self.part(shared).index, table);
                     shared.pool.recycle_table(bytes);
                 }

@@ -1,17 +1,17 @@
 //! Saves the metadata of a shard for the next process, after all reads and writes have ended.
 
-use crate::memory::Still;
-use crate::metadata::{Form, ShardMetadata, SlabMetadata};
+use crate::memory::FrozenRange;
+use crate::metadata::{ShardMetadata, SlabForm, SlabMetadata};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::reclaim::{BATCH, CorruptSlab};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slab::{Slab, SlabId, State};
+use crate::slab::{Slab, SlabId, SlabState};
 use crate::time::{Now, Seconds};
 
 impl Shard {
-    /// Returns the shard's metadata. All readers must have ended. Costs a pass over all records
+    /// Returns the shard's metadata. All readers must have ended. Cost: one pass over all records
     /// with an index lookup for each.
     pub(crate) fn save(&mut self, now: Now) -> ShardMetadata {
         let (owner, shared) = (&mut self.owner, &*self.shared);
@@ -49,7 +49,9 @@ impl Owner {
         self.recycle(shared);
     }
 
-    /// Errors: a record has a corrupted length; returns its offset.
+    /// Describes one slab.
+    ///
+    /// Errors: a record has a corrupted length. The error is the slab's id and offset.
     fn slab_metadata(
         &self,
         shared: &Shared,
@@ -65,13 +67,15 @@ impl Owner {
             queue: slab.queue.base(),
             class: slab.class,
             form: match slab.state {
-                _ if slab.is_run() => Form::Run,
-                State::Open => Form::Open,
-                State::Sealed | State::Damaged | State::Held | State::Retired => Form::Sealed,
+                _ if slab.is_run() => SlabForm::Run,
+                SlabState::Open => SlabForm::Open,
+                SlabState::Sealed | SlabState::Damaged | SlabState::Held | SlabState::Retired => {
+                    SlabForm::Sealed
+                }
             },
             filled: slab.filled,
             records,
-            crc: crc32c::crc32c(shared.arena.still(&Still { offset, bytes: slab.filled })),
+            crc: crc32c::crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: slab.filled })),
             live,
         })
     }

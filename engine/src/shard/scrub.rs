@@ -1,22 +1,22 @@
 //! Scrubbing: finds corrupted records by their checksums, even if nobody reads them.
 
 use crate::hash::KeyHash;
-use crate::record::{Location, RecordView, Sum};
+use crate::record::{Location, PartialChecksum, RecordView};
 use crate::shard::Shard;
-use crate::slab::State;
+use crate::slab::SlabState;
 
-/// The position of a scrub. It starts again after the end.
+/// The position of a scrub. At the end of the log it wraps around to the start.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubCursor {
     sequence: u64,
     read_to: u64,
     /// The partial checksum of a large record.
-    sum: Option<Sum>,
+    partial_checksum: Option<PartialChecksum>,
 }
 
 /// The result of one step of a scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scrubbed {
+pub struct ScrubProgress {
     /// Bytes of records whose checksums were verified, including dead ones.
     pub bytes: u64,
     /// Whether the end of the log was reached.
@@ -24,8 +24,8 @@ pub struct Scrubbed {
 }
 
 impl Shard {
-    /// Verifies the checksum of a key's record, which somebody has found corrupted. On a mismatch
-    /// its slab is emptied as in [`Shard::scrub_step`]. Costs a pass over the record.
+    /// Verifies the checksum of a key's record, which the caller suspects to be corrupted. On a
+    /// mismatch its slab is emptied as in [`Shard::scrub_step`]. Cost: one pass over the record.
     pub fn examine(&mut self, key: &[u8]) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let Some(place) = owner.find(shared, KeyHash::of(key), key) else { return };
@@ -34,20 +34,20 @@ impl Shard {
 
     /// Verifies the checksums of about the next `bytes` of the log, whatever the size of its
     /// records. On a mismatch [`Shard::maintain`] empties the slab, and [`Shard::take_damaged`]
-    /// returns what was lost. Costs a pass over the bytes.
-    pub fn scrub_step(&mut self, cursor: &mut ScrubCursor, bytes: u64) -> Scrubbed {
+    /// reports the lost records. Cost: one pass over the bytes.
+    pub fn scrub_step(&mut self, cursor: &mut ScrubCursor, bytes: u64) -> ScrubProgress {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let mut scrubbed = Scrubbed::default();
-        while scrubbed.bytes < bytes {
+        let mut progress = ScrubProgress::default();
+        while progress.bytes < bytes {
             let Some((id, slab)) = owner.slabs.first_from(cursor.sequence) else {
                 *cursor = ScrubCursor::default();
-                scrubbed.is_done = true;
+                progress.is_done = true;
                 break;
             };
             if slab.sequence != cursor.sequence {
                 *cursor = ScrubCursor { sequence: slab.sequence, ..ScrubCursor::default() };
             }
-            if cursor.read_to >= slab.filled || slab.state == State::Damaged {
+            if cursor.read_to >= slab.filled || slab.state == SlabState::Damaged {
                 *cursor = ScrubCursor { sequence: cursor.sequence + 1, ..ScrubCursor::default() };
                 continue;
             }
@@ -58,19 +58,19 @@ impl Shard {
                 continue;
             }
             let total = view.total() as u64;
-            let left = bytes - scrubbed.bytes;
-            match view.sum(&mut cursor.sum, left as usize) {
-                None => scrubbed.bytes = bytes,
+            let left = bytes - progress.bytes;
+            match view.checksum_step(&mut cursor.partial_checksum, left as usize) {
+                None => progress.bytes = bytes,
                 Some(true) => {
-                    scrubbed.bytes += total.min(left);
+                    progress.bytes += total.min(left);
                     cursor.read_to += total;
                 }
                 Some(false) => owner.mark_corrupt(shared, id, offset),
             }
         }
         let counters = &owner.part(shared).counters;
-        counters.scrubbed_bytes.add(scrubbed.bytes);
-        counters.scrub_passes.add(u64::from(scrubbed.is_done));
-        scrubbed
+        counters.scrubbed_bytes.add(progress.bytes);
+        counters.scrub_passes.add(u64::from(progress.is_done));
+        progress
     }
 }

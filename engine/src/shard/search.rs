@@ -1,12 +1,12 @@
 //! Finds slabs whose memory can be reclaimed without evicting a record.
 
-use crate::slab::{SlabId, Slabs, State};
+use crate::slab::{SlabId, SlabState, Slabs};
 use crate::time::{Now, Seconds};
 use crate::version::Version;
 
 /// Slabs that one search for expired or sparse ones checks.
 const SWEEP_SLABS: usize = 64;
-/// A slab is sparse if less than one in this many of its bytes is alive.
+/// A slab is sparse if less than `1 / SPARSE_SHARE` of its bytes are live.
 const SPARSE_SHARE: u64 = 4;
 
 /// Two cursors in the slab table. Each call checks at most [`SWEEP_SLABS`] slabs.
@@ -24,8 +24,8 @@ impl SlabSearch {
         self.expired_at = 0;
     }
 
-    /// Finds and seals a slab whose records have expired, all or about half of them. Passes over
-    /// all slabs once per second of the coarse clock, because nothing expires in between.
+    /// Finds and seals a slab in which all or about half of the records have expired. Scans all
+    /// slabs once per second of the coarse clock, because nothing expires in between.
     pub fn next_expired(
         &mut self,
         slabs: &mut Slabs,
@@ -44,7 +44,7 @@ impl SlabSearch {
             if slab.filled == 0 || !(has_expired || slab.expiry.is_worth_sweeping(now)) {
                 continue;
             }
-            if slab.state == State::Open {
+            if slab.state == SlabState::Open {
                 let (queue, class) = (slab.queue, slab.class);
                 slabs.seal(queue, class);
             }
@@ -64,7 +64,7 @@ impl SlabSearch {
             self.sparse_at = (self.sparse_at + 1) % slabs.len();
             let (id, slab) = slabs.at(self.sparse_at)?;
             let is_sparse = slab.live * SPARSE_SHARE < slab.filled;
-            (slab.state == State::Sealed && !slab.is_run() && is_sparse).then_some(id)
+            (slab.state == SlabState::Sealed && !slab.is_run() && is_sparse).then_some(id)
         })
     }
 }

@@ -1,5 +1,5 @@
-//! The operations set, add, replace, append, prepend and compare-and-swap, and vivify: creating an
-//! empty record on a miss.
+//! The store operations: set, add, replace, append, prepend, compare-and-swap, and vivify, which
+//! creates an empty record on a miss.
 
 use crate::index::Place;
 use crate::limits::{ITEM_FIXED_BYTES, ITEM_FLAGS_BYTES};
@@ -13,13 +13,13 @@ use crate::time::{Expiry, Now};
 use crate::write::{Outcome, Status, Store, StoreMode, Write};
 
 /// The result of a CAS comparison.
-enum Compared {
+enum CasCheck {
     /// No comparison was requested, or the CAS matched.
-    Go,
+    Passed,
     /// A lower CAS with `invalidate`: store the value as stale.
-    GoStale,
+    Stale,
     /// The CAS did not match.
-    Stop,
+    Mismatch,
 }
 
 impl Owner {
@@ -60,11 +60,11 @@ impl Owner {
         if status != Status::Stored {
             return Outcome::bare(status);
         }
-        let compared = present.map_or(Compared::Go, |place| compare(shared, place, store));
+        let cas_check = present.map_or(CasCheck::Passed, |place| compare(shared, place, store));
         let mut draft = draft(write, store, now);
-        match (compared, present) {
-            (Compared::Stop, _) => return Outcome::bare(Status::Exists),
-            (Compared::GoStale, Some(place)) => {
+        match (cas_check, present) {
+            (CasCheck::Mismatch, _) => return Outcome::bare(Status::Exists),
+            (CasCheck::Stale, Some(place)) => {
                 let view = RecordView::at(&shared.arena, place.location);
                 draft.expiry = view.expiry();
                 draft.token = view.token() & TOKEN_TAKEN | TOKEN_STALE;
@@ -87,7 +87,7 @@ impl Owner {
                 now,
             );
         };
-        if store.compare.is_some() && !matches!(compare(shared, place, store), Compared::Go) {
+        if store.compare.is_some() && !matches!(compare(shared, place, store), CasCheck::Passed) {
             return Outcome::bare(Status::Exists);
         }
         let view = RecordView::at(&shared.arena, place.location);
@@ -126,7 +126,7 @@ impl Owner {
         now: Now,
     ) -> Outcome {
         let has_room = match write.incoming() {
-            // It was received into its own memory.
+            // The value is already in its own run, so no room is needed.
             Some(incoming) => {
                 self.reclaim_for_write(shared, now);
                 draft.received = Some(incoming.take_run(draft.shape()));
@@ -215,14 +215,16 @@ pub(super) fn draft<'a>(write: &Write<'a>, store: &Store<'a>, now: Now) -> Draft
     }
 }
 
-fn compare(shared: &Shared, place: Place, store: &Store<'_>) -> Compared {
+fn compare(shared: &Shared, place: Place, store: &Store<'_>) -> CasCheck {
     let present = RecordView::at(&shared.arena, place.location).cas();
     match store.compare {
-        None => Compared::Go,
-        Some(asked) if asked == present && asked != 0 => Compared::Go,
+        None => CasCheck::Passed,
+        Some(requested) if requested == present && requested != 0 => CasCheck::Passed,
         // No record has the CAS 0, so it is not an older one either.
-        Some(asked) if store.invalidate && asked != 0 && asked < present => Compared::GoStale,
-        Some(_) => Compared::Stop,
+        Some(requested) if store.invalidate && requested != 0 && requested < present => {
+            CasCheck::Stale
+        }
+        Some(_) => CasCheck::Mismatch,
     }
 }
 

@@ -1,16 +1,16 @@
-//! The operation touch: changes the expiry of a record, in place or, if several nodes accept
+//! The touch operation: changes the expiry of a record, in place or, if several nodes accept
 //! writes, as a new record with its own version.
 
 use crate::index::Place;
-use crate::record::{Draft, RecordView, TOKEN_OF_CLIENTS, TOKEN_RESTORED, Touched};
+use crate::record::{Draft, ExpiryChange, RecordView, TOKEN_OF_CLIENTS, TOKEN_RESTORED};
 use crate::shard::Owner;
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
 use crate::write::{Outcome, Status, Write};
 
 impl Owner {
-    /// Keeps the CAS. A touch in place adds a touch record to the log, with the version that it
-    /// applies to.
+    /// Changes the expiry and keeps the CAS. A touch in place adds a touch record to the log, with
+    /// the version that it applies to.
     pub(super) fn touch(
         &mut self,
         shared: &Shared,
@@ -41,7 +41,7 @@ impl Owner {
             self.touch_in_place(shared, write, place, expiry, now);
             return outcome;
         }
-        match self.write_anew(shared, write, expiry, now) {
+        match self.rewrite_with_expiry(shared, write, expiry, now) {
             Ok(true) => outcome,
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
             Ok(false) | Err(Shortage::Permanent) => Outcome::bare(Status::NotFound),
@@ -57,14 +57,14 @@ impl Owner {
         now: Now,
     ) {
         let view = RecordView::at(&shared.arena, place.location);
-        let touched = Touched { version: view.version(), before: view.expiry(), expiry };
+        let change = ExpiryChange { version: view.version(), before: view.expiry(), expiry };
         view.set_expiry(expiry);
         if view.token() & TOKEN_RESTORED != 0 {
             view.clear_restored();
         }
         let id = self.slab_of(shared, place.location);
         self.widen_expiry(id, expiry);
-        self.log_touch(shared, write.key, touched, now);
+        self.log_touch(shared, write.key, change, now);
     }
 
     /// Writes the record again with a new expiry and version. Returns false if it no longer exists.
@@ -73,14 +73,14 @@ impl Owner {
     ///
     /// Errors: no memory for another record. The present one keeps its expiry, unless it was
     /// evicted.
-    fn write_anew(
+    fn rewrite_with_expiry(
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
         expiry: Expiry,
         now: Now,
     ) -> Result<bool, Shortage> {
-        let anew = |owner: &Self, place: Place| {
+        let new_draft = |owner: &Self, place: Place| {
             let view = RecordView::at(&shared.arena, place.location);
             let (token, version) = (view.token() & TOKEN_OF_CLIENTS, owner.clock.latest());
             Draft {
@@ -93,10 +93,10 @@ impl Owner {
             }
         };
         let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
-        self.make_room(shared, anew(self, place).shape().total(), expiry, now)?;
+        self.make_room(shared, new_draft(self, place).shape().total(), expiry, now)?;
         // Making room may have moved or evicted the record.
         let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
-        let draft = Draft { version: self.clock.next(now.unix_millis), ..anew(self, place) };
+        let draft = Draft { version: self.clock.next(now.unix_millis), ..new_draft(self, place) };
         self.put(shared, write.hash, &draft, now).map(|_| true)
     }
 }

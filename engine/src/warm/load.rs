@@ -7,20 +7,20 @@ use std::thread;
 
 use crate::engine::{Contents, Engine, build, slabs};
 use crate::hash::HashSeed;
-use crate::memory::{Arena, PAGE_BYTES, Vacant};
-use crate::metadata::{LoadRefusal, Loaded, Metadata, ShardMetadata, SlabMetadata, label};
+use crate::memory::{Arena, PAGE_BYTES, UnusedRange};
+use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabMetadata, label};
 use crate::pool::FreeSpace;
 use crate::shard::Shard;
 use crate::shared::EngineOptions;
 use crate::time::Now;
 use crate::warm::{MemoryFile, map};
 
-type Taken = (Engine, Vec<Shard>, Loaded);
+type LoadedEngine = (Engine, Vec<Shard>, LoadSummary);
 
 /// Bytes of previous slabs that are installed before their memory is freed.
 const STRIDE_BYTES: u64 = 16 << 20;
-/// The same limit as a fraction of the memory, if that is less: meanwhile the file contains these
-/// records twice.
+/// A stride is also at most `1 / STRIDES_MIN` of the memory limit, because the file contains its
+/// records twice while they are installed.
 const STRIDES_MIN: u64 = 32;
 
 /// Creates an engine from a memory file. After an error the file must be emptied.
@@ -31,13 +31,13 @@ pub(super) fn load(
     memory: &MemoryFile,
     metadata: &Metadata,
     now: Now,
-) -> Result<Taken, LoadRefusal> {
+) -> Result<LoadedEngine, LoadRefusal> {
     let has_same_keys = metadata.shards.len() == usize::from(options.shards)
         && metadata.seed == Some(HashSeed::own());
     if has_same_keys && metadata.slab_bytes == slab_bytes {
-        return adopt_in_place(options, readers_max, memory, metadata, now);
+        return load_in_place(options, readers_max, memory, metadata, now);
     }
-    install_anew(options, slab_bytes, readers_max, memory, metadata, now)
+    reinstall(options, slab_bytes, readers_max, memory, metadata, now)
 }
 
 /// Maps the file and marks it as used by this process, if the metadata belongs to it.
@@ -57,13 +57,13 @@ fn open(
 }
 
 /// Every shard loads the slabs of its predecessor in place. One thread per shard.
-fn adopt_in_place(
+fn load_in_place(
     options: &EngineOptions,
     readers_max: u16,
     memory: &MemoryFile,
     metadata: &Metadata,
     now: Now,
-) -> Result<Taken, LoadRefusal> {
+) -> Result<LoadedEngine, LoadRefusal> {
     let slab_bytes = metadata.slab_bytes;
     let arena = open(options, memory, metadata, |bytes| bytes.max(metadata.end()))?;
     if arena.bytes() < metadata.end() {
@@ -71,26 +71,27 @@ fn adopt_in_place(
     }
     let slabs = slabs(&arena, slab_bytes);
     let free = metadata.free_space(slabs);
-    clear(&arena, &free, slab_bytes);
+    decommit_free(&arena, &free, slab_bytes);
     let keys = metadata.shards.iter().map(ShardMetadata::keys).collect();
     let contents = Contents { free, slab_bytes_used: metadata.slab_bytes_used(), keys };
     let built = build(options, slab_bytes, readers_max, arena, contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?;
-    let adopted = for_each(&mut shards, |number, shard| shard.load(&metadata.shards[number], now))?;
-    Ok((engine, shards, adopted))
+    let loaded =
+        for_each_shard(&mut shards, |number, shard| shard.load(&metadata.shards[number], now))?;
+    Ok((engine, shards, loaded))
 }
 
 /// Installs every live record as if it came from another node, because the number of shards, the
 /// hash seed or the slab size has changed. The new slabs are after the previous ones, whose memory
 /// is freed in strides.
-fn install_anew(
+fn reinstall(
     options: &EngineOptions,
     slab_bytes: u64,
     readers_max: u16,
     memory: &MemoryFile,
     metadata: &Metadata,
     now: Now,
-) -> Result<Taken, LoadRefusal> {
+) -> Result<LoadedEngine, LoadRefusal> {
     let arena = open(options, memory, metadata, |bytes| bytes + metadata.end())?;
     let first = metadata.end().div_ceil(slab_bytes).max(1) as u32;
     let slabs = slabs(&arena, slab_bytes);
@@ -98,7 +99,7 @@ fn install_anew(
         return Err(LoadRefusal::Mapping(metadata.end() + 2 * options.memory_bytes));
     }
     let former = metadata.free_space(metadata.end().div_ceil(metadata.slab_bytes) as u32);
-    clear(&arena, &former, metadata.slab_bytes);
+    decommit_free(&arena, &former, metadata.slab_bytes);
     // The previous slabs become free once they are empty. Until then they are reserved.
     let free = FreeSpace::around(Vec::from([Range { start: 0, end: first }]), slabs);
     let keys =
@@ -107,38 +108,41 @@ fn install_anew(
         Contents { free, slab_bytes_used: 0, keys: vec![keys; usize::from(options.shards)] };
     let built = build(options, slab_bytes, readers_max, arena, contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.end()))?;
-    let mut adopted = Loaded::default();
+    let mut loaded = LoadSummary::default();
     shards.iter_mut().for_each(|shard| shard.continue_from(&metadata.shards, now));
     for stride in strides(metadata, options.memory_bytes / STRIDES_MIN) {
-        adopted = adopted.plus(install_stride(&engine, &mut shards, metadata, &stride, now)?);
+        loaded = loaded.plus(install_stride(&engine, &mut shards, metadata, &stride, now)?);
         // A full file system may have lowered the limit while the file contained a stride twice.
         engine.shared.pool.set_limit(options.memory_bytes);
     }
     let arena = &engine.shared.arena;
-    arena
-        .decommit(Vacant { offset: PAGE_BYTES, bytes: u64::from(first) * slab_bytes - PAGE_BYTES });
+    arena.decommit(UnusedRange {
+        offset: PAGE_BYTES,
+        bytes: u64::from(first) * slab_bytes - PAGE_BYTES,
+    });
     engine.shared.pool.add_free(1..first);
-    Ok((engine, shards, adopted))
+    Ok((engine, shards, loaded))
 }
 
 /// Frees the memory of the file that no shard uses.
-fn clear(arena: &Arena, free: &FreeSpace, slab_bytes: u64) {
+fn decommit_free(arena: &Arena, free: &FreeSpace, slab_bytes: u64) {
     for (first, slabs) in free.ranges() {
-        arena.decommit(Vacant {
+        arena.decommit(UnusedRange {
             offset: u64::from(first) * slab_bytes,
             bytes: u64::from(slabs) * slab_bytes,
         });
     }
 }
 
-/// The previous slabs of all shards in turn, oldest first, in groups of a few MiB.
-fn strides(metadata: &Metadata, most: u64) -> Vec<Vec<&SlabMetadata>> {
+/// Interleaves the saved slabs of all shards, oldest first, and groups them into strides of about
+/// `bytes_max` bytes, or [`STRIDE_BYTES`] if that is less.
+fn strides(metadata: &Metadata, bytes_max: u64) -> Vec<Vec<&SlabMetadata>> {
     let longest = metadata.shards.iter().map(|shard| shard.slabs.len()).max().unwrap_or(0);
     let slabs = (0..longest)
         .flat_map(|at| metadata.shards.iter().filter_map(move |shard| shard.slabs.get(at)));
     let (mut strides, mut bytes) = (vec![Vec::new()], 0);
     for slab in slabs {
-        if bytes > most.min(STRIDE_BYTES) {
+        if bytes > bytes_max.min(STRIDE_BYTES) {
             strides.push(Vec::new());
             bytes = 0;
         }
@@ -154,42 +158,42 @@ fn install_stride(
     metadata: &Metadata,
     stride: &[&SlabMetadata],
     now: Now,
-) -> Result<Loaded, LoadRefusal> {
+) -> Result<LoadSummary, LoadRefusal> {
     let arena = &engine.shared.arena;
     let count = shards.len();
-    for_each(shards, |number, _| {
+    for_each_shard(shards, |number, _| {
         let own = stride.iter().skip(number).step_by(count);
         own.map(|slab| slab.verify(arena, metadata.slab_bytes))
-            .try_fold(Loaded::default(), |none, slab| slab.map(|_| none))
+            .try_fold(LoadSummary::default(), |none, slab| slab.map(|_| none))
     })?;
     let busy = AtomicUsize::new(count);
-    let adopted = for_each(shards, |_, shard| {
-        let adopted = shard.install_slabs(stride, metadata.slab_bytes, now);
+    let loaded = for_each_shard(shards, |_, shard| {
+        let loaded = shard.install_slabs(stride, metadata.slab_bytes, now);
         busy.fetch_sub(1, Ordering::Relaxed);
         // The others may need memory that this shard has to free.
         while busy.load(Ordering::Relaxed) > 0 {
             shard.maintain_or_pause(now);
         }
-        adopted
+        loaded
     })?;
     for slab in stride {
         let offset = u64::from(slab.number.0) * metadata.slab_bytes;
-        arena.decommit(Vacant { offset, bytes: slab.cost(metadata.slab_bytes) });
+        arena.decommit(UnusedRange { offset, bytes: slab.cost(metadata.slab_bytes) });
     }
-    Ok(adopted)
+    Ok(loaded)
 }
 
 /// Calls `step` for every shard, each on its own thread, and returns the sum.
-fn for_each(
+fn for_each_shard(
     shards: &mut [Shard],
-    step: impl Fn(usize, &mut Shard) -> Result<Loaded, LoadRefusal> + Sync,
-) -> Result<Loaded, LoadRefusal> {
+    step: impl Fn(usize, &mut Shard) -> Result<LoadSummary, LoadRefusal> + Sync,
+) -> Result<LoadSummary, LoadRefusal> {
     let step = &step;
     thread::scope(|scope| {
         let pairs = shards.iter_mut().enumerate();
         let threads: Vec<_> =
             pairs.map(|(at, shard)| scope.spawn(move || step(at, shard))).collect();
-        threads.into_iter().try_fold(Loaded::default(), |sum, thread| {
+        threads.into_iter().try_fold(LoadSummary::default(), |sum, thread| {
             Ok(sum.plus(thread.join().expect("a panic ends the process")?))
         })
     })

@@ -25,7 +25,7 @@ pub fn in_file(memory_bytes: u64) -> (Node, File) {
 }
 
 /// Offsets of all records of `key` without client flags in the file, including dead ones.
-pub fn places(file: &File, key: &[u8]) -> Vec<u64> {
+pub fn record_offsets(file: &File, key: &[u8]) -> Vec<u64> {
     let mut bytes = vec![0; file.metadata().expect("its length").len().min(2 << 20) as usize];
     let read = file.read_at(&mut bytes, 0).expect("readable");
     let is_record = |at: &usize| {

@@ -100,7 +100,7 @@ impl Node {
         self.reader.end_turn();
     }
 
-    pub fn show(&self, key: &[u8]) -> Option<VisibleRecord> {
+    pub fn get(&self, key: &[u8]) -> Option<VisibleRecord> {
         match self.reader.get(KeyHash::of(key), key, self.now) {
             Lookup::Hit(record) => Some(VisibleRecord {
                 value: record.value().to_vec(),
@@ -113,7 +113,7 @@ impl Node {
     }
 
     /// Reads a key, so that it is not evicted soon.
-    pub fn ask(&self, key: &[u8]) {
+    pub fn access(&self, key: &[u8]) {
         if let Lookup::Hit(record) = self.reader.get(KeyHash::of(key), key, self.now) {
             record.mark_access(self.now.seconds);
         }
@@ -155,7 +155,7 @@ impl Node {
 }
 
 /// The bytes of a large record in wire format.
-pub fn whole(large: &LargeRecord) -> Vec<u8> {
+pub fn wire_bytes(large: &LargeRecord) -> Vec<u8> {
     [&large.head[..], large.value.bytes(), &vec![0; usize::from(large.padding)]].concat()
 }
 
@@ -189,7 +189,7 @@ impl Model {
                 self.keys.insert(key, None);
             }
             2 => self.touch(node, random, key),
-            3 => (0..4).for_each(|_| node.ask(&key)),
+            3 => (0..4).for_each(|_| node.access(&key)),
             4 => self.append(node, random, key),
             _ => self.set(node, random, key, mix.longest),
         }
@@ -244,10 +244,10 @@ impl Model {
         let store = Store { mode: StoreMode::Append, ..Store::set(&part, 0, Expiry::NEVER) };
         let outcome = node.apply(&key, Op::Store(store));
         if outcome.status == Status::Stored {
-            let shown =
+            let visible =
                 self.keys.get_mut(&key).and_then(Option::as_mut).expect("joined to something");
-            shown.value.extend_from_slice(&part);
-            shown.cas = outcome.cas;
+            visible.value.extend_from_slice(&part);
+            visible.cas = outcome.cas;
         }
     }
 
@@ -264,16 +264,17 @@ impl Model {
     }
 
     /// Advances the clock of `node`.
-    pub fn pass(&mut self, node: &mut Node, millis: u64) {
+    pub fn advance(&mut self, node: &mut Node, millis: u64) {
         node.now = Now::from_unix_millis(node.now.unix_millis + millis);
         if self.flush_at.is_some_and(|at| at <= node.now.seconds) {
             let at = self.flush_at.take().expect("checked above");
             let before = u64::from(at.0) * 1000;
-            let is_before =
-                |shown: &VisibleRecord| ringcache_engine::Version(shown.cas).unix_millis() < before;
+            let is_before = |visible: &VisibleRecord| {
+                ringcache_engine::Version(visible.cas).unix_millis() < before
+            };
             self.keys
                 .values_mut()
-                .for_each(|record| *record = record.take().filter(|shown| !is_before(shown)));
+                .for_each(|record| *record = record.take().filter(|visible| !is_before(visible)));
         }
         node.maintain();
     }
@@ -283,8 +284,8 @@ impl Model {
     pub fn compare(&self, source: &Node, copy: &Node, case: &str) {
         for (key, record) in &self.keys {
             let name = String::from_utf8_lossy(key);
-            let alive = record.as_ref().filter(|shown| !shown.expiry.is_past(source.now));
-            let (here, there) = (source.show(key), copy.show(key));
+            let alive = record.as_ref().filter(|visible| !visible.expiry.is_past(source.now));
+            let (here, there) = (source.get(key), copy.get(key));
             if let Some(here) = &here {
                 assert_eq!(
                     Some(here),

@@ -42,14 +42,14 @@ fn other_shards_continue_the_clock_and_a_pending_flush() {
     for shard in &mut node.shards {
         shard.apply(&Write { hash: KeyHash(0), key: b"", op: Op::Flush { at } }, node.now);
     }
-    let (mut node, outcome) = Node::begin(&with(2), node.stop(), true);
+    let (mut node, outcome) = Node::start(&with(2), node.stop(), true);
     assert!(
-        matches!(outcome, StartOutcome::Adopted(adopted) if adopted.records == 100),
+        matches!(outcome, StartOutcome::Adopted(loaded) if loaded.records == 100),
         "{outcome:?}"
     );
     assert!((0..1000u32).all(|number| node.set(format!("new{number}").as_bytes(), b"v") > before));
     node.maintain(11);
-    assert!((0..100u32).all(|number| node.show(&number.to_le_bytes()).is_none()));
+    assert!((0..100u32).all(|number| node.get(&number.to_le_bytes()).is_none()));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_restart_into_less_memory_evicts() {
         |shards, memory_bytes| EngineOptions { memory_bytes, shards, ..EngineOptions::default() };
     let mut node = Node::open(&with(1, 8 << 20));
     (0..50_000u64).for_each(|number| _ = node.set(format!("key{number}").as_bytes(), &[b'v'; 100]));
-    let (node, outcome) = Node::begin(&with(2, 2 << 20), node.stop(), true);
+    let (node, outcome) = Node::start(&with(2, 2 << 20), node.stop(), true);
     assert!(matches!(outcome, StartOutcome::Adopted(_)), "{outcome:?}");
     assert!(node.engine.memory_used() <= 2 << 20, "{}", node.engine.memory_used());
     assert!(node.items() > 8_000, "{}", node.items());
@@ -93,12 +93,12 @@ fn shards_evict_for_each_other_while_they_load() {
         let keys = (0..).map(name).filter(|key| KeyHash::of(key).shard(2).0 == shard);
         keys.take(4_000).for_each(|key| _ = node.set(&key, &[b'v'; 20_000]));
     }
-    let (node, outcome) = Node::begin(&with(2, 96), node.stop(), true);
-    let StartOutcome::Adopted(adopted) = outcome else { panic!("{outcome:?}") };
+    let (node, outcome) = Node::start(&with(2, 96), node.stop(), true);
+    let StartOutcome::Adopted(loaded) = outcome else { panic!("{outcome:?}") };
     let items: Vec<u64> =
         node.shards.iter().map(|shard| node.engine.stats(shard.id()).items).collect();
     assert_eq!(
-        (adopted.lost, items.iter().sum::<u64>() + node.evictions()),
+        (loaded.lost, items.iter().sum::<u64>() + node.evictions()),
         (0, 8_000),
         "{items:?}"
     );

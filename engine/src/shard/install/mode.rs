@@ -71,9 +71,9 @@ impl InstallMode {
         Self { copy, gap, is_backup: false, known: Version::ZERO, flush: Expiry::NEVER }
     }
 
-    /// For records that follow `position` in the log of the sending node. Its other followers may
-    /// have that position without having these records. So if this node takes over from the sender,
-    /// it must send them records with lower versions too.
+    /// For records that follow `position` in the log of the sending node. The sender's other
+    /// followers may have reached that position without these records. If this node takes over from
+    /// the sender, it must therefore send them these records, even those with lower versions.
     pub fn after(self, position: Version) -> Self {
         Self { known: position, ..self }
     }
