@@ -18,6 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     if let Lookup::Hit(record) = reader.get(hash, key, now) {
         println!("{}", String::from_utf8_lossy(record.value()));
     }
+    // Call both regularly: memory is reused only after every reader has ended its turn, and
+    // expiry and eviction run in `maintain`.
     reader.end_turn();
     shards[0].maintain(now);
     Ok(())

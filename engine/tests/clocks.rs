@@ -1,5 +1,5 @@
-//! Clocks that are wrong, differ between nodes, and are corrected: nothing is lost, and no record
-//! expires early or late.
+//! Tests with clocks that are wrong, differ between nodes, or are corrected: nothing is lost, and
+//! no record expires early or late.
 
 mod bed;
 
@@ -14,7 +14,7 @@ const DAY_MILLIS: i64 = 86_400_000;
 const STEADY: u64 = 200_000_000_000;
 const WALL: u64 = 1_800_000_000_000;
 
-/// A node whose clocks are ahead of the true time by these numbers of milliseconds.
+/// A node whose clocks are ahead of the true time by `steady` and `wall` milliseconds.
 struct SkewedNode {
     node: Node,
     steady: i64,
@@ -82,7 +82,7 @@ impl SkewedNode {
             let total = ringcache_engine::record_bytes(records).expect("a whole record");
             for shard in &mut self.node.shards {
                 install(shard, records, self.node.now)
-                    .expect("no node rejects what another one sends");
+                    .expect("records from another node are valid");
             }
             records = &records[total..];
         }
@@ -111,7 +111,7 @@ fn a_time_to_live_is_the_same_on_a_replica_with_other_clocks() {
             );
         }
         for (second, is_live) in [(1, true), (597, true), (603, false)] {
-            // The wall clocks are set repeatedly, but never the steady ones.
+            // Only wall clocks can jump; steady clocks never do.
             (primary.wall, replica.wall) = (step(), step());
             primary.advance(second * 1000);
             replica.advance(second * 1000);
@@ -146,7 +146,7 @@ fn a_delayed_flush_reaches_replicas_and_hides_no_later_write() {
         replica.follow(&mut primary, &mut cursors);
         assert!(replica.has("1") && replica.has("until then"));
 
-        // The primary continues.
+        // First case: the primary executes the flush.
         primary.advance(10_000);
         primary.set("after", 0);
         assert!(!primary.has("1") && !primary.has("until then") && primary.has("after"));
@@ -155,7 +155,7 @@ fn a_delayed_flush_reaches_replicas_and_hides_no_later_write() {
         replica.advance(20_000);
         assert!(!replica.has("1") && !replica.has("until then") && replica.has("after"), "{late}");
 
-        // It fails before the next flush is due.
+        // Second case: the primary fails before the next flush is due.
         primary.advance(20_000);
         primary.node.shards[1].apply(
             &ringcache_engine::Write {
@@ -228,9 +228,9 @@ fn client_changes_win_over_a_backup() {
         node.set("written", 1000);
         restore(&mut node);
         let left = |node: &SkewedNode, key: &str| {
-            node.node
-                .get(key.as_bytes())
-                .map(|visible| visible.expiry.left(node.node.now).expect("it ends"))
+            node.node.get(key.as_bytes()).map(|visible| {
+                visible.expiry.left(node.node.now).expect("the record has a time to live")
+            })
         };
         assert_eq!(left(&node, "touched"), Some(5000));
         assert_eq!(left(&node, "deleted"), None);

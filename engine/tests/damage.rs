@@ -1,5 +1,5 @@
-//! Corrupted memory costs only the corrupted records. Readers never see wrong data, and replicas
-//! continue to follow.
+//! Tests that flip bits in memory: only the corrupted records are lost. Readers never see wrong
+//! data, and replicas continue to follow.
 
 mod bed;
 
@@ -167,7 +167,7 @@ impl Link {
         Self { cursor: LogCursor::new(Version::ZERO), copies: 0 }
     }
 
-    /// Reads until nothing is unread. If the log has lost a change, starts a full copy.
+    /// Reads until the cursor has caught up. If the log has lost a change, starts a full copy.
     fn catch_up(&mut self, source: &mut Node, target: &mut Node) {
         let mut mark = None;
         loop {
@@ -180,7 +180,7 @@ impl Link {
                     flushed: source.shards[0].flushed(),
                     lost: 0,
                 };
-                target.shards[0].begin_copy(mark.expect("set just now"), authority);
+                target.shards[0].begin_copy(mark.expect("the mark was set above"), authority);
             }
             let mut out = Vec::new();
             match self.cursor.read(&mut source.shards[0], source.now, 50_000, &mut out) {
@@ -216,7 +216,7 @@ fn install(target: &mut Node, mut bytes: &[u8], mark: Option<CopyMark>) {
                 total
             }
             Err(RecordError::Checksum | RecordError::Version(_)) => {
-                record_bytes(bytes).expect("its lengths fit")
+                record_bytes(bytes).expect("the record's lengths are intact")
             }
             Err(error) => panic!("{error}"),
         };
@@ -227,7 +227,7 @@ fn install(target: &mut Node, mut bytes: &[u8], mark: Option<CopyMark>) {
 
 /// Goal: after a corrupted record was found on either node, primary and replica are equal again,
 /// and no older value remains. Method: flips bits on both nodes; the primary deletes the records
-/// that it has lost, and sends those again that the replica has lost.
+/// that it has lost, and resends those that the replica has lost.
 #[test]
 fn primary_and_replica_are_equal_after_corruption() {
     for seed in seeds(3) {
@@ -267,7 +267,7 @@ fn primary_and_replica_are_equal_after_corruption() {
                 .missing(&primary, &case)
                 .into_iter()
                 .for_each(|number| written.0[number as usize].clear());
-            assert_eq!(written.missing(&replica, &case), [], "{case}: the primary has them");
+            assert_eq!(written.missing(&replica, &case), [], "{case}: keys missing on the replica");
         }
         assert!(repeated > 10, "seed {seed}: only {repeated} records had to be repeated");
     }
@@ -291,12 +291,14 @@ fn a_large_record_is_scrubbed_in_parts() {
     };
     assert!(pass(&mut node) > 90);
     assert!(node.shards[0].take_damaged().is_empty());
-    let [start] = record_offsets(&file, b"large")[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, b"large")[..] else {
+        panic!("expected exactly one record")
+    };
     flip(&file, start + 33 + 899_999, 5);
     pass(&mut node);
     node.maintain();
     assert!(node.get(b"large").is_none());
-    assert_eq!(node.shards[0].take_damaged().len(), 2, "the corrupted place, and the lost record");
+    assert_eq!(node.shards[0].take_damaged().len(), 2, "one report each for slab and record");
 }
 
 /// Goal: after a length was corrupted, a warm restart loses one record, not all of them.
@@ -306,11 +308,13 @@ fn a_warm_restart_drops_only_corrupted_records() {
     (0..KEYS).for_each(|number| {
         node.apply(&name(number), Op::Store(Store::set(b"some value", 0, Expiry::NEVER)));
     });
-    let [start] = record_offsets(&file, &name(77))[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, &name(77))[..] else {
+        panic!("expected exactly one record")
+    };
     flip(&file, start + 18, 0);
     let Node { engine, shards, reader, now } = node;
     drop(reader);
-    let metadata = engine.save(shards, now).expect("a file that can be written");
+    let metadata = engine.save(shards, now).expect("the file is writable");
     drop(engine);
     let memory = MemoryFile { file: file.into(), identity: [8; 16] };
     let options = EngineOptions {
@@ -368,7 +372,7 @@ fn a_corrupted_key_is_found_when_the_index_grows() {
         );
         assert_eq!(lost.len(), victims.len(), "seed {seed}");
         let there = (0..300).filter(|number| node.get(&name(*number)).is_some()).count();
-        assert_eq!(there, 300 - victims.len(), "seed {seed}: the others are still there");
+        assert_eq!(there, 300 - victims.len(), "seed {seed}: intact records must survive");
     }
 }
 
@@ -414,7 +418,7 @@ fn corruption_is_not_copied_into_new_records() {
     }
 }
 
-/// Goal: a large record that is corrupted on its primary is not sent again and again. Method: the
+/// Goal: a large record that is corrupted on its primary is not resent indefinitely. Method: the
 /// replica requests it again.
 #[test]
 fn a_corrupted_large_record_is_sent_only_once() {
@@ -439,7 +443,7 @@ fn a_corrupted_large_record_is_sent_only_once() {
             node.maintain();
         }
         assert!(cursor.position() > Version::ZERO, "everything else was returned");
-        assert_eq!(large, 1, "only before its checksum was verified");
+        assert_eq!(large, 1, "the record is sent only until its checksum is verified");
     }
     assert!(node.get(b"large").is_none() && node.get(b"small").is_some());
 }

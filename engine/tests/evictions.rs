@@ -1,4 +1,5 @@
-//! Reports of evictions: one for each live record that is evicted, and none for tombstones.
+//! Tests of eviction reports: there is one for each live record that is evicted, and none for
+//! tombstones.
 
 use std::collections::HashSet;
 

@@ -1,5 +1,5 @@
-//! Full copies into an empty node: memory is prepared for them, and no sweep is needed at the end
-//! unless there were other writes.
+//! Tests of full copies into an empty node: memory is prepared for them, and no sweep is needed at
+//! the end unless there were other writes.
 
 mod bed;
 
@@ -24,7 +24,7 @@ fn set(node: &mut Node, key: &str) {
     node.apply(key.as_bytes(), Op::Store(Store::set(b"value", 0, Expiry::NEVER)));
 }
 
-/// A node with many keys, and its whole log.
+/// A node with [`KEYS`] keys, and its whole log.
 fn source() -> (Node, Vec<u8>) {
     let mut source = node();
     (0..KEYS).for_each(|key| set(&mut source, &format!("key-{key}")));
@@ -78,7 +78,7 @@ fn the_prepared_index_is_limited_by_the_memory() {
     let mut target = node();
     target.shards[0].begin_copy(CopyMark::FIRST, AUTHORITY);
     target.shards[0].prepare_copy(Part::WHOLE, CopyMark::FIRST, u64::MAX);
-    assert!(target.engine.memory_used() <= 32 << 20, "half of the memory stays for records");
+    assert!(target.engine.memory_used() <= 32 << 20, "half of the memory is left for records");
     target.install(&log, Some(CopyMark::FIRST));
     target.shards[0].maintain(target.now);
     assert_eq!(target.engine.stats(ShardId(0)).items, u64::from(KEYS));

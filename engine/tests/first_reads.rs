@@ -1,5 +1,5 @@
-//! Records that are read for the first time long after they were stored: evictions must keep them
-//! that long. Distances are in percent of a turnover: of as many records as fill the memory.
+//! Tests of the eviction policy with records that are first read long after they were stored.
+//! Delays are given in percent of a *turnover*: the number of records that fill the memory.
 
 mod bed;
 
@@ -8,7 +8,8 @@ use ringcache_engine::{EngineOptions, Expiry, KeyHash, Lookup, Op, Store};
 
 const MEMORY_BYTES: u64 = 4 << 20;
 const VALUE: [u8; 400] = [7; 400];
-/// Records that fill the memory: each takes 28 bytes of header, its key, and 12 bytes of the index.
+/// The number of records that fill the memory. In addition to its value, each takes 28 bytes of
+/// header, its key, and 12 bytes of the index.
 const TURNOVER: u64 = MEMORY_BYTES / 450;
 /// Keys starting at this number belong to the hot set.
 const HOT: u64 = 1 << 32;
@@ -40,9 +41,9 @@ impl Client {
         matches!(found, Lookup::Hit(_))
     }
 
-    /// Stores `count` records and reads each of those stored `delay` records earlier. Every store
-    /// comes with four gets of a hot set of `hot` keys; a miss stores the key again. Returns the
-    /// fractions of reads and of hot gets that hit.
+    /// Stores `count` records and after each one reads the record that was stored `delay` records
+    /// earlier. Every store comes with four gets of a hot set of `hot` keys; a miss stores the key
+    /// again. Returns the fractions of reads and of hot gets that hit.
     fn run(&mut self, count: u64, delay: u64, hot: u64) -> (f64, f64) {
         let (mut found, mut hot_found) = (0, 0);
         for _ in 0..count {
@@ -151,7 +152,8 @@ fn sessions_that_are_stored_again_after_each_read_stay() {
     );
 }
 
-/// A client that stores what it misses gives the same misses as a queue that is always too short.
+/// A client that stores a key after each miss repairs all its misses. The small queue must still
+/// grow until the second requests hit.
 #[test]
 fn pages_stay_between_two_requests() {
     let mut client = Client::new(4);
@@ -161,7 +163,7 @@ fn pages_stay_between_two_requests() {
     assert!(found > 0.9, "{found:.3} of the second requests hit");
 }
 
-/// Records that nobody reads must not push out a working set of more than half of the memory.
+/// Records that nobody reads must not evict a working set of more than half of the memory.
 #[test]
 fn records_without_reads_do_not_evict_the_working_set() {
     let mut client = Client::new(1);

@@ -1,6 +1,6 @@
-//! Keys whose hashes were chosen to crowd the index. Whatever their number, the index keeps the
-//! size that its keys need, and only records in the crowded buckets are evicted. The tests know the
-//! hash seed, which is zero here.
+//! Tests of hash flooding: keys that were chosen to collide in the index. However many there are,
+//! the index grows no larger than its number of keys requires, and only records in the crowded
+//! buckets are evicted. The tests know the hash seed, which is zero here.
 
 mod bed;
 
@@ -19,7 +19,7 @@ const BUCKETS_MIN: u64 = 64;
 /// The part of the hash that an attacker's keys share.
 #[derive(Clone, Copy, Debug)]
 enum Collision {
-    /// The same 512th part of the order of buckets.
+    /// The same 1/512 of the buckets.
     Order,
     Slot,
     Shard,
@@ -124,7 +124,9 @@ fn a_reserved_index_accepts_keys_in_bucket_order() {
         let options = EngineOptions { memory_bytes: 64 << 20, node: 1, ..EngineOptions::default() };
         let mut target = Node::open(&options);
         (0..before).for_each(|key| assert_eq!(set(&mut target, &victim(key)), Status::Stored));
-        let steps = (1..).find(|_| target.shards[0].reserve(100_000, target.now)).expect("it ends");
+        let steps = (1..)
+            .find(|_| target.shards[0].reserve(100_000, target.now))
+            .expect("the reservation completes");
         assert!(steps < 100, "{steps} steps");
         target.install(&records, None);
         target.maintain();

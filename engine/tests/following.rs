@@ -1,5 +1,6 @@
-//! Replicas of a log compared with a model: links lose and repeat batches, sources evict, clean and
-//! expire records meanwhile, replicas have replicas, and full copies replace earlier records.
+//! Model-based tests of replication through the log: links lose and repeat batches, sources evict,
+//! clean and expire records meanwhile, replicas have replicas, and full copies replace earlier
+//! records.
 
 mod bed;
 
@@ -131,7 +132,7 @@ impl Follower {
         }
     }
 
-    /// Reads until nothing is unread.
+    /// Reads until every link has caught up.
     fn catch_up(&mut self, source: &mut Node, target: &mut Node) {
         let mut at = 0;
         while at < self.links.len() {
@@ -177,9 +178,9 @@ struct Pace {
     writes: u64,
     /// Maximum number of bytes per step.
     bytes: u64,
-    /// The links pause after one of this many steps, during this many writes.
+    /// The links pause once in `pause.0` steps on average, for `pause.1` writes.
     pause: (u64, u64),
-    /// The links break after one of this many steps.
+    /// The links break once in this many steps on average.
     breaks: u64,
 }
 
@@ -232,7 +233,7 @@ fn a_follower_that_keeps_up_is_equal_after_one_copy() {
     for seed in seeds(8) {
         let run = run(seed, pace, 3_000);
         evictions += run.evictions;
-        assert_eq!(run.copies, 1, "seed {seed}: the log keeps what a follower needs");
+        assert_eq!(run.copies, 1, "seed {seed}: the log must keep unread changes");
     }
     assert!(evictions > 1_000, "the memory was too large to test eviction");
 }
@@ -320,9 +321,9 @@ fn a_follower_of_a_follower_is_equal() {
                 model.compare(
                     &source,
                     &between,
-                    &format!("seed {seed}, round {round}, the one between"),
+                    &format!("seed {seed}, round {round}, middle node"),
                 );
-                model.compare(&source, &last, &format!("seed {seed}, round {round}, the last one"));
+                model.compare(&source, &last, &format!("seed {seed}, round {round}, last node"));
             }
         }
     }
@@ -341,7 +342,7 @@ fn a_late_touch_restores_an_expired_record() {
         node.now = Now::from_unix_millis(node.now.unix_millis + 5_000);
         (0..100).for_each(|_| node.maintain());
     }
-    assert!(target.get(b"session").is_none(), "it has expired there");
+    assert!(target.get(b"session").is_none(), "the record has expired on the follower");
     follower.catch_up(&mut source, &mut target);
     assert_eq!(target.get(b"session"), source.get(b"session"));
     assert!(source.get(b"session").is_some());

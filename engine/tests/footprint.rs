@@ -1,5 +1,5 @@
-//! Memory per record in a full cache, for four sizes of values. The limits detect changes of the
-//! byte formats that cost memory.
+//! Measures the memory overhead per record in a full cache, for four value sizes. The limits detect
+//! changes of the byte formats that cost memory.
 
 use ringcache_engine::{Engine, EngineOptions, Expiry, KeyHash, Now, Op, Store, Write};
 
@@ -29,14 +29,12 @@ fn overhead_per_record(memory_bytes: u64, value_bytes: u64) -> f64 {
 
 #[test]
 fn a_full_cache_has_little_overhead() {
-    // In a small memory, unused parts of slabs are a larger share.
+    // Larger values need more memory, or the unused ends of slabs would distort the result.
     for (megabytes, value_bytes, most) in
         [(64, 10, 44.0), (64, 64, 44.0), (256, 200, 44.0), (256, 1000, 44.0)]
     {
         let overhead = overhead_per_record(megabytes << 20, value_bytes);
-        println!(
-            "{value_bytes} bytes of value in {megabytes} MiB: {overhead:.1} bytes per record over key and value"
-        );
-        assert!(overhead <= most, "{overhead:.1} bytes over the data with values of {value_bytes}");
+        println!("{value_bytes}-byte values in {megabytes} MiB: {overhead:.1} extra bytes");
+        assert!(overhead <= most, "{overhead:.1} bytes of overhead with {value_bytes}-byte values");
     }
 }

@@ -1,6 +1,6 @@
-//! A memory file in a full file system: the engine continues with the memory that it has, and every
-//! write gets a reply. The tests mount a small file system, which needs root, and are skipped where
-//! they can't.
+//! Tests of a memory file on a full file system: the engine continues with the memory that it has,
+//! and every write gets a reply. The tests mount a small file system, which needs root, and are
+//! skipped if the mount fails.
 
 mod bed;
 
@@ -35,7 +35,7 @@ impl Disk {
         if mount.is_ok_and(|status| status.success()) {
             return Some(Self(path));
         }
-        fs::remove_dir(&path).expect("it was created above");
+        fs::remove_dir(&path).expect("the directory exists");
         eprintln!("skipped: no file system can be mounted");
         None
     }
@@ -95,7 +95,7 @@ fn a_restart_with_more_shards_completes() {
     let (mut node, _) = open(&file, 1, 1, None);
     assert!((0..8_000).all(|key| set(&mut node, key) == Status::Stored));
     drop(node.reader);
-    let metadata = node.engine.save(node.shards, node.now).expect("nobody uses it");
+    let metadata = node.engine.save(node.shards, node.now).expect("no reader is active");
     disk.fill();
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -105,12 +105,13 @@ fn a_restart_with_more_shards_completes() {
         sender.send((outcome, loaded, is_stored))
     });
     let (outcome, loaded, is_stored) =
-        receiver.recv_timeout(Duration::from_secs(60)).expect("it ends");
+        receiver.recv_timeout(Duration::from_secs(60)).expect("the restart completes");
     assert!(matches!(outcome, StartOutcome::Adopted(_)), "{outcome:?}");
     assert!(loaded > 6_000 && is_stored, "{loaded} records were loaded");
 }
 
-/// Goal: a node that has little memory when the file system fills up replaces its records.
+/// Goal: a node that has little memory when the file system fills up evicts old records for new
+/// ones.
 #[test]
 fn a_small_cache_continues_with_what_it_has() {
     let Some(disk) = Disk::mount("full-cache") else { return };
@@ -132,7 +133,7 @@ fn a_small_cache_continues_with_what_it_has() {
             items(&node)
         );
         assert!(records < 500 || stored > 9_900, "{records} records: {stored} were stored");
-        fs::remove_file(disk.0.join("other")).expect("it was filled");
-        fs::remove_file(disk.0.join(format!("memory{number}"))).expect("it was created");
+        fs::remove_file(disk.0.join("other")).expect("the file exists");
+        fs::remove_file(disk.0.join(format!("memory{number}"))).expect("the file exists");
     }
 }

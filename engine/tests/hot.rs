@@ -1,4 +1,4 @@
-//! A cache accepts new records even if all present ones are read frequently.
+//! Tests that a full cache accepts new records even if all of its records are read frequently.
 
 use ringcache_engine::{
     Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Status, Store, Write,
@@ -38,7 +38,7 @@ fn new_records_find_room_among_records_that_are_all_in_use() {
         assert_eq!(
             store(number),
             Status::Stored,
-            "record {number} of {count} and as many new ones"
+            "record {number}; the first {count} filled the cache"
         );
     }
 }

@@ -1,6 +1,5 @@
-//! Every interleaving of a lookup with growth, displacement and replacement, under loom: the
-//! shipped index with loom's atomics and tables of a few buckets. A lookup always finds a key that
-//! is not removed.
+//! A loom model of the index: a lookup finds its key in every interleaving with growth and
+//! displacement. It runs the shipped source files with loom's atomics and tables of a few buckets.
 
 mod sync {
     pub use loom::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -135,7 +134,7 @@ fn a_key_is_found_while_its_bucket_moves_to_a_larger_table() {
             index.grow(&shared, 1, false, |_| (), hash_of, |_| panic!("no room"));
             index.release_moved(&shared);
         }
-        thread.join().expect("the reader");
+        thread.join().expect("the reader does not panic");
         assert!(is_present(&shared, Location(2)) && is_present(&shared, Location(3)));
     });
 }
@@ -153,8 +152,8 @@ fn a_key_is_found_while_it_is_displaced() {
         });
         index
             .insert(&shared, hash_of(Location(100)), Location(100), hash_of)
-            .expect("one can move");
-        thread.join().expect("the reader");
+            .expect("a key can be displaced");
+        thread.join().expect("the reader does not panic");
         assert!(is_present(&shared, Location(100)) && is_present(&shared, Location(3)));
     });
 }

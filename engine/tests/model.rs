@@ -1,4 +1,4 @@
-//! The engine against a model: random writes on one or more shards with tiny slabs and a fake
+//! Model-based tests of the engine: random writes on one or more shards with tiny slabs and a fake
 //! clock, compared with a map. The engine may miss a key only if it was evicted; any record that it
 //! returns must equal the model's.
 
@@ -98,7 +98,8 @@ impl ModelCheck {
         }
     }
 
-    /// Checks that a returned record is the expected one, and that a missing one may be missing.
+    /// Checks that a returned record is the expected one, and that a record is missing only if
+    /// `evictions` allows it.
     fn check(&mut self, key: &[u8], evictions: bool) {
         match (self.read(key), self.alive(key).cloned()) {
             (Some(visible), Some(expected)) => {
@@ -167,7 +168,8 @@ fn step(checker: &mut ModelCheck, random: &mut Random, keys: u64, longest: u64) 
             let outcome = checker
                 .apply(&key, Op::Store(Store { mode, ..Store::set(&part, 9, Expiry::NEVER) }));
             if outcome.status == Status::Stored {
-                let expected = checker.model.get_mut(&key).expect("joined to something");
+                let expected =
+                    checker.model.get_mut(&key).expect("only an existing key can be extended");
                 let joined = [&expected.value[..], &part[..]];
                 expected.value = if mode == StoreMode::Append {
                     joined.concat()

@@ -1,5 +1,5 @@
-//! Slots that move to another node, which may have newer records and deletes from an earlier
-//! ownership.
+//! Tests of moving slots to a node that owned them earlier, and may still have records and
+//! tombstones with newer versions.
 
 mod bed;
 
@@ -29,7 +29,7 @@ fn clear(node: &mut Node, cursor: &ClearCursor) {
     }
 }
 
-/// Carries everything over that the cursors have not returned yet.
+/// Applies all unread clears and records of `source` to `target`.
 fn follow(links: &mut [LogCursor], source: &mut Node, target: &mut Node) {
     let shards = links.len() as u16;
     for (at, link) in links.iter_mut().enumerate() {

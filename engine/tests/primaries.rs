@@ -1,5 +1,5 @@
-//! Several nodes accept writes and send them to each other. Whatever is lost, repeated or delayed,
-//! they end with the same records, and deleted keys stay deleted.
+//! Tests of multi-primary replication. Even if batches are lost, repeated or delayed, all nodes
+//! converge on the same records, and deleted keys stay deleted.
 
 mod bed;
 
@@ -107,8 +107,8 @@ impl World {
         }
     }
 
-    /// One step of a link, whose output may be lost or sent again. Returns true if nothing is
-    /// unread.
+    /// One step of a link, whose output may be lost or sent again. Returns true if the link has
+    /// caught up.
     fn step(&mut self, at: usize, bytes: usize, is_lost: bool, is_repeated: bool) -> bool {
         let link = &mut self.links[at];
         let source = &mut self.nodes[link.from];
@@ -229,7 +229,7 @@ fn an_absent_peer_costs_little_memory() {
     assert!(alone > 30_000 && waiting * 100 > alone * 80, "{waiting} records instead of {alone}");
 }
 
-/// A node with peers, if `exchanged` has a version.
+/// Opens a node. It has peers if `exchanged` is set.
 fn open(number: u8, exchanged: Option<Version>) -> Node {
     let options = EngineOptions {
         memory_bytes: 8 << 20,
@@ -242,7 +242,7 @@ fn open(number: u8, exchanged: Option<Version>) -> Node {
     node
 }
 
-/// Reads the log until nothing is unread.
+/// Reads the log until the cursor has caught up.
 fn read_log(node: &mut Node, cursor: &mut LogCursor) -> Vec<u8> {
     let mut out = Vec::new();
     while !matches!(

@@ -1,4 +1,5 @@
-//! A shard tells why a key is missing, before and after its record has left the memory.
+//! Tests of the removal history: a shard reports why a key is missing, both before and after its
+//! record is reclaimed.
 
 mod bed;
 

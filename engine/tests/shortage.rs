@@ -1,4 +1,5 @@
-//! A write that fits into a node succeeds as long as anything can be evicted, in any shard.
+//! Tests of memory shortage: a write that fits into the node succeeds as long as anything can be
+//! evicted, in any shard.
 //!
 //! The shards take turns in one thread, as workers do: a write that finds no memory is applied
 //! again in the shard's next turn, and a shard without work sleeps unless another one needs it.
@@ -12,7 +13,7 @@ use ringcache_engine::{
 };
 
 const START: u64 = 1_800_000_000_000;
-/// Turns of its shard that a write may wait.
+/// Maximum number of turns that a write may wait for memory.
 const TURNS_MAX: u32 = 2000;
 
 /// SplitMix64.
@@ -39,7 +40,7 @@ struct Worker {
     longest_wait: u32,
     /// The last result of [`Shard::maintain`].
     has_background_work: bool,
-    /// Values that slow clients receive.
+    /// Values that are pinned while slow clients receive them.
     pinned: VecDeque<PinnedValue>,
 }
 
@@ -106,7 +107,7 @@ impl Node {
         }
         assert!(
             self.engine.memory_used() <= self.engine.memory_limit(),
-            "what exceeds the limit is evicted"
+            "the node has evicted down to its limit"
         );
     }
 
@@ -171,8 +172,7 @@ fn a_shard_without_records_gets_its_share_from_a_full_one() {
     }
 }
 
-/// Values of all sizes, small records among them, few or many shards, skewed or not, with clients
-/// that receive slowly.
+/// Mixes small and large values on 1 to 8 shards, while slow clients keep values pinned.
 #[test]
 fn no_write_fails_while_anything_can_be_evicted() {
     for (case, (memory_mib, shards, item_mib)) in
@@ -206,7 +206,7 @@ fn no_write_fails_while_anything_can_be_evicted() {
     }
 }
 
-/// Small records fill all shards.
+/// A node whose shards are all full of 100-byte values.
 fn full_of_small_records(memory_mib: u64, shards: u16, item_mib: u32) -> Node {
     let mut node = Node::open(memory_mib, shards, item_mib << 20);
     for key in 0..memory_mib * 8_000 {
@@ -333,7 +333,7 @@ fn smaller_values_do_not_take_the_memory_of_a_large_one() {
     let mut keys = 1_000_000_000..;
     let mut turn = |node: &mut Node| {
         while node.workers[0].writes.len() < 300 {
-            node.write(keys.next().expect("endless"), 10_000);
+            node.write(keys.next().expect("the range is unbounded"), 10_000);
         }
         node.turn();
     };

@@ -1,6 +1,6 @@
-//! Several threads, each of which writes one shard and reads all of them. Memory is small, so
-//! records are constantly moved, evicted and overwritten. Every record that a reader returns must
-//! be complete.
+//! A stress test with several threads, each of which writes one shard and reads all of them. Memory
+//! is small, so records are constantly moved, evicted and overwritten. Every record that a reader
+//! returns must be complete.
 
 use ringcache_engine::{
     Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Shard, Store, Write,

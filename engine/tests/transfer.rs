@@ -1,4 +1,5 @@
-//! Copies of records between engines: read by slot or from the log, and installed in any order.
+//! Tests of copying records between engines: they are read by slot or from the log, and installed
+//! in any order.
 
 use std::collections::HashMap;
 
@@ -105,7 +106,7 @@ fn records_of_two_shards_are_copied_into_three() {
     );
 }
 
-/// Goal: a scan returns each key that exists all the time exactly once. Method: between its steps,
+/// Goal: a scan returns each key that exists throughout it exactly once. Method: between its steps,
 /// keys are overwritten, added (so that the index grows) and deleted.
 #[test]
 fn a_scan_returns_each_lasting_key_exactly_once() {
@@ -208,7 +209,7 @@ fn the_newer_version_wins_in_any_order() {
     let mut target = Node::open(1, 2, true);
     target.install_all(&second);
     target.install_all(&first);
-    assert_eq!(target.value(b"k").expect("there").0, b"second");
+    assert_eq!(target.value(b"k").expect("the key exists").0, b"second");
 }
 
 #[test]
@@ -219,7 +220,8 @@ fn a_corrupted_record_is_not_installed() {
     SlotCursor::new(Slot(0), LAST_SLOT).read(&source.shards[0], NOW, usize::MAX, &mut whole);
     let mut target = Node::open(1, 2, false);
     for len in 0..whole.len() {
-        let error = target.shards[0].install(&whole[..len], NOW).expect_err("cut short");
+        let error =
+            target.shards[0].install(&whole[..len], NOW).expect_err("the record is truncated");
         assert!(matches!(error, RecordError::Short { .. }), "{error:?}");
     }
     let covered = |byte: usize| {
@@ -286,7 +288,7 @@ fn verified_records_keep_their_checksums() {
     while !cursor.is_done() {
         cursor.hand_out(&source.shards[0], NOW, 4_000, &mut records, &mut large);
     }
-    assert_eq!(large.len(), 1, "it has its own run");
+    assert_eq!(large.len(), 1, "the large value is pinned, not copied");
     records.extend_from_slice(&large[0].head);
     records.extend_from_slice(large[0].value.bytes());
     records.resize(records.len() + usize::from(large[0].padding), 0);

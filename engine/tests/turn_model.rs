@@ -1,7 +1,7 @@
-//! Every interleaving of the reclamation protocol, under loom: the shipped `turn.rs` with loom's
-//! atomics.
+//! A loom model of memory reclamation: it runs the shipped `turn.rs` with loom's atomics, in every
+//! interleaving.
 //!
-//! The owner publishes place 0, replaces it by place 1, retires place 0 and, once the turns have
+//! The owner publishes place 0, replaces it with place 1, retires place 0 and, once the turns have
 //! passed, writes to it as plain memory. A reader finds the current place and reads it. loom
 //! reports a data race if a reader can still use a place that is written again.
 
@@ -75,7 +75,7 @@ fn a_reader_that_ends_its_turns_is_never_in_reused_memory() {
             reader.read();
         });
         world.replace_and_reuse();
-        thread.join().expect("the reader");
+        thread.join().expect("the reader does not panic");
     });
 }
 
@@ -92,6 +92,6 @@ fn a_reader_that_wakes_up_is_never_in_reused_memory() {
             reader.read();
         });
         world.replace_and_reuse();
-        thread.join().expect("the reader");
+        thread.join().expect("the reader does not panic");
     });
 }

@@ -1,4 +1,4 @@
-//! Large values that arrive in pieces, several at a time: each becomes the announced record, or
+//! Tests of concurrent uploads of large values: each one either becomes the announced record or
 //! frees its memory.
 
 mod bed;
@@ -166,7 +166,7 @@ fn receive_some(upload: &mut Upload, random: &mut Random) {
 }
 
 fn finish(node: &mut Node, upload: Upload, random: &mut Random, stored: &mut [Option<Vec<u8>>]) {
-    // As when another worker owns the shard.
+    // Simulates a store that is sent to another worker's shard.
     let moved = random.one_in(2).then(|| upload.record.detach().expect("it was not moved before"));
     let record = moved.as_ref().unwrap_or(&upload.record);
     let outcome = node.apply(&upload.key, Op::Store(upload.store(record.value(), Some(record))));
@@ -176,13 +176,13 @@ fn finish(node: &mut Node, upload: Upload, random: &mut Random, stored: &mut [Op
     else {
         panic!("it was stored just before")
     };
-    assert!(found.is_intact(), "the checksum of the parts is that of the record");
+    assert!(found.is_intact(), "the combined checksum matches the record");
     assert_eq!(found.flags(), upload.flags);
     let key = stored
         .iter()
         .enumerate()
         .find(|(key, _)| name(*key as u64) == upload.key)
-        .expect("one of them")
+        .expect("the key comes from `name`")
         .0;
     stored[key] = Some(upload.value.clone());
 }

@@ -1,4 +1,4 @@
-//! Two copies are compared by digests, which show every difference, including corrupted memory.
+//! Tests of digests: they reveal every difference between two nodes, including corrupted memory.
 
 mod bed;
 
@@ -22,8 +22,8 @@ fn digests(node: &Node, cut: &Cut) -> SlotDigests {
     all
 }
 
-/// Copies all records of `from` into `to`, which may have other shards, in another order than they
-/// were written.
+/// Copies all records of `from` into `to`, which may have a different number of shards. The order
+/// differs from that of the writes.
 fn copy(from: &Node, to: &mut Node) {
     for shard in &mut to.shards {
         while !shard.reserve(20_000, to.now) {}
@@ -65,10 +65,10 @@ fn digests_show_differences_but_not_the_number_of_shards() {
         copy(&one, &mut other);
         assert_eq!(digests(&one, &Cut::never()), digests(&other, &Cut::never()));
         let live = |key: &&Vec<u8>| one.get(key).is_some();
-        let key = model.keys.keys().filter(live).min().expect("some key lives").clone();
+        let key = model.keys.keys().filter(live).min().expect("at least one key is live").clone();
         let before = digests(&one, &Cut::never());
         let records: u64 = before.iter().map(|(_, digest)| digest.records).sum();
-        assert!(records > 500, "{records} records are too few to say anything");
+        assert!(records > 500, "{records} records are too few for this test");
         let slot = KeyHash::of(&key).slot();
         other.apply(
             &key,
@@ -125,7 +125,7 @@ fn lists_of_parts_pass_over_the_index_once() {
         steps
     };
     let whole = listed(1);
-    assert!(listed(100) <= whole, "{whole} steps for all of it");
+    assert!(listed(100) <= whole, "a single range takes {whole} steps");
 }
 
 /// Goal: a lookup by hash takes no longer than a digest step, even for large records.
@@ -150,8 +150,8 @@ fn no_flipped_bit_has_an_equal_digest() {
     let (mut node, file) = in_file(1 << 20);
     node.apply(b"key", Op::Store(Store::set(b"some value", 0, Expiry::NEVER)));
     let before = digests(&node, &Cut::never());
-    let [start] = record_offsets(&file, b"key")[..] else { panic!("one record is there") };
-    // The last access and the win token say nothing about the value, and change in place.
+    let [start] = record_offsets(&file, b"key")[..] else { panic!("expected exactly one record") };
+    // Skips the access word, token and mark: they change in place, so digests exclude them.
     for place in (0..12).chain(16..26).chain(28..41) {
         for bit in 0..8 {
             let mut byte = [0];
@@ -170,7 +170,9 @@ fn no_flipped_bit_has_an_equal_digest() {
 fn cleaning_does_not_hide_corruption() {
     let (mut node, file) = in_file(1 << 20);
     node.apply(b"victim", Op::Store(Store::set(b"some value", 0, Expiry::NEVER)));
-    let [start] = record_offsets(&file, b"victim")[..] else { panic!("one record is there") };
+    let [start] = record_offsets(&file, b"victim")[..] else {
+        panic!("expected exactly one record")
+    };
     file.write_all_at(b"S", start + 34).expect("writable");
     // Random overwrites leave slabs with a few live records.
     let mut random = Random(7);

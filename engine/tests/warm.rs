@@ -1,5 +1,6 @@
-//! Warm restarts: after random writes and a restart, every key has the record that it had before.
-//! If the metadata or the file is corrupted, old or of another node, the engine starts empty.
+//! Tests of warm restarts: after random writes and a restart, every key has the record that it had
+//! before. If the metadata or the file is corrupted, outdated or from another node, the engine
+//! starts empty.
 
 mod bed;
 #[path = "warm/other_shards.rs"]
@@ -28,7 +29,7 @@ fn file() -> File {
     let path = directory.join(name);
     let file =
         OpenOptions::new().read(true).write(true).create_new(true).open(&path).expect("writable");
-    std::fs::remove_file(&path).expect("it is there");
+    std::fs::remove_file(&path).expect("the file was created above");
     file
 }
 
@@ -53,6 +54,7 @@ struct VisibleRecord {
     token: Token,
 }
 
+/// A stopped node: its memory file, its number of starts, its metadata, and the time.
 type Stopped = (File, u64, Vec<u8>, Now);
 
 impl Node {
@@ -125,7 +127,7 @@ impl Node {
         self.shards.iter().map(|shard| self.engine.stats(shard.id()).evictions).sum()
     }
 
-    /// One random command.
+    /// Executes one random command.
     fn step(&mut self, random: &mut Random, keys: u64, longest: u64) {
         let key = format!("key{}", random.below(keys)).into_bytes();
         let length = if random.below(30) == 0 { random.below(longest) } else { random.below(200) };
@@ -220,7 +222,7 @@ fn a_restart_keeps_all_records() {
         for _ in 0..8 {
             (0..20_000).for_each(|_| node.step(&mut random, keys, 60_000));
             node = restart(node, &options, keys, seed);
-            assert_eq!(node.evictions(), 0, "seed {seed}: an adoption evicts nothing");
+            assert_eq!(node.evictions(), 0, "seed {seed}: a restart evicts nothing");
         }
     }
 }
@@ -231,7 +233,7 @@ fn twenty_restarts_of_a_full_cache_lose_nothing() {
     let options = EngineOptions { memory_bytes: 1 << 20, shards: 2, ..EngineOptions::default() };
     let mut node = Node::open(&options);
     (0..20_000u64).for_each(|number| _ = node.set(format!("key{number}").as_bytes(), &[b'v'; 64]));
-    assert!(node.evictions() > 0, "it is full");
+    assert!(node.evictions() > 0, "the cache is full");
     for round in 0..20 {
         node = restart(node, &options, 20_000, round);
     }
@@ -241,8 +243,10 @@ fn twenty_restarts_of_a_full_cache_lose_nothing() {
 fn versions_ascend_across_restarts_although_the_clock_went_back() {
     let options = EngineOptions::default();
     let mut node = Node::open(&options);
-    let before =
-        (0..100).map(|number: u32| node.set(&number.to_le_bytes(), b"v")).max().expect("some");
+    let before = (0..100)
+        .map(|number: u32| node.set(&number.to_le_bytes(), b"v"))
+        .max()
+        .expect("100 keys were stored");
     let mut stopped = node.stop();
     stopped.3 = Now::from_unix_millis(START - 86_400_000);
     let (mut node, outcome) = Node::start(&options, stopped, true);
@@ -374,7 +378,7 @@ fn a_changed_slab_is_refused() {
     // Slabs are taken from the front of the file.
     let used: Vec<u64> = (1..4096)
         .filter_map(|number| {
-            stopped.0.read_exact_at(&mut page, number * 4096).expect("inside");
+            stopped.0.read_exact_at(&mut page, number * 4096).expect("the offset is in the file");
             // A large record has a margin before it.
             let begin =
                 if page[..RUN_MARGIN].iter().all(|byte| *byte == 0) { RUN_MARGIN } else { 0 };
@@ -387,9 +391,12 @@ fn a_changed_slab_is_refused() {
         // Expiry, last access and token are in no record's checksum: the slab's covers them.
         for byte in [0, 8, 12, 26, 27, 30] {
             let (options, stopped) = small();
-            stopped.0.read_exact_at(&mut page[..1], start + byte).expect("inside");
+            stopped
+                .0
+                .read_exact_at(&mut page[..1], start + byte)
+                .expect("the offset is in the file");
             page[0] ^= 1;
-            stopped.0.write_all_at(&page[..1], start + byte).expect("inside");
+            stopped.0.write_all_at(&page[..1], start + byte).expect("the offset is in the file");
             let (node, outcome) = Node::start(&options, stopped, true);
             assert!(
                 matches!(outcome, StartOutcome::Refused(LoadRefusal::Slab { .. })),

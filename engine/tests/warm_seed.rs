@@ -1,5 +1,5 @@
-//! Memory files whose keys were hashed with another seed, or by the function of earlier versions,
-//! so that each shard gets other keys.
+//! Tests of loading a memory file whose keys were hashed with another seed, or with the hash
+//! function of earlier releases, so that keys move to other shards.
 
 mod bed;
 
@@ -42,7 +42,7 @@ fn keys_are_found_in_a_file_of_the_format_without_a_seed() {
 }
 
 /// Stores keys, gives each shard the records of the next one, changes the seed in the metadata, and
-/// returns how many keys the next start finds. `change` modifies the metadata and returns their new
+/// returns how many keys the next start finds. `change` modifies the metadata and returns its new
 /// seed.
 fn keys_after_restart(change: impl Fn(&mut Vec<u8>) -> Option<HashSeed>) -> u32 {
     let (file, now) = (tempfile(), Now::from_unix_millis(START));

@@ -1,6 +1,6 @@
-//! Nodes without sockets, random writes to them, and a model of the records that these writes
-//! leave.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! The harness of the engine's tests: nodes without sockets, a generator of random writes, and a
+//! model of the records that these writes must produce.
+#![allow(dead_code, reason = "no test file uses all of it")]
 
 pub mod memory;
 
@@ -34,8 +34,8 @@ impl Random {
     }
 }
 
-/// The seeds of a randomized test: `usual` by default, or as many as `MODEL_SEEDS` says, starting
-/// at `MODEL_FIRST`.
+/// The seeds of a randomized test: `usual` seeds starting at 0. The environment variables
+/// `MODEL_SEEDS` and `MODEL_FIRST` override the count and the first seed.
 pub fn seeds(usual: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("MODEL_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let first = std::env::var("MODEL_FIRST").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
@@ -112,7 +112,7 @@ impl Node {
         }
     }
 
-    /// Reads a key, so that it is not evicted soon.
+    /// Counts an access to a key, which delays its eviction.
     pub fn access(&self, key: &[u8]) {
         if let Lookup::Hit(record) = self.reader.get(KeyHash::of(key), key, self.now) {
             record.mark_access(self.now.seconds);
@@ -172,7 +172,7 @@ pub struct WriteMix {
     pub keys: u64,
     /// Maximum length of a value.
     pub longest: u64,
-    /// One of this many writes is a flush.
+    /// On average, one in this many writes is a flush.
     pub flushes: u64,
 }
 
@@ -244,8 +244,11 @@ impl Model {
         let store = Store { mode: StoreMode::Append, ..Store::set(&part, 0, Expiry::NEVER) };
         let outcome = node.apply(&key, Op::Store(store));
         if outcome.status == Status::Stored {
-            let visible =
-                self.keys.get_mut(&key).and_then(Option::as_mut).expect("joined to something");
+            let visible = self
+                .keys
+                .get_mut(&key)
+                .and_then(Option::as_mut)
+                .expect("only an existing key can be appended to");
             visible.value.extend_from_slice(&part);
             visible.cas = outcome.cas;
         }
@@ -258,7 +261,7 @@ impl Model {
             self.keys
                 .get_mut(&key)
                 .and_then(Option::as_mut)
-                .expect("touched while it was there")
+                .expect("only an existing key can be touched")
                 .expiry = expiry;
         }
     }
@@ -290,7 +293,7 @@ impl Model {
                 assert_eq!(
                     Some(here),
                     alive,
-                    "{case}: the source returns another {name} than was written"
+                    "{case}: {name} in the source differs from the model"
                 );
                 assert!(there.is_some(), "{case}: {name} is missing in the copy");
             }

@@ -1,4 +1,4 @@
-//! Warm restarts with another number of shards.
+//! Tests of warm restarts with a different number of shards.
 
 use super::*;
 
@@ -36,8 +36,10 @@ fn a_restart_may_change_the_shards_and_the_slab_size() {
 fn other_shards_continue_the_clock_and_a_pending_flush() {
     let with = |shards| EngineOptions { shards, ..EngineOptions::default() };
     let mut node = Node::open(&with(3));
-    let before =
-        (0..100).map(|number: u32| node.set(&number.to_le_bytes(), b"v")).max().expect("some");
+    let before = (0..100)
+        .map(|number: u32| node.set(&number.to_le_bytes(), b"v"))
+        .max()
+        .expect("100 keys were stored");
     let at = Some(Seconds(node.now.seconds.0 + 10));
     for shard in &mut node.shards {
         shard.apply(&Write { hash: KeyHash(0), key: b"", op: Op::Flush { at } }, node.now);
@@ -57,9 +59,9 @@ fn a_changed_slab_is_refused_with_other_shards() {
     let (options, stopped) = small();
     let mut page = [0; 4096];
     for number in 1..10 {
-        stopped.0.read_exact_at(&mut page, number * 4096).expect("inside");
+        stopped.0.read_exact_at(&mut page, number * 4096).expect("the offset is in the file");
         page[9] ^= 1;
-        stopped.0.write_all_at(&page, number * 4096).expect("inside");
+        stopped.0.write_all_at(&page, number * 4096).expect("the offset is in the file");
     }
     let options = EngineOptions { shards: 1, ..options };
     assert!(matches!(refused(&options, stopped).1, LoadRefusal::Slab { .. }));
