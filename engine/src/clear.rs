@@ -13,10 +13,10 @@
 //!
 //! A follower that is not connected at this time needs a full copy: see [`Shard::cleared`].
 
-use crate::export::SlotCursor;
 use crate::hash::SlotSpan;
 use crate::marks::Part;
 use crate::shard::{Shard, SlotClear};
+use crate::slot_cursor::SlotCursor;
 use crate::version::Version;
 
 /// Progress of [`Shard::clear_slots`].

@@ -12,12 +12,12 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::export::SlotCursor;
 use crate::limits::{MARKS_PER_STEP, SWEEP_KEYS};
 use crate::marks::{CopyMark, Marks, Part};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
+use crate::slot_cursor::SlotCursor;
 use crate::version::Version;
 
 /// The node whose records and flushes replace those of this node in a full copy.

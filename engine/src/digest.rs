@@ -9,12 +9,12 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::export::SlotCursor;
 use crate::hash::{HashSeed, KeyHash, KeyHasher, Slot};
 use crate::limits::{DIGEST_BYTES, DIGEST_RECORDS, SHARDS_MAX, SLOTS};
 use crate::reader::{RecordState, state};
 use crate::record::{RecordKind, RecordView};
 use crate::shard::Shard;
+use crate::slot_cursor::SlotCursor;
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 

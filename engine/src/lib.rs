@@ -20,7 +20,7 @@
 //! reader send_buffer incoming                      reading, sending and receiving values
 //! write marks                                      write operations, and marks of full copies
 //! shard                                            the only writer of a part of the data
-//! log export digest repeat copy clear              records for other nodes and for files
+//! log slot_cursor digest repeat copy clear         records for other nodes and for files
 //! engine warm                                      opening a node's memory, and warm restarts
 //! ```
 
@@ -37,7 +37,6 @@ mod copy;
 mod digest;
 mod engine;
 mod expiry;
-mod export;
 mod incoming;
 mod index;
 #[cfg(test)]
@@ -53,6 +52,7 @@ mod repeat;
 mod shard;
 mod shared;
 mod slab;
+mod slot_cursor;
 mod stats;
 mod sync;
 mod warm;
@@ -61,7 +61,6 @@ pub use clear::ClearCursor;
 pub use copy::{Authority, SweepCursor};
 pub use digest::{Cut, RecordDigest, SlotDigest, SlotDigests, SlotSet};
 pub use engine::{Engine, OpenError};
-pub use export::SlotCursor;
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;
 pub use log::{LargeRecord, LogCursor, LogStep};
@@ -80,6 +79,7 @@ pub use shard::{
     Receive, RemovalCause, ScrubCursor, ScrubProgress, Shard, SlotClear,
 };
 pub use shared::EngineOptions;
+pub use slot_cursor::SlotCursor;
 pub use stats::{Counter, EvictionAges, ShardStats};
 pub use time::{Expiry, Now, OncePerSecond, STEADY_EPOCH_SECONDS, Seconds, WALL_SECONDS_MIN};
 pub use version::Version;

@@ -19,13 +19,13 @@
 
 mod combine;
 mod content;
-mod dated;
 mod dead;
 mod draft;
+mod expiry_change;
 mod head;
+mod integrity;
 mod received;
-mod sum;
-mod touched;
+mod unix_time;
 
 use std::sync::atomic::Ordering;
 
@@ -35,14 +35,14 @@ use crate::time::{Expiry, Seconds};
 use crate::version::Version;
 
 pub use content::RecordContent;
-pub use dated::{date_head, date_records};
 pub(crate) use dead::*;
 pub(crate) use draft::{Draft, ReceivedRun, Shape};
+pub(crate) use expiry_change::ExpiryChange;
 pub use head::RecordHead;
+pub(crate) use integrity::PartialChecksum;
 pub(crate) use received::{ParsedRecord, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
-pub(crate) use sum::PartialChecksum;
-pub(crate) use touched::ExpiryChange;
+pub use unix_time::{date_head, date_records};
 
 /// Size of the header: the bytes before the optional fields.
 pub(crate) const HEADER_BYTES: usize = 28;

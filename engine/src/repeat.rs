@@ -1,12 +1,12 @@
 //! Appends records to the log again, for followers that have lost or skipped them.
 
 use crate::digest::SlotSet;
-use crate::export::SlotCursor;
 use crate::hash::{KeyHash, KeyTrace, Order, slot_of_tag};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
+use crate::slot_cursor::SlotCursor;
 use crate::time::Now;
 
 /// Home buckets that one step of a search for a key visits.

@@ -1,9 +1,9 @@
 //! Tests with clocks that are wrong, differ between nodes, or are corrected: nothing is lost, and
 //! no record expires early or late.
 
-mod bed;
+mod harness;
 
-use bed::{Node, Random, seeds};
+use harness::{Node, Random, seeds};
 use ringcache_engine::{
     Authority, BackupTimes, ClockGap, CopyMark, Delete, EngineOptions, Expiry, InstallMode,
     LogCursor, LogStep, Now, Op, Seconds, Store, Version, date_records,

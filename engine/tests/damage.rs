@@ -1,12 +1,12 @@
 //! Tests that flip bits in memory: only the corrupted records are lost. Readers never see wrong
 //! data, and replicas continue to follow.
 
-mod bed;
+mod harness;
 
 use std::fs::File;
 
-use bed::memory::{flip, in_file, is_intact, record_offsets};
-use bed::{Node, Random, seeds, wire_bytes};
+use harness::memory::{flip, in_file, is_intact, record_offsets};
+use harness::{Node, Random, seeds, wire_bytes};
 use ringcache_engine::{
     Arithmetic, Authority, ClockGap, CopyMark, Delete, Engine, EngineOptions, Expiry, InstallMode,
     Installed, KeyHash, LogCursor, LogStep, LostRecord, MemoryFile, Now, Op, Part, RecordError,

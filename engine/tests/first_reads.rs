@@ -1,9 +1,9 @@
 //! Tests of the eviction policy with records that are first read long after they were stored.
 //! Delays are given in percent of a *turnover*: the number of records that fill the memory.
 
-mod bed;
+mod harness;
 
-use bed::{Node, Random};
+use harness::{Node, Random};
 use ringcache_engine::{EngineOptions, Expiry, KeyHash, Lookup, Op, Store};
 
 const MEMORY_BYTES: u64 = 4 << 20;

@@ -2,9 +2,9 @@
 //! the index grows no larger than its number of keys requires, and only records in the crowded
 //! buckets are evicted. The tests know the hash seed, which is zero here.
 
-mod bed;
+mod harness;
 
-use bed::Node;
+use harness::Node;
 use ringcache_engine::{
     EngineOptions, Expiry, KeyHash, Op, ShardStats, Slot, SlotCursor, Status, Store,
 };

@@ -2,9 +2,9 @@
 //! clean and expire records meanwhile, replicas have replicas, and full copies replace earlier
 //! records.
 
-mod bed;
+mod harness;
 
-use bed::{Model, Node, Random, WriteMix, seeds, wire_bytes};
+use harness::{Model, Node, Random, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
     Authority, CopyMark, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op, Part,
     Seconds, Shard, Store, SweepCursor, Version, Write,
@@ -364,5 +364,5 @@ fn positions_are_above_the_flushes_sent_with_them() {
 }
 
 fn start_seconds() -> u32 {
-    (bed::START / 1000) as u32
+    (harness::START / 1000) as u32
 }

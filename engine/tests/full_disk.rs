@@ -2,7 +2,7 @@
 //! and every write gets a reply. The tests mount a small file system, which needs root, and are
 //! skipped if the mount fails.
 
-mod bed;
+mod harness;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -12,7 +12,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use bed::{Node, START};
+use harness::{Node, START};
 use ringcache_engine::{
     Engine, EngineOptions, Expiry, MemoryFile, Now, Op, StartOutcome, Status, Store,
 };

@@ -1,9 +1,9 @@
 //! Tests of moving slots to a node that owned them earlier, and may still have records and
 //! tombstones with newer versions.
 
-mod bed;
+mod harness;
 
-use bed::Node;
+use harness::Node;
 use ringcache_engine::{
     ClearCursor, Delete, EngineOptions, Expiry, HashSeed, KeyHash, LogCursor, LogStep, Op, Part,
     ShardId, Slot, SlotSpan, Store, Version,

@@ -1,11 +1,11 @@
 //! Tests of multi-primary replication. Even if batches are lost, repeated or delayed, all nodes
 //! converge on the same records, and deleted keys stay deleted.
 
-mod bed;
+mod harness;
 
 use std::collections::HashMap;
 
-use bed::{Model, Node, Random, START, WriteMix, seeds, wire_bytes};
+use harness::{Model, Node, Random, START, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
     Cut, Delete, EngineOptions, Expiry, LogCursor, LogStep, Now, Op, RecordContent, Seconds,
     SlotCursor, SlotDigests, Status, Store, Version,

@@ -1,9 +1,9 @@
 //! Tests of the removal history: a shard reports why a key is missing, both before and after its
 //! record is reclaimed.
 
-mod bed;
+mod harness;
 
-use bed::Node;
+use harness::Node;
 use ringcache_engine::RemovalCause::{self, Deleted, Evicted, Expired, Flushed};
 use ringcache_engine::{Delete, EngineOptions, Expiry, KeyHistory, Op, ShardId, Store};
 

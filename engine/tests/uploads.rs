@@ -1,9 +1,9 @@
 //! Tests of concurrent uploads of large values: each one either becomes the announced record or
 //! frees its memory.
 
-mod bed;
+mod harness;
 
-use bed::{Node, Random};
+use harness::{Node, Random};
 use ringcache_engine::{
     EngineOptions, Expiry, IncomingRecord, KeyHash, Lookup, Op, Receive, Status, Store, Write,
 };
@@ -31,7 +31,7 @@ impl Upload {
 #[test]
 fn uploads_become_complete_records_or_free_their_memory() {
     let options = EngineOptions { memory_bytes: 32 << 20, shards: 2, ..EngineOptions::default() };
-    for seed in bed::seeds(8) {
+    for seed in harness::seeds(8) {
         let mut random = Random(seed);
         let mut node = Node::open(&options);
         let used_before = node.engine.memory_used();

@@ -1,12 +1,12 @@
 //! Tests of digests: they reveal every difference between two nodes, including corrupted memory.
 
-mod bed;
+mod harness;
 
 use std::collections::HashSet;
 use std::os::unix::fs::FileExt;
 
-use bed::memory::{in_file, record_offsets};
-use bed::{Model, Node, Random, WriteMix, seeds};
+use harness::memory::{in_file, record_offsets};
+use harness::{Model, Node, Random, WriteMix, seeds};
 use ringcache_engine::{
     Cut, EngineOptions, Expiry, HashRange, HashSeed, KeyHash, KeyHasher, Op, Seconds, Slot,
     SlotCursor, SlotDigests, SlotSet, Store,

@@ -2,7 +2,7 @@
 //! before. If the metadata or the file is corrupted, outdated or from another node, the engine
 //! starts empty.
 
-mod bed;
+mod harness;
 #[path = "warm/other_shards.rs"]
 mod other_shards;
 
@@ -10,7 +10,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use bed::Random;
+use harness::Random;
 use ringcache_engine::{
     Arithmetic, Delete, Engine, EngineOptions, Expiry, KeyHash, LoadRefusal, Lookup, MemoryFile,
     Now, Op, Reader, SaveError, Seconds, Shard, StartOutcome, Status, Store, StoreMode, Token,

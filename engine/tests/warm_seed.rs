@@ -1,12 +1,12 @@
 //! Tests of loading a memory file whose keys were hashed with another seed, or with the hash
 //! function of earlier releases, so that keys move to other shards.
 
-mod bed;
+mod harness;
 
 use std::ops::Range;
 
-use bed::START;
-use bed::memory::tempfile;
+use harness::START;
+use harness::memory::tempfile;
 use ringcache_engine::{
     Engine, EngineOptions, Expiry, HashSeed, KeyHash, Lookup, MemoryFile, Now, Op, StartOutcome,
     Store, Write,

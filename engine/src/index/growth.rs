@@ -2,8 +2,8 @@
 
 use crate::hash::KeyHash;
 use crate::index::bucket::BUCKET_PLACES;
+use crate::index::scan::IndexEntry;
 use crate::index::table::{ALL_MOVED, Table};
-use crate::index::walk::IndexEntry;
 use crate::index::{Index, IndexShared, buckets_for, next_size, table_bytes};
 use crate::limits::{
     GROW_HOMES_PER_INSERT, GROWTH_STRIDE, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX,

@@ -31,15 +31,15 @@
 
 mod bucket;
 pub(crate) mod growth;
+pub(crate) mod scan;
 mod table;
-pub(crate) mod walk;
 
 use std::sync::OnceLock;
 
 use crate::hash::{KeyHash, Order, Slot, slot_of_tag};
 use crate::index::bucket::{BUCKET_PLACES, Bucket};
+use crate::index::scan::IndexEntry;
 use crate::index::table::{ALL_MOVED, Table};
-use crate::index::walk::IndexEntry;
 use crate::limits::{BUCKETS_MIN, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX};
 use crate::memory::{CacheLine, prefetch};
 use crate::record::Location;

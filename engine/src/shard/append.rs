@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use crate::expiry::ttl_class;
 use crate::hash::KeyHash;
 use crate::index::Place;
-use crate::index::walk::IndexEntry;
+use crate::index::scan::IndexEntry;
 use crate::limits::{GROW_HOMES_PER_INSERT, TOMBSTONE_PERCENT};
 use crate::memory::{PAGE_BYTES, Reservation};
 use crate::record::{

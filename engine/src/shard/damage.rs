@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use crate::hash::KeyTrace;
 use crate::index::Place;
-use crate::index::walk::{IndexEntry, IndexScan};
+use crate::index::scan::{IndexEntry, IndexScan};
 use crate::limits::{DAMAGED_MAX, DAMAGED_SLABS_PER_PASS};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};

@@ -1,9 +1,9 @@
 //! Tests of full copies into an empty node: memory is prepared for them, and no sweep is needed at
 //! the end unless there were other writes.
 
-mod bed;
+mod harness;
 
-use bed::Node;
+use harness::Node;
 use ringcache_engine::{
     Authority, CopyMark, EngineOptions, Expiry, HashSeed, KeyHash, LogCursor, LogStep, Lookup, Op,
     Part, ShardId, Store, SweepCursor, Version,
