@@ -131,118 +131,121 @@ fn expiry(random: &mut Random, now: Seconds) -> Expiry {
     }
 }
 
+/// Applies one random operation to the engine and to the model.
 fn step(checker: &mut ModelCheck, random: &mut Random, keys: u64, longest: u64) {
     let key = format!("key:{}", random.below(keys)).into_bytes();
     checker.check(&key, true);
-    let present = checker.alive(&key).cloned();
     match random.below(12) {
-        0..=5 => {
-            let (value, flags) = (value(random, longest), random.below(3) as u32);
-            let end = expiry(random, checker.now.seconds);
-            let mode = [StoreMode::Set, StoreMode::Set, StoreMode::Add, StoreMode::Replace]
-                [random.below(4) as usize];
-            let outcome =
-                checker.apply(&key, Op::Store(Store { mode, ..Store::set(&value, flags, end) }));
-            let stores = match mode {
-                StoreMode::Add => present.is_none(),
-                StoreMode::Replace => present.is_some(),
-                _ => true,
-            };
-            if outcome.status == Status::NoMemory {
-                // Other shards use the memory and evict on their next writes. A failed set removes
-                // the old record.
-                checker.refused += 1;
-                if mode == StoreMode::Set {
-                    checker.model.remove(&key);
-                }
-                return;
-            }
-            assert_eq!(outcome.status, if stores { Status::Stored } else { Status::NotStored });
-            if stores {
-                checker.model.insert(key, Expected { value, flags, expiry: end, cas: outcome.cas });
-            }
-        }
-        6 => {
-            let part = value(random, 100);
-            let mode = if random.below(2) == 0 { StoreMode::Append } else { StoreMode::Prepend };
-            let outcome = checker
-                .apply(&key, Op::Store(Store { mode, ..Store::set(&part, 9, Expiry::NEVER) }));
-            if outcome.status == Status::Stored {
-                let expected =
-                    checker.model.get_mut(&key).expect("only an existing key can be extended");
-                let joined = [&expected.value[..], &part[..]];
-                expected.value = if mode == StoreMode::Append {
-                    joined.concat()
-                } else {
-                    [joined[1], joined[0]].concat()
-                };
-                expected.cas = outcome.cas;
-            }
-        }
-        7 => {
-            let asked = present.as_ref().map_or(7, |p| p.cas) + random.below(2);
-            let value = value(random, 300);
-            let store = Store { compare: Some(asked), ..Store::set(&value, 0, Expiry::NEVER) };
-            let outcome = checker.apply(&key, Op::Store(store));
-            let wanted = match &present {
-                None => Status::NotFound,
-                Some(present) if present.cas == asked => Status::Stored,
-                Some(_) => Status::Exists,
-            };
-            if outcome.status == Status::NoMemory {
-                checker.refused += 1;
-                checker.model.remove(&key);
-                return;
-            }
-            assert_eq!(outcome.status, wanted);
-            if wanted == Status::Stored {
-                checker.model.insert(
-                    key,
-                    Expected { value, flags: 0, expiry: Expiry::NEVER, cas: outcome.cas },
-                );
-            }
-        }
+        0..=5 => store(checker, random, key, longest),
+        6 => append_or_prepend(checker, random, &key),
+        7 => compare_and_swap(checker, random, key),
         8 => {
+            let is_present = checker.alive(&key).is_some();
             let outcome = checker.apply(&key, Op::Delete(Delete::default()));
-            assert_eq!(
-                outcome.status,
-                if present.is_some() { Status::Deleted } else { Status::NotFound }
-            );
+            assert_eq!(outcome.status, if is_present { Status::Deleted } else { Status::NotFound });
             checker.model.remove(&key);
         }
         9 => touch(checker, random, &key),
-        10 => {
-            let counter = format!("count:{}", random.below(20)).into_bytes();
-            let add = Arithmetic {
-                delta: random.below(1000),
-                decrement: false,
-                compare: None,
-                explicit_cas: None,
-                create: Some((Expiry::NEVER, 5)),
-                expiry: None,
-            };
-            checker.check(&counter, true);
-            let before = checker
-                .alive(&counter)
-                .map(|e| String::from_utf8_lossy(&e.value).trim().parse::<u64>());
-            let outcome = checker.apply(&counter, Op::Arithmetic(add));
-            if outcome.status == Status::NoMemory {
-                checker.refused += 1;
-                return;
-            }
-            let number = before.map_or(5, |n| n.expect("a counter holds a number") + add.delta);
-            assert_eq!(outcome.number, number);
-            let value = number.to_string().into_bytes();
-            checker.model.insert(
-                counter,
-                Expected { value, flags: 0, expiry: Expiry::NEVER, cas: outcome.cas },
-            );
-        }
+        10 => increment(checker, random),
         _ => {
             checker.now = Now::from_unix_millis(checker.now.unix_millis + random.below(3) * 700);
             checker.maintain();
         }
     }
+}
+
+fn store(checker: &mut ModelCheck, random: &mut Random, key: Vec<u8>, longest: u64) {
+    let present = checker.alive(&key).cloned();
+    let (value, flags) = (value(random, longest), random.below(3) as u32);
+    let end = expiry(random, checker.now.seconds);
+    let mode = [StoreMode::Set, StoreMode::Set, StoreMode::Add, StoreMode::Replace]
+        [random.below(4) as usize];
+    let outcome = checker.apply(&key, Op::Store(Store { mode, ..Store::set(&value, flags, end) }));
+    let stores = match mode {
+        StoreMode::Add => present.is_none(),
+        StoreMode::Replace => present.is_some(),
+        _ => true,
+    };
+    if outcome.status == Status::NoMemory {
+        // Other shards use the memory and evict on their next writes. A failed set removes
+        // the old record.
+        checker.refused += 1;
+        if mode == StoreMode::Set {
+            checker.model.remove(&key);
+        }
+        return;
+    }
+    assert_eq!(outcome.status, if stores { Status::Stored } else { Status::NotStored });
+    if stores {
+        checker.model.insert(key, Expected { value, flags, expiry: end, cas: outcome.cas });
+    }
+}
+
+fn append_or_prepend(checker: &mut ModelCheck, random: &mut Random, key: &[u8]) {
+    let part = value(random, 100);
+    let mode = if random.below(2) == 0 { StoreMode::Append } else { StoreMode::Prepend };
+    let outcome =
+        checker.apply(key, Op::Store(Store { mode, ..Store::set(&part, 9, Expiry::NEVER) }));
+    if outcome.status == Status::Stored {
+        let expected = checker.model.get_mut(key).expect("only an existing key can be extended");
+        let joined = [&expected.value[..], &part[..]];
+        expected.value = if mode == StoreMode::Append {
+            joined.concat()
+        } else {
+            [joined[1], joined[0]].concat()
+        };
+        expected.cas = outcome.cas;
+    }
+}
+
+fn compare_and_swap(checker: &mut ModelCheck, random: &mut Random, key: Vec<u8>) {
+    let present = checker.alive(&key).cloned();
+    let asked = present.as_ref().map_or(7, |p| p.cas) + random.below(2);
+    let value = value(random, 300);
+    let store = Store { compare: Some(asked), ..Store::set(&value, 0, Expiry::NEVER) };
+    let outcome = checker.apply(&key, Op::Store(store));
+    let wanted = match &present {
+        None => Status::NotFound,
+        Some(present) if present.cas == asked => Status::Stored,
+        Some(_) => Status::Exists,
+    };
+    if outcome.status == Status::NoMemory {
+        checker.refused += 1;
+        checker.model.remove(&key);
+        return;
+    }
+    assert_eq!(outcome.status, wanted);
+    if wanted == Status::Stored {
+        checker
+            .model
+            .insert(key, Expected { value, flags: 0, expiry: Expiry::NEVER, cas: outcome.cas });
+    }
+}
+
+fn increment(checker: &mut ModelCheck, random: &mut Random) {
+    let counter = format!("count:{}", random.below(20)).into_bytes();
+    let add = Arithmetic {
+        delta: random.below(1000),
+        decrement: false,
+        compare: None,
+        explicit_cas: None,
+        create: Some((Expiry::NEVER, 5)),
+        expiry: None,
+    };
+    checker.check(&counter, true);
+    let before =
+        checker.alive(&counter).map(|e| String::from_utf8_lossy(&e.value).trim().parse::<u64>());
+    let outcome = checker.apply(&counter, Op::Arithmetic(add));
+    if outcome.status == Status::NoMemory {
+        checker.refused += 1;
+        return;
+    }
+    let number = before.map_or(5, |n| n.expect("a counter holds a number") + add.delta);
+    assert_eq!(outcome.number, number);
+    let value = number.to_string().into_bytes();
+    checker
+        .model
+        .insert(counter, Expected { value, flags: 0, expiry: Expiry::NEVER, cas: outcome.cas });
 }
 
 fn touch(checker: &mut ModelCheck, random: &mut Random, key: &[u8]) {

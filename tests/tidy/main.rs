@@ -33,8 +33,7 @@ const LONG_FILES: [(&str, usize, &str); 0] = [];
 
 const FUNCTION_LINES_MAX: usize = 70;
 /// Longer functions, each with the reason.
-const LONG_FUNCTIONS: [(&str, &str, usize, &str); 3] = [
-    ("engine/tests/model.rs", "step", 112, "a flat match of all operations"),
+const LONG_FUNCTIONS: [(&str, &str, usize, &str); 2] = [
     ("tests/differential/binary.rs", "request", 78, "a flat match of all operations"),
     ("tests/e2e/binary.rs", "steps", 79, "a table"),
 ];
