@@ -20,10 +20,10 @@ const DASHBOARD: &str = include_str!("../../docs/monitoring/grafana.json");
 /// mixin.
 const EXPORTER_SERIES: &str = r#"up uptime_seconds version{version="1.6.45"} current_bytes
     limit_bytes commands_total{command="get",status="hit"} commands_total{command="set"}
-    current_items items_total
-    items_evicted_total items_reclaimed_total current_connections max_connections connections_total
-    read_bytes_total written_bytes_total process_user_cpu_seconds_total 
-    process_system_cpu_seconds_total slab_items_outofmemory_total{slab="1"}"#;
+    current_items items_total items_evicted_total items_reclaimed_total current_connections
+    max_connections connections_total read_bytes_total written_bytes_total
+    process_user_cpu_seconds_total process_system_cpu_seconds_total
+    slab_items_outofmemory_total{slab="1"}"#;
 
 /// The values of all series.
 fn scrape(server: &Server) -> HashMap<String, f64> {

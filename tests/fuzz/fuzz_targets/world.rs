@@ -177,10 +177,10 @@ impl World {
         Some(self.turn(|context| take(ShardId(at as u16), &outcome, context)))
     }
 
-    fn call(
-        &mut self,
-        step: impl FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
-    ) {
+    fn call<F>(&mut self, step: F)
+    where
+        F: FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
+    {
         let mut session = std::mem::take(&mut self.session);
         let mut output = std::mem::take(&mut self.output);
         self.progress = self.turn(|context| step(&mut session, context, &mut output));
