@@ -6,6 +6,7 @@
 //! value.
 
 mod message;
+mod topology;
 mod voter_file;
 
 use std::collections::BTreeSet;

@@ -2,11 +2,11 @@
 //! answer for a slot.
 
 mod backend;
+mod external_store;
 mod joining;
 mod leading;
 mod messages;
 mod recovering;
-mod storing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! The topology record: which node serves which slots (section 4). It changes only as a whole, by
 //! compare-and-set.
 
-mod encoding;
 mod placement;
 mod slots;
 

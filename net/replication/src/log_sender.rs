@@ -14,7 +14,7 @@
 //! memory: the log contains live records only.
 
 mod compression;
-mod pace;
+mod rate_limit;
 mod relay;
 mod sending;
 pub mod suspended;
@@ -36,7 +36,7 @@ use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
-use pace::Pace;
+use rate_limit::Pace;
 use relay::Relay;
 
 /// What the owner of a [`LogSender`] must do after a frame.

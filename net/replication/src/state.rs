@@ -4,7 +4,7 @@
 pub mod absent_peers;
 pub mod import;
 pub mod in_sync;
-mod link_info;
+mod registry;
 pub mod sources;
 pub mod watermarks;
 
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ringcache_engine::{CopyMark, Version};
 
-pub use self::link_info::LinkInfo;
+pub use self::registry::LinkInfo;
 use crate::counters::Totals;
 use crate::guarantee::{AckMode, Guarantee};
 use crate::history::Progress;

@@ -9,13 +9,13 @@
 //! ```
 //!
 //! The digests only reduce the work. A key is judged by consecutive reads on both nodes
-//! ([`mod@judge`]), so clients may write meanwhile. The comparison has its own connection, between
+//! ([`verdict`]), so clients may write meanwhile. The comparison has its own connection, between
 //! threads that are not workers ([`remote`]). The reasons are in
 //! docs/decisions/0017-replica-verification.md.
 
-pub mod judge;
 pub mod messages;
 pub mod remote;
+pub mod verdict;
 
 use std::collections::HashMap;
 use std::thread;
@@ -32,7 +32,7 @@ use crate::limits::{
 };
 use crate::role::Role;
 use crate::wire::frame::FrameError;
-use judge::{Difference, KeyStates, NodeFacts, Verdict, judge, lags};
+use verdict::{Difference, KeyStates, NodeFacts, Verdict, judge, lags};
 
 /// Why two nodes could not be compared.
 #[derive(Debug, thiserror::Error)]

@@ -48,7 +48,7 @@ impl Placement {
         self.pins = self.pins.iter().copied().flat_map(rest).collect();
     }
 
-    pub(super) fn has_overlap(&self) -> bool {
+    pub(crate) fn has_overlap(&self) -> bool {
         let mut ranges: Vec<_> = self.pins.iter().map(|pin| pin.range).collect();
         ranges.sort_by_key(|range| range.first);
         ranges.windows(2).any(|pair| pair[0].end() > pair[1].first)

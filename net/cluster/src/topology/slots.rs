@@ -101,7 +101,7 @@ impl SlotMap {
     }
 
     /// Creates a map from the owners of consecutive ranges, given with their first slots.
-    pub(super) fn from_ranges(ranges: Vec<(u16, Option<GroupId>)>) -> Self {
+    pub(crate) fn from_ranges(ranges: Vec<(u16, Option<GroupId>)>) -> Self {
         let mut slots = Self { ranges };
         slots.normalize();
         slots

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 mod cluster;
 mod data;
-mod judge;
+mod oracle;
 mod random;
 mod register;
 mod scenarios;

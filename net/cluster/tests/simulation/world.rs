@@ -10,7 +10,7 @@ use ringcache_cluster::{
 };
 
 use crate::data::{Data, DataMessage, SLOTS_WITH_KEY};
-use crate::judge::Judge;
+use crate::oracle::Judge;
 use crate::random::Random;
 use crate::store::{STORE, Store};
 

@@ -7,7 +7,7 @@ use ringcache_engine::{
     SlotDigests, SlotSet, Version,
 };
 
-use super::judge::Difference;
+use super::verdict::Difference;
 use super::{List, NodePosition, Report, Side, Tell, VerifyError, compare};
 
 type Records = BTreeMap<u64, RecordDigest>;

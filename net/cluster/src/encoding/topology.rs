@@ -6,14 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use super::limits::{
+use super::{Reader, Writer};
+use crate::limits::{
     EPOCH_MAX, FORMAT, NODES_MAX, PINS_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX,
 };
-use super::{
+use crate::topology::{
     Balancing, ControlPlane, Group, Handover, Member, MoveReason, Placement, Settings, SlotMap,
     SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority,
 };
-use crate::encoding::{Reader, Writer};
 use crate::{ClusterId, DecodeError, GroupId, NodeId, VoterId};
 
 /// A list of more than this number of ranges takes more bytes than one byte per slot.

@@ -1,9 +1,9 @@
 //! Goal: every topology survives its encoding, and no bytes cause a panic or a topology that breaks
 //! its rules.
 
-use super::super::limits::ADDRESS_BYTES_MAX;
 use super::*;
 use crate::Address;
+use crate::limits::ADDRESS_BYTES_MAX;
 
 /// As large as limits allow: 64 groups, each slot owned by another group than its neighbours.
 fn largest() -> Topology {
