@@ -7,10 +7,11 @@ use crate::{Source, code_lines, report, root, sources};
 
 /// Crates whose root lists their layers in its first code block. Each line of the block begins with
 /// the names of a layer's modules. The root is `lib.rs`, or `main.rs` in a crate without a library.
-const LAYERED: [&str; 8] = [
+const LAYERED: [&str; 9] = [
     "bench/src/",
     "engine/src/",
     "net/bridge/src/",
+    "net/cluster/src/",
     "net/monitor/src/",
     "net/node/src/",
     "net/protocol/src/",

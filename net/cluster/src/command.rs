@@ -1,10 +1,10 @@
 //! The commands with which operators decide where slots are.
 
-use crate::limits::PINS_MAX;
-use crate::{
-    Address, Balancing, MoveReason, NodeId, Observations, SlotPin, SlotRange, Topology, Transfer,
-    forecast,
-};
+use crate::ids::{Address, NodeId};
+use crate::observations::Observations;
+use crate::plan::forecast;
+use crate::topology::limits::PINS_MAX;
+use crate::topology::{Balancing, MoveReason, SlotPin, SlotRange, Topology, Transfer};
 
 /// A change of the [`Placement`](crate::Placement).
 ///

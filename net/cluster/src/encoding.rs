@@ -16,8 +16,9 @@ use std::time::Duration;
 pub use message::{Envelope, MESSAGE_BYTES_MAX};
 pub use voter_file::{VOTER_FILE_BYTES, VoterFile, VoterFileWrite};
 
-use crate::limits::{ADDRESS_BYTES_MAX, TOPOLOGY_BYTES_MAX};
-use crate::{Address, Topology};
+use crate::ids::Address;
+use crate::topology::Topology;
+use crate::topology::limits::{ADDRESS_BYTES_MAX, TOPOLOGY_BYTES_MAX};
 
 /// Bytes of a frame before its payload: the length of the payload and its checksum (CRC-32C).
 pub const FRAME_HEADER_BYTES: usize = 8;
@@ -54,7 +55,7 @@ fn open_frame(bytes: &[u8], payload_bytes_max: usize) -> Result<&[u8], DecodeErr
     if crc32c::crc32c(payload) == checksum { Ok(payload) } else { Err(DecodeError::Checksum) }
 }
 
-pub(crate) struct Writer(pub Vec<u8>);
+struct Writer(pub Vec<u8>);
 
 impl Writer {
     /// Begins a frame. [`Writer::into_frame`] completes it.
@@ -128,7 +129,7 @@ impl Writer {
     }
 }
 
-pub(crate) struct Reader<'a>(pub &'a [u8]);
+struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {

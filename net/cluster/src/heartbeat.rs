@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    Address, ClusterId, Epoch, GroupId, HandoverToken, NodeId, Placement, Settings, Topology,
-    VoterId,
-};
+use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
+use crate::topology::{HandoverToken, Placement, Settings, Topology};
 
 /// A node's message to all voters. It renews the node's lease and contains its report.
 #[derive(Clone, Debug, PartialEq, Eq)]

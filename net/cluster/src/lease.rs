@@ -8,7 +8,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::{HeartbeatAnswer, Time, Topology, VoterId, timing};
+use crate::heartbeat::HeartbeatAnswer;
+use crate::ids::{Time, VoterId};
+use crate::timing;
+use crate::topology::Topology;
 
 /// Heartbeats whose answers can still matter: those of the last second.
 const IN_FLIGHT_MAX: usize = 10;

@@ -12,7 +12,21 @@
 //! - [`ClusterNode`] uses all of them and decides whether its node may answer for a slot.
 //! - [`status`], [`settings`] and [`move_plan`] present all this to operators.
 //!
-//! `docs/cluster.md` explains the protocol. Comments refer to its sections.
+//! The modules are in layers. Each uses only modules that are listed before it:
+//!
+//! ```text
+//! ids timing random               identifiers, timeouts, seeded random numbers
+//! topology                        the record: nodes, groups, slots, hand-overs, settings
+//! heartbeat                       the reports that nodes send to the voters
+//! register store                  where the topology is stored: Paxos, or an external store
+//! lease ownership observations    one node's lease, its slots, and its view of the other nodes
+//! plan command                    changes of the topology: by the leader, by an operator
+//! node                            the state machine that combines all of the above
+//! encoding                        the bytes of topologies, messages and the voter file
+//! settings status move_plan       text and JSON for operators
+//! ```
+//!
+//! `docs/cluster.md` explains the protocol. "Section N" in a comment refers to that page.
 #![forbid(unsafe_code)]
 
 mod command;

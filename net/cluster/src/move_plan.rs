@@ -4,8 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use crate::heartbeat::NodeLoad;
+use crate::ids::GroupId;
+use crate::observations::Observations;
+use crate::plan::forecast;
 use crate::status;
-use crate::{GroupId, MoveReason, NodeLoad, Observations, SlotRange, Topology, Transfer, forecast};
+use crate::topology::{MoveReason, SlotRange, Topology, Transfer};
 
 /// Megabytes per second that are assumed without `move-rate`: a network of 1 Gbit/s.
 const ASSUMED_RATE: u64 = 100;

@@ -18,14 +18,18 @@ use leading::Succession;
 pub use messages::{ClusterMessage, Effect};
 pub use recovering::RecoveryError;
 
-use crate::lease::Lease;
-use crate::ownership::Ownership;
-use crate::random::Random;
-use crate::{
-    Address, ClusterId, CopyProgress, Founder, HandoverToken, Heartbeat, Intent, NodeId, NodeLoad,
-    NodeReport, Observations, RequestRate, Settings, SettingsRequest, Silence, SlotRange, Time,
-    Topology, VoterId, VoterState, WithoutMajority, limits, timing,
+use crate::heartbeat::{
+    CopyProgress, Heartbeat, Intent, NodeLoad, NodeReport, RequestRate, SettingsRequest, Silence,
 };
+use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
+use crate::lease::Lease;
+use crate::observations::Observations;
+use crate::ownership::Ownership;
+use crate::plan::Founder;
+use crate::random::Random;
+use crate::register::VoterState;
+use crate::timing;
+use crate::topology::{HandoverToken, Settings, SlotRange, Topology, WithoutMajority, limits};
 
 /// What a node is started with.
 #[derive(Clone, Debug)]
@@ -319,8 +323,11 @@ impl ClusterNode {
         }
         if let Ok(founders) = self.joining.founders(now) {
             let cluster = ClusterId(self.random.next());
-            let first =
-                Arc::new(crate::first_topology(cluster, &founders, self.options.settings.clone()));
+            let first = Arc::new(crate::plan::first_topology(
+                cluster,
+                &founders,
+                self.options.settings.clone(),
+            ));
             let write = voter.learn(&first, now);
             self.unannounced = write.as_ref().map(|write| (write.number, first));
             self.effects.extend(write.map(Effect::Persist));

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::{
-    CopyProgress, Epoch, GroupId, Heartbeat, NodeActivity, NodeId, NodeReport, Silence, Time,
-    Topology, Transfer, VoterId, timing,
-};
+use crate::heartbeat::{CopyProgress, Heartbeat, NodeActivity, NodeReport, Silence};
+use crate::ids::{Epoch, GroupId, NodeId, Time, VoterId};
+use crate::timing;
+use crate::topology::{Topology, Transfer};
 
 /// Heartbeats that a voter has received, and the time of each change that matters for
 /// [`plan`](crate::plan).

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::{
-    Group, HandoverToken, InSyncRequest, NodeId, SlotRange, Time, Topology, Transfer, timing,
-};
+use crate::heartbeat::InSyncRequest;
+use crate::ids::{NodeId, Time};
+use crate::timing;
+use crate::topology::{Group, HandoverToken, SlotRange, Topology, Transfer};
 
 /// The newest topology that a node has applied, as far as it concerns the node's own slots.
 #[derive(Debug)]

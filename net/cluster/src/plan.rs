@@ -16,10 +16,11 @@ use std::time::Duration;
 
 pub use forming::{Founder, first_topology};
 
-use crate::{
-    Address, Epoch, Group, Intent, Member, NodeId, NodeLoad, NodeReport, Observations, Silence,
-    Time, Topology, Transfer, VoterId, WithoutMajority, timing,
-};
+use crate::heartbeat::{Intent, NodeLoad, NodeReport, Silence};
+use crate::ids::{Address, Epoch, NodeId, Time, VoterId};
+use crate::observations::Observations;
+use crate::timing;
+use crate::topology::{Group, Member, Topology, Transfer, WithoutMajority};
 
 /// Changes `next`, whose epoch is already the new one. Returns `false` if there is nothing to
 /// change.
@@ -141,7 +142,7 @@ impl View<'_> {
     }
 
     fn host(&self, node: NodeId) -> Option<&str> {
-        self.address(node).map(|address| crate::host(address))
+        self.address(node).map(|address| crate::ids::host(address))
     }
 
     fn time_in_state(&self, node: NodeId) -> Duration {
@@ -193,7 +194,7 @@ fn change_format(view: &View<'_>, next: &mut Topology) -> bool {
     let live = next.nodes.iter().filter(|node| node.is_up);
     let formats = live
         .map(|node| view.seen.heartbeat(node.id).map_or(next.format, |heartbeat| heartbeat.format));
-    let format = formats.min().unwrap_or(next.format).min(crate::limits::FORMAT);
+    let format = formats.min().unwrap_or(next.format).min(crate::topology::limits::FORMAT);
     let is_newer = format > next.format;
     next.format = next.format.max(format);
     is_newer

@@ -16,7 +16,8 @@ use std::sync::Arc;
 pub use proposer::{Proposer, ProposerEvent};
 pub use voter::{Voter, VoterState, VoterWrite};
 
-use crate::{NodeId, Topology, VoterId};
+use crate::ids::{NodeId, VoterId};
+use crate::topology::Topology;
 
 /// Orders proposals. No ballot is used twice, because a node has a new id at each start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

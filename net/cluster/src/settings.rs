@@ -3,8 +3,8 @@
 
 use serde_json::{Value, json};
 
-use crate::limits::NODES_MAX;
-use crate::{Balancing, Settings, WithoutMajority};
+use crate::topology::limits::NODES_MAX;
+use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change, by the names of their flags.
 pub const NAMES: [&str; 6] =

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::limits::NODES_MAX;
+use crate::heartbeat::NodeLoad;
+use crate::ids::{NodeId, Time};
+use crate::node::ClusterNode;
 use crate::settings;
-use crate::{
-    ClusterNode, ControlPlane, Group, Handover, Member, MoveReason, NodeId, NodeLoad, SlotRange,
-    Time, Topology, Transfer,
+use crate::topology::limits::NODES_MAX;
+use crate::topology::{
+    ControlPlane, Group, Handover, Member, MoveReason, SlotRange, Topology, Transfer,
 };
 
 /// Describes the cluster, or what a node without one waits for. `lags` has the replication lag of

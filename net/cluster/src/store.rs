@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Address, Time, Topology, VoterId, timing};
+use crate::ids::{Address, Time, VoterId};
+use crate::timing;
+use crate::topology::Topology;
 
 /// Pause after a request without a valid answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub use placement::{Placement, SlotPin};
 pub use slots::{SlotMap, SlotRange};
 
-use crate::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
+use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
 
 /// Bounds of a topology.
 pub mod limits {

@@ -1,13 +1,16 @@
 //! The bytes of a message between two nodes.
 
 use super::{DecodeError, FRAME_HEADER_BYTES, Reader, Writer, open_frame, read_header};
-use crate::limits::{HOT_SLOTS_MAX, NODES_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX};
-use crate::{
-    AcceptedProposal, Address, Ballot, ClusterId, ClusterMessage, CopyProgress, Founder, GroupId,
-    HandoverToken, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, Introduction, NodeActivity,
-    NodeId, NodeLoad, NodeReport, Placement, RegisterReply, RegisterRequest, RequestRate, Settings,
-    SettingsRequest, Silence, VoteOutcome, VoterId,
+use crate::heartbeat::{
+    CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
+    NodeReport, RequestRate, SettingsRequest, Silence,
 };
+use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
+use crate::node::{ClusterMessage, Introduction};
+use crate::plan::Founder;
+use crate::register::{AcceptedProposal, Ballot, RegisterReply, RegisterRequest, VoteOutcome};
+use crate::topology::limits::{HOT_SLOTS_MAX, NODES_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX};
+use crate::topology::{HandoverToken, Placement, Settings};
 
 /// Version of this format.
 const VERSION: u16 = 2;

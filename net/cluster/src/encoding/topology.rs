@@ -7,14 +7,15 @@
 use std::collections::BTreeSet;
 
 use super::{Reader, Writer};
-use crate::limits::{
+use crate::encoding::DecodeError;
+use crate::ids::{ClusterId, GroupId, NodeId, VoterId};
+use crate::topology::limits::{
     EPOCH_MAX, FORMAT, NODES_MAX, PINS_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX,
 };
 use crate::topology::{
     Balancing, ControlPlane, Group, Handover, Member, MoveReason, Placement, Settings, SlotMap,
     SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority,
 };
-use crate::{ClusterId, DecodeError, GroupId, NodeId, VoterId};
 
 /// A list of more than this number of ranges takes more bytes than one byte per slot.
 const RANGES_MAX: usize = SLOTS as usize / 3;
@@ -138,7 +139,7 @@ fn is_unique(mut ids: impl Iterator<Item = u64>) -> bool {
 }
 
 impl Settings {
-    pub(crate) fn encode(&self, out: &mut Writer) {
+    pub(super) fn encode(&self, out: &mut Writer) {
         out.u8(self.replicas).flag(self.is_semi_sync).u8(self.min_replicas);
         out.flag(self.without_majority == WithoutMajority::Stop);
         out.duration(self.voter_timeout).duration(self.removal_timeout);
@@ -146,7 +147,7 @@ impl Settings {
         out.u8(self.balance as u8).u64(self.move_rate);
     }
 
-    pub(crate) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             replicas: input.u8()?,
             is_semi_sync: input.flag()?,
@@ -167,7 +168,7 @@ impl Settings {
 }
 
 impl Placement {
-    pub(crate) fn encode(&self, out: &mut Writer) {
+    pub(super) fn encode(&self, out: &mut Writer) {
         out.list(&self.drained, |out, node| _ = out.u64(node.0));
         out.list(&self.pins, |out, pin| {
             out.u16(pin.range.first).u16(pin.range.count);
@@ -175,7 +176,7 @@ impl Placement {
         });
     }
 
-    pub(crate) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let placement = Self {
             drained: input.set(NODES_MAX, |input| input.u64().map(NodeId))?,
             pins: input.list(PINS_MAX, |input| {

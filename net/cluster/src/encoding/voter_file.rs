@@ -1,8 +1,9 @@
 //! The voter file: two halves that are written alternately, so that one of them is always complete.
 
 use super::{DecodeError, FRAME_HEADER_BYTES, Reader, Writer, open_frame};
-use crate::limits::TOPOLOGY_BYTES_MAX;
-use crate::{VoterId, VoterState};
+use crate::ids::VoterId;
+use crate::register::VoterState;
+use crate::topology::limits::TOPOLOGY_BYTES_MAX;
 
 /// Version of this format.
 const VERSION: u16 = 1;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use crate::ids::{Address, NodeId, Time, VoterId};
+use crate::register::{Proposer, Voter, VoterState, VoterWrite};
 use crate::store::StoreClient;
-use crate::{
-    Address, NodeId, Proposer, Time, Topology, Voter, VoterId, VoterState, VoterWrite, timing,
-};
+use crate::timing;
+use crate::topology::Topology;
 
 /// The state with which a node takes part in changes of the topology. All nodes of a cluster have
 /// the same kind: see [`ControlPlane`](crate::ControlPlane).

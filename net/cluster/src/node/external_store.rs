@@ -5,11 +5,13 @@ use std::sync::Arc;
 use super::backend::Backend;
 use super::joining::Joining;
 use super::{ClusterMessage, ClusterNode, Effect};
-use crate::limits::FORMAT;
+use crate::ids::{ClusterId, Time};
+use crate::plan::first_topology;
 use crate::store::{StoreContent, StoreReply};
-use crate::{
-    ClusterId, ControlPlane, Placement, Settings, SlotMap, Time, Topology, VoterEntry,
-    WithoutMajority, first_topology, timing,
+use crate::timing;
+use crate::topology::limits::FORMAT;
+use crate::topology::{
+    ControlPlane, Placement, Settings, SlotMap, Topology, VoterEntry, WithoutMajority,
 };
 
 impl ClusterNode {

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use std::time::Duration;
 
-use crate::{Address, Founder, NodeId, Time, Topology, timing};
+use crate::ids::{Address, NodeId, Time};
+use crate::plan::Founder;
+use crate::timing;
+use crate::topology::Topology;
 
 /// A cluster is formed only from answers that are not older.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);

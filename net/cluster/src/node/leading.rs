@@ -6,7 +6,10 @@ use std::sync::Arc;
 use super::backend::Backend;
 use super::recovering::with_only_voter;
 use super::{ClusterMessage, ClusterNode, Effect};
-use crate::{Time, Topology, plan, timing};
+use crate::ids::Time;
+use crate::plan::plan;
+use crate::timing;
+use crate::topology::Topology;
 
 /// The leader shares the figures of all nodes once per this number of heartbeats.
 const SHARE_EVERY: u64 = 4;

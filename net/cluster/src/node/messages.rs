@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use super::backend::Backend;
 use super::{ClusterNode, Introduction};
-use crate::{
-    Address, ClusterId, ControlPlane, Heartbeat, HeartbeatAnswer, NodeActivity, NodeId,
-    ProposerEvent, RegisterReply, RegisterRequest, StoreRequest, Time, Topology, VoterWrite,
-};
+use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
+use crate::ids::{Address, ClusterId, NodeId, Time};
+use crate::register::{ProposerEvent, RegisterReply, RegisterRequest, VoterWrite};
+use crate::store::StoreRequest;
+use crate::topology::{ControlPlane, Topology};
 
 /// A message between two nodes. Messages may be lost, late and repeated.
 #[derive(Clone, Debug, PartialEq, Eq)]

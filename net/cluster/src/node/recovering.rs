@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::ClusterNode;
 use super::backend::Backend;
-use crate::{Address, Effect, Time, Topology, VoterEntry, VoterId};
+use crate::ids::{Address, Time, VoterId};
+use crate::node::Effect;
+use crate::topology::{Topology, VoterEntry};
 
 /// Epochs that a recovery skips, so that its topology replaces every one that the lost voters may
 /// have committed.

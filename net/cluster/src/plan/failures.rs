@@ -1,8 +1,11 @@
 //! Nodes that come, fail and return; replicas that take over (section 6).
 
 use super::{View, set_state};
-use crate::limits::NODES_MAX;
-use crate::{Group, Intent, Member, NodeId, Topology, timing};
+use crate::heartbeat::Intent;
+use crate::ids::NodeId;
+use crate::timing;
+use crate::topology::limits::NODES_MAX;
+use crate::topology::{Group, Member, Topology};
 
 /// A node that a majority of voters doesn't hear, or that was stopped in order.
 pub(super) fn mark_down(view: &View<'_>, next: &mut Topology) -> bool {
@@ -72,7 +75,7 @@ pub(super) fn give_up(view: &View<'_>, next: &mut Topology) -> bool {
     !lost.is_empty()
 }
 
-pub(super) fn remove_group(next: &mut Topology, id: crate::GroupId) {
+pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {
     next.groups.retain(|group| group.id != id);
     next.slots.replace(id, None);
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::limits::{FORMAT, NODES_MAX, SLOTS};
-use crate::{
-    Address, ClusterId, ControlPlane, Group, GroupId, Member, NodeId, Placement, Settings, SlotMap,
-    SlotRange, Topology, VoterEntry, VoterId, host,
+use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId, host};
+use crate::topology::limits::{FORMAT, NODES_MAX, SLOTS};
+use crate::topology::{
+    ControlPlane, Group, Member, Placement, Settings, SlotMap, SlotRange, Topology, VoterEntry,
 };
 
 /// A node that takes part when a cluster is formed.

@@ -2,7 +2,8 @@
 
 use super::failures::remove_group;
 use super::{View, forming, handovers};
-use crate::{Balancing, Epoch, Group, GroupId, Member, NodeId, Topology};
+use crate::ids::{Epoch, GroupId, NodeId};
+use crate::topology::{Balancing, Group, Member, Topology};
 
 /// A primary removes a replica that doesn't acknowledge, and adds one that has caught up. The
 /// request is void in any other term: a late one must not add a replica that has missed writes
@@ -137,7 +138,9 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
         return false;
     };
     let is_free = |id: &u8| next.group(GroupId(*id)).is_none();
-    let Some(id) = (0..crate::limits::NODES_MAX as u8).find(is_free) else { return false };
+    let Some(id) = (0..crate::topology::limits::NODES_MAX as u8).find(is_free) else {
+        return false;
+    };
     let group = Group { id: GroupId(id), primary, replicas, in_sync: [].into(), term: next.epoch };
     next.groups.push(group);
     true

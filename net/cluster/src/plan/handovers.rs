@@ -2,10 +2,10 @@
 
 use super::failures::change_primary;
 use super::{View, shares};
-use crate::limits::NODES_MAX;
-use crate::{
-    Balancing, Group, GroupId, Handover, Intent, MoveReason, NodeId, SlotRange, Topology, Transfer,
-};
+use crate::heartbeat::Intent;
+use crate::ids::{GroupId, NodeId};
+use crate::topology::limits::NODES_MAX;
+use crate::topology::{Balancing, Group, Handover, MoveReason, SlotRange, Topology, Transfer};
 
 /// Commits the hand-overs whose receiver has reported that it has all data. The report must name
 /// the current attempt: one from before a failover or a change of an in-sync set may refer to data

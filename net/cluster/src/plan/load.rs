@@ -6,8 +6,10 @@
 //! [`timing::HOT_SLOT_STAY`].
 
 use super::View;
-use crate::limits::PINS_MAX;
-use crate::{Balancing, Group, RequestRate, SlotPin, SlotRange, Topology, timing};
+use crate::heartbeat::RequestRate;
+use crate::timing;
+use crate::topology::limits::PINS_MAX;
+use crate::topology::{Balancing, Group, SlotPin, SlotRange, Topology};
 
 /// A group is relieved when it has this multiple of its share of the load ...
 const BEGIN_AT: f64 = 1.25;

@@ -4,7 +4,7 @@
 
 use super::View;
 use super::handovers::idle_groups;
-use crate::{Balancing, Group, MoveReason, SlotMap, SlotRange, Topology, Transfer};
+use crate::topology::{Balancing, Group, MoveReason, SlotMap, SlotRange, Topology, Transfer};
 
 /// The number of slots that a group has, and that it should have.
 struct Share<'a> {

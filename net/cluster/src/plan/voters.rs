@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use super::View;
 use super::forming::voter_count;
-use crate::{Heartbeat, Topology, VoterEntry, host};
+use crate::heartbeat::Heartbeat;
+use crate::ids::host;
+use crate::topology::{Topology, VoterEntry};
 
 /// Replaces voters that are silent for long or about to leave, and adapts their number to the
 /// number of nodes. The only voter should not be on a primary, because both would fail together.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{AcceptedProposal, Ballot, RegisterReply, RegisterRequest, VoteOutcome};
+use crate::ids::{NodeId, Time, VoterId};
 use crate::random::Random;
-use crate::{NodeId, Time, Topology, VoterId};
+use crate::topology::Topology;
 
 /// A request without enough replies is sent again after this time.
 const RESEND_AFTER: Duration = Duration::from_millis(50);

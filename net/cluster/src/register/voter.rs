@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::{AcceptedProposal, Ballot, RegisterReply, RegisterRequest, VoteOutcome};
-use crate::{Address, Time, Topology, VoterId};
+use crate::ids::{Address, Time, VoterId};
+use crate::topology::Topology;
 
 /// Everything that a voter must remember when it restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::SlotRange;
-use crate::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 
 /// Where slots and roles should be. The leader begins hand-overs until they are there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::limits::SLOTS;
-use crate::GroupId;
+use crate::ids::GroupId;
 
 /// Consecutive slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
