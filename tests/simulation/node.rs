@@ -15,11 +15,11 @@ use ringcache_engine::{
 };
 use ringcache_replication::guarantee::AckMode;
 use ringcache_replication::history::{OnNewHistory, ReplicationState};
-use ringcache_replication::links::GreetedLink;
+use ringcache_replication::links::{GreetedLink, LinkEnd};
 use ringcache_replication::role::{Role, SourceId};
 use ringcache_replication::roles::requests::{PendingCommands, RoleRequest};
 use ringcache_replication::roles::{RoleAction, RoleCommand, RoleEvent, Roles};
-use ringcache_replication::state::{LinkEnd, Replication, ReplicationOptions};
+use ringcache_replication::state::{Replication, ReplicationOptions};
 use ringcache_replication::wire::greeting::{Greeting, Hello, Purpose};
 use ringcache_replication::wire::liveness::Moment;
 
@@ -126,7 +126,7 @@ impl Node {
         let replication =
             Arc::new(Replication::new(options, config.shards, config.index as u128 + 1, 1, names));
         let (sender, events) = mpsc::channel();
-        replication.listen(sender);
+        replication.roles.connect(sender);
         let state = saved.map(|saved| saved.state).unwrap_or_default();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
         replication.begin(state, positions.is_empty());

@@ -56,7 +56,7 @@ impl Snapshot {
 /// For each node that `node` follows, the applied position in each of its shards.
 fn follows(node: &Node) -> Vec<(u128, Vec<Version>)> {
     let mut follows: Vec<(u128, Vec<Version>)> = Vec::new();
-    for entry in node.replication.entries() {
+    for entry in node.replication.links.all() {
         let LinkInfo::Receiver { node, shard, shards, counters, .. } = entry else { continue };
         if follows.iter().all(|(followed, _)| *followed != node) {
             follows.push((node, vec![Version::ZERO; usize::from(shards)]));

@@ -139,7 +139,7 @@ impl Worker {
     ) {
         let opened = self.links.open(link, self.shard.id(), self.value_bytes_max, moment);
         self.ends.push((opened.expect("the node is running"), end));
-        match replication.entries().pop().expect("the link was just added") {
+        match replication.links.all().pop().expect("the link was just added") {
             LinkInfo::Sender { node, counters, .. } => {
                 self.sender_links.push(SenderLink {
                     replica: node,

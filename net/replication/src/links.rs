@@ -34,7 +34,7 @@ use crate::wire::frame::FrameReader;
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::Moment;
 use jobs::LinkShards;
-pub use opening::GreetedLink;
+pub use opening::{GreetedLink, LinkEnd};
 use owner::LinkOwner;
 use writes::Release;
 pub use writes::WriteAdmission;
@@ -386,7 +386,7 @@ impl WorkerLinks {
         }
         // Must be last: a thread that no longer finds the link here can then rely on its reported
         // position.
-        self.replication.remove(entry);
+        self.replication.links.remove(entry);
     }
 }
 

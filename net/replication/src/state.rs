@@ -2,130 +2,33 @@
 //! close, never for a client's request.
 
 pub mod absent_peers;
+mod copy_ids;
 pub mod import;
 pub mod in_sync;
+mod options;
 mod registry;
 pub mod sources;
 pub mod watermarks;
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ringcache_engine::{CopyMark, Version};
+use ringcache_engine::Version;
 
-pub use self::registry::LinkInfo;
-use crate::counters::Totals;
+pub use self::options::ReplicationOptions;
+pub use self::registry::{LinkInfo, LinkRegistry};
 use crate::guarantee::{AckMode, Guarantee};
-use crate::history::Progress;
-use crate::history::{Histories, HistoryId, OnNewHistory, ReplicationState};
-use crate::limits::{LINK_PROMOTE_TIMEOUT, REPLICAS_MAX};
+use crate::history::{Histories, HistoryId, ReplicationState};
+use crate::limits::REPLICAS_MAX;
 use crate::log_sender::SenderOptions;
-use crate::role::{Role, SourceId};
-use crate::roles::requests::RoleRequest;
-use crate::roles::{CommandResult, RoleCommand, RoleEvent, Roles};
+use crate::role::Role;
+use crate::roles::requests::RoleChannel;
 use crate::state::absent_peers::{AbsentPeers, exchanged_with};
-use crate::state::import::Import;
+use crate::state::copy_ids::CopyIds;
 use crate::state::in_sync::InSyncReplicas;
 use crate::state::sources::Sources;
 use crate::state::watermarks::Watermarks;
-
-/// The settings of replication.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ReplicationOptions {
-    /// The primary of this node: HOST:PORT of its replication port.
-    pub replica_of: Option<String>,
-    /// Other nodes that accept writes too. Empty for a primary or a replica.
-    pub peers: Vec<String>,
-    /// How many replicas must have a write before its client gets a reply. This setting and the
-    /// next two take precedence over what a promoted node has received from its former primary.
-    pub ack_mode: Option<AckMode>,
-    /// Writes are refused while fewer replicas are connected.
-    pub min_replicas: Option<u16>,
-    /// Replicas with a longer lag do not count for `min_replicas`.
-    pub max_lag: Option<Duration>,
-    /// How long a reply waits for replicas before the write is in doubt.
-    pub sync_timeout: Duration,
-    /// A link is closed after this time without data.
-    pub timeout: Duration,
-    /// Maximum of unacknowledged bytes on a link.
-    pub window_bytes: usize,
-    /// Compress batches of records.
-    pub compress: bool,
-    /// `--link-via`: the address of the tunnel for links to a node, by the address of that node.
-    pub tunnels: HashMap<String, String>,
-    /// What a replica does if its primary restarted empty.
-    pub on_new_history: OnNewHistory,
-    /// 0 to 63. It is part of each version that this node assigns.
-    pub node_number: u8,
-    /// A cluster decides about the role, the guarantee and the in-sync replicas of this node.
-    pub is_in_cluster: bool,
-}
-
-impl Default for ReplicationOptions {
-    fn default() -> Self {
-        Self {
-            replica_of: None,
-            peers: Vec::new(),
-            ack_mode: None,
-            min_replicas: None,
-            max_lag: None,
-            sync_timeout: Duration::from_millis(1000),
-            timeout: Duration::from_millis(5000),
-            window_bytes: 4 << 20,
-            compress: false,
-            tunnels: HashMap::new(),
-            on_new_history: OnNewHistory::default(),
-            node_number: 0,
-            is_in_cluster: false,
-        }
-    }
-}
-
-impl ReplicationOptions {
-    /// What this node guarantees after it has taken over from a primary that guaranteed `former`.
-    pub fn guarantee(&self, former: Guarantee) -> Guarantee {
-        Guarantee {
-            ack_mode: self.ack_mode.unwrap_or(former.ack_mode),
-            min_replicas: self.min_replicas.unwrap_or(former.min_replicas),
-            max_lag: self.max_lag.or(former.max_lag),
-        }
-    }
-
-    /// The nodes to follow at the start.
-    pub fn sources(&self) -> Vec<String> {
-        self.replica_of.iter().chain(&self.peers).cloned().collect()
-    }
-}
-
-/// The end of a link on this node.
-pub enum LinkEnd {
-    /// This node sends one of its shards to a replica or peer.
-    Sender,
-    /// This node receives a shard from a primary or peer.
-    Receiver {
-        /// The node that sends.
-        source: SourceId,
-        /// Its shard.
-        shard: u16,
-        /// How far this node has followed the history of the source.
-        state: ReplicationState,
-        /// The same for this shard.
-        progress: Progress,
-        /// Both ends accept writes.
-        is_peer: bool,
-        /// Keep the records of this node if the source restarted empty.
-        refuse_empty: bool,
-    },
-    /// This node copies slots from another primary.
-    Import {
-        /// The copy.
-        import: Arc<Import>,
-        /// The shard of the other primary.
-        shard: u16,
-    },
-}
 
 /// The replication state of this node.
 pub struct Replication {
@@ -144,26 +47,19 @@ pub struct Replication {
     pub sources: Sources,
     /// Peers that are not connected.
     pub absent_peers: AbsentPeers,
+    /// The open links of all workers.
+    pub links: LinkRegistry,
+    /// The channel to the thread that decides the role.
+    pub roles: RoleChannel,
+    pub(crate) copy_ids: CopyIds,
     histories: Mutex<Histories>,
     refuses_empty: AtomicBool,
     floor: AtomicU64,
     exchanged: AtomicU64,
-    copy_names: AtomicU64,
-    marks: Mutex<CopyMark>,
-    /// The history of the latest full copies, and its
-    /// [`Authority::number`](ringcache_engine::Authority).
-    authority: Mutex<(HistoryId, u64)>,
-    /// Readers clone the `Arc` and copy the list after they have released the lock. Otherwise a
-    /// thread with a low priority could block workers.
-    entries: Mutex<Arc<Vec<(u64, LinkInfo)>>>,
     /// `None` if the node has one shard.
     watermarks: Option<Watermarks>,
     /// By index in the watermarks: the ID of the replica and the number of its links.
     seats: Mutex<Vec<(u128, u32)>>,
-    /// Totals of the links that are closed.
-    closed: Mutex<Totals>,
-    last_entry: AtomicU64,
-    role_requests: Mutex<Option<mpsc::Sender<RoleRequest>>>,
 }
 
 impl Replication {
@@ -189,6 +85,9 @@ impl Replication {
             in_sync: InSyncReplicas::default(),
             sources: Sources::default(),
             absent_peers: AbsentPeers::default(),
+            links: LinkRegistry::default(),
+            roles: RoleChannel::default(),
+            copy_ids: CopyIds::new((names >> 64) as u64),
             seats: Mutex::default(),
             options,
             node,
@@ -203,13 +102,6 @@ impl Replication {
             refuses_empty: AtomicBool::new(false),
             floor: AtomicU64::new(0),
             exchanged: AtomicU64::new(0),
-            copy_names: AtomicU64::new((names >> 64) as u64 | 1),
-            marks: Mutex::new(CopyMark::FIRST),
-            authority: Mutex::default(),
-            entries: Mutex::default(),
-            closed: Mutex::default(),
-            last_entry: AtomicU64::new(0),
-            role_requests: Mutex::default(),
         }
     }
 
@@ -222,7 +114,7 @@ impl Replication {
     /// Changes the role. The next full copy gets another authority, because its source does not
     /// know the flushes of this node.
     pub fn set_role(&self, role: Role) {
-        lock(&self.authority).0 = HistoryId::NONE;
+        self.copy_ids.reset_authority();
         self.role.store(role as u8, Ordering::Release);
     }
 
@@ -290,7 +182,7 @@ impl Replication {
 
     /// Updates [`Replication::exchanged`] and the list of absent peers. Called about once a second.
     pub fn update_exchanged(&self, at: Duration) {
-        let entries = lock(&self.entries);
+        let entries = self.links.lock();
         self.absent_peers.update(at, &self.options.peers, &entries);
         let exchanged =
             self.options.peers.iter().map(|peer| exchanged_with(peer, self.shards, &entries)).min();
@@ -299,7 +191,7 @@ impl Replication {
 
     /// Whether a peer follows this node, but this node does not follow it and so lacks its writes.
     pub fn has_unlisted_peer(&self) -> bool {
-        let entries = lock(&self.entries);
+        let entries = self.links.lock();
         let is_followed = |asked: &u128| {
             entries
                 .iter()
@@ -323,28 +215,6 @@ impl Replication {
     /// Locks the histories.
     pub fn histories(&self) -> MutexGuard<'_, Histories> {
         lock(&self.histories)
-    }
-
-    /// Returns an ID that no other full copy from this node has.
-    pub fn next_copy_name(&self) -> u64 {
-        self.copy_names.fetch_add(2, Ordering::Relaxed) | 1
-    }
-
-    /// Returns a mark that no recent full copy to this node has used.
-    pub fn next_mark(&self) -> CopyMark {
-        let mut last = lock(&self.marks);
-        *last = last.next();
-        *last
-    }
-
-    /// The number of the [`Authority`](ringcache_engine::Authority) for full copies of `history`.
-    /// It changes with the history and with the role of this node.
-    pub fn authority(&self, history: HistoryId) -> u64 {
-        let mut last = lock(&self.authority);
-        if last.0 != history {
-            *last = (history, last.1 + 1);
-        }
-        last.1
     }
 
     /// The watermarks, if replies depend on them. Those to [`AckMode::InSync`] don't: whichever
@@ -379,72 +249,6 @@ impl Replication {
         let watermarks = self.watermarks.as_ref().expect("seats exist only with watermarks");
         watermarks.advance(seat, shard, 0, wake);
         lock(&self.seats)[seat].1 -= 1;
-    }
-
-    /// Adds a link to the list for `ringctl status`. Returns its number for
-    /// [`Replication::remove`].
-    pub fn enter(&self, entry: LinkInfo) -> u64 {
-        let number = self.last_entry.fetch_add(1, Ordering::Relaxed) + 1;
-        Arc::make_mut(&mut lock(&self.entries)).push((number, entry));
-        number
-    }
-
-    /// Removes a closed link from the list and adds its counters to the totals.
-    pub fn remove(&self, number: u64) {
-        let mut entries = lock(&self.entries);
-        if let Some(place) = entries.iter().position(|(entered, _)| *entered == number) {
-            let (_, entry) = Arc::make_mut(&mut entries).remove(place);
-            entry.add_to(&mut lock(&self.closed));
-        }
-    }
-
-    /// The totals of all links since the start.
-    pub fn totals(&self) -> Totals {
-        // The same order as in `remove`, so that each link is counted exactly once.
-        let entries = lock(&self.entries);
-        let mut totals = lock(&self.closed).clone();
-        entries.iter().for_each(|(_, entry)| entry.add_to(&mut totals));
-        totals
-    }
-
-    /// All open links.
-    pub fn entries(&self) -> Vec<LinkInfo> {
-        let entries = Arc::clone(&lock(&self.entries));
-        entries.iter().map(|(_, entry)| entry.clone()).collect()
-    }
-
-    /// Sets the channel to the thread that runs [`Roles`].
-    pub fn listen(&self, requests: mpsc::Sender<RoleRequest>) {
-        *lock(&self.role_requests) = Some(requests);
-    }
-
-    /// Sends an event to [`Roles`], if a thread runs it.
-    pub fn tell(&self, event: RoleEvent) {
-        self.request(RoleRequest::Event(event));
-    }
-
-    /// Changes the role and waits for the result. Returns `None` if the node is stopping.
-    pub fn command(&self, command: RoleCommand) -> Option<CommandResult> {
-        let (reply, result) = mpsc::channel();
-        self.request(RoleRequest::Command(command, reply));
-        result.recv_timeout(2 * LINK_PROMOTE_TIMEOUT).ok()
-    }
-
-    /// Runs `query` on the thread of [`Roles`]. Returns the default state after the timeout.
-    pub fn query(
-        &self,
-        query: fn(&Roles) -> ReplicationState,
-        timeout: Duration,
-    ) -> ReplicationState {
-        let (reply, state) = mpsc::channel();
-        self.request(RoleRequest::Query(query, reply));
-        state.recv_timeout(timeout).unwrap_or_default()
-    }
-
-    fn request(&self, request: RoleRequest) {
-        if let Some(requests) = &*lock(&self.role_requests) {
-            let _ = requests.send(request);
-        }
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) fn show(context: ClusterContext<'_>) -> Result<Value, Failure> {
 fn lags(context: ClusterContext<'_>) -> (BTreeMap<NodeId, u64>, Option<u64>) {
     let ClusterContext { replication, began, .. } = context;
     let (mut replicas, at) = (BTreeMap::new(), began.elapsed());
-    for link in replication.entries() {
+    for link in replication.links.all() {
         let LinkInfo::Sender { node, counters, .. } = link else { continue };
         // Each shard has a link. The slowest one counts.
         if let Some(lag) = counters.lag_millis(at) {

@@ -253,7 +253,7 @@ impl LocalNode {
     /// The nodes that this one follows, and the applied position of each of their shards.
     fn follows(&self) -> Vec<(u128, Vec<Version>)> {
         let mut follows: Vec<(u128, Vec<Version>)> = Vec::new();
-        for entry in self.replication.entries() {
+        for entry in self.replication.links.all() {
             let LinkInfo::Receiver { node, shard, counters, .. } = entry else { continue };
             let place =
                 follows.iter().position(|(followed, _)| *followed == node).unwrap_or_else(|| {

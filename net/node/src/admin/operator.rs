@@ -44,7 +44,7 @@ impl Operator {
     }
 
     fn command(&self, command: RoleCommand) -> Result<Value, Failure> {
-        let done = self.here.replication.command(command).ok_or(Stopped)?.map_err(Failure)?;
+        let done = self.here.replication.roles.command(command).ok_or(Stopped)?.map_err(Failure)?;
         self.await_workers()?;
         Ok(json!({ "done": done }))
     }
@@ -56,11 +56,11 @@ impl Operator {
         let replication = &self.here.replication;
         // Read before `Roles` is asked: if a link ends in between, the
         // answer includes its last state.
-        let entries = replication.entries();
+        let entries = replication.links.all();
         if replication.role() != Role::Replica {
             return ReplicationState::default();
         }
-        let mut state = replication.query(Roles::state, LINK_PROMOTE_TIMEOUT);
+        let mut state = replication.roles.query(Roles::state, LINK_PROMOTE_TIMEOUT);
         for entry in &entries {
             let LinkInfo::Receiver { shard, counters, .. } = entry else { continue };
             let position = Version(counters.position.load(Ordering::Relaxed));
@@ -127,7 +127,7 @@ impl Operator {
         let histories = replication.histories().clone();
         let at = self.here.node.uptime();
         let links: Vec<Value> =
-            replication.entries().iter().map(|entry| describe(entry, at)).collect();
+            replication.links.all().iter().map(|entry| describe(entry, at)).collect();
         let state = self.state();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
         let followed = (state.history != HistoryId::NONE).then(|| state.history.to_string());
@@ -292,7 +292,7 @@ fn held(here: &LocalNode) -> (u64, u64) {
 
 /// The address of the node that this one follows.
 fn source(replication: &Replication) -> Option<String> {
-    replication.entries().into_iter().find_map(|entry| match entry {
+    replication.links.all().into_iter().find_map(|entry| match entry {
         LinkInfo::Receiver { address, .. } => Some(address),
         LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
     })

@@ -116,7 +116,7 @@ impl GroupKeeper {
 
     /// The position in the slowest shard of the primary, if this node follows all of them.
     fn position(&self) -> Option<u64> {
-        let links = self.context.replication.entries();
+        let links = self.context.replication.links.all();
         let positions = links.iter().filter_map(|link| match link {
             LinkInfo::Receiver { shards, counters, .. } => {
                 Some((*shards, counters.position.load(Ordering::Relaxed)))

@@ -101,7 +101,7 @@ pub struct MoveContext {
 impl MoveContext {
     /// The replication progress of this node's replicas and hand-over target.
     pub(super) fn followers(&self) -> Followers {
-        Followers::of(&self.replication.entries(), self.began.elapsed())
+        Followers::of(&self.replication.links.all(), self.began.elapsed())
     }
 
     pub(super) fn topology(&self) -> Result<Option<(NodeId, Arc<Topology>)>, ClusterStopped> {

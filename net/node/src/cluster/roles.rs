@@ -98,7 +98,7 @@ impl RoleKeeper {
     }
 
     fn execute(&self, command: RoleCommand) -> Result<(), String> {
-        let role = self.replication.command(command).ok_or_else(|| Stopped.to_string())??;
+        let role = self.replication.roles.command(command).ok_or_else(|| Stopped.to_string())??;
         tracing::info!("this node is now {role}");
         Ok(())
     }

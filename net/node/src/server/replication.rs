@@ -20,11 +20,11 @@ mod moving;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_cluster::NodeId;
 use ringcache_engine::ShardId;
-use ringcache_replication::links::GreetedLink;
+use ringcache_replication::links::{GreetedLink, LinkEnd};
 use ringcache_replication::role::{Role, SourceId};
 use ringcache_replication::roles::requests::{PendingCommands, RoleRequest};
 use ringcache_replication::roles::{RoleAction, RoleEvent, Roles};
-use ringcache_replication::state::{LinkEnd, LinkInfo, Replication};
+use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
 use ringcache_worker::routes::SlotOwner;
@@ -242,7 +242,7 @@ impl OpenedReplication {
             node.reload.register(move || certificates.reload());
         }
         let (events, received) = mpsc::channel();
-        context.replication.listen(events);
+        context.replication.roles.connect(events);
         for listener in listeners {
             let context = context.clone();
             start_thread("replicas", move || context.accept(&listener))?;
@@ -314,7 +314,7 @@ impl ThreadContext {
 
     /// Publishes for operators which nodes this one follows, and the state of each link.
     fn show_sources(&self, roles: &Roles) {
-        let entries = self.replication.entries();
+        let entries = self.replication.links.all();
         self.replication.sources.update(roles.sources(), |source| {
             let is_copying = |entry: &LinkInfo| {
                 matches!(entry, LinkInfo::Receiver { address, counters, .. }
@@ -396,7 +396,7 @@ impl ThreadContext {
     fn start_dialling(&self, source: SourceId, address: String, shard: u16) {
         if self.node.shared.stopping.load(Ordering::Relaxed) {
             let result = Err("the node stops".to_owned());
-            return self.replication.tell(RoleEvent::Dialled { source, shard, result });
+            return self.replication.roles.notify(RoleEvent::Dialled { source, shard, result });
         }
         let context = self.clone();
         let run = move || {
@@ -411,11 +411,11 @@ impl ThreadContext {
                     Ok(shards)
                 });
             let result = result.map_err(|error| error.to_string());
-            context.replication.tell(RoleEvent::Dialled { source, shard, result });
+            context.replication.roles.notify(RoleEvent::Dialled { source, shard, result });
         };
         if let Err(error) = start_thread("greeting", run) {
             let result = Err(format!("cannot start a thread for the handshake: {error}"));
-            self.replication.tell(RoleEvent::Dialled { source, shard, result });
+            self.replication.roles.notify(RoleEvent::Dialled { source, shard, result });
         }
     }
 

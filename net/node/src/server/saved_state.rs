@@ -34,7 +34,7 @@ pub(super) fn of(node: &Node, shards: &[Shard]) -> ReplicationState {
             let history = replication.histories().current;
             ReplicationState::of_own(history, shards.iter().map(Shard::latest))
         }
-        Role::Replica => replication.query(Roles::final_state, ANSWER_TIME_MAX),
+        Role::Replica => replication.roles.query(Roles::final_state, ANSWER_TIME_MAX),
         // Each of its peers has its own history.
         Role::Peer => ReplicationState::default(),
     }

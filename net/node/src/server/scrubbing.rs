@@ -178,7 +178,7 @@ impl Scrubber {
     /// replicas.
     fn ask_for(&self, traces: &[KeyTrace]) -> Result<(), VerifyError> {
         let entries =
-            self.node.shared.replication.iter().flat_map(|replication| replication.entries());
+            self.node.shared.replication.iter().flat_map(|replication| replication.links.all());
         let sources: HashMap<u128, String> = entries
             .filter_map(|entry| match entry {
                 LinkInfo::Receiver { node, address, .. } => Some((node, address)),

@@ -31,7 +31,7 @@ pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
 
 /// The lag of the slowest link from or to this node, `at` this time since its start.
 pub fn lag_millis(replication: &Replication, at: Duration) -> u64 {
-    let of_replicas = replication.entries().into_iter().filter_map(|entry| match entry {
+    let of_replicas = replication.links.all().into_iter().filter_map(|entry| match entry {
         LinkInfo::Sender { counters, .. } => counters.lag_millis(at),
         LinkInfo::Receiver { .. } | LinkInfo::Subscriber { .. } => None,
     });
@@ -42,7 +42,7 @@ pub fn lag_millis(replication: &Replication, at: Duration) -> u64 {
 fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
     let (mut replicas, mut following, mut sources) = (BTreeSet::new(), 0, BTreeSet::new());
     let (mut lag_records, mut lag_bytes) = (0, 0);
-    for entry in replication.entries() {
+    for entry in replication.links.all() {
         match entry {
             LinkInfo::Sender { node, counters, .. } => {
                 replicas.insert(node);
@@ -64,7 +64,7 @@ fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
 
 /// Writes the totals of all links since the start.
 fn write_totals(replication: &Replication, zero_copy_bytes: u64, lines: &mut Lines<'_>) {
-    let totals = replication.totals();
+    let totals = replication.links.totals();
     lines.line("lag_p50_ms", totals.lag_millis(500));
     lines.line("lag_p99_ms", totals.lag_millis(990));
     lines.line("lag_max_ms", totals.lag_millis(1000));

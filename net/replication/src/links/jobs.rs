@@ -74,11 +74,11 @@ impl Shards for LinkShards<'_, '_> {
     }
 
     fn next_mark(&mut self) -> CopyMark {
-        self.replication.next_mark()
+        self.replication.copy_ids.next_mark()
     }
 
     fn authority(&mut self, history: HistoryId) -> u64 {
-        self.replication.authority(history)
+        self.replication.copy_ids.authority(history)
     }
 
     fn relay_request(&self) -> RelayRequest {

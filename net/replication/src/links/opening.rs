@@ -8,15 +8,45 @@ use ringcache_engine::{HashSeed, Part, ShardId};
 use super::owner::LinkOwner;
 use super::{End, Link, Slot, WorkerLinks};
 use crate::counters::SenderCounters;
-use crate::history::Progress;
+use crate::history::{Progress, ReplicationState};
 use crate::log_receiver::LogReceiver;
 use crate::log_receiver::shard_job::LinkId;
 use crate::log_sender::LogSender;
-use crate::state::{LinkEnd, LinkInfo};
+use crate::role::SourceId;
+use crate::state::LinkInfo;
+use crate::state::import::Import;
 use crate::wire::frame::FrameReader;
 use crate::wire::greeting::{Hello, Purpose};
 use crate::wire::liveness::Moment;
 use crate::wire::message::FollowRequest;
+
+/// The end of a link on this node.
+pub enum LinkEnd {
+    /// This node sends one of its shards to a replica or peer.
+    Sender,
+    /// This node receives a shard from a primary or peer.
+    Receiver {
+        /// The node that sends.
+        source: SourceId,
+        /// Its shard.
+        shard: u16,
+        /// How far this node has followed the history of the source.
+        state: ReplicationState,
+        /// The same for this shard.
+        progress: Progress,
+        /// Both ends accept writes.
+        is_peer: bool,
+        /// Keep the records of this node if the source restarted empty.
+        refuse_empty: bool,
+    },
+    /// This node copies slots from another primary.
+    Import {
+        /// The copy.
+        import: Arc<Import>,
+        /// The shard of the other primary.
+        shard: u16,
+    },
+}
 
 /// A link whose handshake is complete.
 pub struct GreetedLink {
@@ -94,7 +124,7 @@ impl WorkerLinks {
         if !early.is_empty() {
             end.handle_bytes(&early, moment);
         }
-        let entry = self.replication.enter(info);
+        let entry = self.replication.links.add(info);
         Some(self.insert(Link {
             peer: peer.node,
             address,

@@ -32,14 +32,20 @@ impl LinkOwner {
             LinkOwner::Roles(source) => {
                 let (history, copies, seed) = (welcome.history, welcome.copy != 0, welcome.seed);
                 replication.adopt_guarantee(welcome.guarantee);
-                replication.tell(RoleEvent::Welcomed { source, shard, history, copies, seed });
+                replication.roles.notify(RoleEvent::Welcomed {
+                    source,
+                    shard,
+                    history,
+                    copies,
+                    seed,
+                });
             }
         }
     }
 
     pub fn note_refused(&self, why: Refuse, replication: &Replication) {
         if let LinkOwner::Roles(source) = *self {
-            replication.tell(RoleEvent::Refused { source, why });
+            replication.roles.notify(RoleEvent::Refused { source, why });
         }
     }
 
@@ -52,7 +58,7 @@ impl LinkOwner {
     ) {
         match self {
             LinkOwner::Roles(source) => {
-                replication.tell(RoleEvent::Closed { source, shard, progress, reason });
+                replication.roles.notify(RoleEvent::Closed { source, shard, progress, reason });
             }
             LinkOwner::Import(import) => import.note_closed(shard, reason),
         }

@@ -120,7 +120,7 @@ impl Replicas {
             start,
             follow_request,
             histories.current,
-            replication.next_copy_name(),
+            replication.copy_ids.next_id(),
             shard,
             out,
         );

@@ -38,7 +38,7 @@ pub(super) fn welcome(
     } else {
         histories.start(&without_lost_writes(request.state, &histories), snapshot)
     };
-    let name = replication.next_copy_name();
+    let name = replication.copy_ids.next_id();
     sender.start(start, &FollowRequest::default(), histories.current, name, shard, out);
 }
 

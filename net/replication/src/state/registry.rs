@@ -1,7 +1,9 @@
-//! The description of an open link, which all threads can read.
+//! The list of open links with their counters. Workers add and remove links, any thread may read it.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use super::lock;
 use crate::counters::{ReceiverCounters, SenderCounters, Totals};
 
 /// A link in the output of `ringctl status`.
@@ -45,11 +47,58 @@ pub enum LinkInfo {
 }
 
 impl LinkInfo {
-    pub(super) fn add_to(&self, totals: &mut Totals) {
+    fn add_to(&self, totals: &mut Totals) {
         match self {
             LinkInfo::Sender { counters, .. } => totals.add_sender(counters),
             LinkInfo::Receiver { counters, .. } => totals.add_receiver(counters),
             LinkInfo::Subscriber { .. } => {}
         }
+    }
+}
+
+/// The open links of a node, and the totals of its closed ones.
+#[derive(Default)]
+pub struct LinkRegistry {
+    /// Each link with its number. Readers clone the `Arc` and copy the list after they have
+    /// released the lock. Otherwise a thread with a low priority could block workers.
+    open: Mutex<Arc<Vec<(u64, LinkInfo)>>>,
+    closed: Mutex<Totals>,
+    last_number: AtomicU64,
+}
+
+impl LinkRegistry {
+    /// Adds a link. Returns its number for [`LinkRegistry::remove`].
+    pub fn add(&self, link: LinkInfo) -> u64 {
+        let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
+        Arc::make_mut(&mut self.lock()).push((number, link));
+        number
+    }
+
+    /// Removes a closed link and adds its counters to the totals.
+    pub fn remove(&self, number: u64) {
+        let mut open = self.lock();
+        if let Some(index) = open.iter().position(|(other, _)| *other == number) {
+            let (_, link) = Arc::make_mut(&mut open).remove(index);
+            link.add_to(&mut lock(&self.closed));
+        }
+    }
+
+    /// The totals of all links since the start.
+    pub fn totals(&self) -> Totals {
+        // Locks in the same order as `remove`, so that each link is counted exactly once.
+        let open = self.lock();
+        let mut totals = lock(&self.closed).clone();
+        open.iter().for_each(|(_, link)| link.add_to(&mut totals));
+        totals
+    }
+
+    /// Returns a copy of the list of open links.
+    pub fn all(&self) -> Vec<LinkInfo> {
+        let open = Arc::clone(&self.lock());
+        open.iter().map(|(_, link)| link.clone()).collect()
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Arc<Vec<(u64, LinkInfo)>>> {
+        lock(&self.open)
     }
 }

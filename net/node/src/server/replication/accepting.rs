@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_engine::OncePerSecond;
-use ringcache_replication::state::LinkEnd;
+use ringcache_replication::links::LinkEnd;
 use ringcache_replication::verify::remote::{RemoteNode, serve};
 use ringcache_replication::wire::frame::FrameKind;
 use ringcache_replication::wire::greeting::{Hello, Purpose};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::{ShardId, SlotSpan};
 use ringcache_protocol::sampler::Volume;
-use ringcache_replication::state::LinkEnd;
+use ringcache_replication::links::LinkEnd;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_worker::channel::{self, RecvTimeoutError};
