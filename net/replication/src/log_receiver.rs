@@ -31,7 +31,7 @@ use crate::counters::ReceiverCounters;
 use crate::history::{Progress, ReplicationState, ShardOffset};
 use crate::limits::{LINK_REWIND_PINGS_MAX, LINK_WAITING_BYTES_MAX};
 use crate::log_receiver::batch::{Batch, BatchProgress};
-use crate::log_receiver::shard_job::{NewCopy, ShardJob};
+use crate::log_receiver::shard_job::{JobId, NewCopy, ShardJob};
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
@@ -111,23 +111,20 @@ enum Phase {
 }
 
 struct Begun {
+    sequence: u64,
     batch: Batch,
     pending: Pending,
 }
 
 /// A frame of records that other shards have not applied completely.
 struct Pending {
-    sequence: u64,
+    id: JobId,
     bytes: usize,
     position: Version,
     ends_copy: bool,
     /// Jobs in other shards that have not finished.
     jobs: u32,
 }
-
-/// Sequences of the jobs that run on all shards. They are above those of all frames.
-const BEGIN_COPY: u64 = u64::MAX;
-const SWEEP: u64 = u64::MAX - 1;
 
 impl LogReceiver {
     /// Creates the receiver for a new link and sends `request`. If a record's value is longer than
@@ -185,11 +182,11 @@ impl LogReceiver {
         self.counters.damaged.add(job.damaged);
     }
 
-    /// Another shard has finished the job `sequence`.
-    pub fn handle_done(&mut self, sequence: u64, shards: &mut impl Shards) {
+    /// Another shard has finished the job `id`.
+    pub fn handle_done(&mut self, id: JobId, shards: &mut impl Shards) {
         let begun = self.begun.as_mut().map(|begun| &mut begun.pending);
         let mut waiting = self.pending.iter_mut().chain(begun);
-        let frame = waiting.find(|frame| frame.sequence == sequence);
+        let frame = waiting.find(|frame| frame.id == id);
         frame.expect("the job belongs to a pending frame").jobs -= 1;
         self.finish_applied(shards);
     }
@@ -351,20 +348,20 @@ impl LogReceiver {
             return Ok(());
         }
         self.phase = Phase::Beginning;
-        self.await_all(BEGIN_COPY, shards);
+        self.await_all(JobId::BeginCopy, shards);
         let number = shards.authority(welcome.history);
         let authority = Authority { number, flushed: welcome.flushed, lost: welcome.lost };
         let all_keys = welcome.keys.saturating_mul(u64::from(self.part.shards));
         let keys = all_keys / u64::from(shards.count());
-        shards.begin_copy(NewCopy { part: self.part, mark, authority, keys }, BEGIN_COPY);
+        shards.begin_copy(NewCopy { part: self.part, mark, authority, keys }, JobId::BeginCopy);
         Ok(())
     }
 
     /// Adds a job that all shards must finish.
-    fn await_all(&mut self, sequence: u64, shards: &impl Shards) {
+    fn await_all(&mut self, id: JobId, shards: &impl Shards) {
         let jobs = u32::from(shards.count());
         self.pending.push_back(Pending {
-            sequence,
+            id,
             bytes: 0,
             position: Version::ZERO,
             ends_copy: false,
@@ -393,8 +390,8 @@ impl LogReceiver {
             }
             BatchProgress::Damaged => {
                 self.reader.advance(begun.batch.frame_bytes());
-                self.taken = begun.pending.sequence - 1;
-                self.report_damage(begun.pending.sequence);
+                self.taken = begun.sequence - 1;
+                self.report_damage(begun.sequence);
                 return true;
             }
             BatchProgress::Complete => self.reader.advance(begun.batch.frame_bytes()),
@@ -403,7 +400,7 @@ impl LogReceiver {
             if !records.is_empty() {
                 begun.pending.jobs += 1;
                 let records = std::mem::take(records);
-                shards.send_records(ShardId(number), records, mode, begun.pending.sequence);
+                shards.send_records(ShardId(number), records, mode, begun.pending.id);
             }
         }
         self.known = self.known.max(begun.pending.position);
@@ -431,26 +428,26 @@ impl LogReceiver {
         while self.pending.front().is_some_and(|front| front.jobs == 0) {
             let applied = self.pending.pop_front().expect("the queue is not empty");
             self.pending_bytes -= applied.bytes;
-            match (applied.sequence, self.phase) {
-                (BEGIN_COPY, _) => self.phase = Phase::Copying,
-                (SWEEP, Phase::Sweeping { position }) => self.end_copy(position),
-                (SWEEP, phase) => unreachable!("a sweep ended in {phase:?}"),
-                (sequence, Phase::Copying) => {
+            match (applied.id, self.phase) {
+                (JobId::BeginCopy, _) => self.phase = Phase::Copying,
+                (JobId::Sweep, Phase::Sweeping { position }) => self.end_copy(position),
+                (JobId::Sweep, phase) => unreachable!("a sweep ended in {phase:?}"),
+                (JobId::Frame(sequence), Phase::Copying) => {
                     self.applied = sequence;
                     if applied.ends_copy && self.keeps_records() {
                         self.end_copy(applied.position);
                     } else if applied.ends_copy {
                         self.phase = Phase::Sweeping { position: applied.position };
                         let (_, mark) = self.progress.copy.expect("a copy has a mark");
-                        self.await_all(SWEEP, shards);
-                        shards.sweep(self.part, mark, applied.position, SWEEP);
+                        self.await_all(JobId::Sweep, shards);
+                        shards.sweep(self.part, mark, applied.position, JobId::Sweep);
                     }
                 }
-                (sequence, Phase::Sweeping { position }) => {
+                (JobId::Frame(sequence), Phase::Sweeping { position }) => {
                     self.applied = sequence;
                     self.phase = Phase::Sweeping { position: position.max(applied.position) };
                 }
-                (sequence, _) => {
+                (JobId::Frame(sequence), _) => {
                     self.applied = sequence;
                     self.progress.offset.position =
                         self.progress.offset.position.max(applied.position);

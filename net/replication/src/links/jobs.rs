@@ -11,7 +11,7 @@ use ringcache_engine::{
 use super::{End, LinkContext, LinkMessage, WorkerLinks};
 use crate::history::HistoryId;
 use crate::log_receiver::Shards;
-use crate::log_receiver::shard_job::{self, LinkId, NewCopy, ShardJob, ShardWork};
+use crate::log_receiver::shard_job::{self, JobId, LinkId, NewCopy, ShardJob, ShardWork};
 use crate::state::Replication;
 use crate::wire::message::RelayRequest;
 
@@ -49,18 +49,18 @@ impl Shards for LinkShards<'_, '_> {
         self.context.shard.install_in_mode(bytes, mode, self.context.moment.now)
     }
 
-    fn send_records(&mut self, shard: ShardId, records: Vec<u8>, mode: InstallMode, sequence: u64) {
-        let job = ShardJob::new(self.link, sequence, ShardWork::Install { records, at: 0, mode });
+    fn send_records(&mut self, shard: ShardId, records: Vec<u8>, mode: InstallMode, id: JobId) {
+        let job = ShardJob::new(self.link, id, ShardWork::Install { records, at: 0, mode });
         self.context.host.send(shard.0, LinkMessage::RunJob(job));
     }
 
-    fn begin_copy(&mut self, copy: NewCopy, sequence: u64) {
+    fn begin_copy(&mut self, copy: NewCopy, id: JobId) {
         self.context.host.note_full_copy();
-        self.run_on_all(sequence, || ShardWork::BeginCopy { copy, cursor: SweepCursor::default() });
+        self.run_on_all(id, || ShardWork::BeginCopy { copy, cursor: SweepCursor::default() });
     }
 
-    fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, sequence: u64) {
-        self.run_on_all(sequence, || ShardWork::Sweep {
+    fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, id: JobId) {
+        self.run_on_all(id, || ShardWork::Sweep {
             part,
             mark,
             position,
@@ -68,9 +68,9 @@ impl Shards for LinkShards<'_, '_> {
         });
     }
 
-    fn clear(&mut self, part: Part, clear: SlotClear, sequence: u64) {
+    fn clear(&mut self, part: Part, clear: SlotClear, id: JobId) {
         self.context.host.note_full_copy();
-        self.run_on_all(sequence, || ShardWork::Clear(ClearCursor::following(clear, part)));
+        self.run_on_all(id, || ShardWork::Clear(ClearCursor::following(clear, part)));
     }
 
     fn next_mark(&mut self) -> CopyMark {
@@ -91,9 +91,9 @@ impl Shards for LinkShards<'_, '_> {
 }
 
 impl LinkShards<'_, '_> {
-    fn run_on_all(&mut self, sequence: u64, work: impl Fn() -> ShardWork) {
+    fn run_on_all(&mut self, id: JobId, work: impl Fn() -> ShardWork) {
         for shard in 0..self.count() {
-            let job = ShardJob::new(self.link, sequence, work());
+            let job = ShardJob::new(self.link, id, work());
             if shard == self.own().0 {
                 self.jobs.push_back((shard, job));
             } else {
@@ -145,7 +145,7 @@ impl WorkerLinks {
         {
             receiver.note_job(job);
             receiver.handle_done(
-                job.sequence,
+                job.id,
                 &mut LinkShards { link: job.link, jobs, replication, context },
             );
         }

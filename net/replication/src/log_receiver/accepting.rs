@@ -2,6 +2,7 @@
 
 use super::{Begun, LogReceiver, Pending, Shards};
 use crate::log_receiver::batch::Batch;
+use crate::log_receiver::shard_job::JobId;
 use crate::wire::frame::{FLAG_COPY_END, FLAG_REWOUND, Frame};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::Moment;
@@ -48,9 +49,10 @@ impl LogReceiver {
         let (batch, position) = Batch::open(frame, moment.now)?;
         let ends_copy = header.flags & FLAG_COPY_END != 0;
         let bytes = header.frame_bytes();
-        let pending = Pending { sequence: header.sequence, bytes, position, ends_copy, jobs: 0 };
+        let sequence = header.sequence;
+        let pending = Pending { id: JobId::Frame(sequence), bytes, position, ends_copy, jobs: 0 };
         self.for_others.resize_with(usize::from(shards.count()), Vec::new);
-        self.begun = Some(Begun { batch, pending });
+        self.begun = Some(Begun { sequence, batch, pending });
         Ok(())
     }
 
@@ -62,10 +64,10 @@ impl LogReceiver {
         shards: &mut impl Shards,
     ) -> Result<(), LinkError> {
         if self.accept(frame)? {
-            let (clear, sequence) = (parse_clear(frame.payload)?, frame.header.sequence);
+            let (clear, id) = (parse_clear(frame.payload)?, JobId::Frame(frame.header.sequence));
             self.progress.offset.reached = self.progress.offset.reached.max(clear.version);
-            self.await_all(sequence, shards);
-            shards.clear(self.part, clear, sequence);
+            self.await_all(id, shards);
+            shards.clear(self.part, clear, id);
         }
         Ok(())
     }

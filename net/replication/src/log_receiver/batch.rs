@@ -178,7 +178,7 @@ mod tests {
     use crate::counters::ReceiverCounters;
     use crate::history::HistoryId;
     use crate::log_receiver::Shards;
-    use crate::log_receiver::shard_job::NewCopy;
+    use crate::log_receiver::shard_job::{JobId, NewCopy};
     use crate::wire::frame::{self, FLAG_LZ4, FrameKind, FrameReader};
 
     const RECORDS: usize = 100;
@@ -230,19 +230,19 @@ mod tests {
             Ok((installed, head.total))
         }
 
-        fn send_records(&mut self, _: ShardId, _: Vec<u8>, _: InstallMode, _: u64) {
+        fn send_records(&mut self, _: ShardId, _: Vec<u8>, _: InstallMode, _: JobId) {
             unreachable!("a batch sends nothing");
         }
 
-        fn begin_copy(&mut self, _: NewCopy, _: u64) {
+        fn begin_copy(&mut self, _: NewCopy, _: JobId) {
             unreachable!("a batch begins no copy");
         }
 
-        fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: u64) {
+        fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: JobId) {
             unreachable!("a batch sweeps nothing");
         }
 
-        fn clear(&mut self, _: Part, _: SlotClear, _: u64) {
+        fn clear(&mut self, _: Part, _: SlotClear, _: JobId) {
             unreachable!("a batch clears no slots");
         }
 

@@ -16,13 +16,24 @@ pub struct LinkId {
     pub generation: u32,
 }
 
+/// The step of a link that a job belongs to. A step may have one job for each shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobId {
+    /// Applying the frame with this sequence number.
+    Frame(u64),
+    /// Preparing for a full copy.
+    BeginCopy,
+    /// The sweep after a full copy.
+    Sweep,
+}
+
 /// A job for the owner of a shard. The box is sent to that worker, and comes back when the job is
 /// done.
 pub struct ShardJob {
     /// The link that receives the result.
     pub link: LinkId,
-    /// The number that the link has given the job.
-    pub sequence: u64,
+    /// Identifies the job within its link.
+    pub id: JobId,
     task: ShardWork,
     /// Records that were not installed for lack of memory.
     pub no_memory: u64,
@@ -80,8 +91,8 @@ pub enum ShardWork {
 
 impl ShardJob {
     /// Creates a job of `link`.
-    pub fn new(link: LinkId, sequence: u64, task: ShardWork) -> Box<Self> {
-        Box::new(Self { link, sequence, task, no_memory: 0, damaged: 0 })
+    pub fn new(link: LinkId, id: JobId, task: ShardWork) -> Box<Self> {
+        Box::new(Self { link, id, task, no_memory: 0, damaged: 0 })
     }
 
     /// Works as long as this turn allows. Returns true when the job is done.

@@ -5,7 +5,7 @@ use ringcache_engine::{
 };
 
 use crate::history::HistoryId;
-use crate::log_receiver::shard_job::NewCopy;
+use crate::log_receiver::shard_job::{JobId, NewCopy};
 use crate::wire::message::RelayRequest;
 
 /// The shards of this node, as the destination of received records.
@@ -32,23 +32,23 @@ pub trait Shards {
 
     /// Sends records to another shard. When it has installed them,
     /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called with
-    /// `sequence`.
-    fn send_records(&mut self, shard: ShardId, records: Vec<u8>, mode: InstallMode, sequence: u64);
+    /// `id`.
+    fn send_records(&mut self, shard: ShardId, records: Vec<u8>, mode: InstallMode, id: JobId);
 
     /// Prepares every shard for a full copy, including the own one.
-    /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called with `sequence`
+    /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called with `id`
     /// for each.
-    fn begin_copy(&mut self, copy: NewCopy, sequence: u64);
+    fn begin_copy(&mut self, copy: NewCopy, id: JobId);
 
     /// Removes the keys of `part` that do not have `mark` from every shard, after a full copy of
     /// `position`. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called
-    /// with `sequence` for each.
-    fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, sequence: u64);
+    /// with `id` for each.
+    fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, id: JobId);
 
     /// Removes the keys of `part` in some slots from every shard, before any record that is
     /// installed later. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be
-    /// called with `sequence` for each shard.
-    fn clear(&mut self, part: Part, clear: SlotClear, sequence: u64);
+    /// called with `id` for each shard.
+    fn clear(&mut self, part: Part, clear: SlotClear, id: JobId);
 
     /// Returns a mark that no recent full copy has used.
     fn next_mark(&mut self) -> CopyMark;

@@ -11,7 +11,7 @@ use ringcache_engine::{
 use super::{FollowRequest, FrameKind, LinkError, LogReceiver, Moment, Progress, Shards, frame};
 use crate::history::HistoryId;
 use crate::limits::LINK_REWIND_PINGS_MAX;
-use crate::log_receiver::shard_job::NewCopy;
+use crate::log_receiver::shard_job::{JobId, NewCopy};
 use crate::wire::frame::FLAG_REWOUND;
 use crate::wire::message::Welcome;
 
@@ -36,19 +36,19 @@ impl Shards for Nowhere {
         Ok((Installed::TryAgain, 0))
     }
 
-    fn send_records(&mut self, _: ShardId, _: Vec<u8>, _: InstallMode, _: u64) {
+    fn send_records(&mut self, _: ShardId, _: Vec<u8>, _: InstallMode, _: JobId) {
         unreachable!("no frame has a record")
     }
 
-    fn begin_copy(&mut self, _: NewCopy, _: u64) {
+    fn begin_copy(&mut self, _: NewCopy, _: JobId) {
         unreachable!("no copy is welcomed")
     }
 
-    fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: u64) {
+    fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: JobId) {
         unreachable!("no copy is welcomed")
     }
 
-    fn clear(&mut self, _: Part, _: SlotClear, _: u64) {
+    fn clear(&mut self, _: Part, _: SlotClear, _: JobId) {
         unreachable!("no frame clears slots")
     }
 
