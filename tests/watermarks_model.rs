@@ -30,7 +30,7 @@ fn no_worker_sleeps_through_an_acknowledgement() {
     model.preemption_bound = Some(3);
     model.check(|| {
         let watermarks = Arc::new(Watermarks::new(3, 1));
-        watermarks.take(0);
+        watermarks.register(0);
         (0..3).for_each(|shard| watermarks.advance(0, shard, 5, |_| ()));
         watermarks.advance(0, 0, 9, |_| ());
         let woken = Arc::new(Notify::new());
@@ -56,11 +56,11 @@ fn a_watermark_is_the_lowest_position_of_a_replica() {
     loom::model(|| {
         let watermarks = Watermarks::new(2, 3);
         let mut room = Vec::new();
-        for (seat, positions) in [[5, 9], [7, 6], [8, 0]].iter().enumerate() {
-            watermarks.take(seat);
-            (0..)
-                .zip(positions)
-                .for_each(|(shard, position)| watermarks.advance(seat, shard, *position, |_| ()));
+        for (replica, positions) in [[5, 9], [7, 6], [8, 0]].iter().enumerate() {
+            watermarks.register(replica);
+            (0..).zip(positions).for_each(|(shard, position)| {
+                watermarks.advance(replica, shard, *position, |_| ())
+            });
         }
         let reached = [1, 2, 3, 4].map(|replicas| watermarks.reached(replicas, &mut room));
         assert_eq!((reached, watermarks.complete()), ([6, 5, 0, 0], 2));

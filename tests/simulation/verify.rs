@@ -7,7 +7,9 @@ use ringcache_engine::{
     SlotSet, Version,
 };
 use ringcache_replication::state::LinkInfo;
-use ringcache_replication::verify::{List, NodePosition, Side, Tell, VerifyError, compare};
+use ringcache_replication::verify::{
+    ComparedNode, List, NodePosition, ProgressCallback, VerifyError, compare,
+};
 
 use crate::node::Node;
 
@@ -71,12 +73,12 @@ fn follows(node: &Node) -> Vec<(u128, Vec<Version>)> {
     follows
 }
 
-impl Side for Snapshot {
+impl ComparedNode for Snapshot {
     fn position(&mut self) -> Result<NodePosition, VerifyError> {
         Ok(self.position.clone())
     }
 
-    fn digests(&mut self, cut: &Cut, _: Tell<'_>) -> Result<SlotDigests, VerifyError> {
+    fn digests(&mut self, cut: &Cut, _: ProgressCallback<'_>) -> Result<SlotDigests, VerifyError> {
         let positions = cut.positions();
         let is_before = |record: &&RecordDigest| {
             let shard = record.hash.shard(positions.len() as u16);
@@ -91,18 +93,27 @@ impl Side for Snapshot {
         &mut self,
         slots: &SlotSet,
         range: HashRange,
-        _: Tell<'_>,
+        _: ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError> {
         let is_asked =
             |record: &&RecordDigest| slots.has(record.hash.slot()) && range.has(record.hash);
         Ok(Some(self.records.iter().filter(is_asked).copied().collect()))
     }
 
-    fn look(&mut self, hashes: &[KeyHash], _: Tell<'_>) -> Result<List, VerifyError> {
+    fn read_keys(
+        &mut self,
+        hashes: &[KeyHash],
+        _: ProgressCallback<'_>,
+    ) -> Result<List, VerifyError> {
         Ok(self.records.iter().filter(|record| hashes.contains(&record.hash)).copied().collect())
     }
 
-    fn repeat(&mut self, _: HashSeed, _: &[KeyTrace], _: Tell<'_>) -> Result<(), VerifyError> {
+    fn resend(
+        &mut self,
+        _: HashSeed,
+        _: &[KeyTrace],
+        _: ProgressCallback<'_>,
+    ) -> Result<(), VerifyError> {
         unreachable!("a comparison repairs nothing")
     }
 }

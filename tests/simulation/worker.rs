@@ -247,8 +247,10 @@ impl Worker {
 
     /// Whether this number of replicas follow the shard and have caught up.
     pub fn is_followed_by(&self, replicas: usize) -> bool {
-        let level =
-            self.links.senders().filter(|(_, sender)| sender.is_following() && sender.is_level());
+        let level = self
+            .links
+            .senders()
+            .filter(|(_, sender)| sender.is_following() && sender.is_up_to_date());
         level.count() == replicas
     }
 }

@@ -382,14 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tally_does_not_depend_on_order() {
-        let (mut forth, mut back) = (BackupTotals::default(), BackupTotals::default());
-        (0..100).for_each(|n| forth.count(Version(n), n as u32 * 7, 8));
-        (0..100).rev().for_each(|n| back.count(Version(n), n as u32 * 7, 8));
-        assert_eq!(forth, back);
-        back.count(Version(5), 35, 8);
-        assert_ne!(forth.digest, back.digest);
-        let closing = Closing { totals: forth, unix_millis: 9, positions: vec![Version(1)] };
+    fn totals_do_not_depend_on_order() {
+        let (mut forward, mut backward) = (BackupTotals::default(), BackupTotals::default());
+        (0..100).for_each(|n| forward.count(Version(n), n as u32 * 7, 8));
+        (0..100).rev().for_each(|n| backward.count(Version(n), n as u32 * 7, 8));
+        assert_eq!(forward, backward);
+        backward.count(Version(5), 35, 8);
+        assert_ne!(forward.digest, backward.digest);
+        let closing = Closing { totals: forward, unix_millis: 9, positions: vec![Version(1)] };
         assert_eq!(Closing::decode(&closing.encode(), 1), Some(closing.clone()));
         assert_eq!(Closing::decode(&closing.encode(), 2), None);
     }

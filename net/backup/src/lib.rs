@@ -70,7 +70,7 @@ pub enum FileFault {
     },
     /// The path has a file that is not a backup, which is not overwritten.
     #[error("the existing file is not a backup and is not replaced")]
-    InTheWay,
+    WouldOverwrite,
 }
 
 /// The kind of damage in a file.

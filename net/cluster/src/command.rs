@@ -21,7 +21,7 @@ pub enum PlacementCommand {
     /// Moves the roles and slots of a node away.
     Drain(NodeId),
     /// Ends [`PlacementCommand::Drain`].
-    Keep(NodeId),
+    CancelDrain(NodeId),
     /// Stops all moves. Nodes that are not empty yet are no longer drained. Balancing is
     /// switched off if it would begin another move.
     Cancel,
@@ -63,13 +63,17 @@ pub enum PlacementError {
 
 impl PlacementCommand {
     /// Changes the settings and the placement of `topology`. After an error, discard it.
-    pub fn apply(self, topology: &mut Topology, seen: &Observations) -> Result<(), PlacementError> {
+    pub fn apply(
+        self,
+        topology: &mut Topology,
+        observations: &Observations,
+    ) -> Result<(), PlacementError> {
         match self {
             Self::Move(slots, node) => pin(slots, node, topology)?,
             Self::Unpin(slots) => topology.placement.unpin(slots),
             Self::Drain(node) => drain(node, topology)?,
-            Self::Keep(node) => _ = topology.placement.drained.remove(&node),
-            Self::Cancel => cancel(topology, seen),
+            Self::CancelDrain(node) => _ = topology.placement.drained.remove(&node),
+            Self::Cancel => cancel(topology, observations),
         }
         let manual = topology.placement.pins.iter().filter(|pin| pin.is_manual);
         if manual.count() > PINS_MAX / 2 { Err(PlacementError::TooManyPins) } else { Ok(()) }
@@ -123,7 +127,7 @@ fn drain(node: NodeId, topology: &mut Topology) -> Result<(), PlacementError> {
     Ok(())
 }
 
-fn cancel(topology: &mut Topology, seen: &Observations) {
+fn cancel(topology: &mut Topology, observations: &Observations) {
     let before = topology.clone();
     for (range, pin, owner) in before.misplaced() {
         match owner == pin.home {
@@ -136,7 +140,7 @@ fn cancel(topology: &mut Topology, seen: &Observations) {
         matches!(transfer, Transfer::Slots { source: Some(_), reason: MoveReason::Share, .. })
     };
     if before.misplaced().any(|(_, pin, _)| !pin.is_manual)
-        || forecast(topology, seen).iter().any(balances)
+        || forecast(topology, observations).iter().any(balances)
     {
         topology.settings.balance = Balancing::Off;
     }

@@ -20,7 +20,7 @@ const FULL_PERCENT: u64 = 85;
 /// The hand-overs that a topology will cause.
 pub struct MovePlan<'a> {
     topology: &'a Topology,
-    seen: &'a Observations,
+    observations: &'a Observations,
     moves: Vec<PlannedMove>,
     roles: Vec<Value>,
 }
@@ -36,13 +36,13 @@ struct PlannedMove {
 
 impl<'a> MovePlan<'a> {
     /// Predicts the hand-overs, assuming that no node fails or joins.
-    pub fn of(topology: &'a Topology, seen: &'a Observations) -> Self {
-        let mut plan = Self { topology, seen, moves: vec![], roles: vec![] };
-        for transfer in forecast(topology, seen) {
+    pub fn of(topology: &'a Topology, observations: &'a Observations) -> Self {
+        let mut plan = Self { topology, observations, moves: vec![], roles: vec![] };
+        for transfer in forecast(topology, observations) {
             match transfer {
                 Transfer::Slots { source: None, .. } => {}
                 Transfer::Slots { range, source: Some(source), target, reason } => {
-                    let bytes = bytes_of(topology, seen, source, range.count);
+                    let bytes = bytes_of(topology, observations, source, range.count);
                     plan.moves.push(PlannedMove { range, source, target, reason, bytes });
                 }
                 Transfer::Role { group, target } => {
@@ -67,7 +67,7 @@ impl<'a> MovePlan<'a> {
             let arriving: u64 =
                 self.moves.iter().filter(is_ordered).map(|planned| planned.bytes).sum();
             let NodeLoad { record_bytes, memory_bytes, .. } =
-                self.seen.activity(group.primary).load;
+                self.observations.activity(group.primary).load;
             let room = (memory_bytes / 100 * FULL_PERCENT).saturating_sub(record_bytes);
             let node = self.primary(group.id).filter(|_| memory_bytes > 0 && arriving > room)?;
             Some(format!(
@@ -109,8 +109,14 @@ impl<'a> MovePlan<'a> {
 }
 
 /// The estimated size of the records in `slots` slots of a group.
-pub fn bytes_of(topology: &Topology, seen: &Observations, group: GroupId, slots: u16) -> u64 {
-    let all =
-        topology.group(group).map_or(0, |group| seen.activity(group.primary).load.record_bytes);
+pub fn bytes_of(
+    topology: &Topology,
+    observations: &Observations,
+    group: GroupId,
+    slots: u16,
+) -> u64 {
+    let all = topology
+        .group(group)
+        .map_or(0, |group| observations.activity(group.primary).load.record_bytes);
     (all / u64::from(topology.slots.count(Some(group)).max(slots).max(1))) * u64::from(slots)
 }

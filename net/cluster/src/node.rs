@@ -70,7 +70,7 @@ pub struct ClusterNode {
     ownership: Ownership,
     lease: Lease,
     backend: Backend,
-    seen: Observations,
+    observations: Observations,
     succession: Succession,
     report: NodeReport,
     heartbeat_number: u64,
@@ -82,7 +82,7 @@ pub struct ClusterNode {
     /// What this voter last reported to the others.
     silence: Silence,
     /// Whether something has happened that may need a new plan.
-    has_news: bool,
+    needs_plan: bool,
     effects: Vec<Effect>,
     /// Messages of this node to itself.
     local: Vec<ClusterMessage>,
@@ -113,7 +113,7 @@ impl ClusterNode {
             ownership: Ownership::new(options.node),
             lease: Lease::default(),
             backend,
-            seen: Observations::new(now),
+            observations: Observations::new(now),
             succession: Succession::default(),
             report: NodeReport::default(),
             heartbeat_number: 0,
@@ -121,7 +121,7 @@ impl ClusterNode {
             joined_at: now,
             applied_at: now,
             silence: Silence::default(),
-            has_news: false,
+            needs_plan: false,
             effects: write.map(Effect::Persist).into_iter().collect(),
             local: vec![],
             options,
@@ -153,7 +153,7 @@ impl ClusterNode {
 
     /// What this node has heard of all nodes.
     pub fn observations(&self) -> &Observations {
-        &self.seen
+        &self.observations
     }
 
     /// Whether this node may execute commands for a slot and answer them. In `stop` mode, ask again
@@ -190,8 +190,8 @@ impl ClusterNode {
     /// otherwise it could be promoted half-way.
     pub fn request_in_sync(&mut self, replicas: BTreeSet<NodeId>, now: Time) -> bool {
         let has_changed = self.ownership.request_in_sync(replicas);
-        self.hurry(has_changed, now);
-        self.settle(now);
+        self.expedite_heartbeat(has_changed, now);
+        self.run_pending(now);
         has_changed
     }
 
@@ -204,8 +204,8 @@ impl ClusterNode {
     /// Reports that all data of a hand-over has arrived, also at the in-sync replicas.
     pub fn report_ready(&mut self, token: HandoverToken, now: Time) {
         let has_changed = self.report.ready.replace(token) != Some(token);
-        self.hurry(has_changed, now);
-        self.settle(now);
+        self.expedite_heartbeat(has_changed, now);
+        self.run_pending(now);
     }
 
     /// Reports the log position of the slowest shard.
@@ -227,16 +227,16 @@ impl ClusterNode {
     /// Announces that the node is about to exit.
     pub fn announce(&mut self, intent: Intent, now: Time) {
         let has_changed = std::mem::replace(&mut self.report.intent, intent) != intent;
-        self.hurry(has_changed, now);
-        self.settle(now);
+        self.expedite_heartbeat(has_changed, now);
+        self.run_pending(now);
     }
 
     /// Requests other settings or another placement, in place of an earlier request. The request
     /// ends with its term, whether or not it was granted. `None` withdraws it.
     pub fn request_settings(&mut self, request: Option<SettingsRequest>, now: Time) {
         self.report.settings = request;
-        self.hurry(true, now);
-        self.settle(now);
+        self.expedite_heartbeat(true, now);
+        self.run_pending(now);
     }
 
     /// What a node without a cluster waits for.
@@ -251,22 +251,22 @@ impl ClusterNode {
     /// Does what is due.
     pub fn tick(&mut self, now: Time) {
         if let Some(topology) = self.topology().cloned() {
-            self.seen.tick(&topology, now);
-            let silence = self.seen.silence(&topology, now);
-            self.hurry(silence != self.silence, now);
+            self.observations.tick(&topology, now);
+            let silence = self.observations.silence(&topology, now);
+            self.expedite_heartbeat(silence != self.silence, now);
             self.silence = silence;
             self.watch_store(&topology, now);
-            self.has_news = true;
+            self.needs_plan = true;
         } else if now >= self.next_heartbeat {
             self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
             self.look_for_cluster(now);
         }
-        self.settle(now);
+        self.run_pending(now);
     }
 
     /// Delivers this node's messages to itself, sends a heartbeat if it is due, and plans if there
     /// are news. Ends every public function that can cause one of these.
-    fn settle(&mut self, now: Time) {
+    fn run_pending(&mut self, now: Time) {
         loop {
             self.deliver_local(now);
             let Some(topology) = self.topology().cloned() else { return };
@@ -274,7 +274,7 @@ impl ClusterNode {
                 self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
                 self.send_heartbeat(&topology, now);
                 self.share_activities(&topology);
-            } else if std::mem::take(&mut self.has_news) {
+            } else if std::mem::take(&mut self.needs_plan) {
                 self.lead(&topology, now);
             } else {
                 return;
@@ -292,7 +292,7 @@ impl ClusterNode {
             self.send_to_all(&topology);
         }
         self.send_replies();
-        self.settle(now);
+        self.run_pending(now);
     }
 
     /// Removes and returns what the caller must do now, in order.
@@ -301,7 +301,7 @@ impl ClusterNode {
     }
 
     /// A change of the report is sent at once.
-    fn hurry(&mut self, has_changed: bool, now: Time) {
+    fn expedite_heartbeat(&mut self, has_changed: bool, now: Time) {
         if has_changed {
             self.next_heartbeat = self.next_heartbeat.min(now);
         }
@@ -309,7 +309,7 @@ impl ClusterNode {
 
     fn look_for_cluster(&mut self, now: Time) {
         let Backend::Register { voter, .. } = &mut self.backend else {
-            return self.look_into_store(now);
+            return self.look_for_cluster_in_store(now);
         };
         let introduction = self.joining.introduction().clone();
         for address in
@@ -342,7 +342,7 @@ impl ClusterNode {
             node,
             address: self.options.address.clone(),
             client_port: self.options.client_port,
-            voter: self.backend.is_able(now).then(|| self.voter()),
+            voter: self.backend.can_vote(now).then(|| self.voter()),
             is_witness: self.options.is_witness,
             format: limits::FORMAT,
             number: self.heartbeat_number,
@@ -367,10 +367,10 @@ impl ClusterNode {
     /// has answered it for the failure timeout, or it can have no lease, because the external store
     /// does not answer.
     pub fn is_deaf(&self, now: Time) -> bool {
-        self.is_unheard(now) || self.serves_until().is_some() && self.lacks_store(now)
+        self.lacks_majority(now) || self.serves_until().is_some() && self.lacks_store(now)
     }
 
-    fn is_unheard(&self, now: Time) -> bool {
+    fn lacks_majority(&self, now: Time) -> bool {
         now.saturating_sub(self.heard_at()) >= timing::FAILURE_TIMEOUT
     }
 
@@ -414,7 +414,7 @@ impl ClusterNode {
         if old.is_none() {
             self.joined_at = now;
         }
-        self.seen.learn(old.as_deref(), topology, now);
+        self.observations.learn(old.as_deref(), topology, now);
         self.applied_at = now;
         let (node, seed) = (self.options.node, self.random.next());
         let write = self.backend.learn(topology, node, seed, now);
@@ -424,7 +424,7 @@ impl ClusterNode {
         self.report.ready = self.report.ready.filter(|token| topology.handover(*token).is_some());
         self.ownership.apply(topology.clone());
         self.effects.push(Effect::Applied(topology.clone()));
-        self.has_news = true;
-        self.hurry(true, now);
+        self.needs_plan = true;
+        self.expedite_heartbeat(true, now);
     }
 }

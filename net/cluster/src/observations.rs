@@ -15,7 +15,7 @@ use crate::topology::{Topology, Transfer};
 /// [`plan`](crate::plan).
 #[derive(Clone, Debug)]
 pub struct Observations {
-    nodes: BTreeMap<NodeId, Heard>,
+    nodes: BTreeMap<NodeId, LastHeartbeat>,
     voters: BTreeMap<VoterId, Time>,
     /// Term of each node in the newest topology, and when this node learned it.
     terms: BTreeMap<NodeId, (Epoch, Time)>,
@@ -32,7 +32,7 @@ pub struct Observations {
 }
 
 #[derive(Clone, Debug)]
-struct Heard {
+struct LastHeartbeat {
     /// `None`: the topology contains the node, but it has not been heard yet.
     heartbeat: Option<Heartbeat>,
     at: Time,
@@ -42,7 +42,7 @@ struct Heard {
 #[derive(Clone, Debug)]
 struct Progress {
     /// A copy that begins again makes no progress until it is further than before.
-    most_bytes: u64,
+    highest_bytes: u64,
     since: Time,
     began: Time,
 }
@@ -70,12 +70,12 @@ impl Observations {
     }
 
     /// Takes note of a heartbeat. Late ones are ignored. Returns whether it contains news.
-    pub fn hear(&mut self, heartbeat: &Heartbeat, now: Time) -> bool {
+    pub fn record_heartbeat(&mut self, heartbeat: &Heartbeat, now: Time) -> bool {
         let last = self.nodes.get(&heartbeat.node).and_then(|heard| heard.heartbeat.as_ref());
         if last.is_some_and(|last| last.number >= heartbeat.number) {
             return false;
         }
-        let has_news = last.is_none_or(|last| news(last) != news(heartbeat));
+        let needs_plan = last.is_none_or(|last| urgent_fields(last) != urgent_fields(heartbeat));
         self.activities.insert(heartbeat.node, heartbeat.report.activity);
         // A deaf node has waited for the failure timeout already.
         let latest =
@@ -87,19 +87,19 @@ impl Observations {
             self.voters.insert(voter, at(self.voters.get(&voter).copied()));
         }
         let at = at(self.nodes.get(&heartbeat.node).map(|heard| heard.at));
-        self.nodes.insert(heartbeat.node, Heard { heartbeat: Some(heartbeat.clone()), at });
-        has_news
+        self.nodes.insert(heartbeat.node, LastHeartbeat { heartbeat: Some(heartbeat.clone()), at });
+        needs_plan
     }
 
     /// Takes note of the figures that the leader has passed on.
-    pub fn hear_activities(&mut self, activities: Vec<(NodeId, NodeActivity)>) {
+    pub fn record_activities(&mut self, activities: Vec<(NodeId, NodeActivity)>) {
         self.activities.extend(activities);
     }
 
     /// Takes note of a new topology.
     pub fn learn(&mut self, old: Option<&Topology>, new: &Topology, now: Time) {
         for node in &new.nodes {
-            self.nodes.entry(node.id).or_insert(Heard { heartbeat: None, at: now });
+            self.nodes.entry(node.id).or_insert(LastHeartbeat { heartbeat: None, at: now });
             let known = self.terms.entry(node.id).or_insert((node.term, now));
             if known.0 != node.term {
                 *known = (node.term, now);
@@ -115,7 +115,7 @@ impl Observations {
             .retain(|number, _| new.handovers.iter().any(|handover| handover.number == *number));
         for handover in &new.handovers {
             self.handovers.entry(handover.number).or_insert(Progress {
-                most_bytes: 0,
+                highest_bytes: 0,
                 since: now,
                 began: now,
             });
@@ -170,9 +170,9 @@ impl Observations {
         self.activities.retain(|id, _| self.nodes.contains_key(id));
         for copy in self.activities.values().filter_map(|activity| activity.copy) {
             if let Some(progress) = self.handovers.get_mut(&copy.handover)
-                && copy.received_bytes > progress.most_bytes
+                && copy.received_bytes > progress.highest_bytes
             {
-                (progress.most_bytes, progress.since) = (copy.received_bytes, now);
+                (progress.highest_bytes, progress.since) = (copy.received_bytes, now);
             }
         }
     }
@@ -282,7 +282,7 @@ impl Observations {
 }
 
 /// The parts of a heartbeat to which the leader must react at once.
-fn news(heartbeat: &Heartbeat) -> impl PartialEq + '_ {
+fn urgent_fields(heartbeat: &Heartbeat) -> impl PartialEq + '_ {
     let NodeReport { intent, in_sync, ready, stalled, settings, .. } = &heartbeat.report;
     (intent, in_sync, ready, stalled, settings, &heartbeat.silence)
 }

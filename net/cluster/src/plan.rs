@@ -52,11 +52,12 @@ const RULES: [Rule; 19] = [
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
 pub fn plan(
     topology: &Topology,
-    seen: &Observations,
+    observations: &Observations,
     leader: VoterId,
     now: Time,
 ) -> Option<Topology> {
-    let view = View { topology, seen, silence: seen.agreed_silence(topology, now), now };
+    let view =
+        View { topology, observations, silence: observations.agreed_silence(topology, now), now };
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
     let has_changed = RULES.iter().any(|rule| rule(&view, &mut next));
     drop_obsolete(&mut next);
@@ -67,9 +68,9 @@ pub fn plan(
 }
 
 /// The hand-overs that are in progress and those that will follow, if no node fails or joins.
-pub fn forecast(topology: &Topology, seen: &Observations) -> Vec<Transfer> {
+pub fn forecast(topology: &Topology, observations: &Observations) -> Vec<Transfer> {
     // At the end of time, no hand-over has to wait.
-    let view = View { topology, seen, silence: Silence::default(), now: Time::MAX };
+    let view = View { topology, observations, silence: Silence::default(), now: Time::MAX };
     let (mut next, mut transfers) = (topology.clone(), vec![]);
     drop_obsolete(&mut next);
     while handovers::begin(&view, &mut next) || !next.handovers.is_empty() {
@@ -95,7 +96,7 @@ fn drop_obsolete(next: &mut Topology) {
 /// What a plan is based on.
 struct View<'a> {
     topology: &'a Topology,
-    seen: &'a Observations,
+    observations: &'a Observations,
     silence: Silence,
     now: Time,
 }
@@ -108,12 +109,12 @@ impl View<'_> {
     /// The newest report of a node that is up. A deaf primary hears no replica either. If it could
     /// remove all of them from the in-sync set, nobody could take over.
     fn report(&self, node: NodeId) -> Option<&NodeReport> {
-        let heartbeat = self.seen.heartbeat(node).filter(|heartbeat| !heartbeat.is_deaf);
+        let heartbeat = self.observations.heartbeat(node).filter(|heartbeat| !heartbeat.is_deaf);
         heartbeat.filter(|_| self.topology.is_up(node)).map(|heartbeat| &heartbeat.report)
     }
 
     fn intent(&self, node: NodeId) -> Intent {
-        self.seen.report(node).map_or(Intent::Stay, |report| report.intent)
+        self.observations.report(node).map_or(Intent::Stay, |report| report.intent)
     }
 
     /// Whether the node may get another role.
@@ -138,7 +139,7 @@ impl View<'_> {
     }
 
     fn load(&self, group: &Group) -> NodeLoad {
-        self.seen.activity(group.primary).load
+        self.observations.activity(group.primary).load
     }
 
     fn host(&self, node: NodeId) -> Option<&str> {
@@ -146,7 +147,7 @@ impl View<'_> {
     }
 
     fn time_in_state(&self, node: NodeId) -> Duration {
-        self.seen.time_in_state(node, self.now)
+        self.observations.time_in_state(node, self.now)
     }
 
     /// Whether the node is down and can no longer have a lease. "Down" was committed before this
@@ -192,8 +193,9 @@ fn change_settings(view: &View<'_>, next: &mut Topology) -> bool {
 /// A newer format is used as soon as all live nodes can read it.
 fn change_format(view: &View<'_>, next: &mut Topology) -> bool {
     let live = next.nodes.iter().filter(|node| node.is_up);
-    let formats = live
-        .map(|node| view.seen.heartbeat(node.id).map_or(next.format, |heartbeat| heartbeat.format));
+    let formats = live.map(|node| {
+        view.observations.heartbeat(node.id).map_or(next.format, |heartbeat| heartbeat.format)
+    });
     let format = formats.min().unwrap_or(next.format).min(crate::topology::limits::FORMAT);
     let is_newer = format > next.format;
     next.format = next.format.max(format);

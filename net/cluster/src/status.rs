@@ -72,8 +72,8 @@ fn describe_handover(
     match &handover.transfer {
         Transfer::Slots { range, source, target, reason } => {
             let target_node = topology.group(*target).map(|group| group.primary);
-            let seen = node.observations();
-            let copy = target_node.and_then(|target| seen.copy(target, handover.number));
+            let observations = node.observations();
+            let copy = target_node.and_then(|target| observations.copy(target, handover.number));
             json!({
                 "number": handover.number,
                 "slots": range.count,
@@ -83,7 +83,7 @@ fn describe_handover(
                 "reason": reason_name(topology, *reason, *range),
                 "received_bytes": copy.map(|copy| copy.received_bytes),
                 "expected_bytes": copy.map(|copy| copy.expected_bytes),
-                "seconds": seen.time_in_handover(handover.number, now).as_secs_f64(),
+                "seconds": observations.time_in_handover(handover.number, now).as_secs_f64(),
             })
         }
         Transfer::Role { group, target } => json!({

@@ -24,7 +24,7 @@ pub const VOTERS_LOST_AFTER: Duration = Duration::from_secs(3);
 /// Time between two reads of the external store if they renew no lease.
 pub const STORE_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// With an external store, a cluster is formed when no other node has joined for this time.
-pub const GATHERING_TIME: Duration = Duration::from_secs(1);
+pub const INVITATION_TIME: Duration = Duration::from_secs(1);
 /// A hand-over is cancelled when its source has been fenced for this time.
 pub const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A cancelled hand-over is tried again after this time, doubled after each failure.

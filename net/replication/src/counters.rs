@@ -12,46 +12,47 @@ use crate::history::Cause;
 use crate::wire::liveness::Moment;
 
 /// Buckets for each doubling of the lag.
-const STEPS: u64 = 4;
+const BUCKETS_PER_DOUBLING: u64 = 4;
 /// Number of buckets: for up to 2^22 milliseconds, more than an hour, with an error of at most a
 /// quarter.
-const PLACES: usize = 22 * STEPS as usize;
+const BUCKETS: usize = 22 * BUCKETS_PER_DOUBLING as usize;
 /// The value before anything is known.
 const UNKNOWN: u64 = u64::MAX;
 
 /// A histogram of the lag of acknowledgements, in milliseconds. `hdrhistogram` would need a lock,
 /// because one thread writes while others read.
 #[derive(Debug)]
-pub struct Lags([Counter; PLACES]);
+pub struct LagHistogram([Counter; BUCKETS]);
 
-impl Default for Lags {
+impl Default for LagHistogram {
     fn default() -> Self {
         Self(array::from_fn(|_| Counter::default()))
     }
 }
 
-impl Lags {
-    fn note(&self, millis: u64) {
-        self.0[place(millis)].add(1);
+impl LagHistogram {
+    fn record(&self, millis: u64) {
+        self.0[bucket_of(millis)].add(1);
     }
 }
 
 /// The bucket of a lag: one for each of the first values, then four for each doubling.
-fn place(millis: u64) -> usize {
-    if millis < STEPS {
+fn bucket_of(millis: u64) -> usize {
+    if millis < BUCKETS_PER_DOUBLING {
         return millis as usize;
     }
     let doubling = millis.ilog2() as usize - 2;
     let step = (millis >> doubling) as usize;
-    (doubling * STEPS as usize + step).min(PLACES - 1)
+    (doubling * BUCKETS_PER_DOUBLING as usize + step).min(BUCKETS - 1)
 }
 
 /// The largest lag in a bucket.
-fn largest(place: usize) -> u64 {
-    let (doubling, step) = (place as u64 / STEPS, place as u64 % STEPS);
+fn upper_bound(bucket: usize) -> u64 {
+    let (doubling, step) =
+        (bucket as u64 / BUCKETS_PER_DOUBLING, bucket as u64 % BUCKETS_PER_DOUBLING);
     match doubling {
         0 => step,
-        _ => ((step + STEPS + 1) << (doubling - 1)) - 1,
+        _ => ((step + BUCKETS_PER_DOUBLING + 1) << (doubling - 1)) - 1,
     }
 }
 
@@ -85,7 +86,7 @@ pub struct SenderCounters {
     /// Full copies by cause.
     pub copies: [Counter; Cause::ALL.len()],
     /// The lag of each acknowledgement.
-    pub lags: Lags,
+    pub lags: LagHistogram,
 }
 
 impl Default for SenderCounters {
@@ -104,7 +105,7 @@ impl Default for SenderCounters {
             nacks: Counter::default(),
             resumes: Counter::default(),
             copies: Default::default(),
-            lags: Lags::default(),
+            lags: LagHistogram::default(),
         }
     }
 }
@@ -146,7 +147,7 @@ impl SenderCounters {
         }
         if let Some((_, at)) = applied {
             self.applied_millis.store(at.as_millis() as u64, Ordering::Relaxed);
-            self.lags.note(moment.at.saturating_sub(at).as_millis() as u64);
+            self.lags.record(moment.at.saturating_sub(at).as_millis() as u64);
         }
     }
 
@@ -227,7 +228,7 @@ pub struct Totals {
     pub resumes: u64,
     /// Sent: full copies by cause.
     pub copies: [u64; Cause::ALL.len()],
-    lags: [u64; PLACES],
+    lags: [u64; BUCKETS],
     /// Received: records that were applied.
     pub applied: u64,
     /// Received: records that were not installed for lack of memory.
@@ -252,7 +253,7 @@ impl Default for Totals {
             nacks: 0,
             resumes: 0,
             copies: Default::default(),
-            lags: [0; PLACES],
+            lags: [0; BUCKETS],
             applied: 0,
             no_memory: 0,
             damaged_records: 0,
@@ -286,34 +287,34 @@ impl Totals {
         self.copies_received += counters.copies.value();
     }
 
-    /// A percentile of the lag in milliseconds: `of_thousand` is 990 for p99. It is at most a
+    /// A percentile of the lag in milliseconds: `per_mille` is 990 for p99. It is at most a
     /// quarter too high. Zero if there were no acknowledgements.
-    pub fn lag_millis(&self, of_thousand: u64) -> u64 {
-        let wanted = (self.lags.iter().sum::<u64>() * of_thousand).div_ceil(1000).max(1);
+    pub fn lag_millis(&self, per_mille: u64) -> u64 {
+        let wanted = (self.lags.iter().sum::<u64>() * per_mille).div_ceil(1000).max(1);
         let mut seen = 0;
         let reached = self.lags.iter().position(|count| {
             seen += count;
             seen >= wanted
         });
-        reached.map_or(0, largest)
+        reached.map_or(0, upper_bound)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{PLACES, SenderCounters, Totals, largest, place};
+    use super::{BUCKETS, SenderCounters, Totals, bucket_of, upper_bound};
 
     #[test]
     fn lags_are_reported_within_a_quarter() {
         for millis in (0..10_000).chain([1 << 20, 3_600_000]) {
-            let estimate = largest(place(millis));
+            let estimate = upper_bound(bucket_of(millis));
             assert!(
                 estimate >= millis && estimate <= millis + millis / 4,
                 "{millis} is estimate as {estimate}"
             );
         }
-        assert!((1..PLACES).all(|place| largest(place) > largest(place - 1)));
-        assert_eq!(place(u64::MAX), PLACES - 1);
+        assert!((1..BUCKETS).all(|bucket| upper_bound(bucket) > upper_bound(bucket - 1)));
+        assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
@@ -322,7 +323,7 @@ mod tests {
         assert_eq!(totals.lag_millis(990), 0);
         for (count, millis) in [(98, 1), (1, 7), (1, 1_000)] {
             let counters = SenderCounters::default();
-            (0..count).for_each(|_| counters.lags.note(millis));
+            (0..count).for_each(|_| counters.lags.record(millis));
             totals.add_sender(&counters);
         }
         assert_eq!((totals.lag_millis(500), totals.lag_millis(990)), (1, 7));

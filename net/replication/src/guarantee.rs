@@ -24,7 +24,7 @@ pub enum AckMode {
 
 impl AckMode {
     /// The number of replicas that must be connected before a write is accepted.
-    pub fn least(self) -> usize {
+    pub fn replicas_required(self) -> usize {
         match self {
             AckMode::Async | AckMode::InSync => 0,
             AckMode::AtLeast(replicas) => usize::from(replicas),
@@ -37,13 +37,13 @@ impl AckMode {
     /// which depends on who the replicas are.
     pub fn position(self, positions: &mut [Version]) -> Version {
         positions.sort_unstable_by(|one, other| other.cmp(one));
-        let place = match self {
+        let index = match self {
             AckMode::Async => return Version(u64::MAX),
             AckMode::InSync => return Version::ZERO,
             AckMode::AtLeast(replicas) => usize::from(replicas).saturating_sub(1),
             AckMode::All => positions.len().saturating_sub(1),
         };
-        positions.get(place).copied().unwrap_or(Version::ZERO)
+        positions.get(index).copied().unwrap_or(Version::ZERO)
     }
 }
 

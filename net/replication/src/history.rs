@@ -41,7 +41,7 @@ impl ShardOffset {
     }
 
     /// The highest version that the node may have.
-    fn top(self) -> Version {
+    fn highest(self) -> Version {
         self.reached.max(self.position)
     }
 }
@@ -67,7 +67,7 @@ impl ReplicationState {
 
     /// Whether the node has a full copy of every shard.
     pub fn is_complete(&self) -> bool {
-        self.history != HistoryId::NONE && self.whole().position != Version::ZERO
+        self.history != HistoryId::NONE && self.common_offset().position != Version::ZERO
     }
 
     /// Whether a node in state `other` has nothing that this one lacks. This must be true for all
@@ -79,7 +79,7 @@ impl ReplicationState {
                 .offsets
                 .iter()
                 .zip(&other.offsets)
-                .all(|(mine, theirs)| theirs.top() <= mine.position)
+                .all(|(mine, theirs)| theirs.highest() <= mine.position)
     }
 
     /// The offset for `shard` of a node with this number of shards and this hash seed. If one of
@@ -87,13 +87,15 @@ impl ReplicationState {
     /// result is what is valid for every key.
     pub fn offset(&self, shard: u16, shards: u16, seed: HashSeed) -> ShardOffset {
         let is_same = self.offsets.len() == usize::from(shards) && self.seed == seed;
-        if is_same { self.offsets[usize::from(shard)] } else { self.whole() }
+        if is_same { self.offsets[usize::from(shard)] } else { self.common_offset() }
     }
 
     /// Whether the data includes any write of a client. A shard without writes has a position too,
     /// but one without a timestamp.
     pub fn has_writes(&self) -> bool {
-        self.offsets.iter().any(|offset| offset.top().unix_millis() > Version::ZERO.unix_millis())
+        self.offsets
+            .iter()
+            .any(|offset| offset.highest().unix_millis() > Version::ZERO.unix_millis())
     }
 
     /// The highest position of all shards.
@@ -102,9 +104,9 @@ impl ReplicationState {
     }
 
     /// The offset that is valid for every key, whatever its shard.
-    fn whole(&self) -> ShardOffset {
+    fn common_offset(&self) -> ShardOffset {
         let position = self.offsets.iter().map(|offset| offset.position).min();
-        let reached = self.offsets.iter().map(|offset| offset.top()).max();
+        let reached = self.offsets.iter().map(|offset| offset.highest()).max();
         ShardOffset { position: position.unwrap_or_default(), reached: reached.unwrap_or_default() }
     }
 }
@@ -221,7 +223,7 @@ impl Histories {
         let after = if state.history == self.current {
             let offset =
                 state.offsets.get(usize::from(snapshot.shard)).copied().unwrap_or_default();
-            if offset.top() > snapshot.position {
+            if offset.highest() > snapshot.position {
                 return HistoryStart::Copy(Cause::Ahead);
             }
             offset.position

@@ -27,7 +27,7 @@ pub const REPLICAS_MAX: usize = 64;
 /// Replicas and subscribers together, above which subscribers are refused.
 pub const SUBSCRIBERS_MAX: usize = REPLICAS_MAX / 2;
 /// After this time without a connection to a peer, a node asks the others for that peer's writes.
-pub const LINK_PEER_AWAY_TIME: Duration = Duration::from_secs(10);
+pub const LINK_PEER_ABSENT_TIME: Duration = Duration::from_secs(10);
 /// Largest `--node-number`: versions have six bits for it.
 pub const NODE_NUMBER_MAX: u8 = 63;
 /// First pause before a link reconnects; it doubles each time.
@@ -56,7 +56,7 @@ pub const VERIFY_LISTS_MAX: u32 = 1 << 17;
 /// Additional lists beyond four per part: parts with many tombstones are split.
 pub const VERIFY_LISTS_SPARE: u32 = 4096;
 /// Reads of a key before it is reported as changing.
-pub const VERIFY_LOOKS_MAX: usize = 8;
+pub const VERIFY_READS_MAX: usize = 8;
 /// Pause between the first two reads; it doubles each time.
 pub const VERIFY_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Longest such pause.
@@ -68,7 +68,7 @@ pub const VERIFY_SHOWN_MAX: usize = 32;
 pub const VERIFY_CLOCK_SECONDS: u32 = 2;
 /// Difference in the remaining time to live, in seconds, that is accepted between nodes with larger
 /// clock differences: each link measures the difference separately, in whole seconds.
-pub const VERIFY_LEFT_SECONDS: u32 = 5;
+pub const VERIFY_TTL_SECONDS: u32 = 5;
 /// Keys in one request and records in one reply, limited by the size of a frame.
 pub const VERIFY_KEYS_PER_FRAME: usize = 16 * 1024;
 /// Lost keys in one request, few enough to be found before the timeout.

@@ -36,7 +36,7 @@ use crate::wire::liveness::Moment;
 use jobs::LinkShards;
 pub use opening::{GreetedLink, LinkEnd};
 use owner::LinkOwner;
-use writes::Release;
+use writes::ReleaseProgress;
 pub use writes::WriteAdmission;
 
 /// What a worker provides to its links: their connections and the other workers.
@@ -105,7 +105,7 @@ impl LinkContext<'_> {
 /// [`WorkerLinks::next_reply`] until it returns `None`.
 pub struct WorkerLinks {
     replication: Arc<Replication>,
-    slots: Vec<Slot>,
+    table: Vec<TableEntry>,
     /// Jobs for this worker's shard, oldest first, each with the worker whose link requested it.
     jobs: VecDeque<(u16, Box<ShardJob>)>,
     replicas: Replicas,
@@ -113,11 +113,11 @@ pub struct WorkerLinks {
     has_more: bool,
     /// The node is shutting down.
     is_stopping: bool,
-    release: Release,
+    release: ReleaseProgress,
 }
 
 #[derive(Default)]
-struct Slot {
+struct TableEntry {
     generation: u32,
     link: Option<Box<Link>>,
 }
@@ -125,18 +125,18 @@ struct Slot {
 struct Link {
     peer: u128,
     address: String,
-    end: End,
+    end: Endpoint,
     /// Data that is sent next.
     output: SendBuffer,
     /// Why the link is closing.
-    ending: Option<String>,
+    close_reason: Option<String>,
     /// Whether the link closes once everything is sent.
-    drains: bool,
+    closes_when_sent: bool,
     /// Its number in the list of links.
-    entry: u64,
+    registry_number: u64,
 }
 
-enum End {
+enum Endpoint {
     Sender { sender: Box<LogSender>, reader: FrameReader },
     Receiver { receiver: Box<LogReceiver>, owner: LinkOwner, shard: u16 },
 }
@@ -146,12 +146,12 @@ impl WorkerLinks {
     pub fn new(replication: Arc<Replication>) -> Self {
         Self {
             replication,
-            slots: Vec::new(),
+            table: Vec::new(),
             jobs: VecDeque::new(),
             replicas: Replicas::default(),
             has_more: false,
             is_stopping: false,
-            release: Release::default(),
+            release: ReleaseProgress::default(),
         }
     }
 
@@ -167,15 +167,15 @@ impl WorkerLinks {
 
     /// The links to replicas, each with the ID of the replica.
     pub fn senders(&self) -> impl Iterator<Item = (u128, &LogSender)> {
-        self.slots.iter().filter_map(|slot| {
-            let link = slot.link.as_deref()?;
+        self.table.iter().filter_map(|entry| {
+            let link = entry.link.as_deref()?;
             link.end.sender().map(|sender| (link.peer, sender))
         })
     }
 
     fn find(&mut self, id: LinkId) -> Option<&mut Link> {
-        let slot = self.slots.get_mut(id.place as usize)?;
-        if slot.generation == id.generation { slot.link.as_deref_mut() } else { None }
+        let entry = self.table.get_mut(id.index as usize)?;
+        if entry.generation == id.generation { entry.link.as_deref_mut() } else { None }
     }
 
     /// Stores received bytes for [`WorkerLinks::poll`].
@@ -188,21 +188,21 @@ impl WorkerLinks {
     /// The connection of a link has failed or was closed by the other end.
     pub fn handle_failure(&mut self, id: LinkId, reason: &str) {
         if let Some(link) = self.find(id) {
-            link.end_for(reason);
+            link.start_closing(reason);
         }
     }
 
     /// Closes the links to replicas, to sources or both. Closed links to sources are reported to
     /// [`Roles`](crate::roles::Roles).
     pub fn close(&mut self, to_replicas: bool, to_sources: bool) {
-        let is_named =
+        let is_selected =
             |link: &Link| if link.end.sender().is_some() { to_replicas } else { to_sources };
-        self.end_all(is_named, "closed on request");
+        self.close_where(is_selected, "closed on request");
     }
 
-    fn end_all(&mut self, is_named: impl Fn(&Link) -> bool, reason: &str) {
-        let links = self.slots.iter_mut().filter_map(|slot| slot.link.as_deref_mut());
-        links.filter(|link| is_named(link)).for_each(|link| link.end_for(reason));
+    fn close_where(&mut self, is_selected: impl Fn(&Link) -> bool, reason: &str) {
+        let links = self.table.iter_mut().filter_map(|entry| entry.link.as_deref_mut());
+        links.filter(|link| is_selected(link)).for_each(|link| link.start_closing(reason));
     }
 
     /// Starts to shut down: accepts no new links, closes the links to sources, and tells the
@@ -210,16 +210,17 @@ impl WorkerLinks {
     /// message immediately, it only sees that the link was closed.
     pub fn start_shutdown(&mut self, host: &mut dyn LinkHost) {
         self.is_stopping = true;
-        for (place, slot) in (0..).zip(&mut self.slots) {
-            let id = LinkId { place, generation: slot.generation };
-            let Some(link) = slot.link.as_deref_mut().filter(|link| link.ending.is_none()) else {
+        for (index, entry) in (0..).zip(&mut self.table) {
+            let id = LinkId { index, generation: entry.generation };
+            let Some(link) = entry.link.as_deref_mut().filter(|link| link.close_reason.is_none())
+            else {
                 continue;
             };
-            if let End::Receiver { receiver, .. } = &link.end {
+            if let Endpoint::Receiver { receiver, .. } = &link.end {
                 receiver.announce_shutdown(&mut link.output);
                 // The link ends in any case.
                 let _ = host.transfer(id, &mut link.output, false);
-                link.end_for("the node is shutting down");
+                link.start_closing("the node is shutting down");
             }
         }
     }
@@ -228,10 +229,10 @@ impl WorkerLinks {
     /// progress of each link to a source has been reported.
     pub fn may_stop(&self) -> bool {
         let may_stop = |link: &Link| match &link.end {
-            End::Sender { sender, .. } => !sender.is_following() || sender.is_level(),
-            End::Receiver { .. } => false,
+            Endpoint::Sender { sender, .. } => !sender.is_following() || sender.is_up_to_date(),
+            Endpoint::Receiver { .. } => false,
         };
-        self.slots.iter().filter_map(|slot| slot.link.as_deref()).all(may_stop)
+        self.table.iter().filter_map(|entry| entry.link.as_deref()).all(may_stop)
     }
 
     /// Does all work of the links for one turn. Each link sends or installs about `turn_bytes` at
@@ -245,50 +246,51 @@ impl WorkerLinks {
         Replicas::prepare_turn(context.shard, &self.replication);
         self.run_jobs(context);
         self.has_more = false;
-        for place in 0..self.slots.len() {
-            self.poll_link(place, context, turn_bytes);
+        for index in 0..self.table.len() {
+            self.poll_link(index, context, turn_bytes);
         }
         let (number, moment) = (context.number(), context.moment);
         let host = &mut *context.host;
         let wake = |worker| host.send(worker, LinkMessage::Wake);
-        Replicas::update_watermarks(senders(&self.slots), number, &self.replication, wake);
+        Replicas::update_watermarks(senders(&self.table), number, &self.replication, wake);
         self.replicas.remove_expired(moment);
         // This position is not sent to any node, so records that arrive after it never count as
         // late.
         self.replicas.note_position(context.shard.latest(), moment);
-        let needed = self.replicas.needs_after(senders(&self.slots));
+        let needed = self.replicas.needs_after(senders(&self.table));
         let needed = needed.into_iter().chain(context.host.log_needed_after()).min();
         context.shard.set_followed(needed);
-        let refusal = refusal(context.shard, senders(&self.slots), &self.replication, moment);
+        let refusal = refusal(context.shard, senders(&self.table), &self.replication, moment);
         writes.update(refusal, &self.replication);
     }
 
     /// Does the work of one link for this turn, if there is a link at this index.
-    fn poll_link(&mut self, place: usize, context: &mut LinkContext<'_>, turn_bytes: usize) {
-        let slot = &mut self.slots[place];
-        let id = LinkId { place: place as u32, generation: slot.generation };
+    fn poll_link(&mut self, index: usize, context: &mut LinkContext<'_>, turn_bytes: usize) {
+        let entry = &mut self.table[index];
+        let id = LinkId { index: index as u32, generation: entry.generation };
         // Taken out of the table, so that the link can be borrowed together with the state that all
         // links share.
-        let Some(mut link) = slot.link.take() else { return };
-        if link.ending.is_none()
+        let Some(mut link) = entry.link.take() else { return };
+        if link.close_reason.is_none()
             && let Err(error) = self.drive(&mut link, id, context, turn_bytes)
         {
-            if let (End::Receiver { owner, .. }, LinkError::Refused(why)) = (&link.end, &error) {
+            if let (Endpoint::Receiver { owner, .. }, LinkError::Refused(why)) = (&link.end, &error)
+            {
                 owner.note_refused(*why, &self.replication);
             }
-            link.end_for(&error.to_string());
+            link.start_closing(&error.to_string());
         }
-        if link.ending.is_none() {
+        if link.close_reason.is_none() {
             match context.host.transfer(id, &mut link.output, link.end.is_full()) {
-                Ok(is_sent) if is_sent && link.drains => link.end_for("refused"),
+                Ok(is_sent) if is_sent && link.closes_when_sent => link.start_closing("refused"),
                 Ok(_) => {}
-                Err(reason) => link.end_for(&reason),
+                Err(reason) => link.start_closing(&reason),
             }
         }
-        if link.ending.is_some() && context.host.close(id) {
+        if link.close_reason.is_some() && context.host.close(id) {
             return self.remove(*link, context);
         }
-        self.slots[place].link = Some(link);
+        self.table[index].link = Some(link);
     }
 
     fn drive(
@@ -303,8 +305,8 @@ impl WorkerLinks {
         let may_send = link.output.is_empty();
         let output = &mut link.output;
         let has_more = match &mut link.end {
-            End::Receiver { owner, .. } if !owner.is_active() => false,
-            End::Receiver { receiver, owner, shard } => {
+            Endpoint::Receiver { owner, .. } if !owner.is_active() => false,
+            Endpoint::Receiver { receiver, owner, shard } => {
                 let Self { replication, jobs, .. } = self;
                 let mut shards = LinkShards { link: id, jobs, replication, context };
                 receiver.poll(&mut shards, moment, turn_bytes, output, |event| {
@@ -314,14 +316,14 @@ impl WorkerLinks {
                 })?
             }
             // The previous link must close first, because this one may resume its copy.
-            End::Sender { sender, .. }
+            Endpoint::Sender { sender, .. }
                 if !sender.has_started() && self.senders().any(|(peer, _)| peer == link.peer) =>
             {
                 true
             }
-            End::Sender { sender, reader } => {
+            Endpoint::Sender { sender, reader } => {
                 self.handle_frames(sender, reader, link.peer, context, output)?;
-                link.drains |= sender.is_refused();
+                link.closes_when_sent |= sender.is_refused();
                 if may_send {
                     sender.poll(context.shard, moment, turn_bytes, output)?
                 } else {
@@ -348,7 +350,7 @@ impl WorkerLinks {
             reader.advance(bytes);
             if let SenderEvent::Follow(first) = event {
                 // Add 1 because this link is currently not in the table.
-                let count = senders(&self.slots).count() + 1;
+                let count = senders(&self.table).count() + 1;
                 let Self { replicas, replication, .. } = self;
                 let shard = &mut *context.shard;
                 if sender.is_subscriber {
@@ -363,10 +365,10 @@ impl WorkerLinks {
 
     /// Reports a link whose connection is closed.
     fn remove(&mut self, link: Link, context: &mut LinkContext<'_>) {
-        let Link { peer, address, end, entry, ending, .. } = link;
-        let reason = ending.expect("only links that end are removed");
+        let Link { peer, address, end, registry_number, close_reason, .. } = link;
+        let reason = close_reason.expect("only links that end are removed");
         match end {
-            End::Sender { mut sender, mut reader } => {
+            Endpoint::Sender { mut sender, mut reader } => {
                 tracing::info!(address, "link to a replica closed: {reason}");
                 let (number, moment) = (context.number(), context.moment);
                 sender.handle_last_frames(&mut reader, moment);
@@ -380,46 +382,46 @@ impl WorkerLinks {
                     wake,
                 );
             }
-            End::Receiver { receiver, owner, shard } => {
+            Endpoint::Receiver { receiver, owner, shard } => {
                 owner.note_closed(shard, receiver.into_progress(), reason, &self.replication);
             }
         }
         // Must be last: a thread that no longer finds the link here can then rely on its reported
         // position.
-        self.replication.links.remove(entry);
+        self.replication.links.remove(registry_number);
     }
 }
 
 /// The senders of all links to replicas.
-fn senders(slots: &[Slot]) -> impl Iterator<Item = &LogSender> + Clone {
-    slots.iter().filter_map(|slot| slot.link.as_deref()?.end.sender())
+fn senders(table: &[TableEntry]) -> impl Iterator<Item = &LogSender> + Clone {
+    table.iter().filter_map(|entry| entry.link.as_deref()?.end.sender())
 }
 
 impl Link {
     /// Starts to close the link. Only the first reason is kept.
-    fn end_for(&mut self, reason: &str) {
-        self.ending.get_or_insert_with(|| reason.to_owned());
+    fn start_closing(&mut self, reason: &str) {
+        self.close_reason.get_or_insert_with(|| reason.to_owned());
     }
 }
 
-impl End {
+impl Endpoint {
     fn sender(&self) -> Option<&LogSender> {
         match self {
-            End::Sender { sender, .. } => Some(sender),
-            End::Receiver { .. } => None,
+            Endpoint::Sender { sender, .. } => Some(sender),
+            Endpoint::Receiver { .. } => None,
         }
     }
 
     fn handle_bytes(&mut self, bytes: &[u8], moment: Moment) {
         match self {
-            End::Sender { reader, .. } => reader.push(bytes),
-            End::Receiver { receiver, .. } => receiver.handle_bytes(bytes, moment),
+            Endpoint::Sender { reader, .. } => reader.push(bytes),
+            Endpoint::Receiver { receiver, .. } => receiver.handle_bytes(bytes, moment),
         }
     }
 
     /// Whether receiving should pause. Frames from a replica are always processed in the turn in
     /// which they arrive.
     fn is_full(&self) -> bool {
-        matches!(self, End::Receiver { receiver, .. } if receiver.is_full())
+        matches!(self, Endpoint::Receiver { receiver, .. } if receiver.is_full())
     }
 }

@@ -69,17 +69,17 @@ pub struct LogReceiver {
     state: ReplicationState,
     progress: Progress,
     /// Sequence of the last accepted frame of records.
-    taken: u64,
+    accepted: u64,
     /// Set after a damaged frame: frames are discarded until it is sent again. Counts the pings
     /// since then.
-    skips: Option<u32>,
+    pings_since_damage: Option<u32>,
     /// Sequence of a damaged frame that must be requested again.
     damaged: Option<u64>,
     /// The frame at the front of `reader`, while some of its records are not installed.
-    begun: Option<Begun>,
+    current: Option<CurrentFrame>,
     /// By shard: records of the current frame for other shards. The vector is reused.
     for_others: Vec<Vec<u8>>,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingFrame>,
     /// Total length of the frames in `pending`.
     pending_bytes: usize,
     /// All frames up to this sequence have been applied.
@@ -87,13 +87,13 @@ pub struct LogReceiver {
     /// The last acknowledgement that was sent.
     last_ack: Ack,
     /// The highest position of the installed frames. Other replicas may have it too.
-    known: Version,
+    known_position: Version,
     /// The last relay request that was sent.
     relay_request: RelayRequest,
     /// Frames sent, except for pings and pongs.
     sent: u64,
     /// The frame at the front of `reader` is incomplete.
-    is_amid_frame: bool,
+    is_mid_frame: bool,
     liveness: Liveness,
     counters: Arc<ReceiverCounters>,
 }
@@ -110,14 +110,14 @@ enum Phase {
     Following,
 }
 
-struct Begun {
+struct CurrentFrame {
     sequence: u64,
     batch: Batch,
-    pending: Pending,
+    pending: PendingFrame,
 }
 
 /// A frame of records that other shards have not applied completely.
-struct Pending {
+struct PendingFrame {
     id: JobId,
     bytes: usize,
     position: Version,
@@ -140,7 +140,7 @@ impl LogReceiver {
         counters: Arc<ReceiverCounters>,
         out: &mut SendBuffer,
     ) -> Self {
-        request.copy = progress.copy.map_or(0, |(name, _)| name);
+        request.copy = progress.copy.map_or(0, |(copy_id, _)| copy_id);
         frame::push(&mut out.bytes, FrameKind::Follow, 0, 0, &request.to_bytes());
         Self {
             part,
@@ -151,19 +151,19 @@ impl LogReceiver {
             phase: Phase::Greeted,
             state: request.state,
             progress,
-            taken: 0,
-            skips: None,
+            accepted: 0,
+            pings_since_damage: None,
             damaged: None,
-            begun: None,
+            current: None,
             for_others: Vec::new(),
             pending: VecDeque::new(),
             pending_bytes: 0,
             applied: 0,
             last_ack: Ack { sequence: 0, position: Version::ZERO },
-            known: Version::ZERO,
+            known_position: Version::ZERO,
             relay_request: RelayRequest::default(),
             sent: 1,
-            is_amid_frame: false,
+            is_mid_frame: false,
             liveness: Liveness::new(timeout, moment),
             counters,
         }
@@ -171,7 +171,7 @@ impl LogReceiver {
 
     /// Stores received bytes for [`LogReceiver::poll`].
     pub fn handle_bytes(&mut self, bytes: &[u8], moment: Moment) {
-        self.liveness.note_bytes(bytes.len(), self.is_amid_frame, moment);
+        self.liveness.note_bytes(bytes.len(), self.is_mid_frame, moment);
         self.counters.received_bytes.add(bytes.len() as u64);
         self.reader.push(bytes);
     }
@@ -184,15 +184,16 @@ impl LogReceiver {
 
     /// Another shard has finished the job `id`.
     pub fn handle_done(&mut self, id: JobId, shards: &mut impl Shards) {
-        let begun = self.begun.as_mut().map(|begun| &mut begun.pending);
-        let mut waiting = self.pending.iter_mut().chain(begun);
+        let current = self.current.as_mut().map(|current| &mut current.pending);
+        let mut waiting = self.pending.iter_mut().chain(current);
         let frame = waiting.find(|frame| frame.id == id);
         frame.expect("the job belongs to a pending frame").jobs -= 1;
         self.finish_applied(shards);
     }
 
     /// Processes frames of about `turn_bytes` at most, because client requests wait meanwhile, and
-    /// passes events to `tell`. Returns true if it must be called again even if nothing arrives.
+    /// passes events to `on_event`. Returns true if it must be called again even if nothing
+    /// arrives.
     ///
     /// Replies are written only if `out` is empty. Until then the latest reply of each kind waits,
     /// so a primary that does not read costs no memory.
@@ -202,7 +203,7 @@ impl LogReceiver {
         moment: Moment,
         turn_bytes: usize,
         out: &mut SendBuffer,
-        mut tell: impl FnMut(ReceiverEvent),
+        mut on_event: impl FnMut(ReceiverEvent),
     ) -> Result<bool, LinkError> {
         // While the queue is full this node does not read, so the primary is not to blame for the
         // silence.
@@ -211,12 +212,12 @@ impl LogReceiver {
         }
         let may_reply = out.is_empty();
         let mut turn_left = turn_bytes;
-        let waits = loop {
+        let has_more = loop {
             if self.phase == Phase::Beginning || !shards.has_room() {
                 break self.phase != Phase::Beginning
-                    && (self.begun.is_some() || !self.reader.is_empty());
+                    && (self.current.is_some() || !self.reader.is_empty());
             }
-            if self.begun.is_some() {
+            if self.current.is_some() {
                 if self.install_some(shards, moment) {
                     continue;
                 }
@@ -231,33 +232,33 @@ impl LogReceiver {
                 break !self.reader.is_empty();
             }
             let reader = std::mem::take(&mut self.reader);
-            let taken = match reader.front(self.value_bytes_max) {
+            let consumed = match reader.front(self.value_bytes_max) {
                 Ok(Some(frame)) => {
                     let bytes = frame.header.frame_bytes();
-                    self.handle_frame(&frame, shards, moment, &mut tell).map(|()| Some(bytes))
+                    self.handle_frame(&frame, shards, moment, &mut on_event).map(|()| Some(bytes))
                 }
                 Ok(None) => Ok(None),
                 Err(error) => Err(error.into()),
             };
             self.reader = reader;
-            let taken = taken?;
-            self.is_amid_frame = taken.is_none() && !self.reader.is_empty();
-            if let Some(bytes) = taken {
-                self.liveness.note_heard(moment);
+            let consumed = consumed?;
+            self.is_mid_frame = consumed.is_none() && !self.reader.is_empty();
+            if let Some(bytes) = consumed {
+                self.liveness.reset_timeout(moment);
                 turn_left = turn_left.saturating_sub(bytes);
             }
-            match taken {
+            match consumed {
                 // The records are read from the reader's buffer, so the frame stays there.
-                Some(_) if self.begun.is_some() => {}
+                Some(_) if self.current.is_some() => {}
                 Some(bytes) => self.reader.advance(bytes),
                 None => break false,
             }
         };
         self.finish_applied(shards);
         if may_reply {
-            self.reply(shards.relay_request(), moment, out, &mut tell);
+            self.reply(shards.relay_request(), moment, out, &mut on_event);
         }
-        Ok(waits)
+        Ok(has_more)
     }
 
     fn handle_frame(
@@ -265,11 +266,11 @@ impl LogReceiver {
         frame: &Frame<'_>,
         shards: &mut impl Shards,
         moment: Moment,
-        tell: &mut impl FnMut(ReceiverEvent),
+        on_event: &mut impl FnMut(ReceiverEvent),
     ) -> Result<(), LinkError> {
         match frame.header.kind {
             FrameKind::Welcome if self.phase == Phase::Greeted => {
-                self.handle_welcome(Welcome::parse(frame.payload)?, shards, tell)
+                self.handle_welcome(Welcome::parse(frame.payload)?, shards, on_event)
             }
             FrameKind::Records | FrameKind::Large if self.phase != Phase::Greeted => {
                 self.begin(frame, shards, moment)
@@ -290,14 +291,14 @@ impl LogReceiver {
 
     /// Number of accepted frames that the primary counts: the welcome and the records.
     fn received_frames(&self) -> u64 {
-        self.taken + u64::from(self.phase != Phase::Greeted)
+        self.accepted + u64::from(self.phase != Phase::Greeted)
     }
 
     /// Compares the `sequence` of a ping, the number of frames that the primary has sent, with the
     /// number received. After a damaged frame they differ until it is sent again. If the request
     /// for it was lost, it never is, so only `LINK_REWIND_PINGS_MAX` pings are tolerated.
     fn check_order(&mut self, sequence: u64) -> Result<(), LinkError> {
-        let is_in_order = match &mut self.skips {
+        let is_in_order = match &mut self.pings_since_damage {
             Some(pings) => {
                 *pings += 1;
                 *pings < LINK_REWIND_PINGS_MAX
@@ -311,7 +312,7 @@ impl LogReceiver {
         &mut self,
         welcome: Welcome,
         shards: &mut impl Shards,
-        tell: &mut impl FnMut(ReceiverEvent),
+        on_event: &mut impl FnMut(ReceiverEvent),
     ) -> Result<(), LinkError> {
         let copies = welcome.copy != 0;
         if self.is_peer {
@@ -319,7 +320,7 @@ impl LogReceiver {
         }
         self.counters.history.store(welcome.history.0 as u64, Ordering::Relaxed);
         self.part.seed = welcome.seed;
-        tell(ReceiverEvent::Welcomed(welcome));
+        on_event(ReceiverEvent::Welcomed(welcome));
         if !copies {
             self.phase = Phase::Following;
             self.progress.copy = None;
@@ -332,8 +333,9 @@ impl LogReceiver {
         }
         self.progress.history = welcome.history;
         self.counters.copying.store(1, Ordering::Relaxed);
-        let known = self.progress.copy.filter(|(name, _)| welcome.resumes && *name == welcome.copy);
-        if known.is_some() {
+        let resumed =
+            self.progress.copy.filter(|(copy_id, _)| welcome.resumes && *copy_id == welcome.copy);
+        if resumed.is_some() {
             self.phase = Phase::Copying;
             return Ok(());
         }
@@ -348,7 +350,7 @@ impl LogReceiver {
             return Ok(());
         }
         self.phase = Phase::Beginning;
-        self.await_all(JobId::BeginCopy, shards);
+        self.expect_job_per_shard(JobId::BeginCopy, shards);
         let number = shards.authority(welcome.history);
         let authority = Authority { number, flushed: welcome.flushed, lost: welcome.lost };
         let all_keys = welcome.keys.saturating_mul(u64::from(self.part.shards));
@@ -358,9 +360,9 @@ impl LogReceiver {
     }
 
     /// Adds a job that all shards must finish.
-    fn await_all(&mut self, id: JobId, shards: &impl Shards) {
+    fn expect_job_per_shard(&mut self, id: JobId, shards: &impl Shards) {
         let jobs = u32::from(shards.count());
-        self.pending.push_back(Pending {
+        self.pending.push_back(PendingFrame {
             id,
             bytes: 0,
             position: Version::ZERO,
@@ -372,9 +374,9 @@ impl LogReceiver {
     /// Installs records of the current frame. Returns false if the rest must wait for the next
     /// turn.
     fn install_some(&mut self, shards: &mut impl Shards, moment: Moment) -> bool {
-        let mut begun = self.begun.take().expect("checked by the caller");
+        let mut current = self.current.take().expect("checked by the caller");
         let mode = self.mode();
-        let progress = begun.batch.install(
+        let progress = current.batch.install(
             &self.reader,
             mode,
             shards,
@@ -382,30 +384,30 @@ impl LogReceiver {
             &mut self.for_others,
             moment.now,
         );
-        self.progress.offset.reached = self.progress.offset.reached.max(begun.batch.reached());
+        self.progress.offset.reached = self.progress.offset.reached.max(current.batch.reached());
         match progress {
             BatchProgress::Partial => {
-                self.begun = Some(begun);
+                self.current = Some(current);
                 return false;
             }
             BatchProgress::Damaged => {
-                self.reader.advance(begun.batch.frame_bytes());
-                self.taken = begun.sequence - 1;
-                self.report_damage(begun.sequence);
+                self.reader.advance(current.batch.frame_bytes());
+                self.accepted = current.sequence - 1;
+                self.report_damage(current.sequence);
                 return true;
             }
-            BatchProgress::Complete => self.reader.advance(begun.batch.frame_bytes()),
+            BatchProgress::Complete => self.reader.advance(current.batch.frame_bytes()),
         }
         for (number, records) in (0..).zip(&mut self.for_others) {
             if !records.is_empty() {
-                begun.pending.jobs += 1;
+                current.pending.jobs += 1;
                 let records = std::mem::take(records);
-                shards.send_records(ShardId(number), records, mode, begun.pending.id);
+                shards.send_records(ShardId(number), records, mode, current.pending.id);
             }
         }
-        self.known = self.known.max(begun.pending.position);
-        self.pending_bytes += begun.pending.bytes;
-        self.pending.push_back(begun.pending);
+        self.known_position = self.known_position.max(current.pending.position);
+        self.pending_bytes += current.pending.bytes;
+        self.pending.push_back(current.pending);
         true
     }
 
@@ -420,7 +422,7 @@ impl LogReceiver {
         let is_marked =
             matches!(self.phase, Phase::Copying | Phase::Sweeping { .. }) && !self.keeps_records();
         let copy = self.progress.copy.filter(|_| is_marked).map(|(_, mark)| mark);
-        InstallMode::of_link(copy, self.liveness.gap()).after(self.known)
+        InstallMode::of_link(copy, self.liveness.gap()).after(self.known_position)
     }
 
     /// Processes the frames and jobs that all shards have finished.
@@ -439,7 +441,7 @@ impl LogReceiver {
                     } else if applied.ends_copy {
                         self.phase = Phase::Sweeping { position: applied.position };
                         let (_, mark) = self.progress.copy.expect("a copy has a mark");
-                        self.await_all(JobId::Sweep, shards);
+                        self.expect_job_per_shard(JobId::Sweep, shards);
                         shards.sweep(self.part, mark, applied.position, JobId::Sweep);
                     }
                 }

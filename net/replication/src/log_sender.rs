@@ -36,7 +36,7 @@ use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
-use rate_limit::Pace;
+use rate_limit::RateLimiter;
 use relay::Relay;
 
 /// What the owner of a [`LogSender`] must do after a frame.
@@ -88,7 +88,7 @@ pub struct LogSender {
     pub(crate) is_subscriber: bool,
     /// The ID of the copy, if the other end is a primary that is about to own some slots.
     pub(crate) export: Option<u64>,
-    pace: Option<Pace>,
+    rate_limiter: Option<RateLimiter>,
     /// Damaged batches since the last acknowledgement.
     nacks: u32,
     /// The replica has applied everything up to this version.
@@ -112,7 +112,7 @@ pub struct LogSender {
     /// The replica is shutting down.
     pub(crate) is_leaving: bool,
     /// The replica's index in the watermarks.
-    pub(crate) seat: Option<usize>,
+    pub(crate) replica_index: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ enum Phase {
     Greeted,
     /// Sending the full copy with this ID.
     Copying {
-        name: u64,
+        copy_id: u64,
     },
     Following,
     Refused,
@@ -157,7 +157,7 @@ impl LogSender {
             is_peer: false,
             is_subscriber: false,
             export: None,
-            pace: None,
+            rate_limiter: None,
             nacks: 0,
             position: Version::ZERO,
             applied: None,
@@ -170,7 +170,7 @@ impl LogSender {
             counters,
             relay: None,
             is_leaving: false,
-            seat: None,
+            replica_index: None,
         }
     }
 
@@ -183,7 +183,7 @@ impl LogSender {
         frame: &Frame<'_>,
         moment: Moment,
     ) -> Result<SenderEvent, LinkError> {
-        self.liveness.note_heard(moment);
+        self.liveness.reset_timeout(moment);
         self.received_frames +=
             u64::from(!matches!(frame.header.kind, FrameKind::Ping | FrameKind::Pong));
         match frame.header.kind {
@@ -228,29 +228,29 @@ impl LogSender {
         }
     }
 
-    /// Starts to send at `start`. `name` identifies the copy if this is a full copy, and must not
-    /// be 0.
+    /// Starts to send at `start`. `copy_id` identifies the copy if this is a full copy, and must
+    /// not be 0.
     pub fn start(
         &mut self,
         start: HistoryStart,
         request: &FollowRequest,
         history: HistoryId,
-        name: u64,
+        copy_id: u64,
         shard: &mut Shard,
         out: &mut SendBuffer,
     ) {
-        assert!(name != 0, "a full copy has an ID");
-        self.accept(request, name);
+        assert!(copy_id != 0, "a full copy has an ID");
+        self.accept(request, copy_id);
         let (phase, mut cursor, copy) = match start {
             HistoryStart::After(position) => {
                 self.counters.note_resume();
                 self.position = position;
-                (Phase::Following, self.tail(LogCursor::new(position)), 0)
+                (Phase::Following, self.filter_origins(LogCursor::new(position)), 0)
             }
             HistoryStart::Copy(cause) => {
                 self.note_copy(cause);
                 let slots = request.slots.unwrap_or(SlotSpan::ALL);
-                (Phase::Copying { name }, LogCursor::new(Version::ZERO).of_slots(slots), name)
+                (Phase::Copying { copy_id }, LogCursor::new(Version::ZERO).of_slots(slots), copy_id)
             }
         };
         self.phase = phase;
@@ -262,9 +262,9 @@ impl LogSender {
         self.welcome(history, copy, false, shard, out);
     }
 
-    fn accept(&mut self, request: &FollowRequest, name: u64) {
-        (self.is_peer, self.export) = (request.is_peer, request.slots.and(Some(name)));
-        self.pace = Pace::of(request.bytes_per_second);
+    fn accept(&mut self, request: &FollowRequest, copy_id: u64) {
+        (self.is_peer, self.export) = (request.is_peer, request.slots.and(Some(copy_id)));
+        self.rate_limiter = RateLimiter::of(request.bytes_per_second);
         if self.export.is_some() {
             self.options.window_bytes = self.options.window_bytes.div_ceil(MOVE_WINDOW_DIVISOR);
         }
@@ -292,7 +292,7 @@ impl LogSender {
 
     /// Restricts the cursor to what the other end needs. A peer gets only the writes of this node,
     /// because the others send theirs themselves.
-    fn tail(&self, cursor: LogCursor) -> LogCursor {
+    fn filter_origins(&self, cursor: LogCursor) -> LogCursor {
         if self.is_peer { cursor.of_origins(1 << self.options.own_node) } else { cursor }
     }
 
@@ -319,10 +319,10 @@ impl LogSender {
             self.nacks = 0;
             if applied.ends_copy && matches!(self.phase, Phase::Copying { .. }) {
                 self.phase = Phase::Following;
-                self.cursor = self.tail(self.cursor.clone());
+                self.cursor = self.filter_origins(self.cursor.clone());
             }
         }
-        self.show();
+        self.publish_counters();
         self.position = self.position.max(ack.position);
         self.counters.note_ack(self.position, self.applied, self.liveness.round_trip(), moment);
         Ok(SenderEvent::Acked)
@@ -330,7 +330,7 @@ impl LogSender {
 
     /// Rewinds to the damaged frame `sequence` and sends everything after it again.
     fn handle_nack(&mut self, sequence: u64) -> Result<SenderEvent, LinkError> {
-        let Some(place) = self.in_flight.iter().position(|frame| frame.sequence == sequence) else {
+        let Some(index) = self.in_flight.iter().position(|frame| frame.sequence == sequence) else {
             return Err(LinkError::Order(sequence));
         };
         self.nacks += 1;
@@ -338,21 +338,21 @@ impl LogSender {
         if self.nacks > LINK_NACKS_MAX {
             return Err(LinkError::Damaged);
         }
-        self.cursor = match place {
+        self.cursor = match index {
             0 => self.acked.clone(),
-            place => self.in_flight[place - 1].after.clone(),
+            index => self.in_flight[index - 1].after.clone(),
         };
         if self.is_following() {
             // The cursor may be from the time of the full copy.
-            self.cursor = self.tail(self.cursor.clone());
+            self.cursor = self.filter_origins(self.cursor.clone());
         }
         self.cursor.expect_corruption();
         if let Some(relay) = &mut self.relay {
             relay.restart();
         }
-        let repeated: usize = self.in_flight.drain(place..).map(|frame| frame.bytes).sum();
+        let repeated: usize = self.in_flight.drain(index..).map(|frame| frame.bytes).sum();
         self.in_flight_bytes -= repeated;
-        self.show();
+        self.publish_counters();
         self.sequence = sequence - 1;
         self.is_rewound = true;
         self.owes_position = true;
@@ -384,7 +384,7 @@ impl LogSender {
         if let Some((applied, _)) = self.applied {
             self.counters.note_lag(shard.changes() - applied);
         }
-        if self.is_gathering() {
+        if self.is_coalescing() {
             return Ok(false);
         }
         let has_more = self.send_log(shard, moment, turn_bytes, out)?;
@@ -399,8 +399,11 @@ impl LogSender {
         out: &mut SendBuffer,
     ) -> Result<bool, LinkError> {
         // With a limit for the changes too, the other end might never catch up with the clients.
-        self.pace.take_if(|_| self.cursor.has_read_past());
-        let allowed = self.pace.as_mut().map_or(usize::MAX, |pace| pace.allowance(moment.at));
+        self.rate_limiter.take_if(|_| self.cursor.has_read_past());
+        let allowed = self
+            .rate_limiter
+            .as_mut()
+            .map_or(usize::MAX, |rate_limiter| rate_limiter.allowance(moment.at));
         let mut left = turn_bytes.min(allowed);
         while left > 0 {
             let room = self.options.window_bytes.saturating_sub(self.in_flight_bytes);
@@ -421,7 +424,7 @@ impl LogSender {
         Ok(allowed >= turn_bytes)
     }
 
-    fn show(&self) {
+    fn publish_counters(&self) {
         self.counters.following.store(u64::from(self.is_following()), Ordering::Relaxed);
         self.counters.unacknowledged_bytes.store(self.in_flight_bytes as u64, Ordering::Relaxed);
     }
@@ -429,8 +432,8 @@ impl LogSender {
     /// How long the replica has been behind. `None` before its first position is known.
     pub fn lag(&self, moment: Moment) -> Option<Duration> {
         let (_, at) = self.applied?;
-        let lacks = self.counters.lag_records()?;
-        Some(if lacks == 0 { Duration::ZERO } else { moment.at.saturating_sub(at) })
+        let lag_records = self.counters.lag_records()?;
+        Some(if lag_records == 0 { Duration::ZERO } else { moment.at.saturating_sub(at) })
     }
 
     /// The version up to which the replica has applied everything.
@@ -439,7 +442,7 @@ impl LogSender {
     }
 
     /// Whether the replica has applied everything that the last read found.
-    pub fn is_level(&self) -> bool {
+    pub fn is_up_to_date(&self) -> bool {
         self.is_caught_up && self.in_flight.is_empty()
     }
 

@@ -37,7 +37,7 @@ impl Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SourceId {
     /// Index in the list of sources.
-    pub place: usize,
+    pub index: usize,
     /// Incremented whenever the list of sources changes.
     pub generation: u32,
 }

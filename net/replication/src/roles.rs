@@ -178,11 +178,11 @@ pub struct Roles {
     actions: VecDeque<RoleAction>,
     change: Option<Change>,
     /// Returns random IDs for new histories.
-    names: Box<dyn FnMut() -> u128 + Send>,
+    random: Box<dyn FnMut() -> u128 + Send>,
 }
 
 impl Roles {
-    /// Creates the state of a node that follows `sources`. `names` must return a random number at
+    /// Creates the state of a node that follows `sources`. `random` must return a random number at
     /// each call. A replica resumes from `histories.former`, the history that it followed before it
     /// was stopped.
     pub fn new(
@@ -190,17 +190,17 @@ impl Roles {
         histories: Histories,
         sources: Vec<String>,
         on_new_history: OnNewHistory,
-        names: impl FnMut() -> u128 + Send + 'static,
+        random: impl FnMut() -> u128 + Send + 'static,
     ) -> Self {
         let mut histories = histories;
-        let left =
+        let saved =
             if role == Role::Replica { histories.former.take() } else { None }.unwrap_or_default();
         Self {
             role,
             histories,
             sources: sources
                 .into_iter()
-                .map(|address| Source::first(address, left.clone()))
+                .map(|address| Source::first(address, saved.clone()))
                 .collect(),
             generation: 0,
             on_new_history,
@@ -208,7 +208,7 @@ impl Roles {
             refuses_empty: false,
             actions: VecDeque::new(),
             change: None,
-            names: Box::new(names),
+            random: Box::new(random),
         }
     }
 
@@ -220,7 +220,7 @@ impl Roles {
             }
             RoleEvent::Dialled { source, shard, result: Err(reason) } => {
                 if let Some(source) = self.source(source) {
-                    source.handle_undialled(shard, at);
+                    source.handle_dial_failed(shard, at);
                     source.note_failure(shard, reason, false);
                 }
             }
@@ -263,7 +263,7 @@ impl Roles {
     }
 
     fn source(&mut self, id: SourceId) -> Option<&mut Source> {
-        if id.generation != self.generation { None } else { self.sources.get_mut(id.place) }
+        if id.generation != self.generation { None } else { self.sources.get_mut(id.index) }
     }
 
     /// If the source restarted empty, its links are refused at each attempt. They are still dialled
@@ -295,7 +295,7 @@ impl Roles {
         let mut action = RoleAction::Discard { source: id, shard };
         if let Some(source) = self.source(id) {
             if is_changing {
-                source.handle_undialled(shard, at);
+                source.handle_dial_failed(shard, at);
             } else if source.handle_dialled(shard, shards, at) {
                 let state = source.state.clone();
                 let progress = source.links[usize::from(shard)].progress.clone();
@@ -320,10 +320,10 @@ impl Roles {
             return None;
         }
         let generation = self.generation;
-        self.sources.iter_mut().enumerate().find_map(|(place, source)| {
+        self.sources.iter_mut().enumerate().find_map(|(index, source)| {
             let shard = source.next_to_dial(at)?;
             let address = source.address.clone();
-            Some(RoleAction::Dial { source: SourceId { place, generation }, address, shard })
+            Some(RoleAction::Dial { source: SourceId { index, generation }, address, shard })
         })
     }
 
@@ -398,8 +398,11 @@ impl Roles {
             return self.actions.push_back(RoleAction::Answer(Err(why)));
         }
         let former = is_complete.then_some(followed);
-        self.histories =
-            Histories { current: HistoryId((self.names)() | 1), former, began_empty: !is_complete };
+        self.histories = Histories {
+            current: HistoryId((self.random)() | 1),
+            former,
+            began_empty: !is_complete,
+        };
         self.change_role(Role::Primary, Vec::new());
         let text = format!("primary of history {}", self.histories.current);
         self.actions.push_back(RoleAction::Answer(Ok(text)));

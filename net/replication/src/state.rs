@@ -59,18 +59,18 @@ pub struct Replication {
     /// `None` if the node has one shard.
     watermarks: Option<Watermarks>,
     /// By index in the watermarks: the ID of the replica and the number of its links.
-    seats: Mutex<Vec<(u128, u32)>>,
+    replica_indexes: Mutex<Vec<(u128, u32)>>,
 }
 
 impl Replication {
-    /// Creates the state of a node with `shards` shards and no links. `names` must be random: the
+    /// Creates the state of a node with `shards` shards and no links. `random` must be random: the
     /// IDs of its history and of its full copies are made from it.
     pub fn new(
         options: ReplicationOptions,
         shards: u16,
         node: u128,
         incarnation: u64,
-        names: u128,
+        random: u128,
     ) -> Self {
         let role = if options.replica_of.is_some() {
             Role::Replica
@@ -87,15 +87,15 @@ impl Replication {
             absent_peers: AbsentPeers::default(),
             links: LinkRegistry::default(),
             roles: RoleChannel::default(),
-            copy_ids: CopyIds::new((names >> 64) as u64),
-            seats: Mutex::default(),
+            copy_ids: CopyIds::new((random >> 64) as u64),
+            replica_indexes: Mutex::default(),
             options,
             node,
             incarnation,
             shards,
             role: AtomicU8::new(role as u8),
             histories: Mutex::new(Histories {
-                current: HistoryId(names | 1),
+                current: HistoryId(random | 1),
                 former: None,
                 began_empty: true,
             }),
@@ -144,13 +144,13 @@ impl Replication {
         *self.histories() = histories;
     }
 
-    /// Sets the histories at the start. `left` is the state that an earlier process has saved with
+    /// Sets the histories at the start. `saved` is the state that an earlier process has saved with
     /// its records; `is_empty` tells that there are no records.
-    pub fn begin(&self, left: ReplicationState, is_empty: bool) {
-        let (current, is_whole) = (self.histories().current, left.is_complete());
+    pub fn begin(&self, saved: ReplicationState, is_empty: bool) {
+        let (current, is_complete) = (self.histories().current, saved.is_complete());
         let former = match self.role() {
-            Role::Replica => Some(left).filter(|left| left.history != HistoryId::NONE),
-            Role::Primary => Some(left).filter(|_| is_whole),
+            Role::Replica => Some(saved).filter(|saved| saved.history != HistoryId::NONE),
+            Role::Primary => Some(saved).filter(|_| is_complete),
             // Each peer has its own history, and the records of this node come from all of them.
             Role::Peer => None,
         };
@@ -192,10 +192,10 @@ impl Replication {
     /// Whether a peer follows this node, but this node does not follow it and so lacks its writes.
     pub fn has_unlisted_peer(&self) -> bool {
         let entries = self.links.lock();
-        let is_followed = |asked: &u128| {
-            entries
-                .iter()
-                .any(|(_, entry)| matches!(entry, LinkInfo::Receiver { node, .. } if node == asked))
+        let is_followed = |follower: &u128| {
+            entries.iter().any(
+                |(_, entry)| matches!(entry, LinkInfo::Receiver { node, .. } if node == follower),
+            )
         };
         let follows =
             |entry: &LinkInfo| matches!(entry, LinkInfo::Sender { node, .. } if !is_followed(node));
@@ -226,29 +226,29 @@ impl Replication {
 
     /// Assigns an index in the watermarks to one more link of a replica. `None` if all are taken.
     /// Also in asynchronous mode, because `ringctl promote --mode` can change the mode later.
-    pub fn take_seat(&self, replica: u128) -> Option<usize> {
+    pub fn acquire_replica_index(&self, replica: u128) -> Option<usize> {
         let watermarks = self.watermarks.as_ref()?;
-        let mut seats = lock(&self.seats);
-        let of_replica = seats.iter().position(|(taken, links)| *taken == replica && *links > 0);
-        let seat = of_replica.or_else(|| seats.iter().position(|(_, links)| *links == 0));
-        let seat = seat.unwrap_or(seats.len());
-        if seat >= REPLICAS_MAX {
+        let mut indexes = lock(&self.replica_indexes);
+        let of_replica = indexes.iter().position(|(taken, links)| *taken == replica && *links > 0);
+        let index = of_replica.or_else(|| indexes.iter().position(|(_, links)| *links == 0));
+        let index = index.unwrap_or(indexes.len());
+        if index >= REPLICAS_MAX {
             return None;
         }
-        let links = of_replica.map_or(0, |seat| seats[seat].1);
-        if seat == seats.len() {
-            seats.push((0, 0));
+        let links = of_replica.map_or(0, |index| indexes[index].1);
+        if index == indexes.len() {
+            indexes.push((0, 0));
         }
-        seats[seat] = (replica, links + 1);
-        watermarks.take(seat);
-        Some(seat)
+        indexes[index] = (replica, links + 1);
+        watermarks.register(index);
+        Some(index)
     }
 
     /// Releases the index for one link that sent `shard`. `wake` as in [`Watermarks::advance`].
-    pub fn leave_seat(&self, seat: usize, shard: u16, wake: impl FnMut(u16)) {
+    pub fn release_replica_index(&self, index: usize, shard: u16, wake: impl FnMut(u16)) {
         let watermarks = self.watermarks.as_ref().expect("seats exist only with watermarks");
-        watermarks.advance(seat, shard, 0, wake);
-        lock(&self.seats)[seat].1 -= 1;
+        watermarks.advance(index, shard, 0, wake);
+        lock(&self.replica_indexes)[index].1 -= 1;
     }
 }
 

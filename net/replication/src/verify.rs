@@ -28,11 +28,11 @@ use ringcache_engine::{
 
 use crate::limits::{
     VERIFY_ANSWER_TIME_MAX, VERIFY_LIST_RECORDS, VERIFY_LISTS_MAX, VERIFY_LISTS_SPARE,
-    VERIFY_LOOKS_MAX, VERIFY_PAUSE_MAX, VERIFY_PAUSE_MIN, VERIFY_SHOWN_MAX, VERIFY_TIMEOUT,
+    VERIFY_PAUSE_MAX, VERIFY_PAUSE_MIN, VERIFY_READS_MAX, VERIFY_SHOWN_MAX, VERIFY_TIMEOUT,
 };
 use crate::role::Role;
 use crate::wire::frame::FrameError;
-use verdict::{Difference, KeyStates, NodeFacts, Verdict, judge, lags};
+use verdict::{Difference, KeyStates, NodeFacts, Verdict, classify, lags};
 
 /// Why two nodes could not be compared.
 #[derive(Debug, thiserror::Error)]
@@ -131,16 +131,20 @@ fn behind(positions: &[Version], applied: &[Version]) -> Option<(usize, Version,
 }
 
 /// One of the two nodes in a comparison.
-pub trait Side: Send {
+pub trait ComparedNode: Send {
     /// Identifies keys by their hashes under this seed. By default a node uses its own seed.
     fn hash_as(&mut self, _seed: HashSeed) {}
 
     /// Returns the current state.
     fn position(&mut self) -> Result<NodePosition, VerifyError>;
 
-    /// Computes the digests of the records before `cut`. `tell` receives the number of records so
-    /// far.
-    fn digests(&mut self, cut: &Cut, tell: Tell<'_>) -> Result<SlotDigests, VerifyError>;
+    /// Computes the digests of the records before `cut`. `on_progress` receives the number of
+    /// records so far.
+    fn digests(
+        &mut self,
+        cut: &Cut,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<SlotDigests, VerifyError>;
 
     /// Lists the records and tombstones in `slots` whose hashes are in `range`. Returns `None` if
     /// they are too many for one list.
@@ -148,19 +152,23 @@ pub trait Side: Send {
         &mut self,
         slots: &SlotSet,
         range: HashRange,
-        tell: Tell<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError>;
 
     /// Lists the records and tombstones of these keys.
-    fn look(&mut self, hashes: &[KeyHash], tell: Tell<'_>) -> Result<List, VerifyError>;
+    fn read_keys(
+        &mut self,
+        hashes: &[KeyHash],
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<List, VerifyError>;
 
     /// Sends the records of these keys to all followers again, because one of them has lost them.
     /// `seed` is the hash seed of that follower.
-    fn repeat(
+    fn resend(
         &mut self,
         seed: HashSeed,
         traces: &[KeyTrace],
-        tell: Tell<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<(), VerifyError>;
 }
 
@@ -169,7 +177,7 @@ pub type List = Vec<RecordDigest>;
 
 /// Called regularly during long work, with the number of records in the digests so far. An error
 /// cancels the work.
-pub type Tell<'a> = &'a mut dyn FnMut(u64) -> Result<(), VerifyError>;
+pub type ProgressCallback<'a> = &'a mut dyn FnMut(u64) -> Result<(), VerifyError>;
 
 /// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -200,23 +208,23 @@ impl Report {
         !self.flushes_differ && self.faults.iter().all(|count| *count == 0)
     }
 
-    fn note(&mut self, hash: KeyHash, seen: KeyStates, fault: Difference) {
-        self.faults[fault as usize] += 1;
+    fn note(&mut self, hash: KeyHash, states: KeyStates, difference: Difference) {
+        self.faults[difference as usize] += 1;
         if self.shown.len() < VERIFY_SHOWN_MAX {
-            self.shown.push((fault, hash, seen));
+            self.shown.push((difference, hash, states));
         }
     }
 }
 
-/// Compares the node `here` with `there`. `tell` receives the number of records that this node has
-/// processed.
+/// Compares the node `here` with `there`. `on_progress` receives the number of records that this
+/// node has processed.
 ///
 /// Cost: a checksum of every record on both nodes, 256 KiB on the connection, and 25 bytes for each
 /// record of a slot that differs. Memory: lists of several hundred thousand records.
 pub fn compare(
-    here: &mut dyn Side,
-    there: &mut dyn Side,
-    tell: Tell<'_>,
+    here: &mut dyn ComparedNode,
+    there: &mut dyn ComparedNode,
+    on_progress: ProgressCallback<'_>,
 ) -> Result<Report, VerifyError> {
     let (own, other) = (here.position()?, there.position()?);
     here.hash_as(other.seed);
@@ -226,34 +234,34 @@ pub fn compare(
         (None, None) => return Err(VerifyError::Unrelated),
     };
     let mut comparison =
-        Comparison { here, there, is_primary_here, report: Report::default(), tell };
+        Comparison { here, there, is_primary_here, report: Report::default(), on_progress };
     comparison.run()?;
     Ok(comparison.report)
 }
 
 /// A key that differed when it was last read.
 struct Suspect {
-    seen: KeyStates,
+    states: KeyStates,
     /// At every read the replica lacked what the primary had at the read before.
     lags: bool,
 }
 
 struct Comparison<'a> {
-    here: &'a mut dyn Side,
-    there: &'a mut dyn Side,
+    here: &'a mut dyn ComparedNode,
+    there: &'a mut dyn ComparedNode,
     is_primary_here: bool,
     report: Report,
-    tell: Tell<'a>,
+    on_progress: ProgressCallback<'a>,
 }
 
 impl Comparison<'_> {
     fn run(&mut self) -> Result<(), VerifyError> {
-        let [primary, _] = self.meet()?;
+        let [primary, _] = self.wait_for_catch_up()?;
         let cut = Cut::at(primary.seed, primary.positions);
-        let Self { here, there, is_primary_here, tell, .. } = self;
-        let digests = both(
+        let Self { here, there, is_primary_here, on_progress, .. } = self;
+        let digests = on_both_nodes(
             *is_primary_here,
-            || here.digests(&cut, &mut **tell),
+            || here.digests(&cut, &mut **on_progress),
             || there.digests(&cut, &mut |_| Ok(())),
         )?;
         self.report.records = [digests[0].records(), digests[1].records()];
@@ -274,14 +282,14 @@ impl Comparison<'_> {
         let mut lists_left = 4 * parts + VERIFY_LISTS_SPARE;
         while let Some(range) = ranges.pop() {
             lists_left = lists_left.checked_sub(1).ok_or(VerifyError::TooMany)?;
-            let Self { here, there, is_primary_here, tell, .. } = self;
-            let lists = both(
+            let Self { here, there, is_primary_here, on_progress, .. } = self;
+            let lists = on_both_nodes(
                 *is_primary_here,
-                || here.list(&slots, range, &mut **tell),
+                || here.list(&slots, range, &mut **on_progress),
                 || there.list(&slots, range, &mut |_| Ok(())),
             )?;
             match lists {
-                [Some(primary), Some(replica)] => self.judge_lists([primary, replica])?,
+                [Some(primary), Some(replica)] => self.classify_lists([primary, replica])?,
                 // The digests do not count tombstones, so a list can be longer than expected.
                 _ => ranges.extend(range.halves().ok_or(VerifyError::TooMany)?),
             }
@@ -291,12 +299,12 @@ impl Comparison<'_> {
 
     /// Waits until the replica has applied everything that the primary has now. Peers wait for each
     /// other.
-    fn meet(&mut self) -> Result<[NodePosition; 2], VerifyError> {
+    fn wait_for_catch_up(&mut self) -> Result<[NodePosition; 2], VerifyError> {
         let before = self.node_positions()?;
         let deadline = Instant::now() + VERIFY_TIMEOUT;
         let mut pause = VERIFY_PAUSE_MIN;
         loop {
-            (self.tell)(0)?;
+            (self.on_progress)(0)?;
             let now = self.node_positions()?;
             let is_peer = before[0].applied_of(&before[1]).is_some();
             let lack = now[1].lacks(&before[0]);
@@ -326,28 +334,28 @@ impl Comparison<'_> {
     /// The states of the primary and of the replica.
     fn node_positions(&mut self) -> Result<[NodePosition; 2], VerifyError> {
         let Self { here, there, is_primary_here, .. } = self;
-        both(*is_primary_here, || here.position(), || there.position())
+        on_both_nodes(*is_primary_here, || here.position(), || there.position())
     }
 
     /// Judges every key that differs in two lists.
-    fn judge_lists(&mut self, lists: [List; 2]) -> Result<(), VerifyError> {
+    fn classify_lists(&mut self, lists: [List; 2]) -> Result<(), VerifyError> {
         let mut suspects: HashMap<KeyHash, Suspect> = unequal(lists)
             .into_iter()
-            .map(|(hash, seen)| (hash, Suspect { seen, lags: true }))
+            .map(|(hash, states)| (hash, Suspect { states, lags: true }))
             .collect();
         self.report.keys_looked_at += suspects.len() as u64;
         let mut pause = VERIFY_PAUSE_MIN;
-        for _ in 1..VERIFY_LOOKS_MAX {
+        for _ in 1..VERIFY_READS_MAX {
             if suspects.is_empty() {
                 return Ok(());
             }
             thread::sleep(pause);
             pause = (pause * 2).min(VERIFY_PAUSE_MAX);
-            suspects = self.look_again(&suspects)?;
+            suspects = self.read_again(&suspects)?;
         }
-        for (hash, Suspect { seen, lags }) in suspects {
+        for (hash, Suspect { states, lags }) in suspects {
             match lags {
-                true => self.report.note(hash, seen, Difference::Missing),
+                true => self.report.note(hash, states, Difference::Missing),
                 false => self.report.changing += 1,
             }
         }
@@ -355,39 +363,39 @@ impl Comparison<'_> {
     }
 
     /// Reads and judges the suspects again. Returns those that need another read.
-    fn look_again(
+    fn read_again(
         &mut self,
         suspects: &HashMap<KeyHash, Suspect>,
     ) -> Result<HashMap<KeyHash, Suspect>, VerifyError> {
-        self.meet()?;
+        self.wait_for_catch_up()?;
         let hashes: Vec<KeyHash> = suspects.keys().copied().collect();
-        let Self { here, there, is_primary_here, tell, .. } = self;
-        let lists = both(
+        let Self { here, there, is_primary_here, on_progress, .. } = self;
+        let lists = on_both_nodes(
             *is_primary_here,
-            || here.look(&hashes, &mut **tell),
-            || there.look(&hashes, &mut |_| Ok(())),
+            || here.read_keys(&hashes, &mut **on_progress),
+            || there.read_keys(&hashes, &mut |_| Ok(())),
         )?;
         // Fetched after the keys, so that it includes flushes and evictions during those reads.
         let facts = self.facts()?;
-        let mut looks: HashMap<KeyHash, KeyStates> = HashMap::with_capacity(hashes.len());
-        for (place, list) in lists.iter().enumerate() {
+        let mut current: HashMap<KeyHash, KeyStates> = HashMap::with_capacity(hashes.len());
+        for (index, list) in lists.iter().enumerate() {
             list.iter()
-                .for_each(|record| looks.entry(record.hash).or_default().set(place, *record));
+                .for_each(|record| current.entry(record.hash).or_default().set(index, *record));
         }
         let mut unclear = HashMap::new();
         for (hash, suspect) in suspects {
-            let before = &suspect.seen;
-            let now = looks.get(hash).copied().unwrap_or_default();
-            match judge(before, &now, &facts) {
+            let before = &suspect.states;
+            let now = current.get(hash).copied().unwrap_or_default();
+            match classify(before, &now, &facts) {
                 Verdict::Equal => {}
                 Verdict::Expired => self.report.expired += 1,
                 Verdict::Evicted => self.report.evicted += 1,
                 Verdict::Changing => self.report.changing += 1,
                 Verdict::Again => {
                     let lags = suspect.lags && lags(before, &now, &facts);
-                    unclear.insert(*hash, Suspect { seen: now, lags });
+                    unclear.insert(*hash, Suspect { states: now, lags });
                 }
-                Verdict::Differs(fault) => self.report.note(*hash, now, fault),
+                Verdict::Differs(difference) => self.report.note(*hash, now, difference),
             }
         }
         Ok(unclear)
@@ -407,8 +415,8 @@ impl Comparison<'_> {
     /// separate difference.
     fn compare_flushes(&mut self) -> Result<(), VerifyError> {
         let mut before = None;
-        for _ in 0..VERIFY_LOOKS_MAX {
-            let [primary, replica] = self.meet()?;
+        for _ in 0..VERIFY_READS_MAX {
+            let [primary, replica] = self.wait_for_catch_up()?;
             let flushes = [primary.flushed, replica.flushed];
             if flushes[0] == flushes[1] {
                 return Ok(());
@@ -426,7 +434,7 @@ impl Comparison<'_> {
 }
 
 /// Calls both nodes at the same time. Returns the result of the primary first.
-fn both<R: Send>(
+fn on_both_nodes<R: Send>(
     is_primary_here: bool,
     here: impl FnOnce() -> Result<R, VerifyError>,
     there: impl FnOnce() -> Result<R, VerifyError> + Send,
@@ -457,9 +465,9 @@ fn unequal(mut lists: [List; 2]) -> HashMap<KeyHash, KeyStates> {
     let mut unequal = HashMap::new();
     let [primary, replica] = &lists;
     let (mut at, mut replica) = (0, replica.iter().peekable());
-    let mut note = |seen: KeyStates| {
-        if let Some(hash) = seen.hash().filter(|_| !seen.is_equal()) {
-            unequal.insert(hash, seen);
+    let mut note = |states: KeyStates| {
+        if let Some(hash) = states.hash().filter(|_| !states.is_equal()) {
+            unequal.insert(hash, states);
         }
     };
     while at < primary.len() || replica.peek().is_some() {

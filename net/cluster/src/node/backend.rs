@@ -54,7 +54,7 @@ impl Backend {
     }
 
     /// Whether this node can be a voter: its disk or the external store accepts changes.
-    pub fn is_able(&self, now: Time) -> bool {
+    pub fn can_vote(&self, now: Time) -> bool {
         match self {
             Self::Register { voter, .. } => {
                 let is_late = |since| now >= since + timing::FAILURE_TIMEOUT;

@@ -22,8 +22,8 @@ impl ClusterNode {
         if let Some((sent_at, found)) = found.filter(|(_, found)| !is_invitation(found)) {
             self.learn_stored(&found, sent_at, now);
         }
-        self.has_news = true;
-        self.settle(now);
+        self.needs_plan = true;
+        self.run_pending(now);
     }
 
     /// The store had this topology at some time after `sent_at`. If it shows the node as up, "down"
@@ -53,7 +53,7 @@ impl ClusterNode {
             && store.is_due(topology, interval, now)
         {
             let request = store.request(None, Some(topology), now);
-            self.effects.push(Effect::Ask(request));
+            self.effects.push(Effect::SendToStore(request));
         }
     }
 
@@ -61,13 +61,13 @@ impl ClusterNode {
     /// node as down by now. Then the node replaces the voters, and the store accepts the first one
     /// that tries.
     pub(super) fn has_lost_voters(&self, topology: &Topology, now: Time) -> bool {
-        let last_sign = self.heard_at().max(self.applied_at);
-        topology.is_up(self.options.node) && now >= last_sign + timing::VOTERS_LOST_AFTER
+        let last_contact = self.heard_at().max(self.applied_at);
+        topology.is_up(self.options.node) && now >= last_contact + timing::VOTERS_LOST_AFTER
     }
 
     /// Looks for a topology in the store. If there is none, one node writes an invitation, and
     /// forms the cluster with all who accept it.
-    pub(super) fn look_into_store(&mut self, now: Time) {
+    pub(super) fn look_for_cluster_in_store(&mut self, now: Time) {
         let cluster = ClusterId(self.random.next());
         let Backend::Store(store) = &mut self.backend else { return };
         if !store.is_idle(now) {
@@ -81,14 +81,14 @@ impl ClusterNode {
                 Some(invitation(cluster, joining, settings))
             }
             Some(StoreContent { topology: Some(found), .. }) if is_invitation(found) => {
-                let host = &found.voters[0].address;
-                joining.accept_invitation(host, now);
-                if *host == self.options.address {
-                    let founders = joining.gathered(now);
+                let inviter = &found.voters[0].address;
+                joining.accept_invitation(inviter, now);
+                if *inviter == self.options.address {
+                    let founders = joining.founders_if_complete(now);
                     founders
                         .map(|founders| first_topology(found.cluster, &founders, settings.clone()))
                 } else {
-                    inquiry = Some(host.clone());
+                    inquiry = Some(inviter.clone());
                     let is_void = joining.is_invitation_void(now);
                     is_void.then(|| invitation(cluster, joining, settings))
                 }
@@ -100,17 +100,17 @@ impl ClusterNode {
             (revision, Arc::new(Topology { control_plane: ControlPlane::Store, ..next }))
         });
         let request = store.request(write, None, now);
-        self.effects.push(Effect::Ask(request));
-        if let Some(host) = inquiry {
+        self.effects.push(Effect::SendToStore(request));
+        if let Some(inviter) = inquiry {
             let introduction = self.joining.introduction().clone();
-            self.send(&host, ClusterMessage::Inquiry(introduction));
+            self.send(&inviter, ClusterMessage::Inquiry(introduction));
         }
     }
 }
 
 /// Epoch 0, without nodes: the only voter asks others to form a cluster with it.
 fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Topology {
-    let host = &joining.introduction().founder;
+    let inviter = &joining.introduction().founder;
     Topology {
         epoch: 0,
         cluster,
@@ -119,9 +119,9 @@ fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Top
         settings: settings.clone(),
         placement: Placement::default(),
         settings_term: 0,
-        voters: vec![VoterEntry { id: host.voter, address: host.address.clone() }],
+        voters: vec![VoterEntry { id: inviter.voter, address: inviter.address.clone() }],
         voters_term: 0,
-        leader: host.voter,
+        leader: inviter.voter,
         nodes: vec![],
         groups: vec![],
         slots: SlotMap::default(),

@@ -54,14 +54,20 @@ pub(crate) struct Joining {
     /// one with this node.
     promised_to: Option<(NodeId, Time)>,
     /// With an external store: the node that invites others to form a cluster, and since when.
-    host: Option<(Address, Time)>,
+    inviter: Option<(Address, Time)>,
     /// When another node was first heard.
     newest_at: Time,
 }
 
 impl Joining {
     pub(crate) fn new(me: Introduction) -> Self {
-        Self { me, answers: BTreeMap::new(), promised_to: None, host: None, newest_at: Time::ZERO }
+        Self {
+            me,
+            answers: BTreeMap::new(),
+            promised_to: None,
+            inviter: None,
+            newest_at: Time::ZERO,
+        }
     }
 
     pub(crate) fn introduction(&self) -> &Introduction {
@@ -115,35 +121,35 @@ impl Joining {
         }
     }
 
-    /// Notes that the external store has an invitation of the node at `host`.
-    pub(crate) fn accept_invitation(&mut self, host: &Address, now: Time) {
-        if self.host.as_ref().is_none_or(|(known, _)| known != host) {
-            self.host = Some((host.clone(), now));
+    /// Notes that the external store has an invitation of the node at `inviter`.
+    pub(crate) fn accept_invitation(&mut self, inviter: &Address, now: Time) {
+        if self.inviter.as_ref().is_none_or(|(known, _)| known != inviter) {
+            self.inviter = Some((inviter.clone(), now));
         }
     }
 
     /// Whether the host of the invitation doesn't answer, so that another node must take its place.
     pub(crate) fn is_invitation_void(&self, now: Time) -> bool {
-        self.host.as_ref().is_some_and(|(host, since)| {
-            !is_recent(*since, now) && self.guests(now).all(|guest| guest.address != *host)
+        self.inviter.as_ref().is_some_and(|(inviter, since)| {
+            !is_recent(*since, now) && self.invitees(now).all(|invitee| invitee.address != *inviter)
         })
     }
 
     /// This node and all that have accepted its invitation, if no other one has come for a while.
-    pub(crate) fn gathered(&self, now: Time) -> Option<Vec<Founder>> {
-        let (_, since) = self.host.as_ref()?;
-        let is_complete = now >= self.newest_at.max(*since) + timing::GATHERING_TIME;
+    pub(crate) fn founders_if_complete(&self, now: Time) -> Option<Vec<Founder>> {
+        let (_, since) = self.inviter.as_ref()?;
+        let is_complete = now >= self.newest_at.max(*since) + timing::INVITATION_TIME;
         is_complete
-            .then(|| [&self.me.founder].into_iter().chain(self.guests(now)).cloned().collect())
+            .then(|| [&self.me.founder].into_iter().chain(self.invitees(now)).cloned().collect())
     }
 
     /// Nodes without a cluster that look into the same kind of store, and have been heard lately.
-    fn guests(&self, now: Time) -> impl Iterator<Item = &Founder> {
-        let guests = self
+    fn invitees(&self, now: Time) -> impl Iterator<Item = &Founder> {
+        let invitees = self
             .answers
             .values()
             .filter(move |(answer, at)| is_recent(*at, now) && answer.listed == self.me.listed);
-        guests.map(|(answer, _)| &answer.founder)
+        invitees.map(|(answer, _)| &answer.founder)
     }
 }
 

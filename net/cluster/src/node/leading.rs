@@ -24,7 +24,7 @@ impl ClusterNode {
     pub(super) fn lead(&mut self, topology: &Arc<Topology>, now: Time) {
         let is_leading = self.is_leading(topology, now);
         let has_lost_voters = self.has_lost_voters(topology, now);
-        let plan_next = |voter| plan(topology, &self.seen, voter, now);
+        let plan_next = |voter| plan(topology, &self.observations, voter, now);
         let event = match &mut self.backend {
             Backend::Register { proposer: None, .. } => None,
             Backend::Register { voter, proposer: Some(proposer) } => match proposer.tick(now) {
@@ -45,12 +45,12 @@ impl ClusterNode {
                 };
                 if let Some(write) = revision.zip(next.map(Arc::new)) {
                     let request = store.request(Some(write), Some(topology), now);
-                    self.effects.push(Effect::Ask(request));
+                    self.effects.push(Effect::SendToStore(request));
                 }
                 None
             }
         };
-        self.follow_up(event, now);
+        self.handle_proposer_event(event, now);
     }
 
     /// Only voters receive heartbeats. The leader passes their figures on, so that operators can
@@ -60,7 +60,8 @@ impl ClusterNode {
             return;
         }
         let live = || topology.nodes.iter().filter(|node| node.is_up);
-        let all: Vec<_> = live().map(|node| (node.id, self.seen.activity(node.id))).collect();
+        let all: Vec<_> =
+            live().map(|node| (node.id, self.observations.activity(node.id))).collect();
         for node in live() {
             if topology.voters.iter().all(|voter| voter.address != node.address) {
                 self.send(&node.address, ClusterMessage::Activities(all.clone()));
@@ -71,7 +72,7 @@ impl ClusterNode {
     /// There is no election: the live voters take over in the order of the topology, each a little
     /// later than the one before it.
     fn is_leading(&mut self, topology: &Topology, now: Time) -> bool {
-        let silent = self.seen.agreed_silence(topology, now).voters;
+        let silent = self.observations.agreed_silence(topology, now).voters;
         if !silent.contains(&topology.leader) {
             self.succession.leader_silent_since = None;
             return topology.leader == self.voter();

@@ -44,7 +44,7 @@ pub enum Effect {
     Persist(VoterWrite),
     /// Pass the request to the external store, then the outcome to
     /// [`ClusterNode::receive_from_store`].
-    Ask(StoreRequest),
+    SendToStore(StoreRequest),
     /// Send the message to the node at this address.
     Send(Address, ClusterMessage),
     /// This node's roles and slots may have changed.
@@ -63,7 +63,7 @@ impl ClusterNode {
     /// Handles a message of the node at address `from`.
     pub fn receive(&mut self, from: &Address, message: ClusterMessage, now: Time) {
         self.handle(from, message, now);
-        self.settle(now);
+        self.run_pending(now);
     }
 
     fn handle(&mut self, from: &Address, message: ClusterMessage, now: Time) {
@@ -81,14 +81,14 @@ impl ClusterNode {
                     self.lease.answered(&answer);
                 }
             }
-            ClusterMessage::Activities(all) => self.seen.hear_activities(all),
+            ClusterMessage::Activities(all) => self.observations.record_activities(all),
             ClusterMessage::Request(request) => self.receive_request(from, &request, now),
             ClusterMessage::Reply(reply) => {
                 let Backend::Register { proposer: Some(proposer), .. } = &mut self.backend else {
                     return;
                 };
                 let event = proposer.receive(reply, now);
-                self.follow_up(event, now);
+                self.handle_proposer_event(event, now);
             }
         }
     }
@@ -99,7 +99,7 @@ impl ClusterNode {
         let is_of_same_kind = uses_store == asker.listed.is_empty();
         if let Some(topology) = self.topology().cloned().filter(|_| is_of_same_kind) {
             self.send(from, ClusterMessage::Topology(topology));
-        } else if self.unannounced.is_none() && (uses_store || self.backend.is_able(now)) {
+        } else if self.unannounced.is_none() && (uses_store || self.backend.can_vote(now)) {
             if uses_store {
                 self.joining.note_answer(asker.clone(), now);
             }
@@ -132,7 +132,7 @@ impl ClusterNode {
             // Tells the sender that it looks for its cluster at the wrong address.
             return self.send(from, ClusterMessage::Topology(topology));
         }
-        self.has_news |= self.seen.hear(heartbeat, now);
+        self.needs_plan |= self.observations.record_heartbeat(heartbeat, now);
         if heartbeat.epoch < topology.epoch {
             self.send(from, ClusterMessage::Topology(topology));
         }
@@ -177,7 +177,7 @@ impl ClusterNode {
     }
 
     /// Carries out what the proposer wants.
-    pub(super) fn follow_up(&mut self, event: Option<ProposerEvent>, now: Time) {
+    pub(super) fn handle_proposer_event(&mut self, event: Option<ProposerEvent>, now: Time) {
         match event {
             Some(ProposerEvent::Send(request)) => {
                 for voter in request.base.voters.clone() {

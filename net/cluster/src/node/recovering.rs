@@ -29,11 +29,11 @@ impl ClusterNode {
     /// store. The missing voters must never run again.
     pub fn recover(&mut self, now: Time) -> Result<(), RecoveryError> {
         let known = self.topology().cloned().ok_or(RecoveryError::NoCluster)?;
-        let is_unheard = self.is_unheard(now);
+        let lacks_majority = self.lacks_majority(now);
         match &mut self.backend {
             Backend::Register { voter, .. } => {
                 let newest = voter.newest_accepted().ok_or(RecoveryError::NoCluster)?;
-                if !is_unheard {
+                if !lacks_majority {
                     return Err(RecoveryError::HasMajority);
                 }
                 let next =
@@ -44,12 +44,12 @@ impl ClusterNode {
                 self.effects.extend(write.map(Effect::Persist));
             }
             Backend::Store(store) => {
-                let current = store.revision_of(&known).filter(|_| is_unheard);
+                let current = store.revision_of(&known).filter(|_| lacks_majority);
                 let revision = store.lost().or(current).ok_or(RecoveryError::HasMajority)?;
                 let voter = store.voter();
                 let next = with_only_voter(&known, SKIPPED_EPOCHS, voter, &self.options.address);
                 let request = store.request(Some((revision, Arc::new(next))), Some(&known), now);
-                self.effects.push(Effect::Ask(request));
+                self.effects.push(Effect::SendToStore(request));
             }
         }
         Ok(())

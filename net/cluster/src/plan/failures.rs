@@ -23,7 +23,7 @@ pub(super) fn mark_down(view: &View<'_>, next: &mut Topology) -> bool {
 pub(super) fn mark_up(view: &View<'_>, next: &mut Topology) -> bool {
     let epoch = next.epoch;
     let is_back = |id: NodeId| {
-        let mut live = view.seen.live_heartbeats(view.now);
+        let mut live = view.observations.live_heartbeats(view.now);
         live.any(|heartbeat| heartbeat.node == id && heartbeat.report.intent != Intent::Exit)
             && !view.is_silent(id)
     };
@@ -83,7 +83,7 @@ pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {
 /// Unknown nodes that send heartbeats, as long as there are free numbers.
 pub(super) fn add_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
-    let live = view.seen.live_heartbeats(view.now);
+    let live = view.observations.live_heartbeats(view.now);
     for heartbeat in live.filter(|heartbeat| heartbeat.report.intent != Intent::Exit) {
         let is_used = |number: &u8| next.nodes.iter().any(|node| node.number == *number);
         let number = (0..NODES_MAX as u8).find(|number| !is_used(number));

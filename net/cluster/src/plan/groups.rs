@@ -59,7 +59,9 @@ fn surplus<'a>(view: &View<'_>, group: &Group, staying: &'a [NodeId]) -> Option<
     match view.topology.groups.iter().find(|other| other.replicas.len() < wanted) {
         None => behind.or(staying.last()),
         Some(_) if behind.is_some() => behind.filter(|id| !view.topology.is_up(**id)),
-        Some(needy) => staying.iter().max_by_key(|id| view.host(**id) != view.host(needy.primary)),
+        Some(lacking) => {
+            staying.iter().max_by_key(|id| view.host(**id) != view.host(lacking.primary))
+        }
     }
 }
 
@@ -75,8 +77,8 @@ pub(super) fn separate(view: &View<'_>, next: &mut Topology) -> bool {
             && members.all(|node| view.host(*node) != view.host(replica))
     };
     let exchange = next.groups.iter().enumerate().find_map(|(at, group)| {
-        let is_beside = |node: &&NodeId| view.host(**node) == view.host(group.primary);
-        let replica = *group.replicas.iter().find(is_beside)?;
+        let shares_host = |node: &&NodeId| view.host(**node) == view.host(group.primary);
+        let replica = *group.replicas.iter().find(shares_host)?;
         let is_new = handovers::idle_groups(view, next).any(|idle| idle.id == group.id)
             && next.slots.count(Some(group.id)) == 0
             && group.replicas.len() <= wanted;
@@ -112,8 +114,8 @@ pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let spares: Vec<_> = view.spares().map(|node| (node.id, node.address.clone())).collect();
     let staying =
         |group: &Group| group.replicas.iter().filter(|id| !view.topology.is_drained(**id)).count();
-    let needy = next.groups.iter_mut().filter(|group| staying(group) < wanted);
-    let Some(group) = needy.min_by_key(|group| staying(group)) else { return false };
+    let lacking = next.groups.iter_mut().filter(|group| staying(group) < wanted);
+    let Some(group) = lacking.min_by_key(|group| staying(group)) else { return false };
     let members = group.replicas.iter().chain([&group.primary]);
     let addresses: Vec<_> = members.filter_map(|node| view.address(*node)).cloned().collect();
     let Some(replica) = forming::choose_replica(&spares, &addresses) else { return false };

@@ -57,7 +57,7 @@ pub(super) fn cancel(view: &View<'_>, next: &mut Topology) -> bool {
         let is_fenced = reports.any(|report| report.stalled.is_some() && report.stalled == token);
         is_fenced
             || !is_wanted(&handover.transfer)
-            || view.seen.time_without_progress(handover.number, view.now)
+            || view.observations.time_without_progress(handover.number, view.now)
                 >= view.topology.settings.copy_timeout
     };
     let stalled: Vec<u64> =
@@ -141,7 +141,7 @@ fn move_pinned_slots(view: &View<'_>, next: &Topology) -> Option<Transfer> {
         let target = idle(pin.group).filter(|target| view.may_receive(target))?.id;
         let transfer =
             Transfer::Slots { range, source: Some(source), target, reason: MoveReason::Pin };
-        (idle(source).is_some() && view.seen.may_hand_over(source, target, view.now))
+        (idle(source).is_some() && view.observations.may_hand_over(source, target, view.now))
             .then_some(transfer)
     })
 }
@@ -165,18 +165,18 @@ fn successors<'a>(view: &'a View<'_>, group: &'a Group) -> impl Iterator<Item = 
         .in_sync
         .iter()
         .copied()
-        .filter(|_| view.seen.may_hand_over(group.id, group.id, view.now));
+        .filter(|_| view.observations.may_hand_over(group.id, group.id, view.now));
     replicas.filter(|replica| view.topology.is_up(*replica) && view.is_staying(*replica))
 }
 
 /// Spreads the primaries evenly over the hosts, so that the failure of a host affects as few slots
 /// as possible. Only one role moves at a time, because each move changes the benefit of the others.
 fn balance_hosts(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    let primaries_beside = |node: NodeId| {
+    let primaries_on_host = |node: NodeId| {
         next.groups.iter().filter(|group| view.host(group.primary) == view.host(node)).count()
     };
     let gain = |group: &Group, target| {
-        primaries_beside(group.primary).saturating_sub(primaries_beside(target))
+        primaries_on_host(group.primary).saturating_sub(primaries_on_host(target))
     };
     let moves = idle_groups(view, next).filter(|_| next.handovers.is_empty()).flat_map(|group| {
         let targets = successors(view, group).filter(|node| view.has_settled(*node));

@@ -17,9 +17,9 @@ const BEGIN_AT: f64 = 1.25;
 const END_AT: f64 = 1.1;
 /// With the slot, the target may have this multiple of the load that the source has now. So each
 /// move is an improvement, even if both reports are wrong by 5 %.
-const TARGET_MOST: f64 = 0.9;
+const TARGET_LOAD_MAX: f64 = 0.9;
 /// A slot with a smaller part of its group's load is not worth a hand-over.
-const SLOT_LEAST: f64 = 0.02;
+const SLOT_LOAD_MIN: f64 = 0.02;
 /// A group that uses more CPU time receives hot slots only from one that uses even more.
 const CPU_PERCENT_BUSY: u8 = 80;
 
@@ -41,7 +41,7 @@ impl GroupLoad<'_> {
 /// Pins hot slots of busy groups to idle ones. Hand-overs then move them.
 pub(super) fn pin_hot_slots(view: &View<'_>, next: &mut Topology) -> bool {
     if next.settings.balance != Balancing::Load
-        || view.seen.time_without_change(view.now) < timing::LOAD_SETTLING
+        || view.observations.time_without_change(view.now) < timing::LOAD_SETTLING
         || !next.handovers.is_empty()
         || next.misplaced().next().is_some()
     {
@@ -76,7 +76,7 @@ fn relieve(source: usize, loads: &mut [GroupLoad<'_>], view: &View<'_>, next: &m
     for &(slot, rate) in &report.hot_slots {
         let cost = rate.cost() as f64;
         if loads[source].level() > END_AT
-            && cost >= SLOT_LEAST * total
+            && cost >= SLOT_LOAD_MIN * total
             && is_movable(slot, group, view)
             && let Some(target) = choose_target(&loads[source], cost, loads, view)
             && pin(slot, group, loads[target].group, view, next)
@@ -90,7 +90,7 @@ fn relieve(source: usize, loads: &mut [GroupLoad<'_>], view: &View<'_>, next: &m
 fn is_movable(slot: u16, owner: &Group, view: &View<'_>) -> bool {
     view.topology.slots.owner(slot) == Some(owner.id)
         && view.topology.placement.pin_of(slot).is_none_or(|pin| !pin.is_manual)
-        && !view.seen.has_just_moved(slot, owner.id, view.now)
+        && !view.observations.has_just_moved(slot, owner.id, view.now)
 }
 
 /// The index of the group that has the least load with the slot, unless that helps too little.
@@ -100,11 +100,11 @@ fn choose_target(
     loads: &[GroupLoad<'_>],
     view: &View<'_>,
 ) -> Option<usize> {
-    let cpu_most = view.load(source.group).cpu_percent.max(CPU_PERCENT_BUSY);
+    let cpu_max = view.load(source.group).cpu_percent.max(CPU_PERCENT_BUSY);
     let level = |target: &GroupLoad<'_>| (target.cost + cost) / target.share;
     let useful = loads.iter().enumerate().filter(|(_, target)| {
-        level(target) <= TARGET_MOST * source.level()
-            && view.load(target.group).cpu_percent <= cpu_most
+        level(target) <= TARGET_LOAD_MAX * source.level()
+            && view.load(target.group).cpu_percent <= cpu_max
     });
     useful.min_by(|a, b| level(a.1).total_cmp(&level(b.1))).map(|(index, _)| index)
 }

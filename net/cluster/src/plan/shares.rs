@@ -9,23 +9,23 @@ use crate::topology::{Balancing, Group, MoveReason, SlotMap, SlotRange, Topology
 /// The number of slots that a group has, and that it should have.
 struct Share<'a> {
     group: &'a Group,
-    has: u16,
-    least: u16,
-    /// At most one more than `least`.
-    most: u16,
+    current: u16,
+    min: u16,
+    /// At most one more than `min`.
+    max: u16,
 }
 
 impl Share<'_> {
     fn is_low(&self) -> bool {
-        self.has < self.least
+        self.current < self.min
     }
 
     fn is_high(&self) -> bool {
-        self.has > self.most
+        self.current > self.max
     }
 
     fn room(&self) -> u16 {
-        self.most.saturating_sub(self.has)
+        self.max.saturating_sub(self.current)
     }
 }
 
@@ -51,9 +51,9 @@ impl<'a> Shares<'a> {
         let total = live().map(weight).sum::<u128>().max(1);
         let share = |group| Share {
             group,
-            has: homes.count(Some(group.id)),
-            least: (slots * weight(group) / total) as u16,
-            most: (slots * weight(group)).div_ceil(total) as u16,
+            current: homes.count(Some(group.id)),
+            min: (slots * weight(group) / total) as u16,
+            max: (slots * weight(group)).div_ceil(total) as u16,
         };
         Self { all: live().map(share).collect(), is_guess }
     }
@@ -72,7 +72,7 @@ impl<'a> Shares<'a> {
             (false, true) => !self.all.iter().any(Share::is_high),
             (false, false) => false,
         };
-        if is_useful { source.has.saturating_sub(source.least).min(target.room()) } else { 0 }
+        if is_useful { source.current.saturating_sub(source.min).min(target.room()) } else { 0 }
     }
 }
 
@@ -107,13 +107,13 @@ pub(super) fn balance_slots(view: &View<'_>, next: &Topology) -> Option<Transfer
     let balances = next.settings.balance != Balancing::Off && !shares.is_guess;
     let has_room = |share: &Share<'_>| share.room() > 0 && view.may_receive(share.group);
     let (mut best, mut best_rank) = (None, (false, 0));
-    for source in idle.iter().filter(|source| source.has > source.least) {
+    for source in idle.iter().filter(|source| source.current > source.min) {
         let is_leaving = next.is_leaving(source.group);
         let Some(longest) = longest_range(&unpinned, source.group) else { continue };
         for target in &idle {
             let count = match is_leaving {
                 // The shares of groups that cannot receive slots must not delay a drain.
-                true if !shares.all.iter().any(has_room) => source.has,
+                true if !shares.all.iter().any(has_room) => source.current,
                 true => target.room(),
                 false if balances => shares.excess(source, target),
                 false => 0,
@@ -134,7 +134,7 @@ fn may_move(view: &View<'_>, source: &Group, target: &Group) -> bool {
     source.id != target.id
         && view.may_receive(target)
         && view.has_settled(target.primary)
-        && view.seen.may_hand_over(source.id, target.id, view.now)
+        && view.observations.may_hand_over(source.id, target.id, view.now)
 }
 
 /// The owners of the slots that are not pinned.

@@ -45,14 +45,14 @@ fn heartbeat(topology: &Topology, node: NodeId, report: NodeReport) -> Heartbeat
 
 /// The plan when all nodes are well and one has sent a report.
 fn plan_after(topology: &Topology, node: NodeId, report: NodeReport) -> Option<Topology> {
-    let mut seen = Observations::new(NOW);
-    seen.learn(None, topology, NOW);
+    let mut observations = Observations::new(NOW);
+    observations.learn(None, topology, NOW);
     for member in &topology.nodes {
         let mut report = if member.id == node { report.clone() } else { NodeReport::default() };
         report.activity.load.memory_bytes = 1 << 30;
-        seen.hear(&heartbeat(topology, member.id, report), NOW);
+        observations.record_heartbeat(&heartbeat(topology, member.id, report), NOW);
     }
-    plan(topology, &seen, topology.leader, NOW)
+    plan(topology, &observations, topology.leader, NOW)
 }
 
 #[test]
@@ -112,10 +112,10 @@ fn report_of_another_attempt_commits_nothing() {
 fn spares_wait_unless_there_are_free_slots() {
     let mut topology = topology(WithoutMajority::Serve);
     topology.settings.balance = Balancing::Off;
-    let (lost, heir) = (topology.groups.remove(2).id, topology.groups[0].id);
-    topology.slots.replace(lost, Some(heir));
+    let (lost, successor) = (topology.groups.remove(2).id, topology.groups[0].id);
+    topology.slots.replace(lost, Some(successor));
     assert_eq!(plan_after(&topology, NodeId(0), NodeReport::default()), None);
-    topology.slots.replace(heir, None);
+    topology.slots.replace(successor, None);
     let next =
         plan_after(&topology, NodeId(0), NodeReport::default()).expect("there are free slots");
     assert_eq!(next.groups.len(), 3);
@@ -132,10 +132,11 @@ fn replica_is_promoted_when_the_lease_has_expired() {
             .iter_mut()
             .filter(|node| node.id == primary)
             .for_each(|node| node.is_up = false);
-        let mut seen = Observations::new(NOW);
-        seen.learn(None, &topology, NOW);
+        let mut observations = Observations::new(NOW);
+        observations.learn(None, &topology, NOW);
         let primary_after = |ms| {
-            let next = plan(&topology, &seen, topology.leader, NOW + Duration::from_millis(ms));
+            let next =
+                plan(&topology, &observations, topology.leader, NOW + Duration::from_millis(ms));
             next.and_then(|next| next.group(id).map(|group| group.primary)).unwrap_or(primary)
         };
         assert!(wait == 0 || primary_after(wait - 1) == primary);

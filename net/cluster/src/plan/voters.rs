@@ -58,8 +58,8 @@ fn wanted_count(view: &View<'_>) -> usize {
 
 fn is_useful(view: &View<'_>, voter: &VoterEntry, can_avoid_primary: bool) -> bool {
     let is_silent =
-        view.seen.voter_silence(voter.id, view.now) >= view.topology.settings.voter_timeout;
-    let mut live = view.seen.live_heartbeats(view.now);
+        view.observations.voter_silence(voter.id, view.now) >= view.topology.settings.voter_timeout;
+    let mut live = view.observations.live_heartbeats(view.now);
     let heartbeat = live.find(|heartbeat| heartbeat.voter == Some(voter.id));
     let is_misplaced = can_avoid_primary && heartbeat.is_some_and(|own| is_primary(view, own));
     let newest = view.topology.nodes.iter().rfind(|node| node.address == voter.address);
@@ -72,7 +72,7 @@ fn candidates<'a>(view: &'a View<'_>) -> Vec<&'a Heartbeat> {
         let can_vote = heartbeat.voter.is_some_and(|id| view.topology.voter(id).is_none());
         can_vote && view.topology.is_up(heartbeat.node) && view.is_staying(heartbeat.node)
     };
-    view.seen.live_heartbeats(view.now).filter(is_free).collect()
+    view.observations.live_heartbeats(view.now).filter(is_free).collect()
 }
 
 fn is_primary(view: &View<'_>, heartbeat: &Heartbeat) -> bool {

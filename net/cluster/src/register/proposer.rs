@@ -139,7 +139,7 @@ impl Proposer {
             }
             (Phase::Idle { .. }, _) => None,
             (_, VoteOutcome::Rejected { promised, committed }) => {
-                self.retreat(promised, committed, now)
+                self.handle_rejection(promised, committed, now)
             }
             _ => None,
         }
@@ -173,7 +173,7 @@ impl Proposer {
         ProposerEvent::Committed(committed)
     }
 
-    fn retreat(
+    fn handle_rejection(
         &mut self,
         promised: Ballot,
         committed: Arc<Topology>,

@@ -113,7 +113,7 @@ impl Voter {
             if request.base.epoch < committed.epoch || request.ballot < self.state.promised {
                 VoteOutcome::Rejected { promised: self.state.promised, committed }
             } else {
-                self.obey(request)
+                self.vote(request)
             };
         let has_changed = is_new || before != (self.state.promised, self.state.accepted.clone());
         let write = has_changed.then(|| self.write(now));
@@ -168,7 +168,7 @@ impl Voter {
         is_newer
     }
 
-    fn obey(&mut self, request: &RegisterRequest) -> VoteOutcome {
+    fn vote(&mut self, request: &RegisterRequest) -> VoteOutcome {
         self.state.promised = request.ballot;
         let Some(topology) = request.proposal.clone() else {
             return VoteOutcome::Promised(self.state.accepted.clone());

@@ -32,13 +32,13 @@ fn random_options(random: &mut Random) -> WorldOptions {
 
 impl World {
     /// A fault at a machine. Most cuts last about as long as it takes to mark a node as down.
-    fn disturb(&mut self, at: usize) {
+    fn inject_fault(&mut self, at: usize) {
         let time = match self.random.below(3) {
             0 => self.random.next() % (2_000 * MS),
             _ => 450 * MS + self.random.next() % (350 * MS),
         };
         if self.options.listed == 0 && self.random.percent(25) {
-            return self.disturb_store(at, time);
+            return self.inject_store_fault(at, time);
         }
         match self.random.below(15) {
             0..4 => self.crash(at),
@@ -55,13 +55,13 @@ impl World {
             10 => self.announce(at, Intent::Restart),
             11 => self.announce(at, Intent::Exit),
             12 => self.command(at, PlacementCommand::Drain),
-            _ => self.keep(at),
+            _ => self.cancel_drain(at),
         }
     }
 
-    fn keep(&mut self, at: usize) {
+    fn cancel_drain(&mut self, at: usize) {
         self.announce(at, Intent::Stay);
-        self.command(at, PlacementCommand::Keep);
+        self.command(at, PlacementCommand::CancelDrain);
     }
 
     /// An operator moves some keys to a random node, or changes their mind.
@@ -94,7 +94,7 @@ impl World {
     fn lose_disk(&mut self, at: usize) {
         if !self.has_lost_disk
             && self.options.listed > 1
-            && self.judge.newest().is_some_and(|topology| topology.voters.len() == 5)
+            && self.oracle.newest().is_some_and(|topology| topology.voters.len() == 5)
         {
             self.crash(at);
             self.machines[at].disk = None;
@@ -104,7 +104,7 @@ impl World {
 
     /// Any machine, or one that takes part in a hand-over: these last for some milliseconds only.
     fn choose_victim(&mut self) -> Option<usize> {
-        let is_moving = self.judge.newest().is_some_and(|topology| !topology.handovers.is_empty());
+        let is_moving = self.oracle.newest().is_some_and(|topology| !topology.handovers.is_empty());
         if !self.random.percent(if is_moving { 10 } else { 2 }) {
             return None;
         }
@@ -127,7 +127,7 @@ impl World {
     }
 
     fn is_healthy(&self) -> bool {
-        let newest = self.judge.newest();
+        let newest = self.oracle.newest();
         let has_newest = |machine: &crate::world::Machine| {
             let topology = machine.process.as_ref().and_then(|process| process.node.topology());
             topology.map(|topology| topology.epoch) == newest.map(|topology| topology.epoch)
@@ -165,7 +165,7 @@ fn survive_random_faults(adapt: fn(WorldOptions) -> WorldOptions) {
             let key = world.random.below(SLOTS_WITH_KEY.len());
             world.use_key(key);
             if let Some(victim) = world.choose_victim() {
-                world.disturb(victim);
+                world.inject_fault(victim);
             }
             if seed % 2 == 1 && world.random.percent(3) {
                 world.move_slots();
@@ -179,12 +179,12 @@ fn survive_random_faults(adapt: fn(WorldOptions) -> WorldOptions) {
         world.start_stopped();
         // Only one request is granted per term, so the operator repeats them, as `ringctl` does.
         for _ in 0..4 {
-            (0..world.machines.len()).for_each(|at| world.keep(at));
+            (0..world.machines.len()).for_each(|at| world.cancel_drain(at));
             world.run_for(250 * MS);
         }
         world.run_until(40_000 * MS, World::is_healthy);
         (0..SLOTS_WITH_KEY.len()).for_each(|key| world.use_key(key));
-        let counts = [world.judge.failovers, world.judge.moves, world.judge.cancelled_moves];
+        let counts = [world.oracle.failovers, world.oracle.moves, world.oracle.cancelled_moves];
         let mut totals = totals.lock().expect("no panic with the lock");
         totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
     });

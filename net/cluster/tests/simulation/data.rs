@@ -244,7 +244,7 @@ impl Data {
     ) -> Option<DataMessage> {
         match message {
             DataMessage::Pull { session, position, last } => {
-                self.feed(node, from, session, position, last, now)
+                self.answer_pull(node, from, session, position, last, now)
             }
             DataMessage::Append { session, previous, entries } => {
                 if self.primary == Some(from) && session == self.session && previous == self.last()
@@ -273,7 +273,7 @@ impl Data {
 
     /// Answers a replica. One that has diverged must leave the in-sync set before it loses its
     /// data.
-    fn feed(
+    fn answer_pull(
         &mut self,
         node: &mut ClusterNode,
         from: NodeId,

@@ -5,7 +5,7 @@
 //! - `scenarios`: one fault, and what must follow.
 //! - `store`: clusters with an external store instead of the register.
 //! - `cluster`: whole nodes under random faults. `world` has their machines and the network, `data`
-//!   their records, and `judge` checks the guarantees.
+//!   their records, and `oracle` checks the guarantees.
 //!
 //! `RINGCACHE_CLUSTER_SEEDS` is the number of seeds of each test. `RINGCACHE_CLUSTER_SEED`
 //! runs a single one and prints each change of the topology (with `--nocapture`).

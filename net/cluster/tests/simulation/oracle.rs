@@ -19,7 +19,7 @@ struct KeyHistory {
     given_up: u64,
 }
 
-pub struct Judge {
+pub struct Oracle {
     has_leases: bool,
     /// A single run shows what happens.
     prints_changes: bool,
@@ -34,7 +34,7 @@ pub struct Judge {
     pub cancelled_moves: usize,
 }
 
-impl Judge {
+impl Oracle {
     pub fn new(settings: &Settings) -> Self {
         Self {
             has_leases: settings.without_majority == WithoutMajority::Stop,
@@ -120,27 +120,27 @@ impl World {
     }
 
     fn read_and_write(&mut self, at: usize, key: usize) {
-        self.judge_read(at, key);
-        self.judge.last_version += 1;
-        self.judge.writes += 1;
+        self.check_read(at, key);
+        self.oracle.last_version += 1;
+        self.oracle.writes += 1;
         let process = self.machines[at].process.as_mut().expect("an owner is alive");
-        process.data.write(key, self.judge.last_version);
+        process.data.write(key, self.oracle.last_version);
     }
 
     /// Whether the guarantees hold for what this node answers. Without leases, a node that was
     /// replaced serves until it learns of it.
-    fn is_bound(&self, at: usize) -> bool {
+    fn guarantees_apply(&self, at: usize) -> bool {
         let process = self.machines[at].process.as_ref();
         let epoch =
             process.and_then(|process| process.node.topology()).map(|topology| topology.epoch);
-        self.judge.has_leases || epoch == self.judge.newest().map(|topology| topology.epoch)
+        self.oracle.has_leases || epoch == self.oracle.newest().map(|topology| topology.epoch)
     }
 
-    fn judge_read(&self, at: usize, key: usize) {
-        let history = self.judge.keys[key];
+    fn check_read(&self, at: usize, key: usize) {
+        let history = self.oracle.keys[key];
         let version =
             self.machines[at].process.as_ref().map_or(0, |process| process.data.read(key));
-        if self.is_bound(at) {
+        if self.guarantees_apply(at) {
             assert!(
                 version >= history.replicated,
                 "machine {at} lost version {} of key {key}",
@@ -155,7 +155,7 @@ impl World {
 
     /// Notes the writes that are safe from now on. In `semi-sync` mode, clients get their answers
     /// now.
-    pub fn judge_replicated(&mut self, at: usize) {
+    pub fn record_replicated(&mut self, at: usize) {
         let Some(process) = self.machines[at].process.as_mut() else { return };
         let Some(group) =
             process.node.topology().and_then(|topology| topology.group_of(process.id))
@@ -165,14 +165,14 @@ impl World {
         let (id, term) = (group.id, group.term);
         let replicated = process.data.take_replicated(&process.node);
         // Without leases, a group that was given up may not know it yet.
-        if self.judge.removed.get(&id).is_some_and(|epoch| *epoch > term) {
+        if self.oracle.removed.get(&id).is_some_and(|epoch| *epoch > term) {
             return;
         }
         for write in replicated {
             let owner =
-                self.judge.newest().and_then(|topology| topology.owner(SLOTS_WITH_KEY[write.key]));
+                self.oracle.newest().and_then(|topology| topology.owner(SLOTS_WITH_KEY[write.key]));
             if owner.is_some_and(|owner| owner.id == id && owner.term >= term) {
-                let history = &mut self.judge.keys[write.key];
+                let history = &mut self.oracle.keys[write.key];
                 history.replicated = history.replicated.max(write.version);
             }
         }
@@ -185,7 +185,7 @@ impl World {
             let serves = self.machines[at].serves(key, self.now);
             if serves && !self.machines[at].served[key] {
                 let owners: Vec<usize> =
-                    self.owners(key).into_iter().filter(|at| self.is_bound(*at)).collect();
+                    self.owners(key).into_iter().filter(|at| self.guarantees_apply(*at)).collect();
                 assert!(
                     owners.len() <= 1,
                     "machines {owners:?} serve key {key} at {} ms",

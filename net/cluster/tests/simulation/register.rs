@@ -114,7 +114,7 @@ impl Run {
             }
             95..97 => self.restart_proposer(at),
             97..99 => self.crash_voter(),
-            _ => self.tell(at),
+            _ => self.spread_committed(at),
         }
     }
 
@@ -183,7 +183,7 @@ impl Run {
         self.committed[&epochs[epochs.len() - 1 - self.random.below(epochs.len().min(3))]].clone()
     }
 
-    fn tell(&mut self, at: usize) {
+    fn spread_committed(&mut self, at: usize) {
         let known = self.any_committed();
         self.proposers[at].learn(&known);
         let voter = VoterId(self.random.next() % VOTERS);

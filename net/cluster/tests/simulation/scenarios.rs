@@ -44,7 +44,7 @@ pub fn started(seed: u64, options: WorldOptions) -> World {
 }
 
 pub fn newest(world: &World) -> Arc<Topology> {
-    world.judge.newest().expect("the cluster is formed").clone()
+    world.oracle.newest().expect("the cluster is formed").clone()
 }
 
 /// Machines of the voters, the leader's first.
@@ -266,7 +266,7 @@ fn cluster_is_formed_once() {
     let mut world = World::new(7, options(3, 0, WithoutMajority::Serve));
     (0..2).for_each(|at| world.start(at));
     world.run_for(2_000 * MS);
-    assert!(world.judge.newest().is_none(), "the third node was not asked");
+    assert!(world.oracle.newest().is_none(), "the third node was not asked");
     let now = world.machines[0].clock(world.now);
     let reason =
         world.machines[0].process.as_ref().and_then(|process| process.node.wait_reason(now));
@@ -300,7 +300,7 @@ fn largest_cluster_forms() {
         World::new(10, WorldOptions { nodes_per_host: 4, ..options(64, 1, WithoutMajority::Stop) });
     (0..64).for_each(|at| world.start(at));
     world.run_until(5_000 * MS, |world| {
-        world.judge.newest().is_some_and(|topology| topology.groups.len() == 32)
+        world.oracle.newest().is_some_and(|topology| topology.groups.len() == 32)
     });
     assert!(newest(&world).encode().len() < 8 * 1024);
 }
@@ -336,13 +336,13 @@ fn stuck_handover_is_cancelled() {
 /// Goal: a node that was drained and stopped does not count for the number of voters any more.
 #[test]
 fn nodes_are_drained_one_after_the_other() {
-    for last_word in [Intent::Stay, Intent::Exit] {
+    for last_intent in [Intent::Stay, Intent::Exit] {
         let mut world = started(14, options(5, 0, WithoutMajority::Serve));
         for at in (1..5).rev() {
             world.command(at, PlacementCommand::Drain);
             world.run_for(3_000 * MS);
             assert!(!voters(&world).contains(&at) && newest(&world).groups.len() == at);
-            world.announce(at, last_word);
+            world.announce(at, last_intent);
             world.run_for(20 * MS);
             world.crash(at);
         }

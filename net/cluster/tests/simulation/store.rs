@@ -47,12 +47,12 @@ impl Store {
 
 impl World {
     /// Sends a request to the store.
-    pub fn ask(&mut self, at: usize, process: NodeId, request: StoreRequest) {
+    pub fn send_to_store(&mut self, at: usize, process: NodeId, request: StoreRequest) {
         let unknown = StoreReply { number: request.number, content: None };
-        self.schedule(REQUEST_TIMEOUT, Event::Answered(at, process, unknown));
+        self.schedule(REQUEST_TIMEOUT, Event::StoreReplyArrives(at, process, unknown));
         if !self.random.percent(self.options.loss) && !self.is_cut(at, STORE) {
             let delay = self.store_delay();
-            self.schedule(delay, Event::Asked(at, process, request));
+            self.schedule(delay, Event::StoreRequestArrives(at, process, request));
         }
     }
 
@@ -65,7 +65,7 @@ impl World {
         if !self.random.percent(self.options.loss) && !self.is_cut(STORE, at) {
             let (delay, number) = (self.store_delay(), request.number);
             let reply = StoreReply { number, content };
-            self.schedule(delay, Event::Answered(at, process, reply));
+            self.schedule(delay, Event::StoreReplyArrives(at, process, reply));
         }
     }
 
@@ -75,7 +75,7 @@ impl World {
     }
 
     /// Cuts a machine off from the store, or stops the store.
-    pub fn disturb_store(&mut self, at: usize, time: Micros) {
+    pub fn inject_store_fault(&mut self, at: usize, time: Micros) {
         let end = self.now + time;
         match self.random.below(4) {
             0 => self.store.down_until = end,
@@ -100,7 +100,7 @@ fn nodes_gather_before_they_form_a_cluster() {
             world.run_for(400 * MS);
         }
         crashed.into_iter().for_each(|at| world.crash(at));
-        world.run_until(4_000 * MS, |world| world.judge.newest().is_some());
+        world.run_until(4_000 * MS, |world| world.oracle.newest().is_some());
         let founders = newest(&world).groups.len();
         assert_eq!(founders, if crashed.is_some() { 2 } else { 3 });
         world.start(3);

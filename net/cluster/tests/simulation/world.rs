@@ -10,7 +10,7 @@ use ringcache_cluster::{
 };
 
 use crate::data::{Data, DataMessage, SLOTS_WITH_KEY};
-use crate::oracle::Judge;
+use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::store::{STORE, Store};
 
@@ -50,8 +50,8 @@ pub enum Event {
     Tick(usize, NodeId),
     Synced(usize, NodeId, VoterWrite),
     /// A request arrives at the store.
-    Asked(usize, NodeId, StoreRequest),
-    Answered(usize, NodeId, StoreReply),
+    StoreRequestArrives(usize, NodeId, StoreRequest),
+    StoreReplyArrives(usize, NodeId, StoreReply),
 }
 
 pub struct Process {
@@ -99,7 +99,7 @@ pub struct World {
     pub now: Micros,
     pub machines: Vec<Machine>,
     pub store: Store,
-    pub judge: Judge,
+    pub oracle: Oracle,
     pub has_lost_disk: bool,
     /// One-way cuts: no message from the first to the second machine arrives before this time.
     pub cuts: BTreeMap<(usize, usize), Micros>,
@@ -124,14 +124,14 @@ impl World {
             clock_error: [0, 10_000, random.next() % 10_000][random.below(3)],
         };
         let machines = (0..options.machines).map(machine).collect();
-        let judge = Judge::new(&options.settings);
+        let oracle = Oracle::new(&options.settings);
         Self {
             options,
             random,
             now: 0,
             machines,
             store: Store::default(),
-            judge,
+            oracle,
             cuts: BTreeMap::new(),
             has_lost_disk: false,
             events: BTreeMap::new(),
@@ -167,7 +167,7 @@ impl World {
         machine.process = Some(Process { id, node, data: Data::new(id), queued: vec![] });
         machine.suspended_until = 0;
         self.schedule(0, Event::Tick(at, id));
-        self.carry_out(at);
+        self.run_effects(at);
     }
 
     /// Ends the process of a machine. Writes that are not synced are lost.
@@ -196,7 +196,7 @@ impl World {
         let now = self.machines[at].clock(self.now);
         let process = self.machines[at].process.as_mut().expect("an operator reaches it");
         let result = process.node.recover(now);
-        self.carry_out(at);
+        self.run_effects(at);
         result
     }
 
@@ -221,7 +221,7 @@ impl World {
         while let Some(first) = self.events.first_entry().filter(|first| first.key().0 <= end) {
             let ((at, _), event) = first.remove_entry();
             self.now = at;
-            self.happen(event);
+            self.handle_event(event);
         }
         self.now = end;
     }
@@ -246,16 +246,16 @@ impl World {
         self.events.insert((self.now + delay, number), event);
     }
 
-    fn happen(&mut self, event: Event) {
-        if let Event::Asked(at, process, request) = event {
+    fn handle_event(&mut self, event: Event) {
+        if let Event::StoreRequestArrives(at, process, request) = event {
             return self.execute(at, process, &request);
         }
         let (at, process) = match &event {
             Event::Deliver { to, .. } => (*to, None),
             Event::Tick(at, process)
             | Event::Synced(at, process, _)
-            | Event::Asked(at, process, _)
-            | Event::Answered(at, process, _) => (*at, Some(*process)),
+            | Event::StoreRequestArrives(at, process, _)
+            | Event::StoreReplyArrives(at, process, _) => (*at, Some(*process)),
         };
         let machine = &self.machines[at];
         let Some(current) = machine.process.as_ref().map(|process| process.id) else { return };
@@ -278,14 +278,14 @@ impl World {
                 let process = self.machines[at].process.as_mut().expect("checked above");
                 process.node.persisted(write.number, now);
             }
-            Event::Asked(..) => unreachable!("the store has received it above"),
-            Event::Answered(at, _, reply) => {
+            Event::StoreRequestArrives(..) => unreachable!("the store has received it above"),
+            Event::StoreReplyArrives(at, _, reply) => {
                 let now = self.machines[at].clock(self.now);
                 let process = self.machines[at].process.as_mut().expect("checked above");
                 process.node.receive_from_store(reply, now);
             }
         }
-        self.carry_out(at);
+        self.run_effects(at);
     }
 
     fn deliver(&mut self, from: usize, to: usize, message: Message) {
@@ -326,11 +326,11 @@ impl World {
                 self.send(at, to, Message::Data(me, message));
             }
         }
-        self.judge_replicated(at);
+        self.record_replicated(at);
     }
 
     /// Carries out what a node wants after each event.
-    fn carry_out(&mut self, at: usize) {
+    fn run_effects(&mut self, at: usize) {
         self.check(at);
         let Some(process) = self.machines[at].process.as_mut() else { return };
         let id = process.id;
@@ -342,13 +342,13 @@ impl World {
                     self.machines[at].last_sync = end;
                     self.schedule(end - self.now, Event::Synced(at, id, write));
                 }
-                Effect::Ask(request) => self.ask(at, id, request),
+                Effect::SendToStore(request) => self.send_to_store(at, id, request),
                 Effect::Send(to, message) => {
                     let port = to.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
                     self.send(at, port.expect("addresses of this run"), Message::Cluster(message));
                 }
                 Effect::Applied(topology) => {
-                    self.judge.note_topology(&topology, self.now / MS);
+                    self.oracle.note_topology(&topology, self.now / MS);
                     let process =
                         self.machines[at].process.as_mut().expect("it has just sent this");
                     process.data.apply(&topology);

@@ -11,7 +11,9 @@ use ringcache_engine::{
 };
 use ringcache_replication::limits::VERIFY_LIST_RECORDS_MAX;
 use ringcache_replication::state::{LinkInfo, Replication};
-use ringcache_replication::verify::{List, NodePosition, Side, Tell, VerifyError};
+use ringcache_replication::verify::{
+    ComparedNode, List, NodePosition, ProgressCallback, VerifyError,
+};
 use ringcache_uring::sys;
 use ringcache_worker::tasks::{ShardContext, TaskSender};
 
@@ -60,7 +62,7 @@ pub struct LocalNode {
     seed: HashSeed,
 }
 
-impl Side for LocalNode {
+impl ComparedNode for LocalNode {
     fn hash_as(&mut self, seed: HashSeed) {
         self.seed = seed;
     }
@@ -83,7 +85,11 @@ impl Side for LocalNode {
         })
     }
 
-    fn digests(&mut self, cut: &Cut, tell: Tell<'_>) -> Result<SlotDigests, VerifyError> {
+    fn digests(
+        &mut self,
+        cut: &Cut,
+        tell: ProgressCallback<'_>,
+    ) -> Result<SlotDigests, VerifyError> {
         // Digests take long and are not urgent. The priority is not lowered earlier, because urgent
         // commands use the functions above too.
         sys::work_when_idle();
@@ -111,7 +117,7 @@ impl Side for LocalNode {
         &mut self,
         slots: &SlotSet,
         range: HashRange,
-        tell: Tell<'_>,
+        tell: ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError> {
         let mut all = Vec::new();
         let is_whole = self.pass(slots, range, tell, |some| {
@@ -121,7 +127,11 @@ impl Side for LocalNode {
         Ok(is_whole.then_some(all))
     }
 
-    fn look(&mut self, hashes: &[KeyHash], tell: Tell<'_>) -> Result<List, VerifyError> {
+    fn read_keys(
+        &mut self,
+        hashes: &[KeyHash],
+        tell: ProgressCallback<'_>,
+    ) -> Result<List, VerifyError> {
         if self.seed != HashSeed::own() {
             return self.look_through_slots(hashes, tell);
         }
@@ -144,11 +154,11 @@ impl Side for LocalNode {
         Ok(all)
     }
 
-    fn repeat(
+    fn resend(
         &mut self,
         seed: HashSeed,
         traces: &[KeyTrace],
-        tell: Tell<'_>,
+        tell: ProgressCallback<'_>,
     ) -> Result<(), VerifyError> {
         if seed != HashSeed::own() {
             return self.repeat_for_other(seed, traces, tell);
@@ -177,7 +187,7 @@ impl LocalNode {
         &self,
         slots: &SlotSet,
         range: HashRange,
-        tell: Tell<'_>,
+        tell: ProgressCallback<'_>,
         mut take: impl FnMut(List) -> bool,
     ) -> Result<bool, VerifyError> {
         let slots = Arc::new(slots.clone());
@@ -204,7 +214,11 @@ impl LocalNode {
 
     /// Finds keys by hashes under another seed. The index of this node does not have these hashes,
     /// so all keys are read.
-    fn look_through_slots(&self, hashes: &[KeyHash], tell: Tell<'_>) -> Result<List, VerifyError> {
+    fn look_through_slots(
+        &self,
+        hashes: &[KeyHash],
+        tell: ProgressCallback<'_>,
+    ) -> Result<List, VerifyError> {
         let (mut slots, mut all) = (SlotSet::default(), Vec::new());
         hashes.iter().for_each(|hash| slots.insert(hash.slot()));
         let hashes: HashSet<KeyHash> = hashes.iter().copied().collect();
@@ -219,7 +233,7 @@ impl LocalNode {
         &self,
         seed: HashSeed,
         traces: &[KeyTrace],
-        tell: Tell<'_>,
+        tell: ProgressCallback<'_>,
     ) -> Result<(), VerifyError> {
         let traces: Arc<[KeyTrace]> = traces.into();
         for shard in 0..self.tasks.workers() {

@@ -18,7 +18,7 @@ use ringcache_replication::state::sources::{Source, SourceConnection};
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::verify::verdict::Difference;
-use ringcache_replication::verify::{self, Report, Side, VerifyError};
+use ringcache_replication::verify::{self, ComparedNode, Report, VerifyError};
 use ringcache_worker::tasks::Stopped;
 use serde_json::{Value, json};
 

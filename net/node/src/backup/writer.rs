@@ -50,7 +50,7 @@ impl Writer {
     pub fn create(path: &Path, header: BackupHeader, compresses: bool) -> Result<Self, FileFault> {
         let path = std::path::absolute(path)?;
         if !is_free(&path)? {
-            return Err(FileFault::InTheWay);
+            return Err(FileFault::WouldOverwrite);
         }
         remove_stale(&path)?;
         // In containers, servers that share a volume can have the same process ID.

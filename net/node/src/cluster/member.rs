@@ -197,7 +197,7 @@ impl Member {
         for effect in self.node.take_effects() {
             match effect {
                 Effect::Persist(write) => self.outboxes.writes.put(write),
-                Effect::Ask(request) => self.outboxes.requests.put(request),
+                Effect::SendToStore(request) => self.outboxes.requests.put(request),
                 Effect::Send(to, message) => self.peers.send(&to, message),
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::ForeignCluster { ours, theirs } => self.meet_foreigner(ours, theirs),

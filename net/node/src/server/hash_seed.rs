@@ -7,7 +7,7 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_engine::{Engine, HashSeed};
 use ringcache_replication::verify::remote::RemoteNode;
-use ringcache_replication::verify::{Side, VerifyError};
+use ringcache_replication::verify::{ComparedNode, VerifyError};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
 use crate::config::Config;

@@ -22,7 +22,7 @@ use ringcache_engine::{
 };
 use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
-use ringcache_replication::verify::{Side, VerifyError};
+use ringcache_replication::verify::{ComparedNode, VerifyError};
 use ringcache_uring::sys;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
@@ -190,7 +190,7 @@ impl Scrubber {
         };
         sources
             .values()
-            .try_for_each(|address| dial(address)?.repeat(HashSeed::own(), traces, &mut |_| Ok(())))
+            .try_for_each(|address| dial(address)?.resend(HashSeed::own(), traces, &mut |_| Ok(())))
     }
 }
 

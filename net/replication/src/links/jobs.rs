@@ -8,7 +8,7 @@ use ringcache_engine::{
     SweepCursor, Version,
 };
 
-use super::{End, LinkContext, LinkMessage, WorkerLinks};
+use super::{Endpoint, LinkContext, LinkMessage, WorkerLinks};
 use crate::history::HistoryId;
 use crate::log_receiver::Shards;
 use crate::log_receiver::shard_job::{self, JobId, LinkId, NewCopy, ShardJob, ShardWork};
@@ -134,14 +134,14 @@ impl WorkerLinks {
     }
 
     fn handle_job_done(&mut self, job: &ShardJob, context: &mut LinkContext<'_>) {
-        let Self { slots, jobs, replication, .. } = self;
-        let slot = &mut slots[job.link.place as usize];
+        let Self { table, jobs, replication, .. } = self;
+        let entry = &mut table[job.link.index as usize];
         // The link may have closed in the meantime.
-        if slot.generation != job.link.generation {
+        if entry.generation != job.link.generation {
             return;
         }
-        if let Some(End::Receiver { receiver, .. }) =
-            slot.link.as_deref_mut().map(|link| &mut link.end)
+        if let Some(Endpoint::Receiver { receiver, .. }) =
+            entry.link.as_deref_mut().map(|link| &mut link.end)
         {
             receiver.note_job(job);
             receiver.handle_done(

@@ -6,7 +6,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{HashSeed, Part, ShardId};
 
 use super::owner::LinkOwner;
-use super::{End, Link, Slot, WorkerLinks};
+use super::{Endpoint, Link, TableEntry, WorkerLinks};
 use crate::counters::SenderCounters;
 use crate::history::{Progress, ReplicationState};
 use crate::log_receiver::LogReceiver;
@@ -61,7 +61,7 @@ pub struct GreetedLink {
 }
 
 /// A link that receives, before its first frame.
-struct Opened {
+struct ReceiverSetup {
     owner: LinkOwner,
     /// The shard of the other node.
     shard: u16,
@@ -69,7 +69,7 @@ struct Opened {
     progress: Progress,
 }
 
-impl Opened {
+impl ReceiverSetup {
     /// `None` if this node sends.
     fn of(end: LinkEnd) -> Option<Self> {
         match end {
@@ -101,38 +101,38 @@ impl WorkerLinks {
         moment: Moment,
     ) -> Option<LinkId> {
         let GreetedLink { peer, address, end, early } = new;
-        let opened = Opened::of(end);
+        let setup = ReceiverSetup::of(end);
         if self.is_stopping {
-            if let Some(Opened { owner, shard, progress, .. }) = opened {
+            if let Some(ReceiverSetup { owner, shard, progress, .. }) = setup {
                 let reason = "the node is shutting down".to_owned();
                 owner.note_closed(shard, progress, reason, &self.replication);
             }
             return None;
         }
         let mut output = SendBuffer::default();
-        let (mut end, info) = match opened {
+        let (mut end, info) = match setup {
             None => {
                 // If a replica reconnects, it has lost its previous link.
                 let is_former = |link: &Link| link.peer == peer.node && link.end.sender().is_some();
-                self.end_all(is_former, "the replica has reconnected");
+                self.close_where(is_former, "the replica has reconnected");
                 self.new_sender(&peer, &address, shard, moment)
             }
-            Some(opened) => {
-                self.new_receiver(opened, &peer, &address, value_bytes_max, moment, &mut output)
+            Some(setup) => {
+                self.new_receiver(setup, &peer, &address, value_bytes_max, moment, &mut output)
             }
         };
         if !early.is_empty() {
             end.handle_bytes(&early, moment);
         }
-        let entry = self.replication.links.add(info);
+        let registry_number = self.replication.links.add(info);
         Some(self.insert(Link {
             peer: peer.node,
             address,
             end,
             output,
-            ending: None,
-            drains: false,
-            entry,
+            close_reason: None,
+            closes_when_sent: false,
+            registry_number,
         }))
     }
 
@@ -142,7 +142,7 @@ impl WorkerLinks {
         address: &str,
         shard: ShardId,
         moment: Moment,
-    ) -> (End, LinkInfo) {
+    ) -> (Endpoint, LinkInfo) {
         let counters = Arc::new(SenderCounters::default());
         let (options, timeout) =
             (self.replication.sender_options(), self.replication.options.timeout);
@@ -154,19 +154,19 @@ impl WorkerLinks {
         } else {
             LinkInfo::Sender { node: peer.node, address, shard, counters }
         };
-        (End::Sender { sender, reader: FrameReader::default() }, info)
+        (Endpoint::Sender { sender, reader: FrameReader::default() }, info)
     }
 
     fn new_receiver(
         &self,
-        opened: Opened,
+        setup: ReceiverSetup,
         peer: &Hello,
         address: &str,
         value_bytes_max: u32,
         moment: Moment,
         output: &mut SendBuffer,
-    ) -> (End, LinkInfo) {
-        let Opened { owner, shard, request, progress } = opened;
+    ) -> (Endpoint, LinkInfo) {
+        let ReceiverSetup { owner, shard, request, progress } = setup;
         let counters = match &owner {
             LinkOwner::Roles(_) => Arc::default(),
             LinkOwner::Import(import) => import.counters(shard),
@@ -192,18 +192,18 @@ impl WorkerLinks {
             counters,
             output,
         );
-        (End::Receiver { receiver: Box::new(receiver), owner, shard }, info)
+        (Endpoint::Receiver { receiver: Box::new(receiver), owner, shard }, info)
     }
 
     fn insert(&mut self, link: Link) -> LinkId {
-        let free = self.slots.iter().position(|slot| slot.link.is_none());
-        let place = free.unwrap_or_else(|| {
-            self.slots.push(Slot::default());
-            self.slots.len() - 1
+        let free = self.table.iter().position(|entry| entry.link.is_none());
+        let index = free.unwrap_or_else(|| {
+            self.table.push(TableEntry::default());
+            self.table.len() - 1
         });
-        let slot = &mut self.slots[place];
-        slot.generation = slot.generation.wrapping_add(1);
-        slot.link = Some(Box::new(link));
-        LinkId { place: place as u32, generation: slot.generation }
+        let entry = &mut self.table[index];
+        entry.generation = entry.generation.wrapping_add(1);
+        entry.link = Some(Box::new(link));
+        LinkId { index: index as u32, generation: entry.generation }
     }
 }

@@ -22,7 +22,7 @@ impl LinkOwner {
     pub fn is_active(&self) -> bool {
         match self {
             LinkOwner::Roles(_) => true,
-            LinkOwner::Import(import) => !import.is_sealed(),
+            LinkOwner::Import(import) => !import.is_finished(),
         }
     }
 

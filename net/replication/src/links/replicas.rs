@@ -26,7 +26,7 @@ pub struct Replicas {
     disconnected: Vec<DisconnectedReplica>,
     positions: Vec<Version>,
     marks: Vec<u64>,
-    recent: Option<Recent>,
+    recent: Option<RecentPositions>,
     refusals: OncePerSecond,
     /// The time of the last turn.
     now: Seconds,
@@ -46,7 +46,7 @@ struct DisconnectedReplica {
 
 /// Two earlier positions of the log, recorded at least half of `LINK_RETENTION_TIME` apart.
 #[derive(Clone, Copy)]
-struct Recent {
+struct RecentPositions {
     older: Version,
     newer: Version,
     since: Duration,
@@ -78,15 +78,12 @@ impl Replicas {
             return sender.refuse(why, out);
         }
         self.disconnected.retain(|disconnected| disconnected.node != peer);
-        sender.seat = replication.take_seat(peer);
+        sender.replica_index = replication.acquire_replica_index(peer);
         let histories = replication.histories().clone();
-        let suspended =
-            self.suspended.iter().position(|(suspended, _)| suspended.name == follow_request.copy);
-        if let Some(place) = suspended {
-            let (suspended, _) = self.suspended.remove(place);
-            if !suspended.has_lost(shard) {
-                return sender.resume(suspended, follow_request, histories.current, shard, out);
-            }
+        if let Some(suspended) = self.take_suspended(follow_request.copy)
+            && !suspended.has_lost(shard)
+        {
+            return sender.resume(suspended, follow_request, histories.current, shard, out);
         }
         let snapshot = ShardSnapshot::of(shard);
         let start = histories.start(&follow_request.state, snapshot);
@@ -126,6 +123,12 @@ impl Replicas {
         );
     }
 
+    /// Removes and returns the interrupted full copy with this ID.
+    fn take_suspended(&mut self, copy_id: u64) -> Option<SuspendedCopy> {
+        let index = self.suspended.iter().position(|(copy, _)| copy.copy_id == copy_id)?;
+        Some(self.suspended.remove(index).0)
+    }
+
     /// Without a secret anyone can cause this warning, so it is logged at most once per second.
     fn log_refusal(&self, peer: u128, why: Refuse) {
         if let Some(unlogged) = self.refusals.admit(self.now) {
@@ -148,8 +151,8 @@ impl Replicas {
         moment: Moment,
         wake: impl FnMut(u16),
     ) {
-        if let Some(seat) = sender.seat {
-            replication.leave_seat(seat, shard, wake);
+        if let Some(replica_index) = sender.replica_index {
+            replication.release_replica_index(replica_index, shard, wake);
         }
         let until = moment.at + replication.options.timeout.max(LINK_RETENTION_TIME);
         if sender.is_following() && sender.export.is_none() {
@@ -203,10 +206,10 @@ impl Replicas {
     /// seconds. Replicas that are new to this node need them, such as the other replicas of the
     /// former primary after a promotion.
     pub fn note_position(&mut self, position: Version, moment: Moment) {
-        let first = Recent { older: position, newer: position, since: moment.at };
+        let first = RecentPositions { older: position, newer: position, since: moment.at };
         let recent = self.recent.get_or_insert(first);
         if moment.at.saturating_sub(recent.since) >= LINK_RETENTION_TIME / 2 {
-            *recent = Recent { older: recent.newer, newer: position, since: moment.at };
+            *recent = RecentPositions { older: recent.newer, newer: position, since: moment.at };
         }
     }
 
@@ -242,8 +245,8 @@ impl Replicas {
         let Some(watermarks) = replication.watermarks() else { return };
         for sender in senders {
             let position = if sender.is_following() { sender.position().0 } else { 0 };
-            if let Some(seat) = sender.seat {
-                watermarks.advance(seat, shard, position, &mut wake);
+            if let Some(replica_index) = sender.replica_index {
+                watermarks.advance(replica_index, shard, position, &mut wake);
             }
         }
     }
@@ -259,22 +262,22 @@ impl Replicas {
         wake: impl FnMut(u16),
     ) -> bool {
         let Some(watermarks) = replication.watermarks() else { return false };
-        let replicas = replication.guarantee().ack_mode.least();
+        let replicas = replication.guarantee().ack_mode.replicas_required();
         // Only one request is open at a time. The next one covers all versions since.
-        let is_under_way =
+        let is_in_flight =
             watermarks.requested_by(shard) > watermarks.reached(replicas, &mut self.marks);
-        !is_under_way && watermarks.request(shard, version.0, replicas, &mut self.marks, wake)
+        !is_in_flight && watermarks.request(shard, version.0, replicas, &mut self.marks, wake)
     }
 
     /// The version up to which writes may be acknowledged.
-    pub fn answerable<'f>(
+    pub fn acknowledged_version<'f>(
         &mut self,
         senders: impl Iterator<Item = &'f LogSender>,
         replication: &Replication,
     ) -> Version {
         let ack_mode = replication.guarantee().ack_mode;
-        let whole = replication.watermarks().map_or(Version(u64::MAX), |watermarks| {
-            Version(watermarks.reached(ack_mode.least(), &mut self.marks))
+        let watermark = replication.watermarks().map_or(Version(u64::MAX), |watermarks| {
+            Version(watermarks.reached(ack_mode.replicas_required(), &mut self.marks))
         });
         self.positions.clear();
         self.positions
@@ -285,7 +288,7 @@ impl Replicas {
                 self.disconnected.iter().filter(|disconnected| !disconnected.has_left);
             self.positions.extend(disconnected.map(|disconnected| disconnected.position));
         }
-        ack_mode.position(&mut self.positions).min(whole)
+        ack_mode.position(&mut self.positions).min(watermark)
     }
 }
 
@@ -302,25 +305,26 @@ pub fn refusal<'f>(
         return Some(WriteRefusal::Replica);
     }
     shard.rise_above(replication.floor());
-    let least = guarantee.ack_mode.least().max(usize::from(guarantee.min_replicas));
-    if least == 0 {
+    let required = guarantee.ack_mode.replicas_required().max(usize::from(guarantee.min_replicas));
+    if required == 0 {
         return None;
     }
-    let is_near = |sender: &&LogSender| {
-        let is_in_time =
-            |most: Duration| sender.is_level() || sender.lag(moment).is_some_and(|lag| lag <= most);
+    let is_within_max_lag = |sender: &&LogSender| {
+        let is_in_time = |max_lag: Duration| {
+            sender.is_up_to_date() || sender.lag(moment).is_some_and(|lag| lag <= max_lag)
+        };
         guarantee.max_lag.is_none_or(is_in_time)
     };
     if replication
         .watermarks()
-        .is_some_and(|watermarks| watermarks.complete() < guarantee.ack_mode.least())
+        .is_some_and(|watermarks| watermarks.complete() < guarantee.ack_mode.replicas_required())
     {
         return Some(WriteRefusal::TooFewReplicas);
     }
     let following = senders.filter(|sender| sender.confirms_writes());
-    if following.clone().filter(is_near).count() >= least {
+    if following.clone().filter(is_within_max_lag).count() >= required {
         None
-    } else if following.count() < least {
+    } else if following.count() < required {
         Some(WriteRefusal::TooFewReplicas)
     } else {
         Some(WriteRefusal::ReplicasLag)

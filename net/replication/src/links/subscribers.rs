@@ -38,8 +38,8 @@ pub(super) fn welcome(
     } else {
         histories.start(&without_lost_writes(request.state, &histories), snapshot)
     };
-    let name = replication.copy_ids.next_id();
-    sender.start(start, &FollowRequest::default(), histories.current, name, shard, out);
+    let copy_id = replication.copy_ids.next_id();
+    sender.start(start, &FollowRequest::default(), histories.current, copy_id, shard, out);
 }
 
 /// A subscriber may have writes of the former primary that this node never received. A full copy

@@ -105,12 +105,12 @@ impl<R> WriteAdmission<R> {
 
 /// Progress of the calls of [`WorkerLinks::next_reply`] in a turn.
 #[derive(Default)]
-pub(super) struct Release {
+pub(super) struct ReleaseProgress {
     /// The replies being released: up to which version replicas have everything, and the version of
     /// the newest reply when that was determined.
     current: Option<(Version, Version)>,
     /// The position of the replies before.
-    former: Version,
+    previous: Version,
 }
 
 impl WorkerLinks {
@@ -133,7 +133,9 @@ impl WorkerLinks {
                 let Some(last) = pending.last() else { break };
                 let position = match ack_mode {
                     AckMode::InSync => self.position_in_sync(),
-                    _ => self.replicas.answerable(senders(&self.slots), &self.replication),
+                    _ => {
+                        self.replicas.acknowledged_version(senders(&self.table), &self.replication)
+                    }
                 };
                 self.release.current = Some((position, last));
                 continue;
@@ -145,23 +147,24 @@ impl WorkerLinks {
             // Sessions that received a reply have resumed, and their new writes have not been sent
             // yet.
             self.has_more |= pending.last() > Some(last);
-            if position >= last || position == self.release.former || !self.request(last, context) {
+            if position >= last || position == self.release.previous || !self.request(last, context)
+            {
                 break;
             }
-            self.release.former = position;
+            self.release.previous = position;
         }
-        self.release = Release::default();
+        self.release = ReleaseProgress::default();
         None
     }
 
     /// The version up to which every in-sync replica has all writes to this shard.
     fn position_in_sync(&mut self) -> Version {
-        let Self { replicas, slots, replication, .. } = self;
+        let Self { replicas, table, replication, .. } = self;
         let Some(replicas) = replicas.in_sync.get(&replication.in_sync) else {
             return Version::ZERO;
         };
         let position = |replica: &u128| {
-            let links = slots.iter().filter_map(|slot| slot.link.as_deref());
+            let links = table.iter().filter_map(|entry| entry.link.as_deref());
             let senders =
                 links.filter(|link| link.peer == *replica).filter_map(|link| link.end.sender());
             senders.filter(|sender| sender.confirms_writes()).map(LogSender::position).max()

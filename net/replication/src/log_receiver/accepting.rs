@@ -1,6 +1,6 @@
 //! Accepts the frames that change the records of this node, in their order.
 
-use super::{Begun, LogReceiver, Pending, Shards};
+use super::{CurrentFrame, LogReceiver, PendingFrame, Shards};
 use crate::log_receiver::batch::Batch;
 use crate::log_receiver::shard_job::JobId;
 use crate::wire::frame::{FLAG_COPY_END, FLAG_REWOUND, Frame};
@@ -13,15 +13,15 @@ impl LogReceiver {
     /// ignored: it is damaged or follows a damaged one, so the primary sends it again.
     fn accept(&mut self, frame: &Frame<'_>) -> Result<bool, LinkError> {
         let header = frame.header;
-        if self.skips.is_some() && header.flags & FLAG_REWOUND == 0 {
+        if self.pings_since_damage.is_some() && header.flags & FLAG_REWOUND == 0 {
             return Ok(false);
         }
-        self.skips = None;
-        if header.sequence != self.taken + 1 {
+        self.pings_since_damage = None;
+        if header.sequence != self.accepted + 1 {
             return Err(LinkError::Order(header.sequence));
         }
         if frame.is_intact {
-            self.taken = header.sequence;
+            self.accepted = header.sequence;
         } else {
             self.report_damage(header.sequence);
         }
@@ -50,9 +50,10 @@ impl LogReceiver {
         let ends_copy = header.flags & FLAG_COPY_END != 0;
         let bytes = header.frame_bytes();
         let sequence = header.sequence;
-        let pending = Pending { id: JobId::Frame(sequence), bytes, position, ends_copy, jobs: 0 };
+        let pending =
+            PendingFrame { id: JobId::Frame(sequence), bytes, position, ends_copy, jobs: 0 };
         self.for_others.resize_with(usize::from(shards.count()), Vec::new);
-        self.begun = Some(Begun { sequence, batch, pending });
+        self.current = Some(CurrentFrame { sequence, batch, pending });
         Ok(())
     }
 
@@ -66,7 +67,7 @@ impl LogReceiver {
         if self.accept(frame)? {
             let (clear, id) = (parse_clear(frame.payload)?, JobId::Frame(frame.header.sequence));
             self.progress.offset.reached = self.progress.offset.reached.max(clear.version);
-            self.await_all(id, shards);
+            self.expect_job_per_shard(id, shards);
             shards.clear(self.part, clear, id);
         }
         Ok(())

@@ -186,15 +186,15 @@ mod tests {
     /// Two shards, the first of which is the own one. `room` is the number of records that a turn
     /// accepts.
     #[derive(Default)]
-    struct Shown {
+    struct Calls {
         room: usize,
         prefetched: Vec<KeyHash>,
         installed: Vec<KeyHash>,
     }
 
-    struct Recorded(std::cell::RefCell<Shown>);
+    struct RecordingShards(std::cell::RefCell<Calls>);
 
-    impl Shards for Recorded {
+    impl Shards for RecordingShards {
         fn count(&self) -> u16 {
             2
         }
@@ -217,10 +217,10 @@ mod tests {
             _: InstallMode,
         ) -> Result<(Installed, usize), RecordError> {
             let head = RecordHead::verify(bytes)?;
-            let shown = self.0.get_mut();
-            assert!(shown.prefetched.contains(&head.hash()), "a record that was not announced");
-            shown.room -= 1;
-            shown.installed.push(head.hash());
+            let calls = self.0.get_mut();
+            assert!(calls.prefetched.contains(&head.hash()), "a record that was not prefetched");
+            calls.room -= 1;
+            calls.installed.push(head.hash());
             let shard = head.hash().shard(2);
             let installed = if shard == ShardId(0) {
                 Installed::Applied
@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(position, Version(77));
         let (counters, mut for_others) =
             (Arc::new(ReceiverCounters::default()), vec![Vec::new(); 2]);
-        let mut shards = Recorded(std::cell::RefCell::default());
+        let mut shards = RecordingShards(std::cell::RefCell::default());
         loop {
             shards.0.get_mut().room = 3;
             match batch.install(

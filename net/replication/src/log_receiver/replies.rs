@@ -16,7 +16,7 @@ impl LogReceiver {
         relay_request: RelayRequest,
         moment: Moment,
         out: &mut SendBuffer,
-        tell: &mut impl FnMut(ReceiverEvent),
+        on_event: &mut impl FnMut(ReceiverEvent),
     ) {
         if let Some(sequence) = self.damaged.take() {
             self.sent += 1;
@@ -27,12 +27,12 @@ impl LogReceiver {
             self.sent += 1;
             frame::push(&mut out.bytes, FrameKind::Relay, 0, 0, &relay_request.to_bytes());
         }
-        self.acknowledge(out, tell);
+        self.acknowledge(out, on_event);
         self.liveness.poll(moment, self.sent, &mut out.bytes);
     }
 
     /// Acknowledges everything that was applied in this turn, in one frame.
-    fn acknowledge(&mut self, out: &mut SendBuffer, tell: &mut impl FnMut(ReceiverEvent)) {
+    fn acknowledge(&mut self, out: &mut SendBuffer, on_event: &mut impl FnMut(ReceiverEvent)) {
         let is_following = self.phase == Phase::Following;
         let position = if is_following { self.progress.offset.position } else { Version::ZERO };
         let ack = Ack { sequence: self.applied, position };
@@ -43,7 +43,7 @@ impl LogReceiver {
         self.sent += 1;
         frame::push(&mut out.bytes, FrameKind::Ack, 0, 0, &ack.to_bytes());
         self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);
-        tell(ReceiverEvent::Applied(position));
+        on_event(ReceiverEvent::Applied(position));
     }
 
     /// Tells the primary that this node is shutting down, so that writes do not wait for it.
@@ -53,7 +53,7 @@ impl LogReceiver {
 
     pub(super) fn report_damage(&mut self, sequence: u64) {
         self.counters.nacks.add(1);
-        self.skips = Some(0);
+        self.pings_since_damage = Some(0);
         self.damaged = Some(sequence);
     }
 }

@@ -11,7 +11,7 @@ use ringcache_engine::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkId {
     /// Index in the table.
-    pub place: u32,
+    pub index: u32,
     /// Number of links that have used this index.
     pub generation: u32,
 }

@@ -17,9 +17,9 @@ use crate::wire::message::Welcome;
 
 /// One shard that never has memory for a record. Most frames in these tests contain only a
 /// position.
-struct Nowhere;
+struct FullShard;
 
-impl Shards for Nowhere {
+impl Shards for FullShard {
     fn count(&self) -> u16 {
         1
     }
@@ -86,13 +86,15 @@ fn following() -> LogReceiver {
     let welcome = Welcome { history: HistoryId(7), ..Welcome::default() };
     let mut bytes = Vec::new();
     frame::push(&mut bytes, FrameKind::Welcome, 0, 0, &welcome.to_bytes());
-    assert_eq!(hear(&mut receiver, &bytes), Ok(()));
+    assert_eq!(receive(&mut receiver, &bytes), Ok(()));
     receiver
 }
 
-fn hear(receiver: &mut LogReceiver, bytes: &[u8]) -> Result<(), LinkError> {
+fn receive(receiver: &mut LogReceiver, bytes: &[u8]) -> Result<(), LinkError> {
     receiver.handle_bytes(bytes, moment());
-    receiver.poll(&mut Nowhere, moment(), usize::MAX, &mut SendBuffer::default(), |_| {}).map(drop)
+    receiver
+        .poll(&mut FullShard, moment(), usize::MAX, &mut SendBuffer::default(), |_| {})
+        .map(drop)
 }
 
 /// A frame that contains only a position: ten times its sequence.
@@ -118,17 +120,17 @@ fn ping(records: u64) -> Vec<u8> {
 #[test]
 fn lost_records_are_detected_by_the_next_ping() {
     let mut receiver = following();
-    assert_eq!(hear(&mut receiver, &[records(0, 1), ping(1)].concat()), Ok(()));
-    assert_eq!(hear(&mut receiver, &ping(2)), Err(LinkError::Order(3)));
+    assert_eq!(receive(&mut receiver, &[records(0, 1), ping(1)].concat()), Ok(()));
+    assert_eq!(receive(&mut receiver, &ping(2)), Err(LinkError::Order(3)));
 }
 
 #[test]
 fn frames_after_a_damaged_one_are_discarded_until_it_is_repeated() {
     let mut receiver = following();
     let lost = [records(0, 1), damaged(0, 2), ping(2), records(0, 3), ping(3)].concat();
-    assert_eq!(hear(&mut receiver, &lost), Ok(()));
+    assert_eq!(receive(&mut receiver, &lost), Ok(()));
     assert_eq!(
-        hear(&mut receiver, &[records(FLAG_REWOUND, 2), records(0, 3), ping(3)].concat()),
+        receive(&mut receiver, &[records(FLAG_REWOUND, 2), records(0, 3), ping(3)].concat()),
         Ok(())
     );
     assert_eq!(receiver.into_progress().offset.position, Version(30));
@@ -137,16 +139,16 @@ fn frames_after_a_damaged_one_are_discarded_until_it_is_repeated() {
 #[test]
 fn a_damaged_frame_that_is_not_repeated_ends_the_link() {
     let mut receiver = following();
-    let asked = |receiver: &mut LogReceiver| {
-        (1..LINK_REWIND_PINGS_MAX).for_each(|_| assert_eq!(hear(receiver, &ping(1)), Ok(())));
+    let ping_up_to_the_limit = |receiver: &mut LogReceiver| {
+        (1..LINK_REWIND_PINGS_MAX).for_each(|_| assert_eq!(receive(receiver, &ping(1)), Ok(())));
     };
-    assert_eq!(hear(&mut receiver, &damaged(0, 1)), Ok(()));
-    asked(&mut receiver);
-    assert_eq!(hear(&mut receiver, &damaged(FLAG_REWOUND, 1)), Ok(()));
-    asked(&mut receiver);
+    assert_eq!(receive(&mut receiver, &damaged(0, 1)), Ok(()));
+    ping_up_to_the_limit(&mut receiver);
+    assert_eq!(receive(&mut receiver, &damaged(FLAG_REWOUND, 1)), Ok(()));
+    ping_up_to_the_limit(&mut receiver);
     // The repeated frame was lost, so the next one is discarded.
-    assert_eq!(hear(&mut receiver, &records(0, 2)), Ok(()));
-    assert_eq!(hear(&mut receiver, &ping(2)), Err(LinkError::Order(3)));
+    assert_eq!(receive(&mut receiver, &records(0, 2)), Ok(()));
+    assert_eq!(receive(&mut receiver, &ping(2)), Err(LinkError::Order(3)));
 }
 
 #[test]
@@ -157,7 +159,7 @@ fn a_record_without_memory_waits_for_the_next_turn() {
     receiver.handle_bytes(&bytes, moment());
     for _ in 0..2 {
         assert_eq!(
-            receiver.poll(&mut Nowhere, moment(), usize::MAX, &mut SendBuffer::default(), |_| {}),
+            receiver.poll(&mut FullShard, moment(), usize::MAX, &mut SendBuffer::default(), |_| {}),
             Ok(true)
         );
     }
@@ -170,7 +172,7 @@ fn a_turn_installs_a_limited_number_of_bytes() {
     receiver.handle_bytes(&frames.concat(), moment());
     let mut turns = 0;
     let most = frames[0].len() + 1;
-    while receiver.poll(&mut Nowhere, moment(), most, &mut SendBuffer::default(), |_| {})
+    while receiver.poll(&mut FullShard, moment(), most, &mut SendBuffer::default(), |_| {})
         == Ok(true)
     {
         turns += 1;

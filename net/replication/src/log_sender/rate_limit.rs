@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 /// The link waits until it may send at least this much, because small batches cost more.
-const LEAST_BYTES: u64 = 16 * 1024;
+const SEND_BYTES_MIN: u64 = 16 * 1024;
 
 /// How much a link may send.
-pub(super) struct Pace {
+pub(super) struct RateLimiter {
     bytes_per_second: u64,
     began: Option<Duration>,
     sent: u64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// `None` if `bytes_per_second` is 0: there is no limit.
     pub fn of(bytes_per_second: u64) -> Option<Self> {
         (bytes_per_second > 0).then_some(Self { bytes_per_second, began: None, sent: 0 })
@@ -22,10 +22,10 @@ impl Pace {
     pub fn allowance(&mut self, at: Duration) -> usize {
         let began = *self.began.get_or_insert(at);
         let due = (at.saturating_sub(began).as_secs_f64() * self.bytes_per_second as f64) as u64;
-        let most = (self.bytes_per_second / 10).max(2 * LEAST_BYTES);
-        self.sent = self.sent.max(due.saturating_sub(most));
+        let burst = (self.bytes_per_second / 10).max(2 * SEND_BYTES_MIN);
+        self.sent = self.sent.max(due.saturating_sub(burst));
         let left = due.saturating_sub(self.sent);
-        if left < LEAST_BYTES { 0 } else { left as usize }
+        if left < SEND_BYTES_MIN { 0 } else { left as usize }
     }
 
     /// Counts bytes that were sent.
@@ -38,19 +38,19 @@ impl Pace {
 mod tests {
     use std::time::Duration;
 
-    use super::Pace;
+    use super::RateLimiter;
 
     #[test]
     fn a_link_sends_as_fast_as_it_may() {
-        let mut pace = Pace::of(1_000_000).expect("there is a limit");
+        let mut rate_limiter = RateLimiter::of(1_000_000).expect("there is a limit");
         let mut sent = 0;
         for millis in 0..=10_000 {
-            let bytes = pace.allowance(Duration::from_millis(millis)).min(50_000);
-            pace.note_sent(bytes);
+            let bytes = rate_limiter.allowance(Duration::from_millis(millis)).min(50_000);
+            rate_limiter.note_sent(bytes);
             sent += bytes;
         }
         assert!((9_900_000..=10_000_000).contains(&sent), "{sent}");
-        let later = pace.allowance(Duration::from_secs(1000));
+        let later = rate_limiter.allowance(Duration::from_secs(1000));
         assert!(later <= 100_000, "{later} bytes at once after a pause");
     }
 }

@@ -43,7 +43,7 @@ impl LogSender {
         }
         if let LogStep::Large(large) = step {
             if !is_empty {
-                self.go_back_before_the_last();
+                self.include_last_frame_in_rewind();
             }
             self.send_large(large, shard.touched(), out);
         }
@@ -106,7 +106,7 @@ impl LogSender {
     /// In asynchronous mode, new writes wait for the acknowledgement of the last batch and then
     /// leave as one batch, as in Nagle's algorithm (RFC 896). The acknowledgement triggers the next
     /// call.
-    pub(super) fn is_gathering(&self) -> bool {
+    pub(super) fn is_coalescing(&self) -> bool {
         (self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber)
             && self.is_caught_up
             && self.is_following()
@@ -115,7 +115,7 @@ impl LogSender {
 
     fn note_sent(&mut self, bytes: usize, flags: u8) {
         self.in_flight_bytes += bytes;
-        self.pace.iter_mut().for_each(|pace| pace.note_sent(bytes));
+        self.rate_limiter.iter_mut().for_each(|rate_limiter| rate_limiter.note_sent(bytes));
         let ends_copy = flags & FLAG_COPY_END != 0;
         let after = self.cursor.clone();
         self.in_flight.push_back(InFlight {
@@ -125,14 +125,14 @@ impl LogSender {
             changes: None,
             ends_copy,
         });
-        self.show();
+        self.publish_counters();
     }
 
     /// The last frame contains the touch of the large record that comes next. The two belong
     /// together, so a rewind to the end of this frame goes back to its start.
-    fn go_back_before_the_last(&mut self) {
+    fn include_last_frame_in_rewind(&mut self) {
         let last = self.in_flight.len() - 1;
-        let before = last.checked_sub(1).map_or(&self.acked, |place| &self.in_flight[place].after);
+        let before = last.checked_sub(1).map_or(&self.acked, |index| &self.in_flight[index].after);
         self.in_flight[last].after = before.clone();
     }
 

@@ -11,7 +11,7 @@ use crate::wire::message::FollowRequest;
 #[derive(Clone)]
 pub struct SuspendedCopy {
     /// The ID of the copy.
-    pub name: u64,
+    pub copy_id: u64,
     /// Whether it is for a primary that takes over some slots.
     pub is_export: bool,
     /// The end of the last acknowledged batch.
@@ -40,18 +40,19 @@ impl LogSender {
         shard: &Shard,
         out: &mut SendBuffer,
     ) {
-        self.accept(request, suspended.name);
-        self.phase = Phase::Copying { name: suspended.name };
+        self.accept(request, suspended.copy_id);
+        self.phase = Phase::Copying { copy_id: suspended.copy_id };
         self.acked = suspended.cursor.clone();
         self.cursor = suspended.cursor;
         self.counters.note_resume();
-        self.welcome(history, suspended.name, true, shard, out);
+        self.welcome(history, suspended.copy_id, true, shard, out);
     }
 
     /// Returns the state of an unfinished full copy, so that another link can resume it. A copy of
     /// some slots counts as unfinished as long as it has a link.
     pub fn suspend(self) -> Option<SuspendedCopy> {
-        let name = if let Phase::Copying { name } = self.phase { name } else { self.export? };
-        Some(SuspendedCopy { name, is_export: self.export.is_some(), cursor: self.acked })
+        let copy_id =
+            if let Phase::Copying { copy_id } = self.phase { copy_id } else { self.export? };
+        Some(SuspendedCopy { copy_id, is_export: self.export.is_some(), cursor: self.acked })
     }
 }

@@ -18,7 +18,7 @@ fn moment(millis: u64) -> Moment {
 }
 
 /// Passes the frames in `bytes` to `sender`.
-fn tell(sender: &mut LogSender, bytes: &[u8]) -> Result<(), LinkError> {
+fn deliver(sender: &mut LogSender, bytes: &[u8]) -> Result<(), LinkError> {
     let mut reader = FrameReader::default();
     reader.push(bytes);
     while let Some(frame) = reader.front(0).expect("intact") {
@@ -47,6 +47,6 @@ fn a_lost_acknowledgement_is_detected_by_the_next_ping() {
     assert!(ping.is_empty(), "the next ping is not due");
     liveness.poll(moment(250), 2, &mut ping);
     let both = [&ack[..], &ack, &ping].concat();
-    assert_eq!(tell(&mut sender(), &both), Ok(()));
-    assert_eq!(tell(&mut sender(), &both[ack.len()..]), Err(LinkError::Order(2)));
+    assert_eq!(deliver(&mut sender(), &both), Ok(()));
+    assert_eq!(deliver(&mut sender(), &both[ack.len()..]), Err(LinkError::Order(2)));
 }

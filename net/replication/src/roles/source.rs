@@ -45,11 +45,11 @@ pub(super) enum Stage {
 }
 
 impl Source {
-    /// Creates a source that was named at the start. `left` is the state that an earlier process
+    /// Creates a source that was named at the start. `saved` is the state that an earlier process
     /// has saved. No operator has allowed this source to replace those records.
-    pub fn first(address: String, left: ReplicationState) -> Self {
-        let is_trusted = left.history == HistoryId::NONE;
-        Self { is_trusted, ..Self::new(address, left, Duration::ZERO) }
+    pub fn first(address: String, saved: ReplicationState) -> Self {
+        let is_trusted = saved.history == HistoryId::NONE;
+        Self { is_trusted, ..Self::new(address, saved, Duration::ZERO) }
     }
 
     /// Creates a source that is dialled at once. `state` is the state of this node in any
@@ -92,8 +92,8 @@ impl Source {
 
     /// Ends the pauses of all links.
     pub fn retry_now(&mut self, at: Duration) {
-        let resting = self.links.iter_mut().filter(|link| matches!(link.stage, Stage::Due(_)));
-        resting.for_each(|link| link.stage = Stage::Due(at));
+        let waiting = self.links.iter_mut().filter(|link| matches!(link.stage, Stage::Due(_)));
+        waiting.for_each(|link| link.stage = Stage::Due(at));
     }
 
     /// The connection for `shard` is open, and the other node has `shards` shards. Returns false if
@@ -110,10 +110,10 @@ impl Source {
     }
 
     /// Dialling failed, or the connection is not needed now.
-    pub fn handle_undialled(&mut self, shard: u16, at: Duration) {
+    pub fn handle_dial_failed(&mut self, shard: u16, at: Duration) {
         let link = self.links.get_mut(usize::from(shard));
         if let Some(link) = link.filter(|link| link.stage == Stage::Dialling) {
-            link.rest(at);
+            link.back_off(at);
         }
     }
 
@@ -180,8 +180,8 @@ impl Source {
     /// A link was closed. `progress` is ignored if it belongs to a history that is no longer
     /// followed.
     pub fn handle_closed(&mut self, shard: u16, progress: Progress, at: Duration) {
-        let place = usize::from(shard);
-        if let Some(link) = self.links.get_mut(place) {
+        let index = usize::from(shard);
+        if let Some(link) = self.links.get_mut(index) {
             let (before, now) = (link.progress.offset, progress.offset);
             let has_advanced = now.position > before.position || now.reached > before.reached;
             if has_advanced || at.saturating_sub(link.opened) >= LINK_PAUSE_MAX {
@@ -189,15 +189,15 @@ impl Source {
             }
         }
         if progress.history == self.state.history {
-            if let Some(offset) = self.state.offsets.get_mut(place) {
+            if let Some(offset) = self.state.offsets.get_mut(index) {
                 *offset = progress.offset;
             }
-            if let Some(link) = self.links.get_mut(place) {
+            if let Some(link) = self.links.get_mut(index) {
                 link.progress = progress;
             }
         }
-        if let Some(link) = self.links.get_mut(place) {
-            link.rest(at);
+        if let Some(link) = self.links.get_mut(index) {
+            link.back_off(at);
         }
     }
 }
@@ -218,7 +218,7 @@ impl LinkState {
     }
 
     /// Dials again after a pause, which doubles until the link makes progress.
-    fn rest(&mut self, at: Duration) {
+    fn back_off(&mut self, at: Duration) {
         self.failures += 1;
         self.stage = Stage::Due(at + self.pause);
         self.pause = (self.pause * 2).min(LINK_PAUSE_MAX);
@@ -239,7 +239,7 @@ mod tests {
         let mut notable = [0, 0];
         for _ in 0..64 {
             for (shard, reason) in ["refused", "silent"].into_iter().enumerate() {
-                source.links[shard].rest(Duration::ZERO);
+                source.links[shard].back_off(Duration::ZERO);
                 notable[shard] += usize::from(source.links[shard].note_failure(reason));
             }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringcache_engine::Version;
 
-use crate::limits::{LINK_PEER_AWAY_TIME, LINK_RETENTION_TIME, NODE_NUMBER_MAX};
+use crate::limits::{LINK_PEER_ABSENT_TIME, LINK_RETENTION_TIME, NODE_NUMBER_MAX};
 use crate::state::LinkInfo;
 use crate::wire::message::RelayRequest;
 
@@ -25,14 +25,14 @@ struct Peer {
     /// Its `--node-number`, known after the first connection.
     number: Option<u8>,
     /// When this node was last connected to all of its shards.
-    seen: Duration,
+    last_connected: Duration,
     /// The version up to which all writes since its last start have arrived.
     position: Version,
     /// The lower half of its history's ID. A new history begins with each start.
     history: u64,
     /// When this node first saw the current history, and `position` in the one before.
-    met: Duration,
-    former: Version,
+    history_since: Duration,
+    former_position: Version,
 }
 
 impl AbsentPeers {
@@ -40,14 +40,17 @@ impl AbsentPeers {
     /// about once a second.
     pub fn update(&self, at: Duration, addresses: &[String], entries: &[(u64, LinkInfo)]) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        peers.resize(addresses.len(), Peer { seen: at, met: at, ..Peer::default() });
+        peers.resize(
+            addresses.len(),
+            Peer { last_connected: at, history_since: at, ..Peer::default() },
+        );
         // The number of an absent peer may be unknown. So start with all numbers and remove those
         // of the connected peers.
         let (mut origins, mut after) = (u64::MAX, None);
         for (address, peer) in addresses.iter().zip(&mut *peers) {
-            peer.look(address, at, entries);
-            if at.saturating_sub(peer.seen) > LINK_PEER_AWAY_TIME {
-                after = Some(after.unwrap_or(Version(u64::MAX)).min(peer.has_come()));
+            peer.update(address, at, entries);
+            if at.saturating_sub(peer.last_connected) > LINK_PEER_ABSENT_TIME {
+                after = Some(after.unwrap_or(Version(u64::MAX)).min(peer.received_up_to()));
             } else if let Some(number) = peer.number {
                 origins &= !(1 << (number & NODE_NUMBER_MAX));
             }
@@ -71,7 +74,7 @@ impl AbsentPeers {
 }
 
 impl Peer {
-    fn look(&mut self, address: &str, at: Duration, entries: &[(u64, LinkInfo)]) {
+    fn update(&mut self, address: &str, at: Duration, entries: &[(u64, LinkInfo)]) {
         let links = entries.iter().filter_map(|(_, entry)| match entry {
             LinkInfo::Receiver { address: other, number, shard, shards, counters, .. }
                 if other == address =>
@@ -88,25 +91,28 @@ impl Peer {
         };
         if (0..shards).all(|shard| links.clone().any(|link| link.3 == shard)) {
             if history != self.history {
-                (self.history, self.met, self.former) = (history, at, self.position);
+                (self.history, self.history_since, self.former_position) =
+                    (history, at, self.position);
             }
             let position = lowest(shards, links.map(|(.., shard, position)| (shard, position)));
-            (self.number, self.seen, self.position) = (Some(number), at, Version(position));
+            (self.number, self.last_connected, self.position) =
+                (Some(number), at, Version(position));
         }
     }
 
     /// The version up to which all writes of the peer have arrived. Writes from before its last
     /// start arrive through other peers, which takes a while.
-    fn has_come(&self) -> Version {
-        let is_complete = self.seen.saturating_sub(self.met) >= LINK_RETENTION_TIME;
-        if is_complete { self.position } else { self.position.min(self.former) }
+    fn received_up_to(&self) -> Version {
+        let is_complete =
+            self.last_connected.saturating_sub(self.history_since) >= LINK_RETENTION_TIME;
+        if is_complete { self.position } else { self.position.min(self.former_position) }
     }
 }
 
 /// The version up to which this node, with `shards` shards, and the one at `address` have exchanged
 /// their writes. Zero if a link is missing.
 pub(super) fn exchanged_with(address: &str, shards: u16, entries: &[(u64, LinkInfo)]) -> Version {
-    let come = entries.iter().filter_map(|(_, entry)| match entry {
+    let received = entries.iter().filter_map(|(_, entry)| match entry {
         LinkInfo::Receiver { address: other, node, shard, shards, counters, .. }
             if other == address =>
         {
@@ -114,22 +120,22 @@ pub(super) fn exchanged_with(address: &str, shards: u16, entries: &[(u64, LinkIn
         }
         _ => None,
     });
-    let Some((peer, theirs, ..)) = come.clone().next_back() else { return Version::ZERO };
-    let gone = entries.iter().filter_map(|(_, entry)| match entry {
+    let Some((peer, theirs, ..)) = received.clone().next_back() else { return Version::ZERO };
+    let sent = entries.iter().filter_map(|(_, entry)| match entry {
         LinkInfo::Sender { node, shard, counters, .. } if *node == peer => {
             Some((*shard, counters.position.load(Ordering::Relaxed)))
         }
         _ => None,
     });
-    let come = come.map(|(_, _, shard, position)| (shard, position));
-    Version(lowest(theirs, come).min(lowest(shards, gone)))
+    let received = received.map(|(_, _, shard, position)| (shard, position));
+    Version(lowest(theirs, received).min(lowest(shards, sent)))
 }
 
 /// The lowest position of all shards. For a shard with an old link and its replacement, the higher
 /// position counts.
 fn lowest(shards: u16, positions: impl Iterator<Item = (u16, u64)> + Clone) -> u64 {
-    let of_shard = |asked| {
-        positions.clone().filter(|(shard, _)| *shard == asked).map(|(_, position)| position).max()
+    let of_shard = |wanted| {
+        positions.clone().filter(|(shard, _)| *shard == wanted).map(|(_, position)| position).max()
     };
     (0..shards).map(|shard| of_shard(shard).unwrap_or_default()).min().unwrap_or_default()
 }

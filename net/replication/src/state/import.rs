@@ -21,7 +21,7 @@ pub struct Import {
     bytes_per_second: AtomicU64,
     /// By shard of the other primary.
     links: Box<[Arc<ReceiverCounters>]>,
-    is_sealed: AtomicBool,
+    is_finished: AtomicBool,
     state: Mutex<LinkStates>,
 }
 
@@ -41,7 +41,7 @@ impl Import {
             slots,
             bytes_per_second: AtomicU64::new(0),
             links: (0..shards).map(|_| Arc::default()).collect(),
-            is_sealed: AtomicBool::new(false),
+            is_finished: AtomicBool::new(false),
             state: Mutex::new(LinkStates {
                 copies: vec![None; shards.into()],
                 closed,
@@ -95,19 +95,19 @@ impl Import {
     }
 
     /// Ends the copy: what still arrives is not installed. Workers see this in their next turn.
-    pub fn seal(&self) {
-        self.is_sealed.store(true, Ordering::Release);
+    pub fn finish(&self) {
+        self.is_finished.store(true, Ordering::Release);
     }
 
     /// Whether the copy has ended.
-    pub fn is_sealed(&self) -> bool {
-        self.is_sealed.load(Ordering::Acquire)
+    pub fn is_finished(&self) -> bool {
+        self.is_finished.load(Ordering::Acquire)
     }
 
     /// The state with which a new link resumes. Imported records get no mark.
     pub(crate) fn progress(&self, shard: u16) -> Progress {
         let copy = lock(&self.state).copies[usize::from(shard)];
-        Progress { copy: copy.map(|name| (name, CopyMark::FIRST)), ..Progress::default() }
+        Progress { copy: copy.map(|copy_id| (copy_id, CopyMark::FIRST)), ..Progress::default() }
     }
 
     /// The other primary sends the copy with this ID.

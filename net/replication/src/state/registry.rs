@@ -1,4 +1,5 @@
-//! The list of open links with their counters. Workers add and remove links, any thread may read it.
+//! The list of open links with their counters. Workers add and remove links, any thread may read
+//! it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -28,7 +28,7 @@ use super::sync::{AtomicU64, AtomicUsize, Ordering, fence};
 /// none. The module's documentation explains the algorithm.
 pub struct Watermarks {
     shards: usize,
-    seats: usize,
+    replicas_max: usize,
     /// All seats that were ever taken are below this one.
     used: AtomicUsize,
     /// By shard, then by seat. Only the shard's worker writes its positions.
@@ -40,41 +40,43 @@ pub struct Watermarks {
 }
 
 impl Watermarks {
-    /// Creates the watermarks of a node with `shards` shards and at most `seats` replicas.
-    pub fn new(shards: u16, seats: usize) -> Self {
+    /// Creates the watermarks of a node with `shards` shards and at most `replicas_max` replicas.
+    pub fn new(shards: u16, replicas_max: usize) -> Self {
         let shards = usize::from(shards);
         let numbers = |count: usize| (0..count).map(|_| AtomicU64::new(0)).collect();
         Self {
             shards,
-            seats,
+            replicas_max,
             used: AtomicUsize::new(0),
-            positions: numbers(shards * seats),
+            positions: numbers(shards * replicas_max),
             requested: numbers(shards),
             latest: numbers(shards),
         }
     }
 
     /// Marks a seat as taken.
-    pub fn take(&self, seat: usize) {
-        self.used.fetch_max(seat + 1, Ordering::Relaxed);
+    pub fn register(&self, replica: usize) {
+        self.used.fetch_max(replica + 1, Ordering::Relaxed);
     }
 
     /// Sets the position of a replica in `shard`. Zero means that it does not follow the shard.
     /// Calls `wake` for each worker that waits for a version between the old and the new position,
     /// and for all if the replica has started or stopped to follow the shard. Cost if nothing has
     /// changed: one load.
-    pub fn advance(&self, seat: usize, shard: u16, position: u64, mut wake: impl FnMut(u16)) {
-        let place = &self.positions[usize::from(shard) * self.seats + seat];
-        let before = place.load(Ordering::Relaxed);
+    pub fn advance(&self, replica: usize, shard: u16, position: u64, mut wake: impl FnMut(u16)) {
+        let stored = &self.positions[usize::from(shard) * self.replicas_max + replica];
+        let before = stored.load(Ordering::Relaxed);
         if before == position {
             return;
         }
-        place.store(position, Ordering::Relaxed);
+        stored.store(position, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        let has_turned = before == 0 || position == 0;
+        let has_started_or_stopped = before == 0 || position == 0;
         for (worker, requested) in (0..).zip(&self.requested) {
             let requested = requested.load(Ordering::Relaxed);
-            if worker != shard && (has_turned || before < requested && requested <= position) {
+            if worker != shard
+                && (has_started_or_stopped || before < requested && requested <= position)
+            {
                 wake(worker);
             }
         }
@@ -130,7 +132,7 @@ impl Watermarks {
         marks.clear();
         marks.extend(self.marks());
         marks.sort_unstable_by(|one, other| other.cmp(one));
-        replicas.checked_sub(1).and_then(|place| marks.get(place)).copied().unwrap_or_default()
+        replicas.checked_sub(1).and_then(|index| marks.get(index)).copied().unwrap_or_default()
     }
 
     /// The number of replicas that follow every shard.
@@ -139,11 +141,12 @@ impl Watermarks {
     }
 
     fn marks(&self) -> impl Iterator<Item = u64> {
-        let least = |seat: usize| {
-            let of_shard =
-                |shard: usize| self.positions[shard * self.seats + seat].load(Ordering::Relaxed);
+        let lowest = |replica: usize| {
+            let of_shard = |shard: usize| {
+                self.positions[shard * self.replicas_max + replica].load(Ordering::Relaxed)
+            };
             (0..self.shards).map(of_shard).min().unwrap_or_default()
         };
-        (0..self.used.load(Ordering::Relaxed)).map(least)
+        (0..self.used.load(Ordering::Relaxed)).map(lowest)
     }
 }

@@ -17,7 +17,7 @@ use crate::wire::message::Fields;
 
 /// A question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum VerifyRequest {
     /// Requests the state of the node.
     Position,
     /// Requests the digests of the records before these positions. They are those of the primary's
@@ -26,10 +26,10 @@ pub enum Question {
     /// Requests the records in these slots whose hashes are in this range.
     List(SlotSet, HashRange),
     /// Requests the records of these keys.
-    Look(Vec<KeyHash>),
+    ReadKeys(Vec<KeyHash>),
     /// Requests that the records of these keys are sent to all followers again. The seed is that of
     /// the node that has lost them.
-    Repeat(HashSeed, Vec<KeyTrace>),
+    Resend(HashSeed, Vec<KeyTrace>),
 }
 
 /// A part of an answer.
@@ -54,30 +54,30 @@ pub enum VerifyReply {
 const TOMBSTONE: u8 = 1;
 const DAMAGED: u8 = 2;
 
-impl Question {
+impl VerifyRequest {
     /// Encodes the payload.
     pub fn to_bytes(&self) -> Vec<u8> {
         match self {
-            Question::Position => vec![1],
-            Question::Digests(seed, positions) => {
+            VerifyRequest::Position => vec![1],
+            VerifyRequest::Digests(seed, positions) => {
                 let mut bytes = vec![2];
                 bytes.extend_from_slice(&seed.0.to_le_bytes());
                 put_versions(positions, &mut bytes);
                 bytes
             }
-            Question::List(slots, HashRange { first, last }) => {
+            VerifyRequest::List(slots, HashRange { first, last }) => {
                 let mut bytes = vec![3];
                 let words = slots.words().iter().chain([first, last]);
                 words.for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()));
                 bytes
             }
-            Question::Look(hashes) => {
+            VerifyRequest::ReadKeys(hashes) => {
                 let mut bytes = vec![4];
                 bytes.extend_from_slice(&(hashes.len() as u32).to_le_bytes());
                 hashes.iter().for_each(|hash| bytes.extend_from_slice(&hash.0.to_le_bytes()));
                 bytes
             }
-            Question::Repeat(seed, traces) => {
+            VerifyRequest::Resend(seed, traces) => {
                 let mut bytes = vec![5];
                 bytes.extend_from_slice(&seed.0.to_le_bytes());
                 bytes.extend_from_slice(&(traces.len() as u32).to_le_bytes());
@@ -94,28 +94,28 @@ impl Question {
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
         let mut fields = Fields(payload);
-        let ask = match fields.u8()? {
-            1 => Question::Position,
-            2 => Question::Digests(HashSeed(fields.u128()?), take_versions(&mut fields)?),
+        let request = match fields.u8()? {
+            1 => VerifyRequest::Position,
+            2 => VerifyRequest::Digests(HashSeed(fields.u128()?), take_versions(&mut fields)?),
             3 => {
                 let mut words = [0; SLOTS / 64];
                 for word in &mut words {
                     *word = fields.u64()?;
                 }
-                Question::List(
+                VerifyRequest::List(
                     SlotSet::from_words(words),
                     HashRange { first: fields.u64()?, last: fields.u64()? },
                 )
             }
             4 => {
                 let count = bounded(fields.u32()?)?;
-                Question::Look(
+                VerifyRequest::ReadKeys(
                     (0..count).map(|_| fields.u64().map(KeyHash)).collect::<Result<_, _>>()?,
                 )
             }
             5 => {
                 let (seed, count) = (HashSeed(fields.u128()?), bounded(fields.u32()?)?);
-                Question::Repeat(
+                VerifyRequest::Resend(
                     seed,
                     (0..count).map(|_| take_trace(&mut fields)).collect::<Result<_, _>>()?,
                 )
@@ -123,7 +123,7 @@ impl Question {
             _ => return Err(FrameError::Malformed("an unknown question")),
         };
         fields.end()?;
-        Ok(ask)
+        Ok(request)
     }
 }
 
@@ -156,7 +156,7 @@ impl VerifyReply {
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
         let mut fields = Fields(payload);
-        let tell = match fields.u8()? {
+        let reply = match fields.u8()? {
             1 => VerifyReply::Position(take_position(&mut fields)?),
             2 => VerifyReply::Working,
             3 => {
@@ -175,7 +175,7 @@ impl VerifyReply {
             _ => return Err(FrameError::Malformed("an unknown answer")),
         };
         fields.end()?;
-        Ok(tell)
+        Ok(reply)
     }
 }
 
@@ -256,8 +256,8 @@ fn put_record(record: &RecordDigest, bytes: &mut Vec<u8>) {
 
 fn take_record(fields: &mut Fields<'_>) -> Result<RecordDigest, FrameError> {
     let (hash, version) = (KeyHash(fields.u64()?), fields.version()?);
-    let (crc, expiry, notes) = (fields.u32()?, Expiry::from_bits(fields.u32()?), fields.u8()?);
-    let (is_tombstone, is_damaged) = (notes & TOMBSTONE != 0, notes & DAMAGED != 0);
+    let (crc, expiry, flags) = (fields.u32()?, Expiry::from_bits(fields.u32()?), fields.u8()?);
+    let (is_tombstone, is_damaged) = (flags & TOMBSTONE != 0, flags & DAMAGED != 0);
     Ok(RecordDigest { hash, version, crc, expiry, is_tombstone, is_damaged })
 }
 
@@ -269,30 +269,30 @@ mod tests {
         SlotSet, Version,
     };
 
-    use super::{Question, Role, VerifyReply};
+    use super::{Role, VerifyReply, VerifyRequest};
     use crate::verify::NodePosition;
 
     #[test]
     fn only_questions_of_the_exact_length_are_accepted() {
         let mut slots = SlotSet::default();
         [0, 63, 64, 16_383].into_iter().for_each(|slot| slots.insert(Slot(slot)));
-        for ask in [
-            Question::Position,
-            Question::Digests(HashSeed(8), vec![Version(5), Version(u64::MAX)]),
-            Question::List(slots, HashRange { first: 1, last: 1 << 63 }),
-            Question::Look(vec![KeyHash(1), KeyHash(u64::MAX)]),
-            Question::Repeat(
+        for request in [
+            VerifyRequest::Position,
+            VerifyRequest::Digests(HashSeed(8), vec![Version(5), Version(u64::MAX)]),
+            VerifyRequest::List(slots, HashRange { first: 1, last: 1 << 63 }),
+            VerifyRequest::ReadKeys(vec![KeyHash(1), KeyHash(u64::MAX)]),
+            VerifyRequest::Resend(
                 HashSeed(9 << 90),
                 vec![KeyTrace { tag: 1, first: 2, last: u64::MAX }],
             ),
         ] {
-            let bytes = ask.to_bytes();
-            assert_eq!(Question::parse(&bytes), Ok(ask));
-            assert!((0..bytes.len()).all(|length| Question::parse(&bytes[..length]).is_err()));
-            assert!(Question::parse(&[&bytes[..], &[0]].concat()).is_err());
+            let bytes = request.to_bytes();
+            assert_eq!(VerifyRequest::parse(&bytes), Ok(request));
+            assert!((0..bytes.len()).all(|length| VerifyRequest::parse(&bytes[..length]).is_err()));
+            assert!(VerifyRequest::parse(&[&bytes[..], &[0]].concat()).is_err());
         }
         assert!(
-            Question::parse(&[9]).is_err() && Question::parse(&[2, 0, 0]).is_err(),
+            VerifyRequest::parse(&[9]).is_err() && VerifyRequest::parse(&[2, 0, 0]).is_err(),
             "no question, no shards"
         );
     }
@@ -322,20 +322,20 @@ mod tests {
         let records =
             vec![record, RecordDigest { is_tombstone: false, is_damaged: true, ..record }];
         let digests = vec![SlotDigest { sum: u64::MAX, records: 2 }; SLOTS];
-        for tell in [
+        for reply in [
             VerifyReply::Position(position),
             VerifyReply::Working,
             VerifyReply::Records(records),
             VerifyReply::Done,
             VerifyReply::TooMany,
         ] {
-            let bytes = tell.to_bytes();
-            assert_eq!(VerifyReply::parse(&bytes), Ok(tell));
+            let bytes = reply.to_bytes();
+            assert_eq!(VerifyReply::parse(&bytes), Ok(reply));
             assert!((0..bytes.len()).all(|length| VerifyReply::parse(&bytes[..length]).is_err()));
             assert!(VerifyReply::parse(&[&bytes[..], &[0]].concat()).is_err());
         }
-        for tell in [VerifyReply::Digests(digests), VerifyReply::Failed("no".to_owned())] {
-            assert_eq!(VerifyReply::parse(&tell.to_bytes()), Ok(tell));
+        for reply in [VerifyReply::Digests(digests), VerifyReply::Failed("no".to_owned())] {
+            assert_eq!(VerifyReply::parse(&reply.to_bytes()), Ok(reply));
         }
     }
 }

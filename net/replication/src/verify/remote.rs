@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::{Cut, HashRange, HashSeed, KeyHash, KeyTrace, SlotDigests, SlotSet};
 
-use super::messages::{Question, VerifyReply};
-use super::{List, NodePosition, Side, VerifyError};
+use super::messages::{VerifyReply, VerifyRequest};
+use super::{ComparedNode, List, NodePosition, VerifyError};
 use crate::limits::{
     VERIFY_ANSWER_TIME_MAX, VERIFY_KEYS_PER_FRAME, VERIFY_LIST_RECORDS_MAX,
     VERIFY_TRACES_PER_FRAME, VERIFY_WORKING_EVERY,
@@ -39,7 +39,7 @@ impl<S: Read + Write> RemoteNode<S> {
 
     /// Sends the reason why questions are not answered.
     pub fn refuse(&mut self, why: &str) -> Result<(), VerifyError> {
-        Ok(self.send(FrameKind::Tell, &VerifyReply::Failed(why.to_owned()).to_bytes())?)
+        Ok(self.send(FrameKind::VerifyReply, &VerifyReply::Failed(why.to_owned()).to_bytes())?)
     }
 
     fn send(&mut self, kind: FrameKind, payload: &[u8]) -> io::Result<()> {
@@ -76,19 +76,19 @@ impl<S: Read + Write> RemoteNode<S> {
         }
     }
 
-    fn ask(&mut self, ask: &Question) -> Result<(), VerifyError> {
-        Ok(self.send(FrameKind::Ask, &ask.to_bytes())?)
+    fn send_request(&mut self, request: &VerifyRequest) -> Result<(), VerifyError> {
+        Ok(self.send(FrameKind::VerifyRequest, &request.to_bytes())?)
     }
 
     /// Returns the next part of an answer, except for [`VerifyReply::Working`].
     fn receive_reply(&mut self) -> Result<VerifyReply, VerifyError> {
-        let asked = Instant::now();
+        let started = Instant::now();
         loop {
-            let hung_up = || {
+            let closed = || {
                 io::Error::new(io::ErrorKind::UnexpectedEof, "the other node closed the connection")
             };
-            match VerifyReply::parse(&self.receive(FrameKind::Tell)?.ok_or_else(hung_up)?)? {
-                VerifyReply::Working if asked.elapsed() > self.answer_time_max => {
+            match VerifyReply::parse(&self.receive(FrameKind::VerifyReply)?.ok_or_else(closed)?)? {
+                VerifyReply::Working if started.elapsed() > self.answer_time_max => {
                     return Err(VerifyError::Endless);
                 }
                 VerifyReply::Working => {}
@@ -113,17 +113,21 @@ impl<S: Read + Write> RemoteNode<S> {
     }
 }
 
-impl<S: Read + Write + Send> Side for RemoteNode<S> {
+impl<S: Read + Write + Send> ComparedNode for RemoteNode<S> {
     fn position(&mut self) -> Result<NodePosition, VerifyError> {
-        self.ask(&Question::Position)?;
+        self.send_request(&VerifyRequest::Position)?;
         match self.receive_reply()? {
             VerifyReply::Position(position) => Ok(position),
             _ => Err(VerifyError::Unexpected),
         }
     }
 
-    fn digests(&mut self, cut: &Cut, _: super::Tell<'_>) -> Result<SlotDigests, VerifyError> {
-        self.ask(&Question::Digests(cut.seed(), cut.positions().to_vec()))?;
+    fn digests(
+        &mut self,
+        cut: &Cut,
+        _: super::ProgressCallback<'_>,
+    ) -> Result<SlotDigests, VerifyError> {
+        self.send_request(&VerifyRequest::Digests(cut.seed(), cut.positions().to_vec()))?;
         let VerifyReply::Digests(reply) = self.receive_reply()? else {
             return Err(VerifyError::Unexpected);
         };
@@ -134,30 +138,34 @@ impl<S: Read + Write + Send> Side for RemoteNode<S> {
         &mut self,
         slots: &SlotSet,
         range: HashRange,
-        _: super::Tell<'_>,
+        _: super::ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError> {
-        self.ask(&Question::List(slots.clone(), range))?;
+        self.send_request(&VerifyRequest::List(slots.clone(), range))?;
         let mut all = Vec::new();
         Ok(self.records(&mut all)?.then_some(all))
     }
 
-    fn look(&mut self, hashes: &[KeyHash], _: super::Tell<'_>) -> Result<List, VerifyError> {
+    fn read_keys(
+        &mut self,
+        hashes: &[KeyHash],
+        _: super::ProgressCallback<'_>,
+    ) -> Result<List, VerifyError> {
         let mut all = Vec::new();
-        for some in hashes.chunks(VERIFY_KEYS_PER_FRAME) {
-            self.ask(&Question::Look(some.to_vec()))?;
+        for chunk in hashes.chunks(VERIFY_KEYS_PER_FRAME) {
+            self.send_request(&VerifyRequest::ReadKeys(chunk.to_vec()))?;
             self.records(&mut all)?;
         }
         Ok(all)
     }
 
-    fn repeat(
+    fn resend(
         &mut self,
         seed: HashSeed,
         traces: &[KeyTrace],
-        _: super::Tell<'_>,
+        _: super::ProgressCallback<'_>,
     ) -> Result<(), VerifyError> {
-        for some in traces.chunks(VERIFY_TRACES_PER_FRAME) {
-            self.ask(&Question::Repeat(seed, some.to_vec()))?;
+        for chunk in traces.chunks(VERIFY_TRACES_PER_FRAME) {
+            self.send_request(&VerifyRequest::Resend(seed, chunk.to_vec()))?;
             self.records(&mut Vec::new())?;
         }
         Ok(())
@@ -166,13 +174,13 @@ impl<S: Read + Write + Send> Side for RemoteNode<S> {
 
 /// Answers the questions of another node until it disconnects.
 pub fn serve<S: Read + Write>(
-    wire: &mut RemoteNode<S>,
-    here: &mut dyn Side,
+    remote: &mut RemoteNode<S>,
+    here: &mut dyn ComparedNode,
 ) -> Result<(), VerifyError> {
-    while let Some(payload) = wire.receive(FrameKind::Ask)? {
-        let ask = Question::parse(&payload)?;
-        if let Err(error) = answer(ask, wire, here) {
-            wire.refuse(&error.to_string())?;
+    while let Some(payload) = remote.receive(FrameKind::VerifyRequest)? {
+        let request = VerifyRequest::parse(&payload)?;
+        if let Err(error) = answer(request, remote, here) {
+            remote.refuse(&error.to_string())?;
             return Err(error);
         }
     }
@@ -180,41 +188,45 @@ pub fn serve<S: Read + Write>(
 }
 
 fn answer<S: Read + Write>(
-    ask: Question,
-    wire: &mut RemoteNode<S>,
-    here: &mut dyn Side,
+    request: VerifyRequest,
+    remote: &mut RemoteNode<S>,
+    here: &mut dyn ComparedNode,
 ) -> Result<(), VerifyError> {
-    let mut reply = Instant::now();
+    let mut last_sent = Instant::now();
     let mut working = |_| {
-        if reply.elapsed() >= wire.working_every {
-            reply = Instant::now();
-            wire.send(FrameKind::Tell, &VerifyReply::Working.to_bytes())?;
+        if last_sent.elapsed() >= remote.working_every {
+            last_sent = Instant::now();
+            remote.send(FrameKind::VerifyReply, &VerifyReply::Working.to_bytes())?;
         }
         Ok(())
     };
-    let records = match ask {
-        Question::Position => {
+    let records = match request {
+        VerifyRequest::Position => {
             let position = VerifyReply::Position(here.position()?);
-            return Ok(wire.send(FrameKind::Tell, &position.to_bytes())?);
+            return Ok(remote.send(FrameKind::VerifyReply, &position.to_bytes())?);
         }
-        Question::Digests(seed, positions) => {
+        VerifyRequest::Digests(seed, positions) => {
             let digests = here.digests(&Cut::at(seed, positions), &mut working)?;
             let digests = digests.iter().map(|(_, digest)| digest).collect();
-            return Ok(wire.send(FrameKind::Tell, &VerifyReply::Digests(digests).to_bytes())?);
+            return Ok(
+                remote.send(FrameKind::VerifyReply, &VerifyReply::Digests(digests).to_bytes())?
+            );
         }
-        Question::List(slots, range) => match here.list(&slots, range, &mut working)? {
+        VerifyRequest::List(slots, range) => match here.list(&slots, range, &mut working)? {
             Some(records) => records,
-            None => return Ok(wire.send(FrameKind::Tell, &VerifyReply::TooMany.to_bytes())?),
+            None => {
+                return Ok(remote.send(FrameKind::VerifyReply, &VerifyReply::TooMany.to_bytes())?);
+            }
         },
-        Question::Look(hashes) => here.look(&hashes, &mut working)?,
-        Question::Repeat(seed, traces) => {
-            here.repeat(seed, &traces, &mut working).map(|()| Vec::new())?
+        VerifyRequest::ReadKeys(hashes) => here.read_keys(&hashes, &mut working)?,
+        VerifyRequest::Resend(seed, traces) => {
+            here.resend(seed, &traces, &mut working).map(|()| Vec::new())?
         }
     };
-    for some in records.chunks(VERIFY_KEYS_PER_FRAME) {
-        wire.send(FrameKind::Tell, &VerifyReply::Records(some.to_vec()).to_bytes())?;
+    for chunk in records.chunks(VERIFY_KEYS_PER_FRAME) {
+        remote.send(FrameKind::VerifyReply, &VerifyReply::Records(chunk.to_vec()).to_bytes())?;
     }
-    Ok(wire.send(FrameKind::Tell, &VerifyReply::Done.to_bytes())?)
+    Ok(remote.send(FrameKind::VerifyReply, &VerifyReply::Done.to_bytes())?)
 }
 
 #[cfg(test)]
@@ -225,50 +237,58 @@ mod tests {
 
     use ringcache_engine::{Cut, HashRange, HashSeed, KeyHash, KeyTrace, SlotDigests, SlotSet};
 
-    use super::super::{List, NodePosition, Side, Tell, VerifyError, messages};
+    use super::super::{ComparedNode, List, NodePosition, ProgressCallback, VerifyError, messages};
     use super::{RemoteNode, serve};
     use crate::wire::frame::FrameKind;
 
     /// A node that needs three steps for each answer.
     struct Slow;
 
-    fn work(tell: Tell<'_>) -> Result<(), VerifyError> {
-        (0..3).try_for_each(|_| tell(0))
+    fn work(on_progress: ProgressCallback<'_>) -> Result<(), VerifyError> {
+        (0..3).try_for_each(|_| on_progress(0))
     }
 
-    impl Side for Slow {
+    impl ComparedNode for Slow {
         fn position(&mut self) -> Result<NodePosition, VerifyError> {
             Ok(NodePosition::default())
         }
 
-        fn digests(&mut self, _: &Cut, tell: Tell<'_>) -> Result<SlotDigests, VerifyError> {
-            work(tell).map(|()| SlotDigests::default())
+        fn digests(
+            &mut self,
+            _: &Cut,
+            on_progress: ProgressCallback<'_>,
+        ) -> Result<SlotDigests, VerifyError> {
+            work(on_progress).map(|()| SlotDigests::default())
         }
 
         fn list(
             &mut self,
             _: &SlotSet,
             _: HashRange,
-            tell: Tell<'_>,
+            on_progress: ProgressCallback<'_>,
         ) -> Result<Option<List>, VerifyError> {
-            work(tell).map(|()| None)
+            work(on_progress).map(|()| None)
         }
 
-        fn look(&mut self, _: &[KeyHash], tell: Tell<'_>) -> Result<List, VerifyError> {
-            work(tell).map(|()| List::new())
+        fn read_keys(
+            &mut self,
+            _: &[KeyHash],
+            on_progress: ProgressCallback<'_>,
+        ) -> Result<List, VerifyError> {
+            work(on_progress).map(|()| List::new())
         }
 
-        fn repeat(
+        fn resend(
             &mut self,
             _: HashSeed,
             _: &[KeyTrace],
-            tell: Tell<'_>,
+            on_progress: ProgressCallback<'_>,
         ) -> Result<(), VerifyError> {
-            work(tell)
+            work(on_progress)
         }
     }
 
-    fn wires() -> [RemoteNode<UnixStream>; 2] {
+    fn connected_pair() -> [RemoteNode<UnixStream>; 2] {
         let (one, other) = UnixStream::pair().expect("descriptors");
         [one, other]
             .map(|stream| RemoteNode { working_every: Duration::ZERO, ..RemoteNode::new(stream) })
@@ -277,37 +297,41 @@ mod tests {
     /// Goal: a node that works on a long answer does not cause a timeout.
     #[test]
     fn a_working_node_reports_progress_for_every_question() {
-        let [mut asking, mut asked] = wires();
-        let serving = thread::spawn(move || serve(&mut asked, &mut Slow));
-        let questions = [
-            messages::Question::Digests(HashSeed::own(), Cut::never().positions().to_vec()),
-            messages::Question::List(SlotSet::default(), HashRange::WHOLE),
-            messages::Question::Look(Vec::new()),
-            messages::Question::Repeat(HashSeed::own(), Vec::new()),
+        let [mut client, mut server] = connected_pair();
+        let serving = thread::spawn(move || serve(&mut server, &mut Slow));
+        let requests = [
+            messages::VerifyRequest::Digests(HashSeed::own(), Cut::never().positions().to_vec()),
+            messages::VerifyRequest::List(SlotSet::default(), HashRange::WHOLE),
+            messages::VerifyRequest::ReadKeys(Vec::new()),
+            messages::VerifyRequest::Resend(HashSeed::own(), Vec::new()),
         ];
-        for question in questions {
-            asking.ask(&question).expect("it listens");
+        for request in requests {
+            client.send_request(&request).expect("it listens");
             for part in 0..4 {
-                let payload = asking.receive(FrameKind::Tell).expect("a frame").expect("it stays");
+                let payload =
+                    client.receive(FrameKind::VerifyReply).expect("a frame").expect("it stays");
                 let reply = messages::VerifyReply::parse(&payload).expect("an answer");
                 assert_eq!(
                     reply == messages::VerifyReply::Working,
                     part < 3,
-                    "{question:?}, part {part}: {reply:?}"
+                    "{request:?}, part {part}: {reply:?}"
                 );
             }
         }
-        drop(asking);
+        drop(client);
         assert!(serving.join().expect("it does not panic").is_ok());
     }
 
     #[test]
     fn a_node_that_never_answers_causes_a_timeout() {
-        let [asking, mut asked] = wires();
-        let mut asking = RemoteNode { answer_time_max: Duration::ZERO, ..asking };
-        asked
-            .send(FrameKind::Tell, &messages::VerifyReply::Working.to_bytes())
+        let [client, mut server] = connected_pair();
+        let mut client = RemoteNode { answer_time_max: Duration::ZERO, ..client };
+        server
+            .send(FrameKind::VerifyReply, &messages::VerifyReply::Working.to_bytes())
             .expect("it listens");
-        assert!(matches!(asking.look(&[KeyHash(1)], &mut |_| Ok(())), Err(VerifyError::Endless)));
+        assert!(matches!(
+            client.read_keys(&[KeyHash(1)], &mut |_| Ok(())),
+            Err(VerifyError::Endless)
+        ));
     }
 }

@@ -8,20 +8,20 @@ use ringcache_engine::{
 };
 
 use super::verdict::Difference;
-use super::{List, NodePosition, Report, Side, Tell, VerifyError, compare};
+use super::{ComparedNode, List, NodePosition, ProgressCallback, Report, VerifyError, compare};
 
 type Records = BTreeMap<u64, RecordDigest>;
 type Change = fn(&mut RecordDigest);
-type Happening = Box<dyn FnMut(&mut Records) + Send>;
+type Mutation = Box<dyn FnMut(&mut Records) + Send>;
 
-/// A simulated node. `happens` can change its records at each read.
+/// A simulated node. `on_read` can change its records at each read.
 #[derive(Default)]
-struct Table {
+struct FakeNode {
     position: NodePosition,
     records: Records,
-    happens: Option<Happening>,
+    on_read: Option<Mutation>,
     /// Maximum length of a list; `None` for no limit.
-    most: Option<usize>,
+    list_max: Option<usize>,
 }
 
 fn record(hash: u64, version: u64) -> RecordDigest {
@@ -35,7 +35,7 @@ fn record(hash: u64, version: u64) -> RecordDigest {
     }
 }
 
-impl Table {
+impl FakeNode {
     fn of(node: u128, records: impl IntoIterator<Item = RecordDigest>) -> Self {
         let records = records.into_iter().map(|record| (record.hash.0, record)).collect();
         let position = NodePosition {
@@ -44,22 +44,22 @@ impl Table {
             seconds: Seconds(50),
             ..NodePosition::default()
         };
-        Self { position, records, happens: None, most: None }
+        Self { position, records, on_read: None, list_max: None }
     }
 
-    fn look_around(&mut self) {
-        if let Some(happens) = &mut self.happens {
-            happens(&mut self.records);
+    fn mutate(&mut self) {
+        if let Some(on_read) = &mut self.on_read {
+            on_read(&mut self.records);
         }
     }
 }
 
-impl Side for Table {
+impl ComparedNode for FakeNode {
     fn position(&mut self) -> Result<NodePosition, VerifyError> {
         Ok(self.position.clone())
     }
 
-    fn digests(&mut self, _: &Cut, _: Tell<'_>) -> Result<SlotDigests, VerifyError> {
+    fn digests(&mut self, _: &Cut, _: ProgressCallback<'_>) -> Result<SlotDigests, VerifyError> {
         let mut digests = SlotDigests::default();
         self.records
             .values()
@@ -72,20 +72,29 @@ impl Side for Table {
         &mut self,
         slots: &SlotSet,
         range: HashRange,
-        _: Tell<'_>,
+        _: ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError> {
         let is_asked =
             |record: &&RecordDigest| slots.has(record.hash.slot()) && range.has(record.hash);
         let list: List = self.records.values().filter(is_asked).copied().collect();
-        Ok(Some(list).filter(|list| self.most.is_none_or(|most| list.len() <= most)))
+        Ok(Some(list).filter(|list| self.list_max.is_none_or(|list_max| list.len() <= list_max)))
     }
 
-    fn look(&mut self, hashes: &[KeyHash], _: Tell<'_>) -> Result<List, VerifyError> {
-        self.look_around();
+    fn read_keys(
+        &mut self,
+        hashes: &[KeyHash],
+        _: ProgressCallback<'_>,
+    ) -> Result<List, VerifyError> {
+        self.mutate();
         Ok(hashes.iter().filter_map(|hash| self.records.get(&hash.0)).copied().collect())
     }
 
-    fn repeat(&mut self, _: HashSeed, _: &[KeyTrace], _: Tell<'_>) -> Result<(), VerifyError> {
+    fn resend(
+        &mut self,
+        _: HashSeed,
+        _: &[KeyTrace],
+        _: ProgressCallback<'_>,
+    ) -> Result<(), VerifyError> {
         Ok(())
     }
 }
@@ -95,15 +104,15 @@ fn keys() -> impl Iterator<Item = u64> {
     (0..10_000).map(|number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-fn nodes() -> (Table, Table) {
-    let primary = Table::of(1, keys().map(|key| record(key, 5)));
-    let mut replica = Table::of(2, keys().map(|key| record(key, 5)));
+fn nodes() -> (FakeNode, FakeNode) {
+    let primary = FakeNode::of(1, keys().map(|key| record(key, 5)));
+    let mut replica = FakeNode::of(2, keys().map(|key| record(key, 5)));
     replica.position.follows = vec![(1, vec![Version(1_000)])];
     (primary, replica)
 }
 
 /// Compares the nodes in both directions, which must give the same result.
-fn compared(mut nodes: impl FnMut() -> (Table, Table)) -> Report {
+fn compared(mut nodes: impl FnMut() -> (FakeNode, FakeNode)) -> Report {
     let (mut primary, mut replica) = nodes();
     let one = compare(&mut primary, &mut replica, &mut |_| Ok(())).expect("they can be compared");
     let (mut primary, mut replica) = nodes();
@@ -129,7 +138,7 @@ fn each_kind_of_difference_is_found() {
         (Difference::Expiry, |record| record.expiry = Expiry::at(Seconds(9_000))),
         (Difference::Damaged, |record| (record.crc, record.is_damaged) = (!record.crc, true)),
     ];
-    for (fault, change) in changes {
+    for (difference, change) in changes {
         let report = compared(|| {
             let (primary, mut replica) = nodes();
             change(replica.records.get_mut(&key).expect("it is there"));
@@ -138,7 +147,7 @@ fn each_kind_of_difference_is_found() {
         assert!(!report.is_equal());
         assert_eq!(report.faults.iter().sum::<u64>(), 1);
         let (found, hash, _) = report.shown[0];
-        assert_eq!((found, hash, report.slots_listed), (fault, KeyHash(key), 1));
+        assert_eq!((found, hash, report.slots_listed), (difference, KeyHash(key), 1));
     }
     let without = |from_primary: bool, lost: u64| {
         compared(|| {
@@ -171,9 +180,9 @@ fn a_changing_key_is_compared_with_its_earlier_state() {
         let report = compared(|| {
             let (mut primary, mut replica) = nodes();
             primary.records.insert(key, record(key, 9));
-            primary.happens = Some(Box::new(writing(10)));
+            primary.on_read = Some(Box::new(writing(10)));
             if follows {
-                replica.happens = Some(Box::new(writing(9)));
+                replica.on_read = Some(Box::new(writing(9)));
             }
             (primary, replica)
         });
@@ -199,7 +208,7 @@ fn a_changing_key_that_never_arrives_is_missing() {
             let (mut primary, mut replica) = nodes();
             replica.records.remove(&key);
             replica.position.lost = lost;
-            primary.happens = Some(Box::new(writing));
+            primary.on_read = Some(Box::new(writing));
             (primary, replica)
         });
         let found =
@@ -221,7 +230,7 @@ fn long_lists_are_split() {
             primary.records.insert(deleted.hash.0, deleted);
         }
         replica.records.insert(in_one_slot(77), record(in_one_slot(77), 5));
-        (primary.most, replica.most) = (Some(100), Some(200));
+        (primary.list_max, replica.list_max) = (Some(100), Some(200));
         (primary, replica)
     });
     assert_eq!(report.faults[Difference::Kept as usize], 1, "{report:?}");
@@ -233,7 +242,7 @@ fn long_lists_are_split() {
 fn lists_that_are_always_too_long_end_the_comparison() {
     let (mut primary, mut replica) = nodes();
     replica.records.clear();
-    primary.most = Some(0);
+    primary.list_max = Some(0);
     replica.position.lost = 0;
     let error =
         compare(&mut primary, &mut replica, &mut |_| Ok(())).expect_err("nothing is listed");
@@ -254,7 +263,7 @@ fn flushes_are_compared_but_not_unrelated_nodes() {
         (primary, replica)
     });
     assert!(!report.is_equal() && report.flushes_differ);
-    let (mut one, mut other) = (Table::of(1, []), Table::of(2, []));
+    let (mut one, mut other) = (FakeNode::of(1, []), FakeNode::of(2, []));
     let error = compare(&mut one, &mut other, &mut |_| Ok(())).expect_err("neither follows");
     assert!(matches!(error, VerifyError::Unrelated));
 }

@@ -3,7 +3,7 @@
 
 use ringcache_engine::{Expiry, KeyHash, Now, RecordDigest, Seconds, Version};
 
-use crate::limits::{VERIFY_CLOCK_SECONDS, VERIFY_LEFT_SECONDS};
+use crate::limits::{VERIFY_CLOCK_SECONDS, VERIFY_TTL_SECONDS};
 
 /// The state of a key on both nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Difference {
     }
 }
 
-/// The result of [`judge`].
+/// The result of [`classify`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Both nodes have the same record, or none.
@@ -91,22 +91,22 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Whether a record may have expired on the other node. `place` is 0 for a record of the
+    /// Whether a record may have expired on the other node. `index` is 0 for a record of the
     /// primary and 1 for one of the replica.
-    fn is_ending(&self, place: usize, record: RecordDigest) -> bool {
-        record.expiry.is_past(self.clocks[place].plus(VERIFY_CLOCK_SECONDS))
+    fn may_have_expired(&self, index: usize, record: RecordDigest) -> bool {
+        record.expiry.is_past(self.clocks[index].plus(VERIFY_CLOCK_SECONDS))
     }
 
     /// Whether both have the same record, and only the expiry differs because the clocks do. A
     /// replica keeps the remaining time to live.
-    fn ends_together(&self, seen: &KeyStates) -> bool {
-        let [Some(one), Some(other)] = seen.live() else { return false };
+    fn has_same_ttl(&self, states: &KeyStates) -> bool {
+        let [Some(one), Some(other)] = states.live() else { return false };
         let [here, there] = self.clocks;
         let differ = |one: Seconds, other: Seconds| one.0.abs_diff(other.0) >= VERIFY_CLOCK_SECONDS;
         let left = one.expiry.left(here).zip(other.expiry.left(there));
         (differ(here.seconds, there.seconds) || differ(here.wall, there.wall))
             && RecordDigest { expiry: one.expiry, ..other } == one
-            && left.is_some_and(|(one, other)| one.abs_diff(other) <= VERIFY_LEFT_SECONDS)
+            && left.is_some_and(|(one, other)| one.abs_diff(other) <= VERIFY_TTL_SECONDS)
     }
 }
 
@@ -116,9 +116,9 @@ impl KeyStates {
         self.primary.or(self.replica).map(|record| record.hash)
     }
 
-    /// Stores the record of the primary (`place` 0) or of the replica (1).
-    pub fn set(&mut self, place: usize, record: RecordDigest) {
-        match place {
+    /// Stores the record of the primary (`index` 0) or of the replica (1).
+    pub fn set(&mut self, index: usize, record: RecordDigest) {
+        match index {
             0 => self.primary = Some(record),
             _ => self.replica = Some(record),
         }
@@ -141,14 +141,14 @@ impl KeyStates {
 }
 
 /// Judges a key that differed at the last read.
-pub fn judge(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> Verdict {
+pub fn classify(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> Verdict {
     if now.is_equal() {
         return Verdict::Equal;
     }
     if now.is_damaged() {
         return Verdict::Differs(Difference::Damaged);
     }
-    if facts.ends_together(now) {
+    if facts.has_same_ttl(now) {
         return Verdict::Equal;
     }
     let [_, replica] = now.live();
@@ -167,7 +167,7 @@ pub fn judge(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> Verdict 
             return Verdict::Changing;
         }
     }
-    if now == before { of_what_stays(now, facts) } else { Verdict::Again }
+    if now == before { classify_unchanged(now, facts) } else { Verdict::Again }
 }
 
 /// Whether the replica lacks what the primary had at the last read, and anything newer, without an
@@ -175,24 +175,27 @@ pub fn judge(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> Verdict 
 /// every read.
 pub fn lags(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> bool {
     let ([Some(was), _], [Some(_), _]) = (before.live(), now.live()) else { return false };
-    let is_due = was.version > facts.flushed && !facts.is_ending(0, was);
+    let is_due = was.version > facts.flushed && !facts.may_have_expired(0, was);
     let is_there = now.replica.is_some_and(|replica| replica.version >= was.version);
     is_due && !is_there && !facts.replica_has_lost
 }
 
 /// Judges a key that neither node has changed since the last read.
-fn of_what_stays(seen: &KeyStates, facts: &NodeFacts) -> Verdict {
+fn classify_unchanged(states: &KeyStates, facts: &NodeFacts) -> Verdict {
     let NodeFacts { primary_has_lost, replica_has_lost, .. } = *facts;
-    let live = seen.live();
-    let is_ending = |place: usize| live[place].is_some_and(|record| facts.is_ending(place, record));
+    let live = states.live();
+    let may_have_expired =
+        |index: usize| live[index].is_some_and(|record| facts.may_have_expired(index, record));
     match live {
-        [Some(_), None] | [None, Some(_)] if is_ending(0) || is_ending(1) => Verdict::Expired,
+        [Some(_), None] | [None, Some(_)] if may_have_expired(0) || may_have_expired(1) => {
+            Verdict::Expired
+        }
         // The nodes are read at different moments. One of them may have been read before the write
         // the first time, and after the flush the second time.
         [Some(record), None] | [None, Some(record)] if record.version <= facts.flushed => {
             Verdict::Again
         }
-        [Some(primary), None] => match seen.replica {
+        [Some(primary), None] => match states.replica {
             Some(tombstone) if tombstone.version > primary.version => {
                 Verdict::Differs(Difference::Newer)
             }
@@ -200,9 +203,11 @@ fn of_what_stays(seen: &KeyStates, facts: &NodeFacts) -> Verdict {
                 .unwrap_or(Verdict::Differs(Difference::Missing)),
         },
         [None, Some(replica)] => {
-            // `judge` has already handled a record that is older than the tombstone.
-            let fault = if seen.primary.is_none() { Difference::Kept } else { Difference::Newer };
-            explain(seen.primary, replica, primary_has_lost).unwrap_or(Verdict::Differs(fault))
+            // `classify` has already handled a record that is older than the tombstone.
+            let difference =
+                if states.primary.is_none() { Difference::Kept } else { Difference::Newer };
+            explain(states.primary, replica, primary_has_lost)
+                .unwrap_or(Verdict::Differs(difference))
         }
         [Some(primary), Some(replica)] if replica.version > primary.version => {
             Verdict::Differs(Difference::Newer)
@@ -230,7 +235,7 @@ fn explain(absent: Option<RecordDigest>, present: RecordDigest, has_lost: bool) 
 mod tests {
     use ringcache_engine::{Expiry, KeyHash, Now, RecordDigest, Seconds, Version};
 
-    use super::{Difference, KeyStates, NodeFacts, Verdict, judge, lags};
+    use super::{Difference, KeyStates, NodeFacts, Verdict, classify, lags};
 
     const NOW: Now = Now::from_unix_millis(1_000_000);
 
@@ -249,20 +254,23 @@ mod tests {
         record(version).map(|record| RecordDigest { is_tombstone: true, ..record })
     }
 
-    fn seen(primary: Option<RecordDigest>, replica: Option<RecordDigest>) -> KeyStates {
+    fn states(primary: Option<RecordDigest>, replica: Option<RecordDigest>) -> KeyStates {
         KeyStates { primary, replica }
     }
 
-    fn rule(before: KeyStates, now: KeyStates, has_lost: [bool; 2]) -> Verdict {
+    fn verdict_of(before: KeyStates, now: KeyStates, has_lost: [bool; 2]) -> Verdict {
         let [primary_has_lost, replica_has_lost] = has_lost;
         let facts =
             NodeFacts { clocks: [NOW; 2], flushed: Version(2), primary_has_lost, replica_has_lost };
-        judge(&before, &now, &facts)
+        classify(&before, &now, &facts)
     }
 
     /// Judges a key that was the same at both reads.
-    fn stays(primary: Option<RecordDigest>, replica: Option<RecordDigest>) -> Verdict {
-        rule(seen(primary, replica), seen(primary, replica), [false; 2])
+    fn verdict_if_unchanged(
+        primary: Option<RecordDigest>,
+        replica: Option<RecordDigest>,
+    ) -> Verdict {
+        verdict_of(states(primary, replica), states(primary, replica), [false; 2])
     }
 
     #[test]
@@ -271,7 +279,7 @@ mod tests {
         let shorter =
             record(5).map(|record| RecordDigest { expiry: Expiry::at(Seconds(2_000)), ..record });
         let damaged = record(5).map(|record| RecordDigest { is_damaged: true, ..record });
-        for (primary, replica, fault) in [
+        for (primary, replica, difference) in [
             (record(5), None, Difference::Missing),
             (record(5), tombstone(3), Difference::Missing),
             (None, record(5), Difference::Kept),
@@ -285,21 +293,25 @@ mod tests {
             (damaged, record(5), Difference::Damaged),
             (damaged, damaged, Difference::Damaged),
         ] {
-            assert_eq!(stays(primary, replica), Verdict::Differs(fault), "{primary:?} {replica:?}");
+            assert_eq!(
+                verdict_if_unchanged(primary, replica),
+                Verdict::Differs(difference),
+                "{primary:?} {replica:?}"
+            );
         }
     }
 
     #[test]
     fn a_flush_between_the_reads_of_both_nodes_is_no_difference() {
-        assert_eq!(stays(None, record(2)), Verdict::Again);
-        assert_eq!(stays(record(2), None), Verdict::Again);
+        assert_eq!(verdict_if_unchanged(None, record(2)), Verdict::Again);
+        assert_eq!(verdict_if_unchanged(record(2), None), Verdict::Again);
     }
 
     #[test]
     fn different_clocks_are_no_difference() {
         let ends =
             |at| record(5).map(|record| RecordDigest { expiry: Expiry::at(Seconds(at)), ..record });
-        let both = seen(ends(2_000), ends(2_000 + 86_400));
+        let both = states(ends(2_000), ends(2_000 + 86_400));
         for (clocks, verdict) in [
             ([NOW, NOW.plus(86_400)], Verdict::Equal),
             ([NOW, NOW.plus(86_300)], Verdict::Differs(Difference::Expiry)),
@@ -308,21 +320,22 @@ mod tests {
             let (primary_has_lost, replica_has_lost) = (false, false);
             let facts =
                 NodeFacts { clocks, flushed: Version(2), primary_has_lost, replica_has_lost };
-            assert_eq!(judge(&both, &both, &facts), verdict, "{clocks:?}");
+            assert_eq!(classify(&both, &both, &facts), verdict, "{clocks:?}");
         }
     }
 
     #[test]
     fn tombstones_and_missing_records_are_equal() {
         for (primary, replica) in [(None, None), (tombstone(5), None), (None, tombstone(9))] {
-            assert_eq!(stays(primary, replica), Verdict::Equal);
+            assert_eq!(verdict_if_unchanged(primary, replica), Verdict::Equal);
         }
     }
 
     #[test]
     fn only_losses_of_the_node_without_the_record_explain_it() {
-        let twice =
-            |primary, replica, lost| rule(seen(primary, replica), seen(primary, replica), lost);
+        let twice = |primary, replica, lost| {
+            verdict_of(states(primary, replica), states(primary, replica), lost)
+        };
         assert_eq!(twice(record(5), None, [false, true]), Verdict::Evicted);
         assert_eq!(twice(record(5), None, [true, false]), Verdict::Differs(Difference::Missing));
         assert_eq!(twice(None, record(5), [true, false]), Verdict::Evicted);
@@ -351,22 +364,28 @@ mod tests {
     #[test]
     fn a_changing_key_must_have_reached_its_earlier_version() {
         let lost = [false; 2];
-        let late = seen(record(5), record(4));
-        assert_eq!(rule(late, seen(record(5), record(5)), lost), Verdict::Equal);
-        assert_eq!(rule(late, seen(record(9), record(5)), lost), Verdict::Changing);
-        assert_eq!(rule(late, seen(record(9), record(7)), lost), Verdict::Changing);
+        let late = states(record(5), record(4));
+        assert_eq!(verdict_of(late, states(record(5), record(5)), lost), Verdict::Equal);
+        assert_eq!(verdict_of(late, states(record(9), record(5)), lost), Verdict::Changing);
+        assert_eq!(verdict_of(late, states(record(9), record(7)), lost), Verdict::Changing);
         assert_eq!(
-            rule(late, seen(record(9), record(4)), lost),
+            verdict_of(late, states(record(9), record(4)), lost),
             Verdict::Differs(Difference::Older),
             "it had time"
         );
         assert_eq!(
-            rule(late, seen(tombstone(9), record(4)), lost),
+            verdict_of(late, states(tombstone(9), record(4)), lost),
             Verdict::Differs(Difference::Older)
         );
-        assert_eq!(rule(late, seen(record(9), None), lost), Verdict::Again);
-        assert_eq!(rule(seen(record(5), None), seen(record(5), record(6)), lost), Verdict::Again);
-        assert_eq!(rule(seen(None, record(5)), seen(None, record(6)), lost), Verdict::Again);
+        assert_eq!(verdict_of(late, states(record(9), None), lost), Verdict::Again);
+        assert_eq!(
+            verdict_of(states(record(5), None), states(record(5), record(6)), lost),
+            Verdict::Again
+        );
+        assert_eq!(
+            verdict_of(states(None, record(5)), states(None, record(6)), lost),
+            Verdict::Again
+        );
     }
 
     #[test]
@@ -378,7 +397,7 @@ mod tests {
                 primary_has_lost: true,
                 replica_has_lost,
             };
-            lags(&seen(was, None), &seen(record(9), replica), &facts)
+            lags(&states(was, None), &states(record(9), replica), &facts)
         };
         assert!(late(record(5), None, false) && late(record(5), tombstone(4), false));
         assert!(!late(record(5), None, true), "evicted");

@@ -44,10 +44,10 @@ pub enum FrameKind {
     Ping = 8,
     /// Both: the answer to a ping.
     Pong = 9,
-    /// Comparison: a question ([`crate::verify::messages::Question`]).
-    Ask = 10,
+    /// Comparison: a question ([`crate::verify::messages::VerifyRequest`]).
+    VerifyRequest = 10,
     /// Comparison: a part of an answer ([`crate::verify::messages::VerifyReply`]).
-    Tell = 11,
+    VerifyReply = 11,
     /// Peer: a request for writes of other nodes ([`crate::wire::message::RelayRequest`]).
     Relay = 12,
     /// Primary: the replica must remove all records of some slots
@@ -67,8 +67,8 @@ impl FrameKind {
         FrameKind::Nack,
         FrameKind::Ping,
         FrameKind::Pong,
-        FrameKind::Ask,
-        FrameKind::Tell,
+        FrameKind::VerifyRequest,
+        FrameKind::VerifyReply,
         FrameKind::Relay,
         FrameKind::Clear,
     ];
@@ -88,7 +88,9 @@ impl FrameKind {
             FrameKind::Nack => 0,
             FrameKind::Refuse => 1,
             FrameKind::Ping | FrameKind::Pong => 8,
-            FrameKind::Records | FrameKind::Ask | FrameKind::Tell => LINK_PAYLOAD_BYTES_MAX,
+            FrameKind::Records | FrameKind::VerifyRequest | FrameKind::VerifyReply => {
+                LINK_PAYLOAD_BYTES_MAX
+            }
             FrameKind::Large => ITEM_BYTES_MAX + LINK_LARGE_SLACK_BYTES,
         }
     }
@@ -255,36 +257,36 @@ impl Frame<'_> {
 /// Splits received bytes into frames.
 #[derive(Default)]
 pub struct FrameReader {
-    kept: Vec<u8>,
-    done: usize,
+    buffer: Vec<u8>,
+    consumed: usize,
     /// Bytes still to arrive that belong to a frame which was already removed. They are skipped.
-    unwanted: usize,
+    to_skip: usize,
 }
 
 impl FrameReader {
     /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
-        let unwanted = self.unwanted.min(bytes.len());
-        self.unwanted -= unwanted;
-        let bytes = &bytes[unwanted..];
-        if self.done == self.kept.len() {
-            self.kept.clear();
-            self.done = 0;
-        } else if self.done > self.kept.len() / 2 {
-            self.kept.drain(..self.done);
-            self.done = 0;
+        let to_skip = self.to_skip.min(bytes.len());
+        self.to_skip -= to_skip;
+        let bytes = &bytes[to_skip..];
+        if self.consumed == self.buffer.len() {
+            self.buffer.clear();
+            self.consumed = 0;
+        } else if self.consumed > self.buffer.len() / 2 {
+            self.buffer.drain(..self.consumed);
+            self.consumed = 0;
         }
-        self.kept.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
     }
 
     /// The bytes that have not been processed, starting with the next frame.
     pub fn waiting(&self) -> &[u8] {
-        &self.kept[self.done..]
+        &self.buffer[self.consumed..]
     }
 
     /// Number of bytes that have not been processed.
     pub fn len(&self) -> usize {
-        self.kept.len() - self.done
+        self.buffer.len() - self.consumed
     }
 
     /// Whether all bytes have been processed.
@@ -302,9 +304,9 @@ impl FrameReader {
         let is_large = header.kind == FrameKind::Large;
         let is_too_large = is_large
             && header.payload_bytes > value_bytes_max.saturating_add(LINK_LARGE_SLACK_BYTES);
-        let come = &waiting[HEADER_BYTES..header.frame_bytes().min(waiting.len())];
-        let whole = (come.len() == header.payload_bytes as usize).then_some(come);
-        let head = if is_large { large_head(come)? } else { whole };
+        let arrived = &waiting[HEADER_BYTES..header.frame_bytes().min(waiting.len())];
+        let whole = (arrived.len() == header.payload_bytes as usize).then_some(arrived);
+        let head = if is_large { large_head(arrived)? } else { whole };
         if whole.is_some() && head.is_none() {
             return Err(FrameError::Malformed("a large record without a head"));
         }
@@ -329,13 +331,13 @@ impl FrameReader {
     /// Removes the next frame, whose length is `frame_bytes`. If a part has not arrived yet, it is
     /// skipped when it does.
     pub fn advance(&mut self, frame_bytes: usize) {
-        assert!(self.unwanted == 0, "the previous frame has arrived completely");
-        self.unwanted = frame_bytes.saturating_sub(self.len());
-        self.done = self.kept.len().min(self.done + frame_bytes);
-        if self.done == self.kept.len() {
-            self.kept.clear();
-            self.kept.shrink_to(LINK_PAYLOAD_BYTES_MAX as usize);
-            self.done = 0;
+        assert!(self.to_skip == 0, "the previous frame has arrived completely");
+        self.to_skip = frame_bytes.saturating_sub(self.len());
+        self.consumed = self.buffer.len().min(self.consumed + frame_bytes);
+        if self.consumed == self.buffer.len() {
+            self.buffer.clear();
+            self.buffer.shrink_to(LINK_PAYLOAD_BYTES_MAX as usize);
+            self.consumed = 0;
         }
     }
 }

@@ -297,7 +297,7 @@ mod tests {
     }
 
     /// Connects both sides and passes the bytes one by one. Returns the last result of each.
-    fn talk(
+    fn exchange(
         mut dialer: Greeting,
         mut acceptor: Greeting,
     ) -> (Result<Option<Hello>, GreetingError>, Result<Option<Hello>, GreetingError>) {
@@ -322,8 +322,10 @@ mod tests {
     #[test]
     fn both_sides_receive_the_hello_of_the_other() {
         for secret in [None, Some(&b"secret"[..])] {
-            let (dialled, accepted) =
-                talk(Greeting::dial(hello(1, 1), secret), Greeting::accept(hello(2, 0), secret));
+            let (dialled, accepted) = exchange(
+                Greeting::dial(hello(1, 1), secret),
+                Greeting::accept(hello(2, 0), secret),
+            );
             assert_eq!((dialled, accepted), (Ok(Some(hello(2, 0))), Ok(Some(hello(1, 1)))));
         }
     }
@@ -333,8 +335,10 @@ mod tests {
         let cases =
             [(Some(&b"one"[..]), Some(&b"two"[..])), (Some(b"one"), None), (None, Some(b"two"))];
         for (dials, accepts) in cases {
-            let (dialled, _) =
-                talk(Greeting::dial(hello(1, 0), dials), Greeting::accept(hello(2, 0), accepts));
+            let (dialled, _) = exchange(
+                Greeting::dial(hello(1, 0), dials),
+                Greeting::accept(hello(2, 0), accepts),
+            );
             assert_eq!(dialled, Err(GreetingError::Secret), "{dials:?} {accepts:?}");
             // An acceptor with a secret also refuses a dialer that does not check the proof.
             let mut acceptor = Greeting::accept(hello(2, 0), Some(b"two"));
@@ -351,16 +355,16 @@ mod tests {
         for bytes in [1, 3, 300] {
             let mut encrypted = [0; 300];
             encrypted[..3].copy_from_slice(b"\x16\x03\x01");
-            let told = Greeting::accept(hello(2, 0), None).handle_bytes(&encrypted[..bytes]);
+            let result = Greeting::accept(hello(2, 0), None).handle_bytes(&encrypted[..bytes]);
             let expected =
                 if bytes < 3 { GreetingError::Foreign } else { GreetingError::Encrypted };
-            assert_eq!(told, Err(expected), "{bytes}");
+            assert_eq!(result, Err(expected), "{bytes}");
         }
         let (dialled, _) =
-            talk(Greeting::dial(hello(2, 0), None), Greeting::accept(hello(2, 0), None));
+            exchange(Greeting::dial(hello(2, 0), None), Greeting::accept(hello(2, 0), None));
         assert_eq!(dialled, Err(GreetingError::Itself));
         let (_, accepted) =
-            talk(Greeting::dial(hello(1, 2), None), Greeting::accept(hello(2, 0), None));
+            exchange(Greeting::dial(hello(1, 2), None), Greeting::accept(hello(2, 0), None));
         assert_eq!(accepted, Err(GreetingError::Shard(2)));
         let mut later = hello(1, 0).to_bytes();
         later[8] = 9;
@@ -368,12 +372,12 @@ mod tests {
             Greeting::accept(hello(2, 0), None).handle_bytes(&later),
             Err(GreetingError::Version(9))
         );
-        let mut wants = hello(1, 0).to_bytes();
-        wants[37] = 9;
-        let crc = crc32c::crc32c(&wants[..HELLO_BYTES - 4]);
-        wants[HELLO_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
+        let mut unknown_purpose = hello(1, 0).to_bytes();
+        unknown_purpose[37] = 9;
+        let crc = crc32c::crc32c(&unknown_purpose[..HELLO_BYTES - 4]);
+        unknown_purpose[HELLO_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(
-            Greeting::accept(hello(2, 0), None).handle_bytes(&wants),
+            Greeting::accept(hello(2, 0), None).handle_bytes(&unknown_purpose),
             Err(GreetingError::Purpose(9))
         );
         for bit in 0..HELLO_BYTES * 8 {

@@ -61,7 +61,7 @@ impl Liveness {
     }
 
     /// Resets the timeout.
-    pub fn note_heard(&mut self, moment: Moment) {
+    pub fn reset_timeout(&mut self, moment: Moment) {
         self.last_received = moment.at;
         self.trickled = 0;
     }
@@ -69,10 +69,10 @@ impl Liveness {
     /// Resets the timeout after `bytes` were received, unless these are only a few bytes of an
     /// incomplete frame. If part of a frame was lost, the following pings are taken for the rest of
     /// it and must not keep the link open.
-    pub fn note_bytes(&mut self, bytes: usize, is_amid_frame: bool, moment: Moment) {
+    pub fn note_bytes(&mut self, bytes: usize, is_mid_frame: bool, moment: Moment) {
         self.trickled += bytes;
-        if !is_amid_frame || self.trickled >= LINK_TRICKLE_BYTES {
-            self.note_heard(moment);
+        if !is_mid_frame || self.trickled >= LINK_TRICKLE_BYTES {
+            self.reset_timeout(moment);
         }
     }
 

@@ -49,7 +49,7 @@ struct LinkConnection {
 
 impl LinkConnections {
     fn find(&mut self, link: LinkId) -> &mut PeerConnection {
-        let open = self.open[link.place as usize].as_mut();
+        let open = self.open[link.index as usize].as_mut();
         &mut open.expect("a link stays until its connection is closed").connection
     }
 
@@ -63,7 +63,7 @@ impl LinkConnections {
     ) {
         let mut connection = PeerConnection::open(socket, channel, connection_id(link), driver);
         connection.zero_copy = Some(Rc::default());
-        let place = link.place as usize;
+        let place = link.index as usize;
         if place == self.open.len() {
             self.open.push(None);
         }
@@ -72,12 +72,12 @@ impl LinkConnections {
 }
 
 fn connection_id(link: LinkId) -> ConnectionId {
-    ConnectionId::of_link(link.place, link.generation)
+    ConnectionId::of_link(link.index, link.generation)
 }
 
 fn link_id(connection_id: ConnectionId) -> LinkId {
     let place = connection_id.link_place().expect("only links have such IDs");
-    LinkId { place, generation: connection_id.generation }
+    LinkId { index: place, generation: connection_id.generation }
 }
 
 /// Gives the links access to the worker's ring and to its queues to other workers.
@@ -119,7 +119,7 @@ impl LinkHost for Host<'_> {
         if !connection.cancel_requests(connection_id(link), self.driver) {
             return false;
         }
-        let open = self.connections.open[link.place as usize].take().expect("it was found");
+        let open = self.connections.open[link.index as usize].take().expect("it was found");
         open.connection.close(self.driver);
         true
     }

@@ -5,9 +5,9 @@ use crate::random::Random;
 use crate::{CopyProgress, PlacementCommand, PlacementError, RequestRate};
 
 /// A leader whose plans are committed at once, and nodes that report the load of their slots.
-struct Bed {
+struct TestCluster {
     topology: Topology,
-    seen: Observations,
+    observations: Observations,
     now: Time,
     /// By node, in GiB.
     memory: Vec<u64>,
@@ -20,7 +20,7 @@ struct Bed {
     random: Random,
 }
 
-impl Bed {
+impl TestCluster {
     fn new(memory: &[u64]) -> Self {
         let founder = |n| Founder {
             node: NodeId(n),
@@ -31,12 +31,12 @@ impl Bed {
         };
         let founders: Vec<_> = (0..memory.len() as u64).map(founder).collect();
         let topology = first_topology(ClusterId(1), &founders, Settings::default());
-        let mut seen = Observations::new(NOW);
-        seen.learn(None, &topology, NOW);
+        let mut observations = Observations::new(NOW);
+        observations.learn(None, &topology, NOW);
         let (memory, random) = (memory.to_vec(), Random::new(1));
         Self {
             topology,
-            seen,
+            observations,
             now: NOW,
             memory,
             hot: vec![],
@@ -71,13 +71,15 @@ impl Bed {
             self.now += Duration::from_secs(1);
             for node in (0..self.memory.len() as u64).map(NodeId) {
                 let (report, number) = (self.report(node), self.now.as_secs());
-                self.seen.hear(
+                self.observations.record_heartbeat(
                     &Heartbeat { number, ..heartbeat(&self.topology, node, report) },
                     self.now,
                 );
             }
-            self.seen.tick(&self.topology, self.now);
-            if let Some(next) = plan(&self.topology, &self.seen, self.topology.leader, self.now) {
+            self.observations.tick(&self.topology, self.now);
+            if let Some(next) =
+                plan(&self.topology, &self.observations, self.topology.leader, self.now)
+            {
                 self.commit(next);
             }
         }
@@ -91,13 +93,13 @@ impl Bed {
                 self.moved.push(handover.transfer);
             }
         }
-        self.seen.learn(Some(&self.topology), &next, self.now);
+        self.observations.learn(Some(&self.topology), &next, self.now);
         self.topology = next;
     }
 
     fn command(&mut self, command: PlacementCommand) -> Result<(), PlacementError> {
         let mut next = self.topology.clone();
-        command.apply(&mut next, &self.seen)?;
+        command.apply(&mut next, &self.observations)?;
         next.settings_term += 1;
         drop_obsolete(&mut next);
         self.commit(next);
@@ -121,36 +123,38 @@ const SOME: SlotRange = SlotRange { first: 100, count: 1000 };
 
 #[test]
 fn shares_follow_memory() {
-    let mut bed = Bed::new(&[4, 2, 1, 1]);
-    bed.run(60);
-    assert_eq!(bed.sizes(), [8192, 4096, 2048, 2048]);
+    let mut cluster = TestCluster::new(&[4, 2, 1, 1]);
+    cluster.run(60);
+    assert_eq!(cluster.sizes(), [8192, 4096, 2048, 2048]);
 }
 
 #[test]
 fn pinned_slots_stay_and_nothing_moves_in_exchange() {
-    let mut bed = Bed::new(&[1; 4]);
-    bed.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
-    bed.run(60);
-    assert_eq!((bed.sizes(), bed.moved.len()), (vec![3096, 4096, 5096, 4096], 1));
-    bed.command(PlacementCommand::Unpin(SlotRange::ALL)).unwrap();
-    bed.run(60);
-    assert_eq!(bed.sizes(), [4096; 4]);
+    let mut cluster = TestCluster::new(&[1; 4]);
+    cluster.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
+    cluster.run(60);
+    assert_eq!((cluster.sizes(), cluster.moved.len()), (vec![3096, 4096, 5096, 4096], 1));
+    cluster.command(PlacementCommand::Unpin(SlotRange::ALL)).unwrap();
+    cluster.run(60);
+    assert_eq!(cluster.sizes(), [4096; 4]);
 }
 
 #[test]
 fn a_move_ends_when_it_is_cancelled_or_its_target_is_drained() {
     for end in [PlacementCommand::Cancel, PlacementCommand::Drain(NodeId(2))] {
-        let mut bed = Bed { completes: false, ..Bed::new(&[1; 4]) };
-        bed.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
-        bed.run(1);
-        bed.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
-        assert_eq!(bed.topology.handovers.len(), 1);
-        let elsewhere = bed.command(PlacementCommand::Move(SlotRange::ALL, NodeId(1)));
+        let mut cluster = TestCluster { completes: false, ..TestCluster::new(&[1; 4]) };
+        cluster.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
+        cluster.run(1);
+        cluster.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
+        assert_eq!(cluster.topology.handovers.len(), 1);
+        let elsewhere = cluster.command(PlacementCommand::Move(SlotRange::ALL, NodeId(1)));
         assert_eq!(elsewhere, Err(PlacementError::Moving(SOME)));
         for _ in 0..2 {
-            bed.command(end).unwrap();
-            assert!(bed.topology.handovers.is_empty() && bed.topology.placement.pins.is_empty());
-            assert_eq!(bed.topology.settings.balance, Balancing::Load);
+            cluster.command(end).unwrap();
+            assert!(
+                cluster.topology.handovers.is_empty() && cluster.topology.placement.pins.is_empty()
+            );
+            assert_eq!(cluster.topology.settings.balance, Balancing::Load);
         }
     }
 }
@@ -159,20 +163,20 @@ fn a_move_ends_when_it_is_cancelled_or_its_target_is_drained() {
 fn only_new_bytes_of_the_same_hand_over_are_progress() {
     for (is_same, restarts_at, survives) in [(true, 99, true), (false, 99, false), (true, 5, false)]
     {
-        let mut bed = Bed { completes: false, ..Bed::new(&[1; 4]) };
-        bed.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
-        bed.run(1);
-        let began = bed.topology.handovers.clone();
+        let mut cluster = TestCluster { completes: false, ..TestCluster::new(&[1; 4]) };
+        cluster.command(PlacementCommand::Move(SOME, NodeId(2))).unwrap();
+        cluster.run(1);
+        let began = cluster.topology.handovers.clone();
         let handover = began[0].number + u64::from(!is_same);
         for second in 0..60 {
-            bed.copy = Some(CopyProgress {
+            cluster.copy = Some(CopyProgress {
                 handover,
                 received_bytes: second % restarts_at,
                 expected_bytes: 99,
             });
-            bed.run(1);
+            cluster.run(1);
         }
-        assert_eq!(bed.topology.handovers == began, survives);
+        assert_eq!(cluster.topology.handovers == began, survives);
     }
 }
 
@@ -181,25 +185,27 @@ fn random_commands_move_what_was_forecast() {
     for seed in 1..100 {
         let mut random = Random::new(seed);
         let memory: Vec<_> = (0..2 + random.below(5)).map(|_| 1 + random.below(3)).collect();
-        let mut bed = Bed::new(&memory);
-        bed.run(30);
+        let mut cluster = TestCluster::new(&memory);
+        cluster.run(30);
         for _ in 0..10 {
             let first = random.below(16384) as u16;
             let slots =
                 SlotRange { first, count: 1 + random.below(16384 - u64::from(first)) as u16 };
             let node = NodeId(random.below(memory.len() as u64));
-            let _refused = bed.command(match random.below(5) {
+            let _refused = cluster.command(match random.below(5) {
                 0 => PlacementCommand::Drain(node),
                 1 => PlacementCommand::Unpin(slots),
                 _ => PlacementCommand::Move(slots, node),
             });
-            let expected = forecast(&bed.topology, &bed.seen);
-            bed.moved.clear();
-            bed.run(60);
-            assert_eq!(bed.moved, expected, "seed {seed}");
-            assert_eq!(bed.topology.misplaced().count(), 0, "seed {seed}");
-            assert!(!bed.topology.groups.iter().any(|group| bed.topology.is_leaving(group)));
-            assert_eq!(bed.topology.slots.count(None), 0, "seed {seed}");
+            let expected = forecast(&cluster.topology, &cluster.observations);
+            cluster.moved.clear();
+            cluster.run(60);
+            assert_eq!(cluster.moved, expected, "seed {seed}");
+            assert_eq!(cluster.topology.misplaced().count(), 0, "seed {seed}");
+            assert!(
+                !cluster.topology.groups.iter().any(|group| cluster.topology.is_leaving(group))
+            );
+            assert_eq!(cluster.topology.slots.count(None), 0, "seed {seed}");
         }
     }
 }
@@ -207,21 +213,22 @@ fn random_commands_move_what_was_forecast() {
 #[test]
 fn hot_slots_are_spread_unless_an_operator_objects() {
     let hot: Vec<_> = (100..108).map(|slot| (slot, 10_000)).collect();
-    let mut beds = [(); 3].map(|()| Bed { hot: hot.clone(), ..Bed::new(&[1; 4]) });
-    beds[1].topology.settings.balance = Balancing::Memory;
-    beds[2].command(PlacementCommand::Move(SOME, NodeId(0))).unwrap();
-    beds.iter_mut().for_each(|bed| bed.run(1000));
+    let mut clusters =
+        [(); 3].map(|()| TestCluster { hot: hot.clone(), ..TestCluster::new(&[1; 4]) });
+    clusters[1].topology.settings.balance = Balancing::Memory;
+    clusters[2].command(PlacementCommand::Move(SOME, NodeId(0))).unwrap();
+    clusters.iter_mut().for_each(|cluster| cluster.run(1000));
     assert_eq!(
-        beds.map(|bed| (bed.loads()[0], bed.moved.len())),
+        clusters.map(|cluster| (cluster.loads()[0], cluster.moved.len())),
         [(20_000, 6), (80_000, 0), (80_000, 0)]
     );
 }
 
 #[test]
 fn a_single_hot_slot_does_not_wander() {
-    let mut bed = Bed { hot: vec![(7, 100_000)], ..Bed::new(&[1; 3]) };
-    bed.run(1000);
-    assert_eq!(bed.moved, []);
+    let mut cluster = TestCluster { hot: vec![(7, 100_000)], ..TestCluster::new(&[1; 3]) };
+    cluster.run(1000);
+    assert_eq!(cluster.moved, []);
 }
 
 /// Goal: each change makes the true loads more even, so no earlier state can return.
@@ -229,30 +236,33 @@ fn a_single_hot_slot_does_not_wander() {
 fn a_steady_load_never_oscillates() {
     for seed in 1..30 {
         let mut random = Random::new(seed);
-        let mut bed = Bed::new(&vec![1; 2 + random.below(6) as usize]);
-        bed.hot = (1..=16).map(|rank| (random.below(8000) as u16, 100_000 / rank)).collect();
-        let before = bed.loads()[0];
+        let mut cluster = TestCluster::new(&vec![1; 2 + random.below(6) as usize]);
+        cluster.hot = (1..=16).map(|rank| (random.below(8000) as u16, 100_000 / rank)).collect();
+        let before = cluster.loads()[0];
         for _ in 0..300 {
-            let (loads, moved) = (bed.loads(), bed.moved.len());
-            bed.run(1 + timing::LOAD_SETTLING.as_secs());
-            while bed.topology.misplaced().next().is_some() {
-                bed.run(1);
+            let (loads, moved) = (cluster.loads(), cluster.moved.len());
+            cluster.run(1 + timing::LOAD_SETTLING.as_secs());
+            while cluster.topology.misplaced().next().is_some() {
+                cluster.run(1);
             }
-            assert!(bed.moved.len() == moved || bed.loads() < loads, "seed {seed}: {loads:?}");
+            assert!(
+                cluster.moved.len() == moved || cluster.loads() < loads,
+                "seed {seed}: {loads:?}"
+            );
         }
-        assert!(bed.loads()[0] < before && bed.moved.len() <= 24, "seed {seed}");
+        assert!(cluster.loads()[0] < before && cluster.moved.len() <= 24, "seed {seed}");
     }
 }
 
 #[test]
 fn a_changing_load_does_not_fill_the_topology() {
-    let mut bed = Bed::new(&[1; 4]);
+    let mut cluster = TestCluster::new(&[1; 4]);
     for round in 0..100 {
-        bed.hot = (0..8).map(|slot| (8 * round + slot, 10_000)).collect();
-        bed.run(60);
-        assert_eq!(bed.loads()[0], 20_000, "round {round}");
+        cluster.hot = (0..8).map(|slot| (8 * round + slot, 10_000)).collect();
+        cluster.run(60);
+        assert_eq!(cluster.loads()[0], 20_000, "round {round}");
     }
-    assert_eq!(bed.topology.placement.pins.len(), crate::limits::PINS_MAX / 2);
+    assert_eq!(cluster.topology.placement.pins.len(), crate::limits::PINS_MAX / 2);
 }
 
 #[test]
@@ -262,9 +272,9 @@ fn a_group_without_replicas_delays_no_drain() {
     topology.groups[1].in_sync.clear();
     let leaving = topology.groups[0].clone();
     topology.placement.drained.extend(leaving.replicas.iter().chain([&leaving.primary]));
-    let mut seen = Observations::new(NOW);
-    seen.learn(None, &topology, NOW);
-    forecast(&topology, &seen)
+    let mut observations = Observations::new(NOW);
+    observations.learn(None, &topology, NOW);
+    forecast(&topology, &observations)
         .iter()
         .for_each(|transfer| handovers::complete(transfer, &mut topology));
     assert_eq!([0, 1, 2].map(|id| topology.slots.count(Some(GroupId(id)))), [0, 5461, 10923]);
@@ -272,9 +282,9 @@ fn a_group_without_replicas_delays_no_drain() {
 
 #[test]
 fn pinned_slots_without_a_group_are_assigned_at_once() {
-    let mut bed = Bed::new(&[1; 2]);
-    bed.command(PlacementCommand::Move(SOME, NodeId(1))).unwrap();
-    bed.topology.slots.assign(SlotRange { count: SOME.count + 1, ..SOME }, None);
-    bed.run(3);
-    assert_eq!(bed.topology.slots.count(None), 0);
+    let mut cluster = TestCluster::new(&[1; 2]);
+    cluster.command(PlacementCommand::Move(SOME, NodeId(1))).unwrap();
+    cluster.topology.slots.assign(SlotRange { count: SOME.count + 1, ..SOME }, None);
+    cluster.run(3);
+    assert_eq!(cluster.topology.slots.count(None), 0);
 }

@@ -77,7 +77,8 @@ pub fn drain(
         Some(name) => find_node(&snapshot(cluster)?.0, name)?,
         None => cluster.call(|node, _| node.id())?,
     };
-    let command = if cancel { PlacementCommand::Keep(node) } else { PlacementCommand::Drain(node) };
+    let command =
+        if cancel { PlacementCommand::CancelDrain(node) } else { PlacementCommand::Drain(node) };
     if options.dry_run {
         return preview(cluster, &[command], options);
     }

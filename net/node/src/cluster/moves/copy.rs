@@ -176,7 +176,7 @@ impl<'a> SlotCopy<'a> {
 
 impl Drop for SlotCopy<'_> {
     fn drop(&mut self) {
-        self.import.seal();
+        self.import.finish();
         self.context.host.close_links();
         // Fails only if the node stops.
         let _ = self.context.tasks.run_on_all(|context| context.shard.set_bulk(false));

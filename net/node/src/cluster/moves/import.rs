@@ -117,7 +117,7 @@ impl IncomingMove {
         let mut copy = SlotCopy::begin(self, address, context)?;
         let (token, positions) = copy.follow_until_fenced()?;
         await_fenced(|| Ok(copy.import.has_reached(&positions)))?;
-        copy.import.seal();
+        copy.import.finish();
         check_complete(&copy.import)?;
         let highest = positions.into_iter().max().unwrap_or_default();
         self.report_when_replicated(token, highest, context)?;
