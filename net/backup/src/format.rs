@@ -1,5 +1,4 @@
-//! Encodes and decodes the parts of a backup file. The documentation of the parent module shows the
-//! layout.
+//! Encodes and decodes the parts of a backup file. `lib.rs` shows the layout.
 
 use std::borrow::Cow;
 
@@ -10,7 +9,7 @@ use super::{Damage, FileFault};
 
 /// The format version that this code writes, and the newest that it reads.
 pub const FORMAT: u16 = 1;
-/// Size of a block's head.
+/// Size of a block's head, in bytes.
 pub const HEAD_BYTES: usize = 40;
 /// The first bytes of every block.
 pub const BLOCK_MAGIC: [u8; 4] = *b"RBLK";
@@ -263,7 +262,7 @@ impl BackupTotals {
     }
 }
 
-/// Mixes the bits of a word so that each input bit affects all output bits (the finisher of
+/// Mixes the bits of a word so that each input bit affects all output bits (the finalizer of
 /// SplitMix64; Steele, Lea and Flood, 2014).
 #[inline]
 fn mix(word: u64) -> u64 {

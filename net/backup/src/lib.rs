@@ -29,7 +29,7 @@ use std::io;
 
 use ringcache_engine::RecordError;
 
-/// The problem with a file.
+/// Why a backup file cannot be written, read or restored.
 #[derive(Debug, thiserror::Error)]
 pub enum FileFault {
     /// A system call failed.
@@ -63,12 +63,15 @@ pub enum FileFault {
     #[error("belongs to another history: the cache was restarted or replaced after this backup")]
     History,
     /// A record of this node does not match its checksum.
-    #[error("checksum mismatch: removed the corrupted record of {} from memory; take the backup again", key.escape_ascii())]
+    #[error(
+        "checksum mismatch: removed the corrupted record of {} from memory; take the backup again",
+        key.escape_ascii()
+    )]
     Memory {
         /// The key of the record.
         key: Box<[u8]>,
     },
-    /// The path has a file that is not a backup, which is not overwritten.
+    /// The path names an existing file that is not a backup. It is not overwritten.
     #[error("the existing file is not a backup and is not replaced")]
     WouldOverwrite,
 }
@@ -119,7 +122,7 @@ pub enum Damage {
 }
 
 impl Damage {
-    /// This damage at an offset in the file.
+    /// Converts this damage into an error at a byte offset in the file.
     pub fn at(self, offset: u64) -> FileFault {
         FileFault::Damaged { offset, damage: self }
     }

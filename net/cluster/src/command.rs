@@ -1,4 +1,4 @@
-//! The commands with which operators decide where slots are.
+//! Operator commands that move, pin and drain slots. They only edit a copy of the topology.
 
 use crate::ids::{Address, NodeId};
 use crate::observations::Observations;
@@ -47,7 +47,7 @@ pub enum PlacementError {
     /// The target would refuse writes.
     #[error("the group of {0} has fewer replicas in sync than min-replicas: wait for them")]
     LacksReplicas(Address),
-    /// These slots are on their way to another group.
+    /// These slots are already moving to another group.
     #[error("slots {0} are already moving: wait for them, or run `ringctl cluster cancel`")]
     Moving(SlotRange),
     /// The topology has no space for another pin.

@@ -1,9 +1,9 @@
-//! The bytes of everything that nodes send to each other and write to their voter files.
+//! Encodes and decodes topologies, the messages between nodes, and voter files.
 //!
 //! All numbers are little-endian. A message, and each half of a voter file, is a **frame**: the
 //! length of its payload, a checksum, and the payload, which begins with the version of its format.
-//! Every list and text has a limit, so any bytes are safe to read. There is one encoding for each
-//! value.
+//! Every list and text has a limit, so untrusted input is safe to decode. There is one encoding for
+//! each value.
 
 mod message;
 mod topology;
@@ -26,7 +26,7 @@ pub const FRAME_HEADER_BYTES: usize = 8;
 /// Why a message or a voter file cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Another version wrote it.
+    /// The data has the format of another version of Ringcache.
     #[error("format {0} belongs to another version of Ringcache")]
     Format(u16),
     /// The bytes end early, are followed by others, or exceed a limit.

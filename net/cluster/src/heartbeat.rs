@@ -1,4 +1,5 @@
-//! What nodes tell the voters, every 100 ms and at once when something changes (sections 4 and 5).
+//! The heartbeat that each node sends to the voters every 100 ms, and at once when its report
+//! changes (sections 4 and 5).
 
 use std::collections::BTreeSet;
 
@@ -31,8 +32,8 @@ pub struct Heartbeat {
     pub node_term: Option<Epoch>,
     /// Term of the voters in that topology.
     pub voters_term: Epoch,
-    /// Whether no majority of voters has answered the node for 500 ms, although it may still be
-    /// heard. Such a node can have no lease and learns nothing, so it counts as silent.
+    /// The node can send but apparently not receive: no majority of voters has answered it for 500
+    /// ms. It gets no lease and no new topology, so it counts as silent.
     pub is_deaf: bool,
     /// State of the node's data and the changes that it needs.
     pub report: NodeReport,
@@ -57,7 +58,7 @@ pub struct HeartbeatAnswer {
 /// State of a node and the changes of the topology that it needs.
 ///
 /// A report is repeated until the topology shows its effect. It names the terms that it is based on
-/// and is ignored when these have changed, so repeated and late reports do no harm.
+/// and is ignored when these have changed, so repeated and late reports are harmless.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
     /// What the node is about to do.
@@ -78,12 +79,12 @@ pub struct NodeReport {
     pub hot_slots: Vec<(u16, RequestRate)>,
 }
 
-/// The figures of a report. The leader passes them on to the nodes that do not vote.
+/// The load and copy progress in a report. The leader passes them on to the nodes that do not vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeActivity {
     /// How busy and how full the node is.
     pub load: NodeLoad,
-    /// The latest slots that it has begun to receive.
+    /// The progress of the latest hand-over of slots to this node.
     pub copy: Option<CopyProgress>,
 }
 
@@ -110,30 +111,33 @@ pub struct RequestRate {
 }
 
 impl RequestRate {
-    /// Below this [`cost`](Self::cost), a node needs no help and has too few samples.
+    /// Below this [`cost`](Self::cost), no slots move away from a node: it is not busy, and has too
+    /// few samples.
     pub const BUSY_COST: u64 = 1000;
 
-    /// The work per second, in small requests: to transfer 4 KiB costs about as much as one.
+    /// The work per second, in small requests: transferring 4 KiB costs about as much as one
+    /// request.
     pub fn cost(self) -> u64 {
         self.requests.saturating_add(self.bytes / 4096)
     }
 }
 
-/// How far the target of a hand-over is. A hand-over without progress is cancelled.
+/// The progress of a hand-over, as its target reports it. A hand-over without progress is
+/// cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyProgress {
     /// Number of the hand-over.
     pub handover: u64,
     /// Size of the records that have arrived.
     pub received_bytes: u64,
-    /// The source's estimate for all of them.
+    /// The source's estimate of the total size.
     pub expected_bytes: u64,
 }
 
 /// What a node is about to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Intent {
-    /// It stays.
+    /// It keeps running.
     #[default]
     Stay,
     /// It exits soon and will probably be restarted (SIGTERM): a primary hands its role to a

@@ -1,4 +1,4 @@
-//! Names of the things that a topology consists of.
+//! Identifiers, addresses and times that all parts of the crate use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,21 +19,21 @@ pub fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// One process. The id is random and new at each start, so a restarted node is a new node without
-/// data.
+/// Identifies a process. The id is random and new at each start, so a restarted node is a new node
+/// without data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// A voter file. The id is random and exists only in this file, so a node that has lost the file
-/// cannot vote in place of the old voter.
+/// Identifies a voter file. The id is random and exists only in this file, so a node that has lost
+/// the file cannot vote in place of the old voter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VoterId(pub u64);
 
-/// A cluster, chosen at random when it is formed.
+/// Identifies a cluster. The id is chosen at random when the cluster is formed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
-/// A primary and its replicas. The number of a group that was given up can be used again; its term
-/// cannot.
+/// Identifies a group: a primary and its replicas. The number of a group that was given up can be
+/// used again; its term cannot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u8);

@@ -20,10 +20,10 @@ const IN_FLIGHT_MAX: usize = 10;
 #[derive(Debug, Default)]
 pub(crate) struct Lease {
     in_flight: VecDeque<SentHeartbeat>,
-    /// When the newest heartbeat was sent for which a majority has renewed the lease, or the newest
-    /// request to an external store that has renewed it.
+    /// The send time of the newest request that has renewed the lease: a heartbeat that a majority
+    /// has confirmed, or a request to an external store.
     renewed_at: Option<Time>,
-    /// When the newest heartbeat was sent that a majority has answered at all.
+    /// The send time of the newest heartbeat that a majority has answered, with or without renewal.
     heard_at: Option<Time>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Lease {
 struct SentHeartbeat {
     number: u64,
     sent_at: Time,
-    /// Names the voters. Answers of old and new voters are never added up.
+    /// Defines the majority. Answers of old and new voters are never combined.
     topology: Arc<Topology>,
     answered_by: BTreeSet<VoterId>,
     renewed_by: BTreeSet<VoterId>,
@@ -76,7 +76,7 @@ impl Lease {
         self.renewed_at = self.renewed_at.max(Some(sent_at));
     }
 
-    /// When the newest heartbeat was sent that a majority has answered, whether or not the lease
+    /// The send time of the newest heartbeat that a majority has answered, whether or not the lease
     /// was renewed.
     pub(crate) fn heard_at(&self) -> Option<Time> {
         self.heard_at

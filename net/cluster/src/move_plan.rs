@@ -1,4 +1,5 @@
-//! What a command would move: slots, bytes and time, and whether the targets have room.
+//! Predicts the effect of a placement command for operators: the slots and bytes that would move,
+//! the time needed, and whether the targets have enough memory.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +59,7 @@ impl<'a> MovePlan<'a> {
         status::address(self.topology, self.topology.group(group)?.primary)
     }
 
-    /// Names a node that would have to evict because it gets more than its share.
+    /// Returns a warning if a node would have to evict records because it gets more than its share.
     pub fn shortage(&self) -> Option<String> {
         self.topology.groups.iter().find_map(|group| {
             let is_ordered = |planned: &&PlannedMove| {

@@ -31,7 +31,7 @@ use crate::register::VoterState;
 use crate::timing;
 use crate::topology::{HandoverToken, Settings, SlotRange, Topology, WithoutMajority, limits};
 
-/// What a node is started with.
+/// The parameters with which a node starts.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     /// Random id of the process, new at each start.
@@ -53,19 +53,19 @@ pub struct NodeOptions {
 /// The state machine of a node.
 ///
 /// Call [`tick`](Self::tick) every 10 ms, pass each message to [`receive`](Self::receive), and
-/// after every call carry out what [`take_effects`](Self::take_effects) returns. All times are
+/// after every call execute the effects from [`take_effects`](Self::take_effects). All times are
 /// readings of this node's clock.
 ///
-/// The part of the node that has the data asks [`may_answer`](Self::may_answer) before it executes
-/// a command and again before it replies, and tells what it needs with the functions that change
-/// the node's report.
+/// The data path calls [`may_answer`](Self::may_answer) before it executes a command and again
+/// before it replies. It requests changes of the topology with the `request_*` and `report_*`
+/// methods.
 #[derive(Debug)]
 pub struct ClusterNode {
     options: NodeOptions,
     random: Random,
     joining: Joining,
-    /// First topology of a new or recovered cluster, and the write that must be on disk before
-    /// anybody else learns of it.
+    /// First topology of a new or recovered cluster, and the write that must be on disk before it
+    /// is sent to other nodes.
     unannounced: Option<(u64, Arc<Topology>)>,
     ownership: Ownership,
     lease: Lease,
@@ -79,7 +79,7 @@ pub struct ClusterNode {
     joined_at: Time,
     /// When the node applied its newest topology.
     applied_at: Time,
-    /// What this voter last reported to the others.
+    /// The silent nodes and voters that this voter last reported.
     silence: Silence,
     /// Whether something has happened that may need a new plan.
     needs_plan: bool,
@@ -151,7 +151,7 @@ impl ClusterNode {
         self.ownership.fenced()
     }
 
-    /// What this node has heard of all nodes.
+    /// The heartbeats and load reports that this node has received.
     pub fn observations(&self) -> &Observations {
         &self.observations
     }
@@ -177,9 +177,9 @@ impl ClusterNode {
         self.ownership.counted_replicas()
     }
 
-    /// Replaces the replicas that [`counted_replicas`](Self::counted_replicas) contains although
-    /// they are not in sync yet. A replica that has every write from then on, and every earlier
-    /// one, can be requested for the in-sync set.
+    /// Sets the candidates: replicas that are not in sync yet, but that
+    /// [`counted_replicas`](Self::counted_replicas) already includes. When a candidate has caught
+    /// up, it can be requested for the in-sync set.
     pub fn set_candidates(&mut self, replicas: BTreeSet<NodeId>) {
         self.ownership.set_candidates(replicas);
     }
@@ -195,8 +195,9 @@ impl ClusterNode {
         has_changed
     }
 
-    /// Stops serving what a hand-over transfers, until a newer topology shows that the fence is
-    /// void. Returns `false` if the token is not current here, so that the target asks again.
+    /// Stops serving the slots that a hand-over transfers, until a newer topology shows that the
+    /// fence is void. Returns `false` if the token is not current here, so that the target asks
+    /// again.
     pub fn fence(&mut self, token: HandoverToken, now: Time) -> bool {
         self.ownership.fence(token, now)
     }
@@ -213,7 +214,7 @@ impl ClusterNode {
         self.report.position = position;
     }
 
-    /// Reports how much of the slots has arrived that this node receives.
+    /// Reports the progress of the slots that this node is receiving.
     pub fn report_copy(&mut self, copy: CopyProgress) {
         self.report.activity.copy = Some(copy);
     }
@@ -239,7 +240,7 @@ impl ClusterNode {
         self.run_pending(now);
     }
 
-    /// What a node without a cluster waits for.
+    /// Why this node has no cluster yet. `None` if it has one, or is about to form it.
     pub fn wait_reason(&self, now: Time) -> Option<WaitReason> {
         let reason = match &self.backend {
             Backend::Register { .. } => self.joining.founders(now).err(),
@@ -248,7 +249,7 @@ impl ClusterNode {
         reason.filter(|_| self.topology().is_none())
     }
 
-    /// Does what is due.
+    /// Runs the timers: failure detection, heartbeats and planning.
     pub fn tick(&mut self, now: Time) {
         if let Some(topology) = self.topology().cloned() {
             self.observations.tick(&topology, now);
@@ -264,8 +265,8 @@ impl ClusterNode {
         self.run_pending(now);
     }
 
-    /// Delivers this node's messages to itself, sends a heartbeat if it is due, and plans if there
-    /// are news. Ends every public function that can cause one of these.
+    /// Delivers this node's messages to itself, sends a heartbeat if it is due, and plans if
+    /// something has changed. Every public method that can cause such work calls this last.
     fn run_pending(&mut self, now: Time) {
         loop {
             self.deliver_local(now);
@@ -295,12 +296,12 @@ impl ClusterNode {
         self.run_pending(now);
     }
 
-    /// Removes and returns what the caller must do now, in order.
+    /// Removes and returns the effects that the caller must execute, in order.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// A change of the report is sent at once.
+    /// Makes the next heartbeat due at once if the report has changed.
     fn expedite_heartbeat(&mut self, has_changed: bool, now: Time) {
         if has_changed {
             self.next_heartbeat = self.next_heartbeat.min(now);
@@ -374,7 +375,7 @@ impl ClusterNode {
         now.saturating_sub(self.heard_at()) >= timing::FAILURE_TIMEOUT
     }
 
-    /// When the newest heartbeat was sent that a majority of voters has answered.
+    /// The send time of the newest heartbeat that a majority of voters has answered.
     fn heard_at(&self) -> Time {
         self.lease.heard_at().unwrap_or(self.joined_at)
     }
@@ -391,7 +392,8 @@ impl ClusterNode {
         matches!(&self.backend, Backend::Store(store) if store.lost().is_some())
     }
 
-    /// The voters. A node that they don't answer may know old ones only, so it tries everybody.
+    /// The addresses of the voters. If they don't answer, this node may only know former voters, so
+    /// it sends to all nodes.
     fn heartbeat_targets(&self, topology: &Topology, now: Time) -> BTreeSet<Address> {
         let mut targets: BTreeSet<Address> =
             topology.voters.iter().map(|voter| voter.address.clone()).collect();

@@ -1,5 +1,5 @@
-//! What one voter knows about all nodes: their last heartbeats, and since when the topology shows
-//! what it shows.
+//! One node's view of all nodes: their latest heartbeats, and when it learned of each change of the
+//! topology. Failure detection and planning are based on this.
 //!
 //! Every node keeps this, so a new leader can act at once.
 
@@ -22,7 +22,7 @@ pub struct Observations {
     handovers: BTreeMap<u64, Progress>,
     /// Cancelled hand-overs, by source and target.
     retries: BTreeMap<(GroupId, GroupId), Retry>,
-    /// The figures of all nodes, from their heartbeats or from the leader.
+    /// The load reports of all nodes, from their heartbeats or from the leader.
     activities: BTreeMap<NodeId, NodeActivity>,
     /// When this node learned of each pin for a hot slot, and the group that it names.
     hot_pins: BTreeMap<(u16, GroupId), Time>,
@@ -38,10 +38,10 @@ struct LastHeartbeat {
     at: Time,
 }
 
-/// How far a hand-over is, as its receiver reports it.
+/// The progress of a hand-over, as its target reports it.
 #[derive(Clone, Debug)]
 struct Progress {
-    /// A copy that begins again makes no progress until it is further than before.
+    /// A copy that restarts makes no progress until it exceeds this number.
     highest_bytes: u64,
     since: Time,
     began: Time,
@@ -69,7 +69,8 @@ impl Observations {
         }
     }
 
-    /// Takes note of a heartbeat. Late ones are ignored. Returns whether it contains news.
+    /// Records a heartbeat. Late ones are ignored. Returns whether it contains a change to which
+    /// the leader must react at once.
     pub fn record_heartbeat(&mut self, heartbeat: &Heartbeat, now: Time) -> bool {
         let last = self.nodes.get(&heartbeat.node).and_then(|heard| heard.heartbeat.as_ref());
         if last.is_some_and(|last| last.number >= heartbeat.number) {
@@ -91,12 +92,12 @@ impl Observations {
         needs_plan
     }
 
-    /// Takes note of the figures that the leader has passed on.
+    /// Records the load reports that the leader has forwarded.
     pub fn record_activities(&mut self, activities: Vec<(NodeId, NodeActivity)>) {
         self.activities.extend(activities);
     }
 
-    /// Takes note of a new topology.
+    /// Records a new topology.
     pub fn learn(&mut self, old: Option<&Topology>, new: &Topology, now: Time) {
         for node in &new.nodes {
             self.nodes.entry(node.id).or_insert(LastHeartbeat { heartbeat: None, at: now });
@@ -155,8 +156,8 @@ impl Observations {
         }
     }
 
-    /// Call this at least every 50 ms. A node that was suspended has heard nobody meanwhile, which
-    /// says nothing about the others.
+    /// Call this at least every 50 ms. A longer gap means that this node was suspended, so it does
+    /// not count as silence of the others.
     pub fn tick(&mut self, topology: &Topology, now: Time) {
         let gap = now.saturating_sub(self.last_tick);
         if gap > timing::REPORT_AGE_MAX {
@@ -177,12 +178,12 @@ impl Observations {
         }
     }
 
-    /// The newest figures of a node, or zeros.
+    /// The newest load report of a node, or zeros.
     pub fn activity(&self, node: NodeId) -> NodeActivity {
         self.activities.get(&node).copied().unwrap_or_default()
     }
 
-    /// How far the primary `target` is with a hand-over, if it has begun.
+    /// The progress that the primary `target` has reported for a hand-over, if it has begun.
     pub fn copy(&self, target: NodeId, handover: u64) -> Option<CopyProgress> {
         self.activity(target).copy.filter(|copy| copy.handover == handover)
     }

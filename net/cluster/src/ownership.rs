@@ -86,8 +86,8 @@ impl Ownership {
         self.fence.filter(|(_, since)| is_old(since)).map(|(token, _)| token)
     }
 
-    /// Requests another in-sync set. One request at a time: the next one is possible in the group's
-    /// next term.
+    /// Requests another in-sync set. Only one request can be pending: the next one is possible in
+    /// the group's next term.
     pub(crate) fn request_in_sync(&mut self, replicas: BTreeSet<NodeId>) -> bool {
         let group = self
             .group()

@@ -1,4 +1,4 @@
-//! Computes the next topology from the current one and from what the leader has heard (section 4).
+//! Computes the next topology from the current one and from the leader's observations (section 4).
 //!
 //! A plan changes one kind of thing. Its preconditions hold for the current topology, and the
 //! register commits it only if this is still the newest one, so they also hold at that moment.
@@ -26,7 +26,7 @@ use crate::topology::{Group, Member, Topology, Transfer, WithoutMajority};
 /// change.
 type Rule = fn(&View<'_>, &mut Topology) -> bool;
 
-/// The most urgent changes come first. Each rule ends: it makes its own precondition false.
+/// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
 const RULES: [Rule; 19] = [
     failures::mark_down,
     failures::mark_up,
@@ -69,7 +69,7 @@ pub fn plan(
 
 /// The hand-overs that are in progress and those that will follow, if no node fails or joins.
 pub fn forecast(topology: &Topology, observations: &Observations) -> Vec<Transfer> {
-    // At the end of time, no hand-over has to wait.
+    // With `Time::MAX`, all delays and retry timers have expired.
     let view = View { topology, observations, silence: Silence::default(), now: Time::MAX };
     let (mut next, mut transfers) = (topology.clone(), vec![]);
     drop_obsolete(&mut next);
@@ -82,7 +82,7 @@ pub fn forecast(topology: &Topology, observations: &Observations) -> Vec<Transfe
     transfers
 }
 
-/// Removes what refers to a node or a group that is gone or leaving.
+/// Removes the drains, pins and hand-overs that refer to a node or a group that is gone or leaving.
 fn drop_obsolete(next: &mut Topology) {
     let mut placement = next.placement.clone();
     let stays = |id| next.group(id).is_some_and(|group| !next.is_leaving(group));
@@ -93,7 +93,7 @@ fn drop_obsolete(next: &mut Topology) {
     handovers::drop_obsolete(next);
 }
 
-/// What a plan is based on.
+/// The inputs of the planning rules.
 struct View<'a> {
     topology: &'a Topology,
     observations: &'a Observations,
@@ -107,7 +107,7 @@ impl View<'_> {
     }
 
     /// The newest report of a node that is up. A deaf primary hears no replica either. If it could
-    /// remove all of them from the in-sync set, nobody could take over.
+    /// remove all of them from the in-sync set, no replica could take over.
     fn report(&self, node: NodeId) -> Option<&NodeReport> {
         let heartbeat = self.observations.heartbeat(node).filter(|heartbeat| !heartbeat.is_deaf);
         heartbeat.filter(|_| self.topology.is_up(node)).map(|heartbeat| &heartbeat.report)

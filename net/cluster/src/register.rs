@@ -1,12 +1,12 @@
 //! The Paxos register that stores the topology (section 11), in the manner of CASPaxos (Rystsov,
 //! arXiv 1802.07000).
 //!
-//! There is no log: a change replaces the whole topology. For each epoch, the voters that the
-//! committed topology of the epoch before names run one instance of single-decree Paxos. In a
-//! prepare phase, a [`Proposer`] obtains the promise of a majority of [`Voter`]s to reject lower
-//! ballots, and learns what they have accepted. In an accept phase, it sends the accepted proposal
-//! with the highest ballot, or else its own. A topology is committed when a majority has accepted
-//! it with the same ballot.
+//! There is no log: a change replaces the whole topology. Each epoch is one instance of
+//! single-decree Paxos, among the voters of the previous epoch's topology. In a prepare phase, a
+//! [`Proposer`] obtains the promise of a majority of [`Voter`]s to reject lower ballots, and learns
+//! what they have accepted. In an accept phase, it sends the accepted proposal with the highest
+//! ballot, or else its own. A topology is committed when a majority has accepted it with the same
+//! ballot.
 
 mod proposer;
 mod voter;
@@ -28,7 +28,8 @@ pub struct Ballot {
     pub node: NodeId,
 }
 
-/// What a voter has accepted: the next topology, unless a higher ballot replaces it.
+/// A proposal that a voter has accepted. It becomes the next topology, unless a higher ballot
+/// replaces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedProposal {
     /// Ballot with which the topology was last proposed.
@@ -37,7 +38,7 @@ pub struct AcceptedProposal {
     pub topology: Arc<Topology>,
 }
 
-/// A message from a proposer to a voter. Repeating it does no harm.
+/// A message from a proposer to a voter. It is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterRequest {
     /// Ballot of the proposer.
@@ -57,14 +58,14 @@ pub struct RegisterReply {
     pub ballot: Ballot,
     /// Epoch of the request's base.
     pub epoch: u64,
-    /// What the voter did.
+    /// The voter's decision.
     pub outcome: VoteOutcome,
 }
 
-/// What a voter did with a request.
+/// A voter's decision on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VoteOutcome {
-    /// It will reject lower ballots. Contains what it has accepted before.
+    /// It will reject lower ballots. Contains the proposal that it has accepted before, if any.
     Promised(Option<AcceptedProposal>),
     /// It has accepted the proposal.
     Accepted,

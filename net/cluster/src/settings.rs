@@ -40,14 +40,15 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
             let rate = value.parse().ok().filter(|rate| *rate <= MOVE_RATE_MAX);
             let wrong = || {
                 format!(
-                    "{name} takes megabytes per second, 0 for no limit, or up to {MOVE_RATE_MAX}, not {value}"
+                    "{name} takes megabytes per second, 0 for no limit, or up to {MOVE_RATE_MAX}, \
+                     not {value}"
                 )
             };
             settings.move_rate = rate.ok_or_else(wrong)?;
         }
         _ => {
             let names = NAMES.join(", ");
-            return Err(format!("a cluster has no setting {name}, but {names}"));
+            return Err(format!("a cluster has no setting {name}; its settings are {names}"));
         }
     }
     Ok(())

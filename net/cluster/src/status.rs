@@ -1,4 +1,4 @@
-//! What operators see of a cluster: the topology as one node knows it.
+//! The status of a cluster as JSON for operators, based on one node's copy of the topology.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,14 @@ use crate::topology::{
     ControlPlane, Group, Handover, Member, MoveReason, SlotRange, Topology, Transfer,
 };
 
-/// Describes the cluster, or what a node without one waits for. `lags` has the replication lag of
-/// the nodes for which it is known, in milliseconds.
+/// Describes the cluster, or why this node has none yet. `lags` has the replication lag of the
+/// nodes for which it is known, in milliseconds.
 pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> Value {
     let Some(topology) = node.topology() else {
-        return json!({ "cluster": null, "waits_for": node.wait_reason(now).map(|reason| reason.to_string()) });
+        let reason = node.wait_reason(now).map(|reason| reason.to_string());
+        return json!({ "cluster": null, "waits_for": reason });
     };
+    let groups = topology.groups.iter().map(|group| describe_group(topology, group));
     let leader = topology.voter(topology.leader).map(|voter| &*voter.address);
     json!({
         "cluster": format!("{:016x}", topology.cluster.0),
@@ -38,7 +40,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
             let load = node.observations().activity(member.id).load;
             describe_member(topology, member, lags.get(&member.id).copied(), load)
         }).collect::<Vec<_>>(),
-        "groups": topology.groups.iter().map(|group| describe_group(topology, group)).collect::<Vec<_>>(),
+        "groups": groups.collect::<Vec<_>>(),
         "slots_without_group": topology.slots.count(None),
         "pins": topology.placement.pins.iter().map(|pin| json!({
             "range": pin.range.to_string(),
@@ -57,8 +59,8 @@ pub fn rejection(node: &ClusterNode) -> Option<String> {
     let topology = node.topology()?;
     (topology.nodes.len() >= NODES_MAX && topology.node(node.id()).is_none()).then(|| {
         format!(
-            "the cluster has the maximum of {NODES_MAX} nodes, so this node only forwards requests: \
-             drain and stop another node to let it join"
+            "the cluster has the maximum of {NODES_MAX} nodes, so this node only forwards \
+             requests: drain and stop another node to let it join"
         )
     })
 }
@@ -126,6 +128,8 @@ fn describe_member(
     let slots = group
         .filter(|group| group.primary == member.id)
         .map(|group| topology.slots.count(Some(group.id)));
+    let is_in_sync =
+        group.filter(|_| role == "replica").map(|group| group.in_sync.contains(&member.id));
     json!({
         "address": &*member.address,
         "client_port": member.client_port,
@@ -133,7 +137,7 @@ fn describe_member(
         "role": role,
         "group": group.map(|group| group.id.0),
         "slots": slots,
-        "is_in_sync": group.filter(|_| role == "replica").map(|group| group.in_sync.contains(&member.id)),
+        "is_in_sync": is_in_sync,
         "lag_ms": lag.filter(|_| role == "replica"),
         "is_drained": topology.is_drained(member.id),
         "load": (member.is_up && load.memory_bytes > 0).then(|| json!({

@@ -1,8 +1,8 @@
 //! The topology in an external store, such as etcd (section 11).
 //!
-//! The topology is the value of one key. The store offers the same as the Paxos register: a
-//! compare-and-set, and a proof that a node still counts as up, which is a linearizable read that
-//! shows it.
+//! The topology is the value of one key. The store replaces both functions of the Paxos register: a
+//! compare-and-set changes the topology, and a linearizable read that shows a node as up renews its
+//! lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub(crate) struct StoreClient {
     last_sent: Time,
     /// No request is sent earlier.
     earliest: Time,
-    /// When the oldest request was sent that no valid answer has followed.
+    /// The send time of the first request after the last valid answer.
     unanswered_since: Option<Time>,
     /// Revision of the key, if its topology is gone or older than one that was committed.
     lost: Option<Revision>,
@@ -99,8 +99,8 @@ impl StoreClient {
         self.content.as_ref()
     }
 
-    /// Takes note of a committed topology. Voters have no state of their own, so a restarted node
-    /// takes the place of the voter that had its address.
+    /// Records a committed topology. Voters have no state of their own, so a restarted node takes
+    /// the place of the voter that had its address.
     pub(crate) fn learn(&mut self, topology: &Topology) {
         let predecessor = topology.voters.iter().find(|voter| voter.address == self.address);
         self.voter = predecessor.map_or(self.voter, |voter| voter.id);
@@ -112,7 +112,8 @@ impl StoreClient {
         self.content.is_some() && !self.unanswered_since.is_some_and(is_late)
     }
 
-    /// Whether the key has lost its topology: it was deleted, or replaced by an older one.
+    /// The revision of the key if it has lost its topology: it was deleted, or replaced by an older
+    /// one.
     pub(crate) fn lost(&self) -> Option<Revision> {
         self.lost
     }
@@ -152,8 +153,8 @@ impl StoreClient {
         StoreRequest { number: self.last_number, write }
     }
 
-    /// Handles a reply. Returns when its request was sent, and the topology that the store had
-    /// since then. It may belong to another cluster.
+    /// Handles a reply. Returns the send time of its request, and a topology that the store had
+    /// after that time. The topology may belong to another cluster.
     pub(crate) fn receive(
         &mut self,
         reply: StoreReply,

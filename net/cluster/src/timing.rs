@@ -1,4 +1,5 @@
-//! Timers of section 12. Those that operators can change are in [`Settings`](crate::Settings).
+//! The fixed intervals and timeouts of a cluster (section 12). Those that operators can change are
+//! in [`Settings`](crate::Settings).
 
 use std::time::Duration;
 
@@ -8,12 +9,12 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A lease lasts for this time, counted from the sending of the heartbeat that renewed it.
 pub const LEASE: Duration = Duration::from_millis(500);
-/// A leader waits for this time before it replaces a node that may hold a lease: 1 % more, for
-/// clocks that differ.
+/// A leader waits for this time before it replaces a node that may hold a lease. It is 1 % longer
+/// than the lease, to allow for clock drift.
 pub const LEASE_WAIT: Duration = Duration::from_millis(505);
 /// A group without a live replica is given up after this time.
 pub const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
-/// Voters' reports of silent nodes are ignored when they are older.
+/// Voters' reports of silent nodes are ignored after this time.
 pub const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// When the leader is silent, each voter waits for this time longer than the one before it in the
 /// topology.

@@ -28,7 +28,7 @@ pub mod limits {
     pub const ADDRESS_BYTES_MAX: usize = 259;
     /// Bytes of an encoded topology.
     pub const TOPOLOGY_BYTES_MAX: usize = 64 * 1024;
-    /// Highest epoch: never reached, and low enough to calculate with.
+    /// Highest valid epoch. It is never reached, and low enough that arithmetic cannot overflow.
     pub const EPOCH_MAX: u64 = 1 << 48;
     /// Newest format of an encoded topology that this version reads and writes.
     pub const FORMAT: u16 = 2;
@@ -43,9 +43,9 @@ pub struct Topology {
     pub cluster: ClusterId,
     /// Newest format that all live nodes can read.
     pub format: u16,
-    /// What stores this topology.
+    /// Where this topology is stored.
     pub control_plane: ControlPlane,
-    /// What operators have chosen for the whole cluster.
+    /// The operators' settings for the whole cluster.
     pub settings: Settings,
     /// Drained nodes and pinned slots.
     pub placement: Placement,
@@ -67,7 +67,7 @@ pub struct Topology {
     pub handovers: Vec<Handover>,
 }
 
-/// What stores the topology and decides on its changes (section 11).
+/// The system that stores the topology and orders its changes (section 11).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ControlPlane {
     /// The voters, which are a Paxos register.
@@ -98,7 +98,7 @@ pub struct Settings {
     pub settling_time: Duration,
     /// Which slots move without a command of an operator.
     pub balance: Balancing,
-    /// Megabytes per second that a primary receives of moving slots at most. 0: no limit.
+    /// Rate limit for the slots that a primary receives, in megabytes per second. 0 means no limit.
     pub move_rate: u64,
 }
 
@@ -162,7 +162,7 @@ pub struct Member {
     pub number: u8,
     /// Whether the node votes but never holds data.
     pub is_witness: bool,
-    /// Whether a majority of voters has heard it lately.
+    /// False after a majority of voters has reported the node as silent, or after it has exited.
     pub is_up: bool,
     /// Epoch in which `is_up` last changed.
     pub term: Epoch,
@@ -193,13 +193,13 @@ impl Group {
 /// A planned transfer of slots or of a primary's role (section 7).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handover {
-    /// Names the hand-over: it is never used again.
+    /// Identifies the hand-over. No number is used twice.
     pub number: u64,
     /// What is transferred.
     pub transfer: Transfer,
 }
 
-/// What a hand-over transfers.
+/// The object of a hand-over: slots or a primary's role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transfer {
     /// Slots of one group, or slots without a group, to another group.
@@ -267,7 +267,8 @@ impl Topology {
         group.in_sync.iter().chain([&group.primary]).all(|node| self.is_drained(*node))
     }
 
-    /// The group towards whose share each slot counts: its owner, unless it is pinned.
+    /// Maps each slot to the group in whose share it counts: its owner, or [`SlotPin::home`] if it
+    /// is pinned.
     pub fn homes(&self) -> SlotMap {
         let mut homes = self.slots.clone();
         self.placement.pins.iter().for_each(|pin| homes.assign(pin.range, Some(pin.home)));

@@ -1,5 +1,5 @@
-//! Counters of links, for statistics and `ringctl status`. The link's worker writes them, any
-//! thread may read them.
+//! Counters of replication links, for statistics and `ringctl status`. The link's worker writes
+//! them, any thread may read them.
 
 use std::array;
 use std::fmt::Display;
@@ -16,7 +16,7 @@ const BUCKETS_PER_DOUBLING: u64 = 4;
 /// Number of buckets: for up to 2^22 milliseconds, more than an hour, with an error of at most a
 /// quarter.
 const BUCKETS: usize = 22 * BUCKETS_PER_DOUBLING as usize;
-/// The value before anything is known.
+/// The value of `lag_records` until the replica has reported a position.
 const UNKNOWN: u64 = u64::MAX;
 
 /// A histogram of the lag of acknowledgements, in milliseconds. `hdrhistogram` would need a lock,
@@ -71,7 +71,8 @@ pub struct SenderCounters {
     pub unacknowledged_bytes: AtomicU64,
     /// Round-trip time in microseconds.
     pub round_trip_us: AtomicU64,
-    /// The lowest one so far, which includes no queueing. `u64::MAX` before the first.
+    /// The lowest round-trip time so far, which approximates the delay without queueing. `u64::MAX`
+    /// before the first.
     pub round_trip_min_us: AtomicU64,
     /// Bytes of records before compression.
     pub record_bytes: Counter,
@@ -310,7 +311,7 @@ mod tests {
             let estimate = upper_bound(bucket_of(millis));
             assert!(
                 estimate >= millis && estimate <= millis + millis / 4,
-                "{millis} is estimate as {estimate}"
+                "{millis} is estimated as {estimate}"
             );
         }
         assert!((1..BUCKETS).all(|bucket| upper_bound(bucket) > upper_bound(bucket - 1)));

@@ -1,4 +1,4 @@
-//! What a primary guarantees about its writes.
+//! Acknowledgement modes, and the other settings that decide how many replicas a write needs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use crate::limits::REPLICAS_MAX;
 /// How many replicas must have applied a write before the client gets a reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckMode {
-    /// Asynchronous replication: no replica.
+    /// Asynchronous replication: the reply waits for no replica.
     #[default]
     Async,
     /// Semi-synchronous replication: this number of replicas.
@@ -33,8 +33,8 @@ impl AckMode {
     }
 
     /// The version up to which enough replicas have applied all writes. `positions` has the
-    /// position of each known replica and is sorted by this call. Not for [`AckMode::InSync`],
-    /// which depends on who the replicas are.
+    /// position of each known replica and is sorted by this call. Returns zero for
+    /// [`AckMode::InSync`], which depends on specific replicas instead of their number.
     pub fn position(self, positions: &mut [Version]) -> Version {
         positions.sort_unstable_by(|one, other| other.cmp(one));
         let index = match self {
@@ -48,7 +48,7 @@ impl AckMode {
 }
 
 impl fmt::Display for AckMode {
-    /// Writes the name that `--replication-mode` accepts, in a cluster for [`AckMode::InSync`].
+    /// Writes the value of `--replication-mode`. [`AckMode::InSync`] is `semi-sync` in a cluster.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AckMode::Async => f.write_str("async"),
@@ -78,8 +78,8 @@ impl FromStr for AckMode {
     }
 }
 
-/// What a primary guarantees about its writes. The primary sends this to its replicas, so that a
-/// promoted one guarantees the same.
+/// The conditions under which a primary accepts and acknowledges writes. The primary sends this to
+/// its replicas, so that a promoted one guarantees the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Guarantee {
     /// How many replicas must have a write before its client gets a reply.

@@ -1,4 +1,5 @@
-//! Histories: which positions on two nodes can be compared.
+//! Replication histories: decides whether a replica can resume from its position or needs a full
+//! copy.
 //!
 //! The log of a primary is one history with a random ID. A promoted replica starts a new history,
 //! but remembers the former one and its position in it. So the other replicas of the former primary
@@ -23,14 +24,14 @@ impl fmt::Display for HistoryId {
     }
 }
 
-/// How much of one shard of a history a node has.
+/// A node's progress in one shard of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardOffset {
     /// The node has everything up to this version. `Version::ZERO` if the full copy of the shard is
     /// incomplete.
     pub position: Version,
-    /// The node has nothing above this version. Of the writes between `position` and this version
-    /// it has a part.
+    /// The node has nothing above this version. It may have only some of the writes between
+    /// `position` and this version.
     pub reached: Version,
 }
 
@@ -51,7 +52,7 @@ impl ShardOffset {
 pub struct ReplicationState {
     /// The history.
     pub history: HistoryId,
-    /// By shard of the primary.
+    /// The offset in each shard of the primary.
     pub offsets: Vec<ShardOffset>,
     /// The hash seed of the primary, which decides the shard of each key.
     pub seed: HashSeed,
@@ -83,8 +84,8 @@ impl ReplicationState {
     }
 
     /// The offset for `shard` of a node with this number of shards and this hash seed. If one of
-    /// the two differs from the history's primary, the keys are distributed differently, and the
-    /// result is what is valid for every key.
+    /// the two differs from the history's primary, the keys are distributed differently, so the
+    /// result is the offset that is valid for all keys.
     pub fn offset(&self, shard: u16, shards: u16, seed: HashSeed) -> ShardOffset {
         let is_same = self.offsets.len() == usize::from(shards) && self.seed == seed;
         if is_same { self.offsets[usize::from(shard)] } else { self.common_offset() }
@@ -122,7 +123,7 @@ pub struct Progress {
     pub copy: Option<(u64, CopyMark)>,
 }
 
-/// `--on-new-history`: what a replica does if its primary restarted empty, with a new history.
+/// `--on-new-history`: the reaction of a replica whose primary restarted empty, with a new history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnNewHistory {
     /// Keep the records until an operator decides.

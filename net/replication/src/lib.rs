@@ -4,12 +4,12 @@
 //!
 //! ```text
 //! limits                            all limits
-//! role history guarantee            which positions can be compared, and what a primary guarantees
+//! role history guarantee            roles, comparable positions, a primary's guarantee
 //! wire                              handshake, frames, messages, heartbeat
 //! counters                          counters of a link
 //! log_sender log_receiver roles     the two ends of a link; who follows whom
 //! subscriber                        the receiving end in a program that is not a node
-//! state                             what all threads of a node share: role, links, watermarks
+//! state                             shared by a node's threads: role, open links, watermarks
 //! links                             all links of a worker, and the replies that wait for replicas
 //! verify                            comparing two nodes
 //! ```

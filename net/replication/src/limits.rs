@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Largest payload of a replication frame, unless it contains a large record.
+/// Largest payload of a replication frame in bytes, unless it contains a large record.
 pub const LINK_PAYLOAD_BYTES_MAX: u32 = 1 << 20;
 /// Bytes that the frame of a large record may have in addition to the largest value.
 pub const LINK_LARGE_SLACK_BYTES: u32 = 1024;
@@ -10,21 +10,21 @@ pub const LINK_LARGE_SLACK_BYTES: u32 = 1024;
 pub const LINK_BATCH_BYTES: usize = 128 * 1024;
 /// Consecutive corrupted batches after which a link is closed.
 pub const LINK_NACKS_MAX: u32 = 16;
-/// Bytes of a frame, or its rest if that is shorter, that must arrive within
+/// While a frame is incomplete, this number of bytes, or the rest of the frame, must arrive within
 /// `--replication-timeout-ms`.
 pub const LINK_TRICKLE_BYTES: usize = 1024;
 /// Heartbeats from the primary after which a replica stops waiting for a corrupted batch that it
-/// requested again. There are four of them per link timeout.
+/// requested again. The primary sends four heartbeats per link timeout.
 pub const LINK_REWIND_PINGS_MAX: u32 = 8;
 /// Received bytes of a link that may wait to be applied. Above this receiving stops, except for the
 /// rest of a large record.
 pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
-/// Links of moving slots have this fraction of the window. A larger one would delay the clients of
-/// the target, and the fence would last longer.
+/// The window of a link that moves slots is the normal window divided by this. A larger one would
+/// delay the clients of the target, and the fence would last longer.
 pub const MOVE_WINDOW_DIVISOR: usize = 8;
 /// Maximum number of replicas of a node.
 pub const REPLICAS_MAX: usize = 64;
-/// Replicas and subscribers together, above which subscribers are refused.
+/// A new subscriber is refused if replicas and subscribers together would exceed this number.
 pub const SUBSCRIBERS_MAX: usize = REPLICAS_MAX / 2;
 /// After this time without a connection to a peer, a node asks the others for that peer's writes.
 pub const LINK_PEER_ABSENT_TIME: Duration = Duration::from_secs(10);
@@ -38,9 +38,9 @@ pub const LINK_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub const LINK_PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time for which the log of a disconnected replica, and an interrupted copy, are kept.
 pub const LINK_RETENTION_TIME: Duration = Duration::from_secs(60);
-/// Interrupted copies that may be resumed.
+/// Maximum number of interrupted full copies that a shard keeps for resumption.
 pub const SUSPENDED_COPIES_MAX: usize = 4;
-/// How long a replica may take during a comparison to apply what the primary had.
+/// How long a comparison waits for the replica to catch up with the primary.
 pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for one reply during a comparison: enough for checksums of 1 TiB of records at 1
 /// GiB per second.
@@ -53,7 +53,8 @@ pub const VERIFY_LIST_RECORDS: u64 = 256 * 1024;
 pub const VERIFY_LIST_RECORDS_MAX: usize = 4 * VERIFY_LIST_RECORDS as usize;
 /// Maximum number of lists for live records.
 pub const VERIFY_LISTS_MAX: u32 = 1 << 17;
-/// Additional lists beyond four per part: parts with many tombstones are split.
+/// A comparison may request four lists per planned range of hashes, plus this number. Ranges with
+/// many tombstones need extra lists, because they are split.
 pub const VERIFY_LISTS_SPARE: u32 = 4096;
 /// Reads of a key before it is reported as changing.
 pub const VERIFY_READS_MAX: usize = 8;
@@ -61,17 +62,19 @@ pub const VERIFY_READS_MAX: usize = 8;
 pub const VERIFY_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Longest such pause.
 pub const VERIFY_PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Differences that are shown individually.
+/// Maximum number of differences that a report lists individually.
 pub const VERIFY_SHOWN_MAX: usize = 32;
-/// Clock difference between two nodes, in seconds, up to which the expiry of a record explains that
-/// one of them lacks it.
+/// Tolerance for expiry, in seconds: a record that expires within this time may already be missing
+/// on the other node.
 pub const VERIFY_CLOCK_SECONDS: u32 = 2;
-/// Difference in the remaining time to live, in seconds, that is accepted between nodes with larger
-/// clock differences: each link measures the difference separately, in whole seconds.
+/// Tolerance for the remaining time to live, in seconds, if the clocks of two nodes differ by more
+/// than `VERIFY_CLOCK_SECONDS`. Each link measures the clock difference separately, in whole
+/// seconds.
 pub const VERIFY_TTL_SECONDS: u32 = 5;
 /// Keys in one request and records in one reply, limited by the size of a frame.
 pub const VERIFY_KEYS_PER_FRAME: usize = 16 * 1024;
-/// Lost keys in one request, few enough to be found before the timeout.
+/// Maximum number of keys in one request to resend records. The other node must find all of them
+/// before the timeout.
 pub const VERIFY_TRACES_PER_FRAME: usize = 1024;
 /// Records whose index buckets are prefetched ahead of their installation.
 pub const INSTALL_PREFETCH_RECORDS: usize = 8;

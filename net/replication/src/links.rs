@@ -39,7 +39,7 @@ use owner::LinkOwner;
 use writes::ReleaseProgress;
 pub use writes::WriteAdmission;
 
-/// What a worker provides to its links: their connections and the other workers.
+/// The I/O that a worker performs for its links: on their connections, and to other workers.
 pub trait LinkHost {
     /// Sends `output`, unless earlier output is still being sent, and pauses receiving while
     /// `is_full`. Returns whether everything has been sent.
@@ -62,7 +62,7 @@ pub trait LinkHost {
     /// A full copy from another node begins. The log does not contain the records that it removes.
     fn note_full_copy(&mut self) {}
 
-    /// The log must keep all changes after this version, for other readers than replicas.
+    /// The log must keep all changes after this version, for readers other than replicas.
     fn log_needed_after(&self) -> Option<Version> {
         None
     }
@@ -78,7 +78,7 @@ pub enum LinkMessage {
     Wake,
 }
 
-/// The worker of the links, for one call.
+/// The parts of a worker that its links may use during one call.
 pub struct LinkContext<'a> {
     /// The worker's shard.
     pub shard: &'a mut Shard,
@@ -132,7 +132,7 @@ struct Link {
     close_reason: Option<String>,
     /// Whether the link closes once everything is sent.
     closes_when_sent: bool,
-    /// Its number in the list of links.
+    /// Identifies the link in the node's `LinkRegistry`.
     registry_number: u64,
 }
 
@@ -236,7 +236,8 @@ impl WorkerLinks {
     }
 
     /// Does all work of the links for one turn. Each link sends or installs about `turn_bytes` at
-    /// most, because requests of clients wait meanwhile. Updates `writes`.
+    /// most, because requests of clients wait meanwhile. Also updates `writes` with whether clients
+    /// may write.
     pub fn poll<R>(
         &mut self,
         writes: &mut WriteAdmission<R>,
@@ -254,8 +255,8 @@ impl WorkerLinks {
         let wake = |worker| host.send(worker, LinkMessage::Wake);
         Replicas::update_watermarks(senders(&self.table), number, &self.replication, wake);
         self.replicas.remove_expired(moment);
-        // This position is not sent to any node, so records that arrive after it never count as
-        // late.
+        // No node receives this position, so `latest` suffices: records with a lower version that
+        // arrive afterwards need not count as late.
         self.replicas.note_position(context.shard.latest(), moment);
         let needed = self.replicas.needs_after(senders(&self.table));
         let needed = needed.into_iter().chain(context.host.log_needed_after()).min();
@@ -363,10 +364,10 @@ impl WorkerLinks {
         Ok(())
     }
 
-    /// Reports a link whose connection is closed.
+    /// Cleans up after a link whose connection is closed, and reports its final position.
     fn remove(&mut self, link: Link, context: &mut LinkContext<'_>) {
         let Link { peer, address, end, registry_number, close_reason, .. } = link;
-        let reason = close_reason.expect("only links that end are removed");
+        let reason = close_reason.expect("only closing links are removed");
         match end {
             Endpoint::Sender { mut sender, mut reader } => {
                 tracing::info!(address, "link to a replica closed: {reason}");

@@ -10,8 +10,7 @@
 //!
 //! During a full copy the node continues to serve its old records. Each copied record gets a mark,
 //! and the final sweep removes all records without it. Records that belong to other shards of this
-//! node are sent to them over the mesh. A frame is acknowledged when its last record has been
-//! applied.
+//! node are sent to their workers. A frame is acknowledged when its last record has been applied.
 
 mod accepting;
 mod batch;
@@ -53,13 +52,12 @@ pub enum ReceiverEvent {
 ///
 /// Pass received bytes to [`LogReceiver::handle_bytes`], then call [`LogReceiver::poll`]. When
 /// another shard has finished a job, call [`LogReceiver::handle_done`]. After the link has ended,
-/// [`LogReceiver::into_progress`] returns what the next link needs.
+/// [`LogReceiver::into_progress`] returns the state from which the next link resumes.
 pub struct LogReceiver {
     part: Part,
     /// Both ends accept writes: there is no sweep, and the newer version wins.
     is_peer: bool,
-    /// This node is a primary that is about to own some slots of the other one. There is no sweep
-    /// either.
+    /// This node is a primary that imports slots from the other node. An import has no sweep.
     is_import: bool,
     /// Maximum length of a value, in bytes.
     value_bytes_max: u32,
@@ -86,7 +84,8 @@ pub struct LogReceiver {
     applied: u64,
     /// The last acknowledgement that was sent.
     last_ack: Ack,
-    /// The highest position of the installed frames. Other replicas may have it too.
+    /// The highest position in the installed frames. The primary may have sent it to other replicas
+    /// too.
     known_position: Version,
     /// The last relay request that was sent.
     relay_request: RelayRequest,
@@ -116,7 +115,7 @@ struct CurrentFrame {
     pending: PendingFrame,
 }
 
-/// A frame of records that other shards have not applied completely.
+/// A frame, or a step of a full copy, that waits for jobs in the shards.
 struct PendingFrame {
     id: JobId,
     bytes: usize,
@@ -182,7 +181,7 @@ impl LogReceiver {
         self.counters.damaged.add(job.damaged);
     }
 
-    /// Another shard has finished the job `id`.
+    /// Records that a shard has finished its part of the job `id`.
     pub fn handle_done(&mut self, id: JobId, shards: &mut impl Shards) {
         let current = self.current.as_mut().map(|current| &mut current.pending);
         let mut waiting = self.pending.iter_mut().chain(current);
@@ -205,8 +204,8 @@ impl LogReceiver {
         out: &mut SendBuffer,
         mut on_event: impl FnMut(ReceiverEvent),
     ) -> Result<bool, LinkError> {
-        // While the queue is full this node does not read, so the primary is not to blame for the
-        // silence.
+        // While the queue is full this node does not read, so silence does not mean that the
+        // primary has failed.
         if self.liveness.has_expired(moment) && !self.is_full() {
             return Err(LinkError::Silent);
         }
@@ -221,11 +220,11 @@ impl LogReceiver {
                 if self.install_some(shards, moment) {
                     continue;
                 }
-                // If memory is short, some becomes free between turns.
+                // The turn's budget or the memory is used up. Both recover between turns.
                 break true;
             }
             if self.pending_bytes > LINK_WAITING_BYTES_MAX {
-                // Resumes when other shards have applied some of it.
+                // Backpressure: resumes when other shards have applied some of the pending frames.
                 break false;
             }
             if turn_left == 0 {
@@ -295,8 +294,8 @@ impl LogReceiver {
     }
 
     /// Compares the `sequence` of a ping, the number of frames that the primary has sent, with the
-    /// number received. After a damaged frame they differ until it is sent again. If the request
-    /// for it was lost, it never is, so only `LINK_REWIND_PINGS_MAX` pings are tolerated.
+    /// number received. After a damaged frame they differ until it is sent again. If the `Nack` was
+    /// lost, that never happens, so only `LINK_REWIND_PINGS_MAX` pings are tolerated.
     fn check_order(&mut self, sequence: u64) -> Result<(), LinkError> {
         let is_in_order = match &mut self.pings_since_damage {
             Some(pings) => {
@@ -359,7 +358,7 @@ impl LogReceiver {
         Ok(())
     }
 
-    /// Adds a job that all shards must finish.
+    /// Adds a pending step that completes when every shard has finished its job.
     fn expect_job_per_shard(&mut self, id: JobId, shards: &impl Shards) {
         let jobs = u32::from(shards.count());
         self.pending.push_back(PendingFrame {
@@ -411,7 +410,7 @@ impl LogReceiver {
         true
     }
 
-    /// Whether a full copy leaves the records of this node that the other one lacks.
+    /// Whether this node keeps the records that a full copy does not include.
     fn keeps_records(&self) -> bool {
         self.is_peer || self.is_import
     }

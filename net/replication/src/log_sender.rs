@@ -39,7 +39,7 @@ use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
 use rate_limit::RateLimiter;
 use relay::Relay;
 
-/// What the owner of a [`LogSender`] must do after a frame.
+/// The result of a frame, for the owner of a [`LogSender`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum SenderEvent {
     /// No action is needed.
@@ -54,7 +54,7 @@ pub enum SenderEvent {
 /// Settings of a [`LogSender`].
 #[derive(Clone, Copy, Debug)]
 pub struct SenderOptions {
-    /// Maximum of unacknowledged bytes in flight. A single record may be larger.
+    /// Maximum number of unacknowledged bytes in flight. A single record may be larger.
     pub window_bytes: usize,
     /// Compress batches if that makes them smaller.
     pub compress: bool,
@@ -93,8 +93,8 @@ pub struct LogSender {
     nacks: u32,
     /// The replica has applied everything up to this version.
     position: Version,
-    /// The newest state of the log that the replica has completely: the shard's change count, and
-    /// the time. `None` before the replica has caught up once.
+    /// The shard's change count and the time when the newest acknowledged batch reached the end of
+    /// the log. `None` before the replica has caught up once.
     applied: Option<(u64, Duration)>,
     /// Records were sent after the last position, so a new position must follow.
     owes_position: bool,
@@ -107,7 +107,7 @@ pub struct LogSender {
     received_frames: u64,
     compression: AdaptiveCompression,
     pub(crate) counters: Arc<SenderCounters>,
-    /// Sends the peer writes of nodes that it can't reach.
+    /// Relays the writes of nodes that the peer can't reach.
     relay: Option<Relay>,
     /// The replica is shutting down.
     pub(crate) is_leaving: bool,
@@ -290,8 +290,8 @@ impl LogSender {
         frame::push(&mut out.bytes, FrameKind::Refuse, 0, 0, &[why as u8]);
     }
 
-    /// Restricts the cursor to what the other end needs. A peer gets only the writes of this node,
-    /// because the others send theirs themselves.
+    /// Restricts the cursor to the records that the other end needs. A peer gets only the writes of
+    /// this node, because the others send theirs themselves.
     fn filter_origins(&self, cursor: LogCursor) -> LogCursor {
         if self.is_peer { cursor.of_origins(1 << self.options.own_node) } else { cursor }
     }
@@ -301,8 +301,9 @@ impl LogSender {
         tracing::info!(cause = cause.name(), "starting a full copy");
         if self.is_peer && cause == Cause::Forgotten {
             tracing::warn!(
-                "a peer was disconnected for too long: this node no longer has all deletes and evictions \
-                 since then, so deleted keys may reappear. To prevent this, start the peer empty"
+                "a peer was disconnected for too long: this node no longer has all deletes and \
+                 evictions since then, so deleted keys may reappear. To prevent this, start the \
+                 peer empty"
             );
         }
     }
@@ -360,7 +361,7 @@ impl LogSender {
         Ok(SenderEvent::Acked)
     }
 
-    /// Checks the timeout. For turns without [`LogSender::poll`], when earlier output is still
+    /// Checks the timeout. Call this instead of [`LogSender::poll`] while earlier output is still
     /// unsent.
     pub fn check_alive(&self, moment: Moment) -> Result<(), LinkError> {
         if self.liveness.has_expired(moment) { Err(LinkError::Silent) } else { Ok(()) }
@@ -398,7 +399,8 @@ impl LogSender {
         turn_bytes: usize,
         out: &mut SendBuffer,
     ) -> Result<bool, LinkError> {
-        // With a limit for the changes too, the other end might never catch up with the clients.
+        // The rate limit applies only to the initial copy. If it also applied to new writes, the
+        // other end might never catch up.
         self.rate_limiter.take_if(|_| self.cursor.has_read_past());
         let allowed = self
             .rate_limiter
@@ -441,7 +443,8 @@ impl LogSender {
         self.position
     }
 
-    /// Whether the replica has applied everything that the last read found.
+    /// Whether the last read reached the end of the log, and the replica has acknowledged all of
+    /// it.
     pub fn is_up_to_date(&self) -> bool {
         self.is_caught_up && self.in_flight.is_empty()
     }

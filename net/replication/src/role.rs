@@ -1,4 +1,4 @@
-//! The role of a node, and the nodes that it follows.
+//! The replication role of a node, and the identifier of a node that it follows.
 
 /// The role of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,8 @@ impl Role {
     }
 }
 
-/// A node that this one follows. Reports of links with an old generation are ignored.
+/// Identifies a source: a node that this one follows. Reports of links with an old generation are
+/// ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SourceId {
     /// Index in the list of sources.

@@ -1,8 +1,8 @@
 //! Decides the role of this node, which nodes it follows, and when it connects to them.
 //!
-//! This is a state machine without I/O. Its thread (`server/replication.rs`) executes the actions
-//! of [`Roles::poll`] and passes the results to [`Roles::handle`]. Each link to a source has these
-//! states:
+//! This is a state machine without I/O. Its thread (`net/node/src/server/replication.rs`) executes
+//! the actions of [`Roles::poll`] and passes the results to [`Roles::handle`]. Each link to a
+//! source has these states:
 //!
 //! ```text
 //!           Dial            Dialled, Ok: Open     Closed
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Only this module opens links to sources, so none can open while the role changes. The role
-//! changes after all these links are closed, because only then it is certain which writes this node
+//! changes after all these links are closed, because only then is it certain which writes this node
 //! has.
 
 pub mod requests;
@@ -91,7 +91,7 @@ pub enum RoleEvent {
 pub enum RoleCommand {
     /// Stop following and accept writes.
     Promote {
-        /// Also if a full copy is incomplete.
+        /// Promote even if a full copy is incomplete.
         force: bool,
     },
     /// Follow another node.
@@ -126,7 +126,7 @@ pub enum RoleAction {
         shard: u16,
         /// How far this node has followed the history of the source.
         state: ReplicationState,
-        /// The same for this shard.
+        /// How far this node has followed this shard.
         progress: Progress,
         /// Both ends accept writes.
         is_peer: bool,
@@ -276,8 +276,8 @@ impl Roles {
         let address = &source.address;
         tracing::warn!(
             source = address,
-            "the primary restarted empty, and this replica keeps its records: make it the primary with \
-             `ringctl promote`, or discard its records with `ringctl replicate {address}`"
+            "the primary restarted empty, and this replica keeps its records: make it the primary \
+             with `ringctl promote`, or discard its records with `ringctl replicate {address}`"
         );
         self.set_refuses_empty(true);
     }

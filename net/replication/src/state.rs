@@ -1,5 +1,5 @@
-//! The replication state that all threads of a node share. Its locks are taken when links open and
-//! close, never for a client's request.
+//! The replication state that all threads of a node share: role, guarantee, histories, open links
+//! and watermarks. Its locks are taken when links open and close, never for a client's request.
 
 pub mod absent_peers;
 mod copy_ids;
@@ -30,7 +30,8 @@ use crate::state::in_sync::InSyncReplicas;
 use crate::state::sources::Sources;
 use crate::state::watermarks::Watermarks;
 
-/// The replication state of this node.
+/// The replication state that the threads of a node share. All methods may be called from any
+/// thread.
 pub struct Replication {
     /// The settings.
     pub options: ReplicationOptions,
@@ -63,8 +64,8 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Creates the state of a node with `shards` shards and no links. `random` must be random: the
-    /// IDs of its history and of its full copies are made from it.
+    /// Creates the state of a node with `shards` shards and no links. The IDs of its history and of
+    /// its full copies are derived from `random`.
     pub fn new(
         options: ReplicationOptions,
         shards: u16,
@@ -118,13 +119,13 @@ impl Replication {
         self.role.store(role as u8, Ordering::Release);
     }
 
-    /// What this node guarantees about writes as a primary. Cost: one load.
+    /// The guarantee for the writes that this node accepts as a primary. Cost: one load.
     #[inline]
     pub fn guarantee(&self) -> Guarantee {
         Guarantee::from_bits(self.guarantee.load(Ordering::Relaxed))
     }
 
-    /// Changes what this node guarantees.
+    /// Changes the guarantee.
     pub fn set_guarantee(&self, guarantee: Guarantee) {
         self.guarantee.store(guarantee.to_bits(), Ordering::Relaxed);
     }
@@ -145,7 +146,7 @@ impl Replication {
     }
 
     /// Sets the histories at the start. `saved` is the state that an earlier process has saved with
-    /// its records; `is_empty` tells that there are no records.
+    /// its records; `is_empty` is true if there are no records.
     pub fn begin(&self, saved: ReplicationState, is_empty: bool) {
         let (current, is_complete) = (self.histories().current, saved.is_complete());
         let former = match self.role() {
@@ -163,7 +164,7 @@ impl Replication {
         self.refuses_empty.load(Ordering::Relaxed)
     }
 
-    /// Sets what [`Replication::refuses_empty`] returns.
+    /// Sets the value of [`Replication::refuses_empty`].
     pub fn set_refuses_empty(&self, refuses: bool) {
         self.refuses_empty.store(refuses, Ordering::Relaxed);
     }
@@ -217,15 +218,16 @@ impl Replication {
         lock(&self.histories)
     }
 
-    /// The watermarks, if replies depend on them. Those to [`AckMode::InSync`] don't: whichever
+    /// The watermarks, if replies depend on them. With [`AckMode::InSync`] they don't: whichever
     /// replica is promoted, it has confirmed every write of every shard.
     pub fn watermarks(&self) -> Option<&Watermarks> {
         let needs_them = |mode| !matches!(mode, AckMode::Async | AckMode::InSync);
         self.watermarks.as_ref().filter(|_| needs_them(self.guarantee().ack_mode))
     }
 
-    /// Assigns an index in the watermarks to one more link of a replica. `None` if all are taken.
-    /// Also in asynchronous mode, because `ringctl promote --mode` can change the mode later.
+    /// Assigns an index in the watermarks to one more link of a replica. `None` if all are taken,
+    /// or if the node has only one shard. Indexes are assigned in asynchronous mode too, because
+    /// `ringctl promote --mode` can change the mode later.
     pub fn acquire_replica_index(&self, replica: u128) -> Option<usize> {
         let watermarks = self.watermarks.as_ref()?;
         let mut indexes = lock(&self.replica_indexes);
@@ -244,9 +246,10 @@ impl Replication {
         Some(index)
     }
 
-    /// Releases the index for one link that sent `shard`. `wake` as in [`Watermarks::advance`].
+    /// Releases the index for one link that sent `shard`. `wake` is used as in
+    /// [`Watermarks::advance`].
     pub fn release_replica_index(&self, index: usize, shard: u16, wake: impl FnMut(u16)) {
-        let watermarks = self.watermarks.as_ref().expect("seats exist only with watermarks");
+        let watermarks = self.watermarks.as_ref().expect("an index exists only with watermarks");
         watermarks.advance(index, shard, 0, wake);
         lock(&self.replica_indexes)[index].1 -= 1;
     }

@@ -110,7 +110,7 @@ impl LogSubscriber {
         self.sent_frames += 1;
     }
 
-    /// Sends a heartbeat, which the node answers.
+    /// Queues a heartbeat, which the node answers.
     pub fn ping(&mut self) {
         frame::push(&mut self.unsent, FrameKind::Ping, 0, self.sent_frames, &[0; 8]);
     }

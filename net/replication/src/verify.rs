@@ -1,14 +1,14 @@
 //! Compares a replica with its primary while both serve clients: `ringctl verify`.
 //!
 //! ```text
-//! meet      the primary reports the position of each shard; wait until the replica has applied them
+//! wait      the primary reports the position of each shard; wait until the replica is there
 //! digest    both nodes compute a digest of each slot, from the records before that position
-//! list      for slots that differ, both list their records and tombstones, one range of hashes at a time
-//! look      keys that differ are read again, each time after the nodes have met, until they are equal or
-//!           explained. Keys that stay different although everything was applied are the differences.
+//! list      for slots that differ, both list their records and tombstones, by range of hashes
+//! reread    keys that differ are read again, each time after another wait, until they are equal
+//!           or the difference is explained. The remaining keys are reported as differences.
 //! ```
 //!
-//! The digests only reduce the work. A key is judged by consecutive reads on both nodes
+//! The digests only reduce the work. A key is classified by consecutive reads on both nodes
 //! ([`verdict`]), so clients may write meanwhile. The comparison has its own connection, between
 //! threads that are not workers ([`remote`]). The reasons are in
 //! docs/decisions/0017-replica-verification.md.
@@ -58,13 +58,13 @@ pub enum VerifyError {
     /// The lists would be too long.
     #[error("more records differ than can be listed")]
     TooMany,
-    /// The other node has worked on one answer for too long.
+    /// The other node has worked on one reply for too long.
     #[error("the other node did not reply within {VERIFY_ANSWER_TIME_MAX:?}")]
     Endless,
     /// The other node has reported an error.
     #[error("error on the other node: {0}")]
     Refused(String),
-    /// The other node has sent the wrong kind of answer.
+    /// The other node has sent the wrong kind of reply.
     #[error("unexpected answer from the other node")]
     Unexpected,
 }
@@ -242,7 +242,7 @@ pub fn compare(
 /// A key that differed when it was last read.
 struct Suspect {
     states: KeyStates,
-    /// At every read the replica lacked what the primary had at the read before.
+    /// At every read, the replica lacked the version that the primary had at the previous read.
     lags: bool,
 }
 
@@ -269,7 +269,7 @@ impl Comparison<'_> {
         self.compare_flushes()
     }
 
-    /// Lists the slots that differ, and judges every key that differs in the lists. Each node
+    /// Lists the slots that differ, and classifies every key that differs in the lists. Each node
     /// passes over its index only once, however many lists are necessary.
     fn list(&mut self, digests: &[SlotDigests; 2]) -> Result<(), VerifyError> {
         let (slots, records) = differing(digests);
@@ -321,7 +321,8 @@ impl Comparison<'_> {
             };
             if Instant::now() > deadline {
                 let lack = format!(
-                    "shard {shard} of the other node or of a common peer is at {}, but only {} was applied",
+                    "shard {shard} of the other node or of a common peer is at {}, but only {} \
+                     was applied",
                     wanted.0, reached.0
                 );
                 return Err(VerifyError::Behind(lack));
@@ -337,7 +338,7 @@ impl Comparison<'_> {
         on_both_nodes(*is_primary_here, || here.position(), || there.position())
     }
 
-    /// Judges every key that differs in two lists.
+    /// Classifies every key that differs in two lists.
     fn classify_lists(&mut self, lists: [List; 2]) -> Result<(), VerifyError> {
         let mut suspects: HashMap<KeyHash, Suspect> = unequal(lists)
             .into_iter()
@@ -362,7 +363,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Reads and judges the suspects again. Returns those that need another read.
+    /// Reads and classifies the suspects again. Returns those that need another read.
     fn read_again(
         &mut self,
         suspects: &HashMap<KeyHash, Suspect>,
@@ -411,8 +412,8 @@ impl Comparison<'_> {
         })
     }
 
-    /// Compares the last flushes. A flush affects all keys, also in future, so it counts as a
-    /// separate difference.
+    /// Compares the last flushes. A flush affects all keys, including records that arrive later, so
+    /// it counts as a separate difference.
     fn compare_flushes(&mut self) -> Result<(), VerifyError> {
         let mut before = None;
         for _ in 0..VERIFY_READS_MAX {

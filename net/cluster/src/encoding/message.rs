@@ -1,4 +1,4 @@
-//! The bytes of a message between two nodes.
+//! Encodes and decodes the messages between the nodes of a cluster.
 
 use super::{DecodeError, FRAME_HEADER_BYTES, Reader, Writer, open_frame, read_header};
 use crate::heartbeat::{
@@ -19,7 +19,7 @@ const VERSION: u16 = 2;
 /// the longest addresses and a heartbeat are smaller.
 pub const MESSAGE_BYTES_MAX: usize = 2 * TOPOLOGY_BYTES_MAX + 1024;
 
-/// A message on its way to another node.
+/// A message with the address of its sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The address of the sender, to which replies are sent.
@@ -47,7 +47,7 @@ impl Envelope {
 
     /// Reads a complete frame.
     ///
-    /// Errors: the bytes are no message that this version of Ringcache writes.
+    /// Errors: the frame is truncated, corrupted or invalid, or has the format of another version.
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let payload = open_frame(frame, MESSAGE_BYTES_MAX)?;
         if frame.len() > FRAME_HEADER_BYTES + payload.len() {

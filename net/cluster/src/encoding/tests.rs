@@ -211,7 +211,8 @@ fn messages_are_read_as_they_were_written() {
     }
 }
 
-/// Whatever is accepted has no second encoding. With a checksum, nothing is accepted.
+/// A changed payload is refused, or is the only encoding of another message. A changed frame is
+/// always refused, because of its checksum.
 #[test]
 fn changed_bytes_are_refused_or_mean_something_else() {
     let mut source = Source(Random::new(2));

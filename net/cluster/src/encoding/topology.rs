@@ -1,4 +1,4 @@
-//! The bytes of a topology, as they are stored in a voter file and sent between nodes.
+//! Encodes, decodes and validates a topology, for voter files and messages between nodes.
 //!
 //! All numbers are little-endian. The first two bytes are the format, so that a later version can
 //! change everything after them. The size is bounded: `largest_topology_fits` encodes the largest
@@ -45,7 +45,8 @@ impl Topology {
         out.0
     }
 
-    /// Reads a topology. Everything that other code relies on is checked, so any bytes are safe.
+    /// Reads a topology. Everything that other code relies on is checked, so untrusted input is
+    /// safe.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         if bytes.len() > TOPOLOGY_BYTES_MAX {
             return Err(DecodeError::Size);

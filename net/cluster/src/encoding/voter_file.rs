@@ -16,15 +16,15 @@ const _: () = assert!(FRAME_HEADER_BYTES + STATE_BYTES_MAX <= HALF_BYTES);
 /// Length of a voter file. Fill a new file with zeros, so that later writes need no free space.
 pub const VOTER_FILE_BYTES: usize = 2 * HALF_BYTES;
 
-/// The halves of a voter file.
+/// Tracks which half of a voter file is written next.
 ///
-/// Write what [`VoterFile::next_write`] returns, call `fdatasync`, then [`VoterFile::confirm`].
+/// Write the bytes from [`VoterFile::next_write`], call `fdatasync`, then [`VoterFile::confirm`].
 /// After a failed or interrupted write, the file still has the last confirmed state.
 #[derive(Debug, PartialEq, Eq)]
 pub struct VoterFile {
     /// Number of the newest complete write.
     sequence: u64,
-    /// The half that has it.
+    /// The half that contains this write: 0 or 1.
     newest: usize,
 }
 
@@ -41,8 +41,8 @@ impl VoterFile {
     /// Reads the contents of a file, and returns the newest state in it. There is none in an empty
     /// file, or if its first write was interrupted.
     ///
-    /// Errors: a newer version of Ringcache has written the file; or both halves are corrupted, as
-    /// no crash leaves them.
+    /// Errors: a newer version of Ringcache has written the file; or both halves are corrupted,
+    /// which a crash cannot cause.
     pub fn read(file: &[u8]) -> Result<(Self, Option<VoterState>), DecodeError> {
         let half = |at: usize| read_half(file.get(at * HALF_BYTES..).unwrap_or_default());
         let halves = [half(0), half(1)];

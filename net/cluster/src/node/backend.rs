@@ -1,4 +1,5 @@
-//! This node's part in the control plane (section 11).
+//! Selects how this node takes part in changes of the topology: through the Paxos register or
+//! through an external store (section 11).
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ impl Backend {
         (Self::Register { voter, proposer: None }, write)
     }
 
-    /// The same for a node whose cluster uses an external store.
+    /// The state of a node that has just started and uses an external store.
     pub fn store(id: VoterId, address: Address) -> Self {
         Self::Store(StoreClient::new(id, address))
     }
@@ -64,7 +65,7 @@ impl Backend {
         }
     }
 
-    /// Takes note of a committed topology. `seed` is a random number.
+    /// Records a committed topology. `seed` is a random number.
     pub fn learn(
         &mut self,
         topology: &Arc<Topology>,

@@ -1,4 +1,5 @@
-//! A node whose cluster has its topology in an external store (sections 10 and 11).
+//! How a node reads the topology, renews its lease and forms a cluster with an external store
+//! (sections 10 and 11).
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ impl ClusterNode {
     /// was committed later or never, so the lease is safe (section 5).
     fn learn_stored(&mut self, found: &Arc<Topology>, sent_at: Time, now: Time) {
         let is_new = self.topology().is_none_or(|known| known.epoch < found.epoch);
-        // First, so that the node never has a lease for a role that it has lost.
+        // Before the lease is renewed, so that the node never has a lease for a role that it has
+        // lost.
         self.receive_topology(found, now);
         if self.topology().is_none_or(|known| known.cluster != found.cluster) {
             return;
@@ -66,7 +68,7 @@ impl ClusterNode {
     }
 
     /// Looks for a topology in the store. If there is none, one node writes an invitation, and
-    /// forms the cluster with all who accept it.
+    /// forms the cluster with all nodes that accept it.
     pub(super) fn look_for_cluster_in_store(&mut self, now: Time) {
         let cluster = ClusterId(self.random.next());
         let Backend::Store(store) = &mut self.backend else { return };
@@ -108,7 +110,8 @@ impl ClusterNode {
     }
 }
 
-/// Epoch 0, without nodes: the only voter asks others to form a cluster with it.
+/// Creates an invitation: a topology with epoch 0 and no nodes, whose only voter asks other nodes
+/// to form a cluster with it.
 fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Topology {
     let inviter = &joining.introduction().founder;
     Topology {
@@ -129,7 +132,7 @@ fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Top
     }
 }
 
-/// Not every topology without nodes is one: a cluster can lose all of them.
+/// Only the epoch identifies an invitation, because a real cluster can also lose all its nodes.
 fn is_invitation(topology: &Topology) -> bool {
     topology.epoch == 0
 }

@@ -9,12 +9,12 @@ use crate::plan::Founder;
 use crate::timing;
 use crate::topology::Topology;
 
-/// A cluster is formed only from answers that are not older.
+/// Older answers are ignored when a cluster is formed.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);
-/// A node that was told that this one has no cluster has used this answer, or never will.
+/// How long a node that has answered "no cluster" expects the asking node to form one with it.
 const PROMISE_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A node without a cluster introduces itself.
+/// The description of itself that a node without a cluster sends to others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Introduction {
     /// The node.
@@ -44,7 +44,7 @@ fn describe_list(listed: &[Address]) -> String {
     if listed.is_empty() { "etcd".to_owned() } else { listed.join(",") }
 }
 
-/// What a node without a cluster has heard of the others.
+/// The answers and invitations that a node without a cluster has received.
 #[derive(Debug)]
 pub(crate) struct Joining {
     me: Introduction,
@@ -55,7 +55,7 @@ pub(crate) struct Joining {
     promised_to: Option<(NodeId, Time)>,
     /// With an external store: the node that invites others to form a cluster, and since when.
     inviter: Option<(Address, Time)>,
-    /// When another node was first heard.
+    /// When the most recent newcomer first answered.
     newest_at: Time,
 }
 
@@ -82,7 +82,7 @@ impl Joining {
         }
     }
 
-    /// Notes that `asker` learns that this node has no cluster.
+    /// Records that this node has answered `asker` with "no cluster".
     pub(crate) fn promise(&mut self, asker: &Founder, now: Time) {
         if self.me.listed.first() == Some(&asker.address) {
             self.promised_to = Some((asker.node, now));
@@ -128,14 +128,15 @@ impl Joining {
         }
     }
 
-    /// Whether the host of the invitation doesn't answer, so that another node must take its place.
+    /// Whether the inviting node doesn't answer, so that another node must take its place.
     pub(crate) fn is_invitation_void(&self, now: Time) -> bool {
         self.inviter.as_ref().is_some_and(|(inviter, since)| {
             !is_recent(*since, now) && self.invitees(now).all(|invitee| invitee.address != *inviter)
         })
     }
 
-    /// This node and all that have accepted its invitation, if no other one has come for a while.
+    /// This node and all that have accepted its invitation, once no further node has accepted for
+    /// [`timing::INVITATION_TIME`].
     pub(crate) fn founders_if_complete(&self, now: Time) -> Option<Vec<Founder>> {
         let (_, since) = self.inviter.as_ref()?;
         let is_complete = now >= self.newest_at.max(*since) + timing::INVITATION_TIME;
@@ -143,7 +144,7 @@ impl Joining {
             .then(|| [&self.me.founder].into_iter().chain(self.invitees(now)).cloned().collect())
     }
 
-    /// Nodes without a cluster that look into the same kind of store, and have been heard lately.
+    /// Nodes without a cluster that also use an external store, and have answered recently.
     fn invitees(&self, now: Time) -> impl Iterator<Item = &Founder> {
         let invitees = self
             .answers

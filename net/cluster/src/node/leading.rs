@@ -11,10 +11,10 @@ use crate::plan::plan;
 use crate::timing;
 use crate::topology::Topology;
 
-/// The leader shares the figures of all nodes once per this number of heartbeats.
+/// The leader shares the load reports of all nodes once per this number of heartbeats.
 const SHARE_EVERY: u64 = 4;
 
-/// Since when a majority of voters has not heard the leader.
+/// Tracks how long a majority of voters has reported the leader as silent.
 #[derive(Debug, Default)]
 pub(super) struct Succession {
     leader_silent_since: Option<Time>,
@@ -53,8 +53,8 @@ impl ClusterNode {
         self.handle_proposer_event(event, now);
     }
 
-    /// Only voters receive heartbeats. The leader passes their figures on, so that operators can
-    /// see them on any node.
+    /// Only voters receive heartbeats. The leader forwards their load reports, so that operators
+    /// can see them on any node.
     pub(super) fn share_activities(&mut self, topology: &Topology) {
         if topology.leader != self.voter() || !self.heartbeat_number.is_multiple_of(SHARE_EVERY) {
             return;
@@ -69,8 +69,8 @@ impl ClusterNode {
         }
     }
 
-    /// There is no election: the live voters take over in the order of the topology, each a little
-    /// later than the one before it.
+    /// There is no election: the live voters take over in the order of the topology, each
+    /// [`timing::SUCCESSION_DELAY`] after the one before it.
     fn is_leading(&mut self, topology: &Topology, now: Time) -> bool {
         let silent = self.observations.agreed_silence(topology, now).voters;
         if !silent.contains(&topology.leader) {

@@ -1,4 +1,4 @@
-//! What nodes send to each other, and what a node does with it.
+//! The messages between the nodes of a cluster, and how a node handles each of them.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub enum ClusterMessage {
     Activities(Vec<(NodeId, NodeActivity)>),
 }
 
-/// What the caller of a [`ClusterNode`] must do.
+/// An action that the caller of a [`ClusterNode`] must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Write the state to the voter file, call `fdatasync`, then [`ClusterNode::persisted`]. Other
@@ -176,7 +176,7 @@ impl ClusterNode {
         }
     }
 
-    /// Carries out what the proposer wants.
+    /// Sends the proposer's request, or applies and announces the topology that it has committed.
     pub(super) fn handle_proposer_event(&mut self, event: Option<ProposerEvent>, now: Time) {
         match event {
             Some(ProposerEvent::Send(request)) => {

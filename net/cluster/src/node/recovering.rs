@@ -1,4 +1,5 @@
-//! Gives up a lost majority of voters, when an operator asks for it (section 10).
+//! Recovers a cluster that has permanently lost a majority of its voters, at an operator's request
+//! (section 10).
 
 use std::sync::Arc;
 

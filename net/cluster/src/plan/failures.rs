@@ -1,4 +1,4 @@
-//! Nodes that come, fail and return; replicas that take over (section 6).
+//! Planning rules for nodes that join, fail and return, and for failover (section 6).
 
 use super::{View, set_state};
 use crate::heartbeat::Intent;
@@ -7,7 +7,7 @@ use crate::timing;
 use crate::topology::limits::NODES_MAX;
 use crate::topology::{Group, Member, Topology};
 
-/// A node that a majority of voters doesn't hear, or that was stopped in order.
+/// Marks nodes as down that a majority of voters reports as silent, or that have shut down cleanly.
 pub(super) fn mark_down(view: &View<'_>, next: &mut Topology) -> bool {
     let has_stopped = |id| view.report(id).is_some_and(|report| report.intent == Intent::Exit);
     let epoch = next.epoch;
@@ -18,8 +18,8 @@ pub(super) fn mark_down(view: &View<'_>, next: &mut Topology) -> bool {
     failed.map(|node| set_state(node, false, epoch)).count() > 0
 }
 
-/// A node that was only cut off. It gets a new term, so it cannot renew its lease before it knows
-/// its current role.
+/// Marks a node as up that was only cut off and sends heartbeats again. It gets a new term, so it
+/// cannot renew its lease before it knows its current role.
 pub(super) fn mark_up(view: &View<'_>, next: &mut Topology) -> bool {
     let epoch = next.epoch;
     let is_back = |id: NodeId| {
@@ -57,7 +57,8 @@ pub(super) fn change_primary(group: &mut Group, successor: NodeId) {
     group.primary = successor;
 }
 
-/// A group that nobody can take over. Its slots restart empty in other groups.
+/// Removes groups that have no replica left to take over. Their slots restart empty in other
+/// groups.
 pub(super) fn give_up(view: &View<'_>, next: &mut Topology) -> bool {
     let is_lost = |group: &Group| {
         let mut members = group.in_sync.iter().chain([&group.primary]);
@@ -80,7 +81,7 @@ pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {
     next.slots.replace(id, None);
 }
 
-/// Unknown nodes that send heartbeats, as long as there are free numbers.
+/// Adds unknown nodes that send heartbeats, as long as node numbers are free.
 pub(super) fn add_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
     let live = view.observations.live_heartbeats(view.now);
@@ -101,7 +102,8 @@ pub(super) fn add_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     next.nodes.len() > count
 }
 
-/// Nodes without a role that were restarted, down for a long time, or drained and then stopped.
+/// Removes nodes without a role that were restarted, down for a long time, or drained and then
+/// stopped.
 pub(super) fn remove_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
     let is_gone = |node: &Member| {

@@ -118,8 +118,8 @@ fn form_groups(founders: &[Founder], replicas: u8) -> Vec<Group> {
 type Spare = (NodeId, Address);
 
 /// The primary and the replicas of another group, or `None` if there are too few spares. The
-/// primary's host has the fewest `primaries` and, of these, the most spares; so the last group
-/// doesn't end on a single host.
+/// primary is chosen from the host with the fewest `primaries`. Ties go to the host with the most
+/// spares, so that the last group does not end up on a single host.
 pub(super) fn choose_group(
     spares: &[Spare],
     primaries: &[Address],
@@ -146,7 +146,8 @@ pub(super) fn choose_group(
     Some((*primary, chosen))
 }
 
-/// The spare whose host has the fewest of the group's nodes and, of these, the most spares.
+/// Chooses a spare from the host with the fewest nodes of the group. Ties go to the host with the
+/// most spares.
 pub(super) fn choose_replica(spares: &[Spare], group: &[Address]) -> Option<NodeId> {
     let on_host = |nodes: &mut dyn Iterator<Item = &Address>, address: &Address| {
         nodes.filter(|other| host(other) == host(address)).count()

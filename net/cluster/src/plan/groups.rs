@@ -1,4 +1,4 @@
-//! Which nodes form a group, and which of them may take over.
+//! Planning rules for groups: which nodes form one, and which replicas are in sync.
 
 use super::failures::remove_group;
 use super::{View, forming, handovers};
@@ -51,8 +51,9 @@ pub(super) fn remove_replicas(view: &View<'_>, next: &mut Topology) -> bool {
     false
 }
 
-/// The replica that a group with too many can spare. If another group lacks one, that is a replica
-/// on another host than its primary, and only when all are in sync: see [`separate`].
+/// Chooses the replica to release from a group that has too many. If another group lacks a replica,
+/// prefers one that is not on the host of that group's primary, and releases a live replica only
+/// when all are in sync: see [`separate`].
 fn surplus<'a>(view: &View<'_>, group: &Group, staying: &'a [NodeId]) -> Option<&'a NodeId> {
     let wanted = usize::from(view.topology.settings.replicas);
     let behind = staying.iter().rfind(|id| !group.in_sync.contains(id));
@@ -95,8 +96,8 @@ pub(super) fn separate(view: &View<'_>, next: &mut Topology) -> bool {
 fn remove_replica(group: &mut Group, replica: NodeId, epoch: Epoch) {
     group.replicas.remove(&replica);
     group.in_sync.remove(&replica);
-    // Makes a request void that would add this replica: it would never be granted, or only after
-    // the replica has returned without the writes since.
+    // Invalidates a pending request to add this replica to the in-sync set. It would never be
+    // granted, or only after the replica has returned without the writes that it missed.
     group.term = epoch;
 }
 
@@ -108,7 +109,7 @@ fn is_gone(view: &View<'_>, replica: NodeId, has_spare: bool) -> bool {
     view.topology.node(replica).is_none_or(is_replaceable)
 }
 
-/// A spare becomes a replica. It is not in sync until the primary says so.
+/// A spare becomes a replica. It is not in sync until the primary requests that.
 pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
     let spares: Vec<_> = view.spares().map(|node| (node.id, node.address.clone())).collect();
@@ -123,8 +124,9 @@ pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     true
 }
 
-/// Enough spares become a new group. It has no slots yet. If slots with records don't move, a group
-/// is useful only for slots that nobody has; otherwise spares are more useful as replicas.
+/// Enough spares become a new group. It has no slots yet. With balancing off, a group is formed
+/// only if some slots have no owner: otherwise it would stay empty, and the spares are more useful
+/// as replicas.
 pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
     if next.settings.balance == Balancing::Off && next.slots.count(None) == 0 {
         return false;
@@ -148,7 +150,7 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
     true
 }
 
-/// A group whose nodes are leaving, and whose slots have all moved away.
+/// Removes a group whose nodes are leaving, and whose slots have all moved away.
 pub(super) fn dissolve(_: &View<'_>, next: &mut Topology) -> bool {
     let is_done = |group: &&Group| next.is_leaving(group) && next.slots.count(Some(group.id)) == 0;
     let Some(id) = next.groups.iter().find(is_done).map(|group| group.id) else { return false };

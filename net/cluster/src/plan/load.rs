@@ -11,9 +11,9 @@ use crate::timing;
 use crate::topology::limits::PINS_MAX;
 use crate::topology::{Balancing, Group, SlotPin, SlotRange, Topology};
 
-/// A group is relieved when it has this multiple of its share of the load ...
+/// Hot slots start to move away from a group at this multiple of its share of the load.
 const BEGIN_AT: f64 = 1.25;
-/// ... until it has this multiple.
+/// They stop moving when the group is down to this multiple.
 const END_AT: f64 = 1.1;
 /// With the slot, the target may have this multiple of the load that the source has now. So each
 /// move is an improvement, even if both reports are wrong by 5 %.

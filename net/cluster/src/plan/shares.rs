@@ -32,7 +32,7 @@ impl Share<'_> {
 /// The shares of all groups whose primary is up. Those of leaving groups are zero.
 struct Shares<'a> {
     all: Vec<Share<'a>>,
-    /// Whether the memory of some groups is unknown, so that all count as equal.
+    /// The memory of at least one group is unknown, so all groups count as equal.
     is_guess: bool,
 }
 
@@ -76,7 +76,7 @@ impl<'a> Shares<'a> {
     }
 }
 
-/// Assigns slots without a group to the group that lacks the most.
+/// Assigns slots without a group to the group that is furthest below its share.
 pub(super) fn assign_free_slots(view: &View<'_>, next: &Topology) -> Option<Transfer> {
     let mut slots = next.slots.clone();
     for handover in &next.handovers {

@@ -9,8 +9,9 @@ use crate::heartbeat::Heartbeat;
 use crate::ids::host;
 use crate::topology::{Topology, VoterEntry};
 
-/// Replaces voters that are silent for long or about to leave, and adapts their number to the
-/// number of nodes. The only voter should not be on a primary, because both would fail together.
+/// Replaces voters that have been silent for too long or are about to leave, and adapts their
+/// number to the number of nodes. The only voter should not be on a primary, because both would
+/// fail together.
 pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = wanted_count(view);
     let mut candidates = candidates(view);
@@ -50,7 +51,8 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     true
 }
 
-/// Restarted nodes count once, nodes that leave for good don't count.
+/// The number of voters that the cluster should have. A restarted node counts once, and drained
+/// nodes don't count.
 fn wanted_count(view: &View<'_>) -> usize {
     let nodes = view.topology.nodes.iter().filter(|node| !view.topology.is_drained(node.id));
     voter_count(nodes.map(|node| &node.address).collect::<BTreeSet<_>>().len())
@@ -66,7 +68,7 @@ fn is_useful(view: &View<'_>, voter: &VoterEntry, can_avoid_primary: bool) -> bo
     !is_silent && !is_misplaced && !newest.is_some_and(|node| view.topology.is_drained(node.id))
 }
 
-/// Live nodes that can vote and don't.
+/// Live nodes that can vote but are not voters yet.
 fn candidates<'a>(view: &'a View<'_>) -> Vec<&'a Heartbeat> {
     let is_free = |heartbeat: &&Heartbeat| {
         let can_vote = heartbeat.voter.is_some_and(|id| view.topology.voter(id).is_none());

@@ -15,7 +15,7 @@ const RESEND_AFTER: Duration = Duration::from_millis(50);
 /// (milliseconds).
 const BACKOFF_MS: std::ops::Range<u64> = 10..50;
 
-/// What a proposer wants its caller to do.
+/// An action that the caller of a [`Proposer`] must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposerEvent {
     /// Send the request to all voters of its base.
@@ -100,8 +100,7 @@ impl Proposer {
         Some(ProposerEvent::Send(self.request()))
     }
 
-    /// Takes note of a topology that another proposer has committed. Drops a proposal for the same
-    /// epoch.
+    /// Records a topology that another proposer has committed. Drops a proposal for the same epoch.
     pub fn learn(&mut self, topology: &Arc<Topology>) {
         if topology.cluster == self.base.cluster && topology.epoch > self.base.epoch {
             self.base = topology.clone();
@@ -127,7 +126,8 @@ impl Proposer {
                 if !self.base.is_majority(promised_by) {
                     return None;
                 }
-                // It may be committed already, so nothing else can be.
+                // An accepted proposal may be committed already, so it takes precedence over
+                // `next`.
                 let proposal =
                     highest.as_ref().map_or(&*next, |accepted| &accepted.topology).clone();
                 Some(self.accept(proposal, now))

@@ -25,14 +25,14 @@ pub struct VoterState {
 pub struct VoterWrite {
     /// Number of the write, ascending.
     pub number: u64,
-    /// What to write.
+    /// The complete state.
     pub state: VoterState,
 }
 
 /// A voter. It sends a reply only when the state that the reply describes is on disk.
 ///
-/// Pass each request to [`receive`](Self::receive), write what it returns, report the write to
-/// [`persisted`](Self::persisted), and send what [`take_replies`](Self::take_replies) returns.
+/// Pass each request to [`receive`](Self::receive), write the returned state, report the write to
+/// [`persisted`](Self::persisted), and send the replies from [`take_replies`](Self::take_replies).
 #[derive(Debug)]
 pub struct Voter {
     state: VoterState,
@@ -40,10 +40,10 @@ pub struct Voter {
     requested: u64,
     /// Number of the newest write that is on disk.
     durable: u64,
-    /// Since when a write has been pending and none has ended.
+    /// The time since which writes have been pending without any of them completing.
     behind_since: Option<Time>,
-    /// The newest reply to each proposer, with the write that it waits for. A proposer repeats what
-    /// it still needs.
+    /// The newest reply to each proposer, with the write that it waits for. Older replies are
+    /// dropped, because a proposer repeats unanswered requests.
     replies: Vec<(u64, Address, RegisterReply)>,
 }
 
@@ -65,7 +65,7 @@ impl Voter {
         (voter, write)
     }
 
-    /// Whether the file exists. Until then, nobody may be told of this voter: if it became the only
+    /// Whether the file exists. Until then, this voter must not be announced: if it became the only
     /// one and restarted with another id, the cluster would have lost its majority forever.
     pub fn is_saved(&self) -> bool {
         self.requested == 0 || self.durable > 0
@@ -123,15 +123,15 @@ impl Voter {
             epoch: request.base.epoch,
             outcome,
         };
-        // Also a reply that changes nothing waits, because it may repeat one whose state is not on
+        // Even a reply that changes nothing waits, because it may repeat one whose state is not on
         // disk yet.
         self.replies.retain(|(.., older)| older.ballot.node != reply.ballot.node);
         self.replies.push((self.requested, from.clone(), reply));
         write
     }
 
-    /// Takes note of a committed topology. Nodes that don't vote write it too: a node that has
-    /// forgotten its cluster could help to form a second one.
+    /// Records a committed topology. Nodes that don't vote write it too: a node that has forgotten
+    /// its cluster could help to form a second one.
     pub fn learn(&mut self, topology: &Arc<Topology>, now: Time) -> Option<VoterWrite> {
         self.adopt(topology).then(|| self.write(now))
     }
@@ -155,7 +155,8 @@ impl Voter {
         self.behind_since
     }
 
-    /// Adopts a newer committed topology. What was accepted for an older epoch no longer matters.
+    /// Adopts a newer committed topology. A proposal that was accepted for an older epoch is
+    /// dropped.
     fn adopt(&mut self, topology: &Arc<Topology>) -> bool {
         let is_newer =
             self.state.committed.as_ref().is_none_or(|known| {

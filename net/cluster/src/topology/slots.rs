@@ -91,7 +91,7 @@ impl SlotMap {
         self.normalize();
     }
 
-    /// Gives all slots of a group to another one, or to nobody.
+    /// Assigns all slots of a group to another one, or leaves them without an owner.
     pub fn replace(&mut self, owner: GroupId, successor: Option<GroupId>) {
         self.ranges
             .iter_mut()

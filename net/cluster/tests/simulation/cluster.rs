@@ -31,7 +31,8 @@ fn random_options(random: &mut Random) -> WorldOptions {
 }
 
 impl World {
-    /// A fault at a machine. Most cuts last about as long as it takes to mark a node as down.
+    /// Injects a random fault at a machine. Most cuts last about as long as it takes to mark a node
+    /// as down.
     fn inject_fault(&mut self, at: usize) {
         let time = match self.random.below(3) {
             0 => self.random.next() % (2_000 * MS),
@@ -102,7 +103,8 @@ impl World {
         }
     }
 
-    /// Any machine, or one that takes part in a hand-over: these last for some milliseconds only.
+    /// Any machine, or one that takes part in a hand-over: hand-overs last only milliseconds, so
+    /// random faults would rarely hit one.
     fn choose_victim(&mut self) -> Option<usize> {
         let is_moving = self.oracle.newest().is_some_and(|topology| !topology.handovers.is_empty());
         if !self.random.percent(if is_moving { 10 } else { 2 }) {

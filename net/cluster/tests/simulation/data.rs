@@ -39,7 +39,7 @@ pub enum DataMessage {
     Reset { session: u64 },
     /// The target of a hand-over asks the source for its values, and to stop serving.
     Fetch { token: HandoverToken },
-    /// The source's last values: it has stopped to serve the slots.
+    /// The source's last values: it has stopped serving the slots.
     Fetched { token: HandoverToken, versions: [u64; KEYS] },
 }
 
@@ -134,7 +134,7 @@ impl Data {
         node.counted_replicas().iter().map(position).min().unwrap_or(self.log.len())
     }
 
-    /// What is due every few milliseconds. `id` is a number that no entry has.
+    /// Runs the periodic work of a primary or replica. `id` is a number that no entry has.
     pub fn tick(
         &mut self,
         node: &mut ClusterNode,

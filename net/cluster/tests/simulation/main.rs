@@ -2,7 +2,7 @@
 //!
 //! - `register`: the Paxos register alone, with messages in any order and disks that lose unsynced
 //!   writes.
-//! - `scenarios`: one fault, and what must follow.
+//! - `scenarios`: single faults, each with its expected outcome.
 //! - `store`: clusters with an external store instead of the register.
 //! - `cluster`: whole nodes under random faults. `world` has their machines and the network, `data`
 //!   their records, and `oracle` checks the guarantees.

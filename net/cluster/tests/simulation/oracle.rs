@@ -1,5 +1,5 @@
-//! What must hold at any time (section 2), whatever happens to machines, clocks, disks and the
-//! network.
+//! Checks the invariants of section 2, which must hold despite any faults of machines, clocks,
+//! disks and the network.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::data::SLOTS_WITH_KEY;
 use crate::trace::describe;
 use crate::world::World;
 
-/// What clients know about a key.
+/// The versions of a key that reads are checked against.
 #[derive(Clone, Copy, Default)]
 struct KeyHistory {
     /// Newest version that was confirmed to be replicated.
@@ -21,7 +21,7 @@ struct KeyHistory {
 
 pub struct Oracle {
     has_leases: bool,
-    /// A single run shows what happens.
+    /// Set if only one seed is run.
     prints_changes: bool,
     committed: BTreeMap<u64, Arc<Topology>>,
     /// The last epoch in which a group with this number was removed. Numbers are used again.
@@ -54,7 +54,7 @@ impl Oracle {
         self.committed.values().next_back()
     }
 
-    /// One topology per epoch, and each of them is valid.
+    /// Checks that each epoch has only one topology, and that it is valid.
     pub fn note_topology(&mut self, topology: &Arc<Topology>, now: u64) {
         if let Some(known) = self.committed.get(&topology.epoch) {
             assert!(
@@ -178,8 +178,8 @@ impl World {
         }
     }
 
-    /// At most one node serves a slot. Looks at the keys that a machine serves since its last
-    /// event.
+    /// Checks that at most one node serves a slot, for the keys that a machine has begun to serve
+    /// since its last event.
     pub fn check(&mut self, at: usize) {
         for key in 0..SLOTS_WITH_KEY.len() {
             let serves = self.machines[at].serves(key, self.now);

@@ -1,4 +1,4 @@
-//! Where everything that is left to chance comes from.
+//! The seeded random number generator of the simulation.
 
 /// SplitMix64: one seed is one run.
 pub struct Random(pub u64);
@@ -16,7 +16,7 @@ impl Random {
         (self.next() % bound as u64) as usize
     }
 
-    /// Whether something happens that has this chance.
+    /// Returns true with this probability, in percent.
     pub fn percent(&mut self, chance: usize) -> bool {
         self.below(100) < chance
     }

@@ -1,4 +1,5 @@
-//! Single faults, and what section 2 promises about each. Times are those of the simulated clocks.
+//! Single faults, and the guarantees of section 2 for each. Times are those of the simulated
+//! clocks.
 
 use std::sync::Arc;
 
@@ -104,7 +105,7 @@ fn failed_primary_is_replaced_within_its_time() {
 /// Without a majority, nothing changes. In `serve` mode the others continue, in `stop` mode
 /// everything stops.
 #[test]
-fn lost_majority_stops_only_who_asked_for_it() {
+fn lost_majority_stops_nodes_only_in_stop_mode() {
     for mode in [WithoutMajority::Serve, WithoutMajority::Stop] {
         let mut world = started(1, options(6, 1, mode));
         let epoch = newest(&world).epoch;
@@ -183,7 +184,7 @@ fn deaf_primary_is_replaced() {
     }
 }
 
-/// Clients see a pause of some milliseconds when a primary is stopped in order.
+/// Clients see a pause of some milliseconds when a primary shuts down cleanly.
 #[test]
 fn stopped_primary_hands_over_its_role() {
     for options in both(options(4, 1, WithoutMajority::Stop)) {
@@ -242,7 +243,7 @@ fn pair_survives_either_node() {
     }
 }
 
-/// A leader that was suspended has heard nobody, which says nothing about the others.
+/// A leader that was suspended must not mistake the heartbeats that it missed for failures.
 #[test]
 fn suspended_leader_marks_nobody_down() {
     let options = both(options(5, 1, WithoutMajority::Serve));

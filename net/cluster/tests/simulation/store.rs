@@ -10,7 +10,7 @@ use ringcache_cluster::{
 use crate::scenarios::{is_served, newest, options, started, voters};
 use crate::world::{Event, MS, Micros, World, WorldOptions};
 
-/// The store's place among the machines, for cuts.
+/// The machine number that represents the store in network cuts.
 pub const STORE: usize = usize::MAX;
 /// The client reports an unknown outcome after this time.
 const REQUEST_TIMEOUT: Micros = 200 * MS;
@@ -111,7 +111,7 @@ fn nodes_gather_before_they_form_a_cluster() {
 /// While the store doesn't answer, the cluster behaves as without a majority. Afterwards every node
 /// has its old role.
 #[test]
-fn outage_of_the_store_stops_only_who_asked_for_it() {
+fn outage_of_the_store_stops_nodes_only_in_stop_mode() {
     for mode in [WithoutMajority::Serve, WithoutMajority::Stop] {
         let mut world = started(2, with_store(options(5, 1, mode)));
         let groups = newest(&world).groups.clone();

@@ -20,7 +20,7 @@ pub const MS: Micros = 1_000;
 
 const TICK: Micros = 10 * MS;
 
-/// What the runs of a test differ in.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct WorldOptions {
     pub machines: usize,
@@ -230,7 +230,7 @@ impl World {
     pub fn run_until(&mut self, limit: Micros, condition: impl Fn(&Self) -> bool) -> Micros {
         let begin = self.now;
         while !condition(self) {
-            assert!(self.now < begin + limit, "nothing happened within {} ms", limit / MS);
+            assert!(self.now < begin + limit, "the condition was not met within {} ms", limit / MS);
             self.run_for(MS);
         }
         self.now - begin
@@ -329,7 +329,7 @@ impl World {
         self.record_replicated(at);
     }
 
-    /// Carries out what a node wants after each event.
+    /// Executes the effects of a node after each event.
     fn run_effects(&mut self, at: usize) {
         self.check(at);
         let Some(process) = self.machines[at].process.as_mut() else { return };

@@ -1,5 +1,5 @@
-//! Runs the jobs that links have for shards: on the own worker's shard directly or over several
-//! turns, on other shards through their workers.
+//! Runs the jobs that links create for shards. A job for this worker's shard is queued here and may
+//! take several turns. A job for another shard is sent to the worker that owns it.
 
 use std::collections::VecDeque;
 
@@ -114,7 +114,8 @@ impl WorkerLinks {
         match message {
             LinkMessage::RunJob(job) => self.jobs.push_back((worker, job)),
             LinkMessage::JobDone(job) => self.handle_job_done(&job, context),
-            // Links are polled in every turn, so it only had to wake the worker.
+            // Links are polled in every turn, so waking the worker was all that this message had to
+            // do.
             LinkMessage::Wake => {}
         }
     }

@@ -1,4 +1,5 @@
-//! Adds links whose handshake is complete.
+//! Creates the sender or receiver for a connection whose handshake is complete, and adds it to the
+//! links of a worker.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::wire::greeting::{Hello, Purpose};
 use crate::wire::liveness::Moment;
 use crate::wire::message::FollowRequest;
 
-/// The end of a link on this node.
+/// Which end of a new link this node is.
 pub enum LinkEnd {
     /// This node sends one of its shards to a replica or peer.
     Sender,
@@ -32,7 +33,7 @@ pub enum LinkEnd {
         shard: u16,
         /// How far this node has followed the history of the source.
         state: ReplicationState,
-        /// The same for this shard.
+        /// How far this node has followed this shard.
         progress: Progress,
         /// Both ends accept writes.
         is_peer: bool,
@@ -60,7 +61,7 @@ pub struct GreetedLink {
     pub early: Vec<u8>,
 }
 
-/// A link that receives, before its first frame.
+/// The parameters for the receiver of a new link.
 struct ReceiverSetup {
     owner: LinkOwner,
     /// The shard of the other node.

@@ -30,8 +30,8 @@ impl<R> PendingAcks<R> {
         Self { queue: VecDeque::new(), timeout }
     }
 
-    /// Executes a write. Returns its outcome if it has changed nothing. Otherwise `reply` makes the
-    /// reply that waits until replicas have applied the change.
+    /// Executes a write. Returns its outcome if it has changed nothing. Otherwise calls `reply` to
+    /// build the reply, queues it until replicas have applied the change, and returns `None`.
     pub fn apply(
         &mut self,
         shard: &mut Shard,
@@ -57,7 +57,7 @@ impl<R> PendingAcks<R> {
         self.queue.push_back(PendingReply { version, since: at, reply });
     }
 
-    /// Whether nothing waits.
+    /// Whether no reply is waiting.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
@@ -67,8 +67,8 @@ impl<R> PendingAcks<R> {
         self.queue.back().map(|last| last.version)
     }
 
-    /// Removes the oldest reply if replicas have applied everything up to `position`, or if it
-    /// has timed out. The flag tells that the write is in doubt.
+    /// Removes the oldest reply if replicas have applied everything up to `position`, or if it has
+    /// timed out. The flag is true if it has timed out, so the write is in doubt.
     pub fn release(&mut self, position: Version, moment: Moment) -> Option<(R, bool)> {
         let front = self.queue.front()?;
         let is_applied = front.version <= position;

@@ -1,5 +1,5 @@
-//! Tracks the replicas of one shard: how each of them continues, whether writes are accepted, when
-//! they are acknowledged, and what the log keeps for disconnected replicas.
+//! Tracks the replicas of one shard. Decides where each of them resumes, whether writes are
+//! accepted, when they are acknowledged, and how much of the log is kept for disconnected replicas.
 
 use std::time::Duration;
 
@@ -140,8 +140,9 @@ impl Replicas {
         }
     }
 
-    /// Saves what the next link of the replica needs, after the link that sent `shard` has ended.
-    /// `wake` as in [`Watermarks::advance`](crate::state::watermarks::Watermarks::advance).
+    /// Saves the state that the replica needs to resume, after the link that sent `shard` has
+    /// ended. `wake` is used as in
+    /// [`Watermarks::advance`](crate::state::watermarks::Watermarks::advance).
     pub fn handle_disconnected(
         &mut self,
         peer: u128,
@@ -173,7 +174,7 @@ impl Replicas {
     }
 
     /// Adds a replica that has disconnected. If there are too many, forgets one that was shut down,
-    /// or else the first one: a node that restarts again and again may have a new ID each time.
+    /// or else the first one: a node in a restart loop may have a new ID each time.
     fn add_disconnected(&mut self, disconnected: DisconnectedReplica) {
         self.disconnected.retain(|other| other.node != disconnected.node);
         self.disconnected.push(disconnected);
@@ -251,9 +252,9 @@ impl Replicas {
         }
     }
 
-    /// Replies up to `version`, the latest of `shard`, wait for replicas. Returns true if more of
-    /// them can be sent now. Otherwise this worker is woken later. `wake` is called for workers
-    /// whose clocks are below `version`.
+    /// Requests that the watermarks reach `version`, the version of the newest waiting reply of
+    /// `shard`. Returns true if they already have, so that more replies can be sent. Otherwise this
+    /// worker is woken later. `wake` is called for workers whose clocks are below `version`.
     pub fn request(
         &mut self,
         shard: u16,
@@ -263,7 +264,7 @@ impl Replicas {
     ) -> bool {
         let Some(watermarks) = replication.watermarks() else { return false };
         let replicas = replication.guarantee().ack_mode.replicas_required();
-        // Only one request is open at a time. The next one covers all versions since.
+        // Only one request is in flight at a time. The next one covers all later versions.
         let is_in_flight =
             watermarks.requested_by(shard) > watermarks.reached(replicas, &mut self.marks);
         !is_in_flight && watermarks.request(shard, version.0, replicas, &mut self.marks, wake)

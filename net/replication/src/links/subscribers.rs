@@ -31,7 +31,8 @@ pub(super) fn welcome(
         return sender.refuse(Refuse::TooMany, out);
     }
     let histories = replication.histories().clone();
-    // A subscriber keeps the records of slots that have moved, so it may miss their clear.
+    // A subscriber keeps the records of slots that have moved, so it needs no full copy if it has
+    // missed that they were cleared.
     let snapshot = ShardSnapshot { forgotten: shard.forgotten(), ..ShardSnapshot::of(shard) };
     let start = if request.skips_copy {
         HistoryStart::After(snapshot.position)
@@ -43,7 +44,7 @@ pub(super) fn welcome(
 }
 
 /// A subscriber may have writes of the former primary that this node never received. A full copy
-/// could not undo them, so it resumes where the two histories separate.
+/// could not undo them, so it resumes where the two histories diverge.
 fn without_lost_writes(state: ReplicationState, histories: &Histories) -> ReplicationState {
     let Some(former) = histories.former.as_ref().filter(|former| former.history == state.history)
     else {

@@ -1,5 +1,5 @@
-//! Clients' writes to the shard of a worker: refused, answered at once, or answered when replicas
-//! have them.
+//! Admission of clients' writes to a worker's shard: a write is refused, answered at once, or
+//! answered when replicas have applied it.
 
 use std::iter;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::role::Role;
 use crate::state::Replication;
 use crate::wire::liveness::Moment;
 
-/// Decides about clients' writes to one shard. [`WorkerLinks::poll`] updates it in every turn. `R`
-/// is a reply that can wait for replicas.
+/// Decides whether clients may write to one shard, and delays replies for replicas.
+/// [`WorkerLinks::poll`] updates it in every turn. `R` is the type of a delayed reply.
 pub struct WriteAdmission<R> {
     refusal: Option<WriteRefusal>,
     /// With semi-synchronous replication: the replies that wait.
@@ -39,8 +39,8 @@ impl<R> WriteAdmission<R> {
         writes
     }
 
-    /// Also starts or stops delaying replies when the node's acknowledgement mode has changed, for
-    /// example after a promotion.
+    /// Stores the reason for refusing writes. Also starts or stops delaying replies when the node's
+    /// acknowledgement mode has changed, for example after a promotion.
     pub(super) fn update(&mut self, refusal: Option<WriteRefusal>, replication: &Replication) {
         self.refusal = refusal;
         let waits = replication.guarantee().ack_mode != AckMode::Async;
@@ -79,8 +79,9 @@ impl<R> WriteAdmission<R> {
         }
     }
 
-    /// Returns the reply to several writes if it can be sent at once. Replies are sent in order, so
-    /// that to writes without changes waits for earlier ones.
+    /// Returns the reply to a batch of writes if it can be sent at once, and queues it otherwise.
+    /// Replies are sent in order, so even a reply to writes that changed nothing waits for earlier
+    /// replies.
     pub fn admit_reply(
         &mut self,
         shard: &Shard,
@@ -106,17 +107,17 @@ impl<R> WriteAdmission<R> {
 /// Progress of the calls of [`WorkerLinks::next_reply`] in a turn.
 #[derive(Default)]
 pub(super) struct ReleaseProgress {
-    /// The replies being released: up to which version replicas have everything, and the version of
-    /// the newest reply when that was determined.
+    /// While replies are being released: the version up to which replicas have everything, and the
+    /// version of the newest waiting reply at that time.
     current: Option<(Version, Version)>,
-    /// The position of the replies before.
+    /// The replicas' position in the previous round of this turn.
     previous: Version,
 }
 
 impl WorkerLinks {
-    /// Returns the next reply that replicas have acknowledged or that has timed out. The flag tells
-    /// that it has timed out, so the write is in doubt. Before it returns `None`, it asks replicas
-    /// for the acknowledgements that the other replies wait for.
+    /// Returns the next reply that replicas have acknowledged or that has timed out. The flag is
+    /// true if it has timed out, so the write is in doubt. Before it returns `None`, it asks
+    /// replicas for the acknowledgements that the other replies wait for.
     pub fn next_reply<R>(
         &mut self,
         writes: &mut WriteAdmission<R>,
@@ -125,7 +126,8 @@ impl WorkerLinks {
         let pending = writes.pending.as_mut()?;
         let ack_mode = self.replication.guarantee().ack_mode;
         if ack_mode == AckMode::InSync && self.replication.role() == Role::Replica {
-            // After another promotion, the replicas of that time would seem to have these writes.
+            // This node was demoted. If the replies waited until it is promoted again, the
+            // positions of its new replicas would wrongly confirm these writes.
             return pending.give_up().map(|reply| (reply, true));
         }
         loop {

@@ -1,4 +1,4 @@
-//! Accepts the frames that change the records of this node, in their order.
+//! Checks the order of the frames that change this node's records, and starts to apply them.
 
 use super::{CurrentFrame, LogReceiver, PendingFrame, Shards};
 use crate::log_receiver::batch::Batch;
@@ -9,8 +9,8 @@ use crate::wire::liveness::Moment;
 use crate::wire::message::parse_clear;
 
 impl LogReceiver {
-    /// Checks whether this is the next frame, and takes note of it. Returns false if it must be
-    /// ignored: it is damaged or follows a damaged one, so the primary sends it again.
+    /// Checks whether this is the next frame, and counts it. Returns false if it must be ignored:
+    /// it is damaged or follows a damaged one, so the primary sends it again.
     fn accept(&mut self, frame: &Frame<'_>) -> Result<bool, LinkError> {
         let header = frame.header;
         if self.pings_since_damage.is_some() && header.flags & FLAG_REWOUND == 0 {

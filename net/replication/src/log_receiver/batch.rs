@@ -1,8 +1,8 @@
 //! Installs the records of one frame in the shards.
 //!
 //! Records are installed directly from the receive buffer. The frame stays at the front of the
-//! reader until its last record is installed. Only compressed records are copied to their own
-//! memory. Almost every record is a cache miss, so the index buckets of the next few records are
+//! reader until its last record is installed. Only compressed records need a separate buffer.
+//! Almost every index lookup misses the CPU cache, so the index buckets of the next few records are
 //! prefetched.
 
 use ringcache_engine::{
@@ -147,7 +147,7 @@ fn prefetch_next(records: &[u8], at: &mut usize, reached: &mut Version, shards: 
     }
 }
 
-/// Returns the number at the start of the payload, the offset of the records, and the decompressed
+/// Returns the version at the start of the payload, the offset of the records, and the decompressed
 /// records if they were compressed.
 pub(crate) fn unpack(frame: &Frame<'_>) -> Result<(Version, usize, Option<Vec<u8>>), FrameError> {
     let mut fields = Fields(frame.payload);
@@ -183,8 +183,8 @@ mod tests {
 
     const RECORDS: usize = 100;
 
-    /// Two shards, the first of which is the own one. `room` is the number of records that a turn
-    /// accepts.
+    /// The calls that a node with two shards has received; shard 0 is the local one. `room` is the
+    /// number of records that a turn accepts.
     #[derive(Default)]
     struct Calls {
         room: usize,
@@ -260,7 +260,7 @@ mod tests {
     /// The records of a log.
     fn records() -> Vec<u8> {
         let options = EngineOptions { memory_bytes: 8 << 20, ..EngineOptions::default() };
-        let (_engine, mut shards) = Engine::open(&options, 1).expect("little memory");
+        let (_engine, mut shards) = Engine::open(&options, 1).expect("8 MiB are available");
         let now = Now::from_unix_millis(1_700_000_000_000);
         for number in 0..RECORDS {
             let key = format!("key-{number}");

@@ -6,8 +6,8 @@ use ringcache_engine::{
     Version,
 };
 
-/// A link of a worker. The generation distinguishes links that used the same place in the worker's
-/// table.
+/// Identifies a link of a worker. The generation distinguishes links that used the same index in
+/// the worker's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkId {
     /// Index in the table.
@@ -107,9 +107,9 @@ impl ShardJob {
                 is_free
             }
             ShardWork::Sweep { part, mark, position, cursor } => {
-                // The sweep invalidates all positions up to the shard's clock. Nodes below the
-                // position of the copy have not seen these removals, so their positions must be
-                // invalid too.
+                // The sweep's removals are not logged, so it invalidates all positions up to the
+                // shard's clock. The clock is raised first, so that this includes the positions up
+                // to that of the copy.
                 shard.rise_above(*position);
                 shard.sweep_unmarked(cursor, *mark, *part)
             }

@@ -13,7 +13,7 @@ pub trait Shards {
     /// Number of shards.
     fn count(&self) -> u16;
 
-    /// The shard that can be written directly.
+    /// The shard of the link's worker, which can be written directly.
     fn own(&self) -> ShardId;
 
     /// Whether more records may be installed in this turn.
@@ -22,8 +22,8 @@ pub trait Shards {
     /// Prefetches the index bucket of a key that will be installed soon.
     fn prefetch(&self, _hash: KeyHash) {}
 
-    /// Installs the record at the front of `bytes` in the own shard. Returns the result and the
-    /// length of the record.
+    /// Installs the record at the front of `bytes` in the worker's own shard. Returns the result
+    /// and the length of the record.
     fn install(
         &mut self,
         bytes: &[u8],
@@ -35,14 +35,14 @@ pub trait Shards {
     /// `id`.
     fn send_records(&mut self, shard: ShardId, records: Vec<u8>, mode: InstallMode, id: JobId);
 
-    /// Prepares every shard for a full copy, including the own one.
-    /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called with `id`
-    /// for each.
+    /// Prepares every shard for a full copy, including the worker's own.
+    /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called with `id` for
+    /// each.
     fn begin_copy(&mut self, copy: NewCopy, id: JobId);
 
-    /// Removes the keys of `part` that do not have `mark` from every shard, after a full copy of
-    /// `position`. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called
-    /// with `id` for each.
+    /// Removes the keys of `part` that do not have `mark` from every shard, after a full copy that
+    /// ended at `position`. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be
+    /// called with `id` for each.
     fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, id: JobId);
 
     /// Removes the keys of `part` in some slots from every shard, before any record that is

@@ -41,11 +41,11 @@ impl Shards for FullShard {
     }
 
     fn begin_copy(&mut self, _: NewCopy, _: JobId) {
-        unreachable!("no copy is welcomed")
+        unreachable!("the link has no full copy")
     }
 
     fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: JobId) {
-        unreachable!("no copy is welcomed")
+        unreachable!("the link has no full copy")
     }
 
     fn clear(&mut self, _: Part, _: SlotClear, _: JobId) {
@@ -53,13 +53,13 @@ impl Shards for FullShard {
     }
 
     fn next_mark(&mut self) -> CopyMark {
-        unreachable!("no copy is welcomed")
+        unreachable!("the link has no full copy")
     }
 
     fn observe_flushed(&mut self, _: Version) {}
 
     fn authority(&mut self, _: HistoryId) -> u64 {
-        unreachable!("no copy is welcomed")
+        unreachable!("the link has no full copy")
     }
 }
 

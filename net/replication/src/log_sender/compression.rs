@@ -1,4 +1,4 @@
-//! Compression of batches.
+//! LZ4 compression of batches, which pauses while the records are incompressible.
 
 /// Compresses batches with LZ4 as long as that pays off. After a batch that shrinks by less than 10
 /// %, the next `PAUSE_BATCHES` batches are sent uncompressed.

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The link waits until it may send at least this much, because small batches cost more.
 const SEND_BYTES_MIN: u64 = 16 * 1024;
 
-/// How much a link may send.
+/// A token bucket for the bytes of one link.
 pub(super) struct RateLimiter {
     bytes_per_second: u64,
     began: Option<Duration>,
@@ -18,7 +18,7 @@ impl RateLimiter {
         (bytes_per_second > 0).then_some(Self { bytes_per_second, began: None, sent: 0 })
     }
 
-    /// The number of bytes that may be sent now. What a link did not use is lost after 0.1 s.
+    /// The number of bytes that may be sent now. Unused allowance accumulates for at most 0.1 s.
     pub fn allowance(&mut self, at: Duration) -> usize {
         let began = *self.began.get_or_insert(at);
         let due = (at.saturating_sub(began).as_secs_f64() * self.bytes_per_second as f64) as u64;

@@ -9,8 +9,8 @@ use crate::wire::frame;
 use crate::wire::liveness::Moment;
 use crate::wire::message::RelayRequest;
 
-/// Sends a peer the writes of nodes that it can't reach. It has its own cursor, so it does not
-/// delay the writes of this node.
+/// The state of relaying for one peer. It has its own cursor, so it does not delay the writes of
+/// this node.
 pub(super) struct Relay {
     relay_request: RelayRequest,
     cursor: LogCursor,
@@ -39,8 +39,9 @@ impl Relay {
     fn begin(&mut self, shard: &Shard) {
         if !std::mem::replace(&mut self.has_begun, true) && self.cursor.has_lost(shard) {
             tracing::warn!(
-                "a peer has requested the writes of a lost node, but the log no longer has all deletes, \
-                 evictions and expired records since then; `ringctl verify` lists keys that differ"
+                "a peer has requested the writes of a lost node, but the log no longer has all \
+                 deletes, evictions and expired records since then; `ringctl verify` lists keys \
+                 that differ"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! Packs records into frames: small ones in batches, each large one in a frame without copying its
-//! value.
+//! Packs records into frames. Small records are sent in batches. A large record gets its own frame,
+//! and its value is not copied.
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LargeRecord, LogStep, Shard, SlotClear, Version};

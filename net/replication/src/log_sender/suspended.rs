@@ -12,7 +12,7 @@ use crate::wire::message::FollowRequest;
 pub struct SuspendedCopy {
     /// The ID of the copy.
     pub copy_id: u64,
-    /// Whether it is for a primary that takes over some slots.
+    /// Whether the copy goes to a primary that imports some slots.
     pub is_export: bool,
     /// The end of the last acknowledged batch.
     pub(super) cursor: LogCursor,

@@ -1,4 +1,4 @@
-//! Tests for lost frames of the replica.
+//! Tests that the sender detects lost frames from the replica.
 
 use std::sync::Arc;
 use std::time::Duration;

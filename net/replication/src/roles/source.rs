@@ -15,7 +15,7 @@ pub(super) struct Source {
     pub address: String,
     /// How far this node has followed its latest history, which may be that of another source.
     pub state: ReplicationState,
-    /// An operator has named this source, and no data has arrived since. So even an empty source
+    /// An operator has chosen this source, and no data has arrived since. So even an empty source
     /// may replace the records of this node.
     pub is_trusted: bool,
     /// By shard of the source. The number of shards is known after the first connection.
@@ -45,15 +45,15 @@ pub(super) enum Stage {
 }
 
 impl Source {
-    /// Creates a source that was named at the start. `saved` is the state that an earlier process
-    /// has saved. No operator has allowed this source to replace those records.
+    /// Creates a source from the command line. `saved` is the state that an earlier process has
+    /// saved. No operator has allowed this source to replace those records.
     pub fn first(address: String, saved: ReplicationState) -> Self {
         let is_trusted = saved.history == HistoryId::NONE;
         Self { is_trusted, ..Self::new(address, saved, Duration::ZERO) }
     }
 
-    /// Creates a source that is dialled at once. `state` is the state of this node in any
-    /// history.
+    /// Creates a source that is dialled at once. `state` is this node's progress, which may belong
+    /// to another history than that of the source.
     pub fn new(address: String, state: ReplicationState, at: Duration) -> Self {
         let mut source = Self { address, state, is_trusted: true, links: Vec::new() };
         source.add_link(at);
@@ -152,8 +152,8 @@ impl Source {
         SourceState { address: self.address.clone(), is_connected: down.count() == 0, failure }
     }
 
-    /// Stores and logs why a link failed. It is a warning if the reason is new or the number of
-    /// failures has doubled. If the link had made progress, it is only information.
+    /// Stores and logs why a link failed. Logs a warning if the reason is new or the number of
+    /// failures has doubled, but only at the info level if the link had made progress.
     pub fn note_failure(&mut self, shard: u16, reason: String, was_up: bool) {
         let Some(link) = self.links.get_mut(usize::from(shard)) else { return };
         let (address, failures) = (&self.address, link.failures);

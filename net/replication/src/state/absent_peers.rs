@@ -30,7 +30,7 @@ struct Peer {
     position: Version,
     /// The lower half of its history's ID. A new history begins with each start.
     history: u64,
-    /// When this node first saw the current history, and `position` in the one before.
+    /// When this node first saw the current history, and its `position` in the previous history.
     history_since: Duration,
     former_position: Version,
 }

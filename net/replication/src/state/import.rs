@@ -1,4 +1,4 @@
-//! Slots that a primary copies from another primary before it owns them.
+//! The import of slots: a primary copies their records from another primary before it owns them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,8 +9,8 @@ use super::lock;
 use crate::counters::ReceiverCounters;
 use crate::history::Progress;
 
-/// The copy of some slots: one link for each shard of the other primary. The links and the thread
-/// that decides about the copy share this.
+/// The state of one import, which has one link for each shard of the other primary. It is shared by
+/// these links and the thread that controls the import.
 ///
 /// Open a link for each shard that [`Import::take_closed`] returns. It resumes where the previous
 /// one ended. If the other primary cannot do that, the copy [has a gap](Import::has_gap) and is
@@ -62,7 +62,7 @@ impl Import {
         self.links.len()
     }
 
-    /// How fast each link may send. 0: no limit.
+    /// The rate limit of each link, in bytes per second. 0 means no limit.
     pub fn bytes_per_second(&self) -> u64 {
         self.bytes_per_second.load(Ordering::Relaxed)
     }
@@ -94,7 +94,8 @@ impl Import {
             && positions.zip(versions).all(|(position, version)| position >= version.0)
     }
 
-    /// Ends the copy: what still arrives is not installed. Workers see this in their next turn.
+    /// Ends the copy: records that arrive later are not installed. Workers see this in their next
+    /// turn.
     pub fn finish(&self) {
         self.is_finished.store(true, Ordering::Release);
     }

@@ -12,7 +12,7 @@ pub type CountedReplicas = Option<Arc<[u128]>>;
 #[derive(Default)]
 pub struct InSyncReplicas {
     replicas: Mutex<CountedReplicas>,
-    /// Changes with `replicas`, so that workers rarely lock them.
+    /// Changes with `replicas`, so that workers need the lock only after a change.
     version: AtomicU64,
 }
 
@@ -35,8 +35,8 @@ impl InSyncReplicas {
         self.lock().is_some()
     }
 
-    /// Whether `replica` may get a full copy although the node has writes: it cannot be promoted
-    /// before the copy is complete.
+    /// Whether `replica` may get a full copy although the node has writes. It must not be in the
+    /// set, because it could be promoted while the copy is incomplete.
     pub fn may_copy_to(&self, replica: u128) -> bool {
         self.lock().as_ref().is_some_and(|replicas| !replicas.contains(&replica))
     }

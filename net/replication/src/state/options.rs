@@ -14,7 +14,8 @@ pub struct ReplicationOptions {
     /// Other nodes that accept writes too. Empty for a primary or a replica.
     pub peers: Vec<String>,
     /// How many replicas must have a write before its client gets a reply. This setting and the
-    /// next two take precedence over what a promoted node has received from its former primary.
+    /// next two take precedence over the guarantee that a promoted node has received from its
+    /// former primary.
     pub ack_mode: Option<AckMode>,
     /// Writes are refused while fewer replicas are connected.
     pub min_replicas: Option<u16>,
@@ -24,17 +25,17 @@ pub struct ReplicationOptions {
     pub sync_timeout: Duration,
     /// A link is closed after this time without data.
     pub timeout: Duration,
-    /// Maximum of unacknowledged bytes on a link.
+    /// Maximum number of unacknowledged bytes on a link.
     pub window_bytes: usize,
     /// Compress batches of records.
     pub compress: bool,
     /// `--link-via`: the address of the tunnel for links to a node, by the address of that node.
     pub tunnels: HashMap<String, String>,
-    /// What a replica does if its primary restarted empty.
+    /// The reaction of a replica whose primary restarted empty.
     pub on_new_history: OnNewHistory,
     /// 0 to 63. It is part of each version that this node assigns.
     pub node_number: u8,
-    /// A cluster decides about the role, the guarantee and the in-sync replicas of this node.
+    /// A cluster decides the role, the guarantee and the in-sync replicas of this node.
     pub is_in_cluster: bool,
 }
 
@@ -59,7 +60,7 @@ impl Default for ReplicationOptions {
 }
 
 impl ReplicationOptions {
-    /// What this node guarantees after it has taken over from a primary that guaranteed `former`.
+    /// The guarantee of this node after it has replaced a primary whose guarantee was `former`.
     pub fn guarantee(&self, former: Guarantee) -> Guarantee {
         Guarantee {
             ack_mode: self.ack_mode.unwrap_or(former.ack_mode),

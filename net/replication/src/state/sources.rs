@@ -37,12 +37,12 @@ pub struct Source {
     pub connection: SourceConnection,
     /// When `connection` last changed.
     pub since: Instant,
-    /// Since when this node may lack writes.
+    /// The time since which this node may be missing writes of the source. `None` while it is up.
     pub lags_since: Option<Instant>,
 }
 
 impl Source {
-    /// How long this node may have lacked writes.
+    /// How long this node may have been missing writes of the source.
     pub fn lag(&self) -> Duration {
         self.lags_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
@@ -86,7 +86,7 @@ impl Sources {
         self.lock().clone()
     }
 
-    /// The longest time for which this node may have lacked writes of any of these nodes.
+    /// The largest [`Source::lag`] of all sources.
     pub fn lag(&self) -> Duration {
         self.lock().iter().map(Source::lag).max().unwrap_or_default()
     }

@@ -24,14 +24,17 @@ use super::sync::{AtomicU64, AtomicUsize, Ordering, fence};
 
 /// The positions of all replicas in all shards, shared by the workers without locks.
 ///
-/// Each replica has an index, its seat. Versions and positions are plain numbers, and zero means
-/// none. The module's documentation explains the algorithm.
+/// A replica's watermark is its lowest position in any shard. Replicas are identified by an index,
+/// which must be passed to [`Watermarks::register`] first. Each worker publishes the positions in
+/// its shard with [`Watermarks::advance`]. A worker with waiting replies calls
+/// [`Watermarks::request`], and is woken when [`Watermarks::reached`] may have risen. Versions and
+/// positions are plain numbers, and zero means none.
 pub struct Watermarks {
     shards: usize,
     replicas_max: usize,
-    /// All seats that were ever taken are below this one.
+    /// One more than the highest index that was ever registered.
     used: AtomicUsize,
-    /// By shard, then by seat. Only the shard's worker writes its positions.
+    /// By shard, then by replica. Only the shard's worker writes its positions.
     positions: Box<[AtomicU64]>,
     /// By shard: the version that its worker waits for.
     requested: Box<[AtomicU64]>,
@@ -54,14 +57,14 @@ impl Watermarks {
         }
     }
 
-    /// Marks a seat as taken.
+    /// Includes the replica with this index in the watermarks.
     pub fn register(&self, replica: usize) {
         self.used.fetch_max(replica + 1, Ordering::Relaxed);
     }
 
     /// Sets the position of a replica in `shard`. Zero means that it does not follow the shard.
     /// Calls `wake` for each worker that waits for a version between the old and the new position,
-    /// and for all if the replica has started or stopped to follow the shard. Cost if nothing has
+    /// and for all if the replica has started or stopped following the shard. Cost if nothing has
     /// changed: one load.
     pub fn advance(&self, replica: usize, shard: u16, position: u64, mut wake: impl FnMut(u16)) {
         let stored = &self.positions[usize::from(shard) * self.replicas_max + replica];
@@ -121,7 +124,7 @@ impl Watermarks {
             .unwrap_or_default()
     }
 
-    /// Sets the version up to which the next positions of `shard` can reach.
+    /// Publishes the clock of `shard`: the highest version that its next position can have.
     pub fn note_latest(&self, shard: u16, latest: u64) {
         self.latest[usize::from(shard)].store(latest, Ordering::Relaxed);
     }

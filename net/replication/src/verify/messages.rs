@@ -1,6 +1,6 @@
-//! The protocol of a comparison: one node asks questions, the other answers.
+//! The protocol of a comparison: one node sends requests, the other replies.
 //!
-//! The payload of a frame is a byte for the kind of question or answer, followed by its fields in
+//! The payload of a frame is a byte for the kind of request or reply, followed by its fields in
 //! little-endian order.
 
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
@@ -15,13 +15,13 @@ use crate::role::Role;
 use crate::wire::frame::FrameError;
 use crate::wire::message::Fields;
 
-/// A question.
+/// A request from the node that runs the comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VerifyRequest {
     /// Requests the state of the node.
     Position,
-    /// Requests the digests of the records before these positions. They are those of the primary's
-    /// shards, and the seed is the primary's hash seed.
+    /// Requests the digests of the records before these positions. The positions and the hash seed
+    /// are those of the primary.
     Digests(HashSeed, Vec<Version>),
     /// Requests the records in these slots whose hashes are in this range.
     List(SlotSet, HashRange),
@@ -32,12 +32,12 @@ pub enum VerifyRequest {
     Resend(HashSeed, Vec<KeyTrace>),
 }
 
-/// A part of an answer.
+/// One frame of the reply to a [`VerifyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VerifyReply {
     /// The state of the node. The only part.
     Position(NodePosition),
-    /// The node is still working on the answer.
+    /// The node is still working on the reply.
     Working,
     /// The digests of all slots. The last part.
     Digests(Vec<SlotDigest>),
@@ -120,7 +120,7 @@ impl VerifyRequest {
                     (0..count).map(|_| take_trace(&mut fields)).collect::<Result<_, _>>()?,
                 )
             }
-            _ => return Err(FrameError::Malformed("an unknown question")),
+            _ => return Err(FrameError::Malformed("an unknown request")),
         };
         fields.end()?;
         Ok(request)
@@ -172,7 +172,7 @@ impl VerifyReply {
             5 => VerifyReply::Done,
             6 => return Ok(VerifyReply::Failed(String::from_utf8_lossy(fields.0).into_owned())),
             7 => VerifyReply::TooMany,
-            _ => return Err(FrameError::Malformed("an unknown answer")),
+            _ => return Err(FrameError::Malformed("an unknown reply")),
         };
         fields.end()?;
         Ok(reply)
@@ -273,7 +273,7 @@ mod tests {
     use crate::verify::NodePosition;
 
     #[test]
-    fn only_questions_of_the_exact_length_are_accepted() {
+    fn only_requests_of_the_exact_length_are_accepted() {
         let mut slots = SlotSet::default();
         [0, 63, 64, 16_383].into_iter().for_each(|slot| slots.insert(Slot(slot)));
         for request in [
@@ -293,12 +293,12 @@ mod tests {
         }
         assert!(
             VerifyRequest::parse(&[9]).is_err() && VerifyRequest::parse(&[2, 0, 0]).is_err(),
-            "no question, no shards"
+            "an unknown kind, or zero shards"
         );
     }
 
     #[test]
-    fn only_answers_of_the_exact_length_are_accepted() {
+    fn only_replies_of_the_exact_length_are_accepted() {
         let position = NodePosition {
             node: 1 << 100,
             role: Role::Replica,

@@ -1,4 +1,5 @@
-//! The remote node in a comparison, and the server that answers there.
+//! Both ends of a comparison's connection: [`RemoteNode`] sends the requests, and [`serve`] answers
+//! them. Both block on their stream.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ impl<S: Read + Write> RemoteNode<S> {
         Self { answer_time_max, ..self }
     }
 
-    /// Sends the reason why questions are not answered.
+    /// Sends the reason why requests are not answered.
     pub fn refuse(&mut self, why: &str) -> Result<(), VerifyError> {
         Ok(self.send(FrameKind::VerifyReply, &VerifyReply::Failed(why.to_owned()).to_bytes())?)
     }
@@ -172,7 +173,7 @@ impl<S: Read + Write + Send> ComparedNode for RemoteNode<S> {
     }
 }
 
-/// Answers the questions of another node until it disconnects.
+/// Answers the requests of another node until it disconnects.
 pub fn serve<S: Read + Write>(
     remote: &mut RemoteNode<S>,
     here: &mut dyn ComparedNode,
@@ -296,7 +297,7 @@ mod tests {
 
     /// Goal: a node that works on a long answer does not cause a timeout.
     #[test]
-    fn a_working_node_reports_progress_for_every_question() {
+    fn a_working_node_reports_progress_for_every_request() {
         let [mut client, mut server] = connected_pair();
         let serving = thread::spawn(move || serve(&mut server, &mut Slow));
         let requests = [
@@ -306,10 +307,10 @@ mod tests {
             messages::VerifyRequest::Resend(HashSeed::own(), Vec::new()),
         ];
         for request in requests {
-            client.send_request(&request).expect("it listens");
+            client.send_request(&request).expect("the connection is open");
             for part in 0..4 {
                 let payload =
-                    client.receive(FrameKind::VerifyReply).expect("a frame").expect("it stays");
+                    client.receive(FrameKind::VerifyReply).expect("a frame").expect("not closed");
                 let reply = messages::VerifyReply::parse(&payload).expect("an answer");
                 assert_eq!(
                     reply == messages::VerifyReply::Working,
@@ -328,7 +329,7 @@ mod tests {
         let mut client = RemoteNode { answer_time_max: Duration::ZERO, ..client };
         server
             .send(FrameKind::VerifyReply, &messages::VerifyReply::Working.to_bytes())
-            .expect("it listens");
+            .expect("the connection is open");
         assert!(matches!(
             client.read_keys(&[KeyHash(1)], &mut |_| Ok(())),
             Err(VerifyError::Endless)

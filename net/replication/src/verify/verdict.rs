@@ -1,5 +1,5 @@
-//! Judges a key by two consecutive reads of it on both nodes. Between them the replica has applied
-//! everything that the primary had at the first read.
+//! Classifies a key as equal, explained or different, from two consecutive reads on both nodes.
+//! Between them the replica has applied everything that the primary had at the first read.
 
 use ringcache_engine::{Expiry, KeyHash, Now, RecordDigest, Seconds, Version};
 
@@ -83,10 +83,10 @@ pub struct NodeFacts {
     pub clocks: [Now; 2],
     /// The later one of both nodes' last flushes.
     pub flushed: Version,
-    /// The primary has evicted records since its start, or had no memory for some. It is not known
-    /// which.
+    /// The primary has evicted records since its start, or had no memory for some. The keys of
+    /// these records are unknown.
     pub primary_has_lost: bool,
-    /// The same for the replica.
+    /// The replica has evicted records since its start, or had no memory for some.
     pub replica_has_lost: bool,
 }
 
@@ -140,7 +140,7 @@ impl KeyStates {
     }
 }
 
-/// Judges a key that differed at the last read.
+/// Classifies a key that differed at the last read.
 pub fn classify(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> Verdict {
     if now.is_equal() {
         return Verdict::Equal;
@@ -170,9 +170,9 @@ pub fn classify(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> Verdi
     if now == before { classify_unchanged(now, facts) } else { Verdict::Again }
 }
 
-/// Whether the replica lacks what the primary had at the last read, and anything newer, without an
-/// explanation. This can happen once if a tombstone was removed between two writes, but not at
-/// every read.
+/// Whether the replica has neither the primary's version from the last read nor a newer one, and no
+/// flush, expiry or eviction explains that. This can happen once if a tombstone was removed between
+/// two writes, but not at every read.
 pub fn lags(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> bool {
     let ([Some(was), _], [Some(_), _]) = (before.live(), now.live()) else { return false };
     let is_due = was.version > facts.flushed && !facts.may_have_expired(0, was);
@@ -180,7 +180,7 @@ pub fn lags(before: &KeyStates, now: &KeyStates, facts: &NodeFacts) -> bool {
     is_due && !is_there && !facts.replica_has_lost
 }
 
-/// Judges a key that neither node has changed since the last read.
+/// Classifies a key that neither node has changed since the last read.
 fn classify_unchanged(states: &KeyStates, facts: &NodeFacts) -> Verdict {
     let NodeFacts { primary_has_lost, replica_has_lost, .. } = *facts;
     let live = states.live();
@@ -265,7 +265,7 @@ mod tests {
         classify(&before, &now, &facts)
     }
 
-    /// Judges a key that was the same at both reads.
+    /// Classifies a key that was the same at both reads.
     fn verdict_if_unchanged(
         primary: Option<RecordDigest>,
         replica: Option<RecordDigest>,

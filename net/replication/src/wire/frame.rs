@@ -23,34 +23,34 @@ pub const HEADER_BYTES: usize = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// Replica: its replication state, as the first frame
+    /// From the replica: its replication state, as the first frame
     /// ([`crate::wire::message::FollowRequest`]).
     Follow = 1,
-    /// Primary: how the link continues ([`crate::wire::message::Welcome`]).
+    /// From the primary: how the link continues ([`crate::wire::message::Welcome`]).
     Welcome = 2,
-    /// Both: why the link ends ([`crate::wire::message::Refuse`]).
+    /// From either end: why the link ends ([`crate::wire::message::Refuse`]).
     Refuse = 3,
-    /// Primary: a position and a batch of records.
+    /// From the primary: a position and a batch of records.
     Records = 4,
-    /// Primary: one large record. Before it are the version up to which it may have been changed in
-    /// place, and the length of its head.
+    /// From the primary: one large record. It is preceded by the version up to which it may have
+    /// been changed in place, and by the length of its head.
     Large = 5,
-    /// Replica: what has been applied ([`crate::wire::message::Ack`]).
+    /// From the replica: the applied sequence and position ([`crate::wire::message::Ack`]).
     Ack = 6,
-    /// Replica: the payload of the frame with this sequence was damaged. The primary must send it
-    /// again, with everything after it.
+    /// From the replica: the payload of the frame with this sequence was damaged. The primary must
+    /// send it again, with everything after it.
     Nack = 7,
-    /// Both: a heartbeat. The other end returns the payload.
+    /// From either end: a heartbeat. The other end returns the payload.
     Ping = 8,
-    /// Both: the answer to a ping.
+    /// From either end: the answer to a ping.
     Pong = 9,
-    /// Comparison: a question ([`crate::verify::messages::VerifyRequest`]).
+    /// In a comparison: a request ([`crate::verify::messages::VerifyRequest`]).
     VerifyRequest = 10,
-    /// Comparison: a part of an answer ([`crate::verify::messages::VerifyReply`]).
+    /// In a comparison: a part of a reply ([`crate::verify::messages::VerifyReply`]).
     VerifyReply = 11,
-    /// Peer: a request for writes of other nodes ([`crate::wire::message::RelayRequest`]).
+    /// From a peer: a request for writes of other nodes ([`crate::wire::message::RelayRequest`]).
     Relay = 12,
-    /// Primary: the replica must remove all records of some slots
+    /// From the primary: the replica must remove all records of some slots
     /// ([`crate::wire::message::parse_clear`]).
     Clear = 13,
 }
@@ -239,7 +239,7 @@ pub fn begins_with(bytes: &[u8], kind: FrameKind) -> Result<bool, FrameError> {
 /// A received frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'b> {
-    /// Precedes the payload.
+    /// The decoded header.
     pub header: FrameHeader,
     /// The payload. If its record is too large, only the part before the value.
     pub payload: &'b [u8],

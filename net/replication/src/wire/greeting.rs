@@ -166,8 +166,8 @@ impl Hello {
 
 /// One side of a handshake, without I/O.
 ///
-/// Send what [`Greeting::take_unsent`] returns and pass received bytes to
-/// [`Greeting::handle_bytes`], until that returns the other side.
+/// Send the bytes from [`Greeting::take_unsent`] and pass received bytes to
+/// [`Greeting::handle_bytes`], until that returns the other side's [`Hello`].
 pub struct Greeting {
     own: Hello,
     secret: Option<Vec<u8>>,
@@ -207,8 +207,8 @@ impl Greeting {
         std::mem::take(&mut self.unsent)
     }
 
-    /// Processes received bytes. Returns the other side when the handshake is complete. What is
-    /// still unsent must be sent even then.
+    /// Processes received bytes. Returns the other side's hello when the handshake is complete.
+    /// Even then, [`Greeting::take_unsent`] may have bytes that must be sent.
     pub fn handle_bytes(&mut self, bytes: &[u8]) -> Result<Option<Hello>, GreetingError> {
         self.received.extend_from_slice(bytes);
         if self.other.is_none() {
@@ -216,8 +216,8 @@ impl Greeting {
                 return Err(GreetingError::Encrypted);
             }
             let Some(hello) = self.received.first_chunk::<HELLO_BYTES>() else {
-                // Something else may never send a whole hello, so its first bytes are checked at
-                // once.
+                // A program that is not a node may never send a whole hello, so its first bytes are
+                // checked at once.
                 let known = self.received.len().min(MAGIC.len());
                 let is_foreign = self.received[..known] != MAGIC[..known];
                 return if is_foreign { Err(GreetingError::Foreign) } else { Ok(None) };

@@ -8,7 +8,7 @@ use crate::limits::LINK_TRICKLE_BYTES;
 use crate::wire::frame::{self, FrameError, FrameKind};
 use crate::wire::message::Fields;
 
-/// The time of a call.
+/// The current time, which callers pass to the state machines of this crate.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     /// The clocks of the engine.
@@ -67,8 +67,8 @@ impl Liveness {
     }
 
     /// Resets the timeout after `bytes` were received, unless these are only a few bytes of an
-    /// incomplete frame. If part of a frame was lost, the following pings are taken for the rest of
-    /// it and must not keep the link open.
+    /// incomplete frame. If part of a frame was lost, the following pings are mistaken for the rest
+    /// of it and must not keep the link open.
     pub fn note_bytes(&mut self, bytes: usize, is_mid_frame: bool, moment: Moment) {
         self.trickled += bytes;
         if !is_mid_frame || self.trickled >= LINK_TRICKLE_BYTES {
@@ -86,7 +86,7 @@ impl Liveness {
         self.ping = Some(Fields(payload).take()?);
         let mut fields = Fields(payload);
         let (steady, wall) = (Seconds(fields.u32()?), Seconds(fields.u32()?));
-        // Nodes never send an earlier time.
+        // Nodes never send a wall clock below this minimum, so such a ping contains no clocks.
         if wall.0 >= WALL_SECONDS_MIN {
             let delay = self.delay(steady, moment);
             let [steady, wall] = [steady, wall].map(|clock| Seconds(clock.0.saturating_add(delay)));
@@ -106,7 +106,8 @@ impl Liveness {
     }
 
     /// How many seconds longer this ping took than the fastest one. `steady` is the sender's steady
-    /// clock, which nobody can set. Allows for a drift of one second per hour.
+    /// clock, which is not affected when the system's time is set. Allows for a drift of one second
+    /// per hour.
     fn delay(&mut self, steady: Seconds, moment: Moment) -> u32 {
         let ahead = i64::from(steady.0) - i64::from(moment.now.seconds.0);
         let delay = self.fastest.map_or(0, |(most, at)| {

@@ -1,4 +1,4 @@
-//! The payloads of small frames.
+//! The payloads of control frames, with their encoding: all frames of a link other than records.
 
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{HashSeed, Slot, SlotClear, SlotSpan, Version};
@@ -42,16 +42,16 @@ impl<'b> Fields<'b> {
         Ok(Version(self.u64()?))
     }
 
-    /// A version that this node's clock will follow.
+    /// Reads a version that will advance this node's clock, and rejects impossible ones.
     fn issued_version(&mut self) -> Result<Version, FrameError> {
         let version = self.version()?;
-        version.is_possible().then_some(version).ok_or(FrameError::Malformed("no version"))
+        version.is_possible().then_some(version).ok_or(FrameError::Malformed("invalid version"))
     }
 
     pub fn slots(&mut self) -> Result<SlotSpan, FrameError> {
         let slots = SlotSpan { first: Slot(self.u16()?), last: Slot(self.u16()?) };
         let is_valid = slots.first <= slots.last && usize::from(slots.last.0) < SLOTS;
-        is_valid.then_some(slots).ok_or(FrameError::Malformed("no range of slots"))
+        is_valid.then_some(slots).ok_or(FrameError::Malformed("invalid range of slots"))
     }
 
     pub fn end(self) -> Result<(), FrameError> {
@@ -72,10 +72,10 @@ pub struct FollowRequest {
     pub refuse_empty: bool,
     /// For a subscriber: it wants only future changes.
     pub skips_copy: bool,
-    /// The sender is another primary, which is about to own these slots. `None`: a replica or peer,
-    /// which follows all of them.
+    /// The slots to import, if the request comes from another primary. `None` for a replica or
+    /// peer, which follows all slots.
     pub slots: Option<SlotSpan>,
-    /// For such a primary: how fast the sender may send. 0: no limit.
+    /// For an import: the rate limit of the link. 0 means no limit.
     pub bytes_per_second: u64,
 }
 
@@ -166,7 +166,7 @@ pub struct Welcome {
     pub keys: u64,
     /// The primary's [`Shard::lost`](ringcache_engine::Shard::lost).
     pub lost: u64,
-    /// What the primary guarantees. The replica uses this when it is promoted.
+    /// The primary's guarantee for writes. The replica uses it when it is promoted.
     pub guarantee: Guarantee,
     /// The hash seed of the primary, which decides the shard of each key.
     pub seed: HashSeed,
@@ -298,7 +298,7 @@ pub enum Refuse {
     /// The replica may be promoted at any time, but it would be incomplete during a full copy.
     #[error("a replica that needs a full copy must first leave the in-sync set")]
     InSync = 7,
-    /// A reason that only a later version knows.
+    /// An unknown reason, perhaps from a newer version.
     #[error("unknown reason: the other node may run a newer version")]
     Other = 255,
 }

@@ -111,7 +111,7 @@ fn truncated_and_longer_input_is_refused() {
     assert_eq!(Topology::decode(&[&bytes[..], &[0]].concat()), Err(DecodeError::Size));
 }
 
-/// Whatever is accepted is valid and has no second encoding.
+/// Changed bytes are refused, or are the only encoding of another valid topology.
 #[test]
 fn changed_bytes_are_refused_or_mean_another_topology() {
     let original = small().encode();

@@ -1,4 +1,4 @@
-//! Goal: slots end where operators, memory and load want them, and then stay there.
+//! Goal: slots move according to operators' commands, memory and load, and then stay in place.
 
 use super::*;
 use crate::random::Random;
