@@ -79,12 +79,56 @@ impl AgeCounters {
     }
 }
 
+/// How a field of [`ShardStats`] is combined over shards and over time.
+enum StatKind {
+    /// A count of events that `stats reset` restarts at zero.
+    Resettable,
+    /// A count of events that is never reset.
+    Total,
+    /// A current value.
+    Gauge,
+    /// A current value for which a node reports the highest of its shards instead of their sum.
+    Maximum,
+}
+
+impl StatKind {
+    fn merge(self, one: u64, other: u64) -> u64 {
+        match self {
+            Self::Resettable | Self::Total | Self::Gauge => one + other,
+            Self::Maximum => one.max(other),
+        }
+    }
+
+    fn since(self, latest: u64, earlier: u64) -> u64 {
+        match self {
+            Self::Resettable => latest.wrapping_sub(earlier),
+            Self::Total | Self::Gauge | Self::Maximum => latest,
+        }
+    }
+}
+
 macro_rules! shard_stats {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    ($($(#[$doc:meta])* $name:ident: $kind:ident,)*) => {
         /// Snapshot of one shard's counters.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct ShardStats {
             $($(#[$doc])* pub $name: u64,)*
+        }
+
+        impl ShardStats {
+            /// The statistics of two shards together. Every field is the sum, except
+            /// `evicted_idle_seconds`, which is the maximum.
+            #[must_use]
+            pub fn merge(&self, other: &Self) -> Self {
+                Self { $($name: StatKind::$kind.merge(self.$name, other.$name),)* }
+            }
+
+            /// The statistics as they appear after a `stats reset` at the time of `earlier`.
+            /// Gauges, and totals that are never reset, keep their values.
+            #[must_use]
+            pub fn since(&self, earlier: &Self) -> Self {
+                Self { $($name: StatKind::$kind.since(self.$name, earlier.$name),)* }
+            }
         }
 
         /// The live counters from which [`ShardStats`] is copied.
@@ -104,58 +148,58 @@ macro_rules! shard_stats {
 
 shard_stats! {
     /// Live records, including expired ones that have not been removed yet.
-    items,
+    items: Gauge,
     /// Bytes of these records: header, key, value and padding.
-    bytes,
+    bytes: Gauge,
     /// Records stored since the start.
-    total_items,
+    total_items: Resettable,
     /// Records evicted before they expired.
-    evictions,
+    evictions: Resettable,
     /// Evicted records that were never fetched.
-    evicted_unfetched,
+    evicted_unfetched: Resettable,
     /// Writes that found the key's index bucket full. Each one evicted another record or failed.
-    crowded,
+    crowded: Resettable,
     /// Records removed because they had expired or were flushed.
-    reclaimed,
+    reclaimed: Resettable,
     /// Reclaimed records that were never fetched.
-    expired_unfetched,
+    expired_unfetched: Resettable,
     /// Stores refused because the item was too large.
-    too_large,
+    too_large: Resettable,
     /// Stores refused because no memory was available.
-    no_memory,
+    no_memory: Resettable,
     /// Slabs and runs that contain records.
-    slabs_used,
+    slabs_used: Gauge,
     /// Bytes of committed memory: slabs, runs and index.
-    committed_bytes,
+    committed_bytes: Gauge,
     /// Size of the index in bytes.
-    index_bytes,
+    index_bytes: Gauge,
     /// Buckets in the index.
-    index_buckets,
+    index_buckets: Gauge,
     /// 1 while the index grows.
-    index_growing,
+    index_growing: Gauge,
     /// Slabs freed by moving their live records to other slabs.
-    slabs_cleaned,
+    slabs_cleaned: Resettable,
     /// Records moved by the cleaner and the eviction queues.
-    records_moved,
+    records_moved: Resettable,
     /// Seconds between the last access and the eviction of the most recently evicted record.
-    evicted_idle_seconds,
+    evicted_idle_seconds: Maximum,
     /// Tombstones received for records that a peer evicted, possibly before it had sent them to
     /// this node.
-    evicted_by_peers,
+    evicted_by_peers: Total,
     /// Records that were lost before this node started or was copied: by an earlier process with
     /// the same memory file, by a restart that had no space for them, or by the source of a full
     /// copy. Shard 0 counts the first two for the whole node.
-    lost_before_start,
+    lost_before_start: Total,
     /// Tombstones kept for peers.
-    tombstones,
+    tombstones: Gauge,
     /// Live records removed because their bytes were corrupted in memory.
-    damaged,
+    damaged: Resettable,
     /// Slabs in which corruption was found.
-    damaged_slabs,
+    damaged_slabs: Resettable,
     /// Bytes of records whose checksums the memory scrubber has verified.
-    scrubbed_bytes,
+    scrubbed_bytes: Resettable,
     /// Completed passes of the memory scrubber.
-    scrub_passes,
+    scrub_passes: Total,
 }
 
 impl ShardStats {

@@ -127,7 +127,7 @@ impl Baseline {
         let mut now = Self::default();
         for (shard, worker) in (0..).zip(workers) {
             now.counters.add(worker);
-            now.records = added(now.records, engine.stats(ShardId(shard)));
+            now.records = now.records.merge(&engine.stats(ShardId(shard)));
         }
         now
     }
@@ -140,55 +140,7 @@ impl Baseline {
         counters.held_buffers = self.counters.held_buffers;
         counters.held_pins = self.counters.held_pins;
         counters.starving = self.counters.starving;
-        let (latest, before) = (self.records, earlier.records);
-        let records = ShardStats {
-            total_items: latest.total_items.wrapping_sub(before.total_items),
-            evictions: latest.evictions.wrapping_sub(before.evictions),
-            evicted_unfetched: latest.evicted_unfetched.wrapping_sub(before.evicted_unfetched),
-            crowded: latest.crowded.wrapping_sub(before.crowded),
-            reclaimed: latest.reclaimed.wrapping_sub(before.reclaimed),
-            expired_unfetched: latest.expired_unfetched.wrapping_sub(before.expired_unfetched),
-            too_large: latest.too_large.wrapping_sub(before.too_large),
-            no_memory: latest.no_memory.wrapping_sub(before.no_memory),
-            slabs_cleaned: latest.slabs_cleaned.wrapping_sub(before.slabs_cleaned),
-            records_moved: latest.records_moved.wrapping_sub(before.records_moved),
-            damaged: latest.damaged.wrapping_sub(before.damaged),
-            damaged_slabs: latest.damaged_slabs.wrapping_sub(before.damaged_slabs),
-            scrubbed_bytes: latest.scrubbed_bytes.wrapping_sub(before.scrubbed_bytes),
-            ..latest
-        };
-        Baseline { counters, records }
-    }
-}
-
-/// The sum of two shards' statistics.
-fn added(one: ShardStats, other: ShardStats) -> ShardStats {
-    ShardStats {
-        items: one.items + other.items,
-        bytes: one.bytes + other.bytes,
-        total_items: one.total_items + other.total_items,
-        evictions: one.evictions + other.evictions,
-        evicted_unfetched: one.evicted_unfetched + other.evicted_unfetched,
-        crowded: one.crowded + other.crowded,
-        reclaimed: one.reclaimed + other.reclaimed,
-        expired_unfetched: one.expired_unfetched + other.expired_unfetched,
-        too_large: one.too_large + other.too_large,
-        no_memory: one.no_memory + other.no_memory,
-        slabs_used: one.slabs_used + other.slabs_used,
-        committed_bytes: one.committed_bytes + other.committed_bytes,
-        index_bytes: one.index_bytes + other.index_bytes,
-        index_buckets: one.index_buckets + other.index_buckets,
-        index_growing: one.index_growing + other.index_growing,
-        slabs_cleaned: one.slabs_cleaned + other.slabs_cleaned,
-        records_moved: one.records_moved + other.records_moved,
-        evicted_idle_seconds: one.evicted_idle_seconds.max(other.evicted_idle_seconds),
-        evicted_by_peers: one.evicted_by_peers + other.evicted_by_peers,
-        lost_before_start: one.lost_before_start + other.lost_before_start,
-        tombstones: one.tombstones + other.tombstones,
-        damaged: one.damaged + other.damaged,
-        damaged_slabs: one.damaged_slabs + other.damaged_slabs,
-        scrubbed_bytes: one.scrubbed_bytes + other.scrubbed_bytes,
-        scrub_passes: one.scrub_passes + other.scrub_passes,
+        Baseline { counters, records: self.records.since(&earlier.records) }
     }
 }
 
@@ -196,7 +148,7 @@ fn added(one: ShardStats, other: ShardStats) -> ShardStats {
 mod tests {
     use ringcache_engine::ShardStats;
 
-    use super::{Baseline, CounterSums, Counters, added};
+    use super::{Baseline, CounterSums, Counters};
 
     #[test]
     fn sums_include_every_worker() {
@@ -267,8 +219,9 @@ mod tests {
             lost_before_start: 25,
             crowded: 23,
         };
-        assert_eq!(added(one, ShardStats::default()), one);
-        assert_eq!(added(ShardStats::default(), one), one);
-        assert_eq!(added(one, one).records_moved, 32);
+        assert_eq!(one.merge(&ShardStats::default()), one);
+        assert_eq!(ShardStats::default().merge(&one), one);
+        assert_eq!(one.merge(&one).records_moved, 32);
+        assert_eq!(one.merge(&one).evicted_idle_seconds, 17);
     }
 }
