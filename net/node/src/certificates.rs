@@ -176,6 +176,20 @@ impl Tls {
         }
     }
 
+    /// Whether `-Z` is given.
+    pub fn is_enabled(&self) -> bool {
+        self.options.enabled
+    }
+
+    /// Returns the encryption of the listeners that require client certificates, if there are any.
+    pub fn mutual_encryption(&self) -> Option<Encryption> {
+        match self.options.verify {
+            _ if !self.options.enabled => None,
+            Verify::Require | Verify::Once => Some(Encryption::ByFlags),
+            _ => self.has_mutual.then_some(Encryption::Mutual),
+        }
+    }
+
     /// Returns the counters for `stats`.
     pub fn counts(&self) -> TlsCounts {
         let count = |count: &AtomicU64| count.load(Ordering::Relaxed);

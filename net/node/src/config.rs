@@ -17,7 +17,7 @@ mod tuning;
 mod upstream;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SHARDS_MAX};
@@ -191,6 +191,24 @@ impl Config {
             has_upstream: self.upstream.address.is_some(),
             ..self.sessions.clone()
         }
+    }
+
+    /// Returns the files that contain passwords or keys, each with the flag that names it.
+    pub fn secret_files(&self) -> Vec<(&'static str, &Path)> {
+        let (tls, links) = (&self.tls, &self.replication);
+        let key = tls.key.as_deref().or(tls.chain.as_deref()).filter(|_| tls.enabled);
+        let etcd = self.cluster.as_ref().and_then(|cluster| cluster.etcd.as_ref());
+        let etcd_certificate = etcd.and_then(|etcd| etcd.credentials.certificate.as_ref());
+        let files = [
+            ("-o ssl_key", key),
+            ("-Y", self.auth_file.as_deref()),
+            ("MEMCACHED_SASL_PWDB", self.sasl_file.as_deref()),
+            ("--replication-secret", links.secret_file.as_deref()),
+            ("--replication-tls-key", links.tls.as_ref().map(|files| files.key.as_path())),
+            ("--http-password", self.http.as_ref().and_then(|http| http.password_file.as_deref())),
+            ("ETCDCTL_KEY", etcd_certificate.map(|(_, key)| key.as_path())),
+        ];
+        files.into_iter().filter_map(|(flag, path)| Some((flag, path?))).collect()
     }
 
     fn read_switches(&mut self, flags: &Flags) -> Result<(), ConfigError> {

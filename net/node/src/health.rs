@@ -1,16 +1,17 @@
 //! Whether a node is alive, and whether it is ready: the answers of `/healthz` and `/readyz`.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringcache_cluster::{Group, NodeId, Topology};
 use ringcache_replication::role::Role;
 use ringcache_replication::state::Replication;
 use ringcache_replication::state::sources::SourceConnection;
+use ringcache_worker::shared::WorkerShared;
 
 use crate::cluster::Cluster;
 use crate::limits::LINK_DIAL_TIME;
-use crate::node::Node;
 
 /// Why a node is not alive or not ready. The texts name no other node, because anyone may read
 /// them.
@@ -33,22 +34,41 @@ pub enum Unready {
     NotInSync,
 }
 
-/// Fails only if a restart would help. Cost: one load.
-pub fn check_alive(node: &Node) -> Result<(), Unready> {
-    require(!node.has_blocked_worker.load(Ordering::Relaxed), Unready::Blocked)
+/// The liveness and readiness checks of a node.
+pub struct NodeHealth {
+    shared: Arc<WorkerShared>,
+    cluster: Option<Arc<Cluster>>,
+    has_blocked_worker: AtomicBool,
 }
 
-/// Succeeds if clients can use the node, and a rolling restart may continue with the next one. In a
-/// cluster, this waits for the cluster thread.
-pub fn check_ready(node: &Node) -> Result<(), Unready> {
-    check_alive(node)?;
-    require(!node.shared.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
-    match (&node.cluster, &node.shared.replication) {
-        (Some(cluster), _) => check_member(cluster),
-        (None, Some(replication)) => {
-            require(has_caught_up(replication, node.shared.began.elapsed()), Unready::NotInSync)
+impl NodeHealth {
+    /// Creates the checks of a node without a blocked worker.
+    pub fn new(shared: Arc<WorkerShared>, cluster: Option<Arc<Cluster>>) -> Self {
+        Self { shared, cluster, has_blocked_worker: AtomicBool::new(false) }
+    }
+
+    /// Records whether the watchdog currently sees a blocked worker.
+    pub fn set_has_blocked_worker(&self, is_blocked: bool) {
+        self.has_blocked_worker.store(is_blocked, Ordering::Relaxed);
+    }
+
+    /// Fails only if a restart would help. Cost: one load.
+    pub fn check_alive(&self) -> Result<(), Unready> {
+        require(!self.has_blocked_worker.load(Ordering::Relaxed), Unready::Blocked)
+    }
+
+    /// Succeeds if clients can use the node, and a rolling restart may continue with the next one.
+    /// In a cluster, this waits for the cluster thread.
+    pub fn check_ready(&self) -> Result<(), Unready> {
+        self.check_alive()?;
+        require(!self.shared.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
+        match (&self.cluster, &self.shared.replication) {
+            (Some(cluster), _) => check_member(cluster),
+            (None, Some(replication)) => {
+                require(has_caught_up(replication, self.shared.began.elapsed()), Unready::NotInSync)
+            }
+            (None, None) => Ok(()),
         }
-        (None, None) => Ok(()),
     }
 }
 

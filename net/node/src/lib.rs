@@ -12,10 +12,10 @@
 //! backup                                backup files of a running node
 //! cluster                               the threads of a member of a cluster
 //! config                                the command line, as the options of the other modules
-//! node                                  the parts of a running node
-//! stats health readings node_control    what clients can see and change of a node
+//! stats health readings                 reports about a running node
 //! admin                                 the commands of operators
 //! http                                  metrics, probes and the live page
+//! node node_control                     the whole node, and the commands of clients to it
 //! server                                starts and stops everything
 //! main ringctl                          the programs
 //! ```

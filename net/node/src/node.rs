@@ -1,7 +1,7 @@
 //! The parts of a running node, put together from its configuration.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16};
 use std::time::Instant;
 
 use ringcache_engine::{Engine, OncePerSecond, Seconds};
@@ -11,7 +11,7 @@ use ringcache_worker::allowance::Allowances;
 use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clients::Clients;
 use ringcache_worker::clock::Clock;
-use ringcache_worker::counters::{Baseline, WorkerStats};
+use ringcache_worker::counters::WorkerStats;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::traffic::Traffic;
 
@@ -19,13 +19,21 @@ use crate::auth::Auth;
 use crate::certificates::Tls;
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::health::NodeHealth;
 use crate::machine;
+use crate::stats::NodeStats;
 use reload::Reload;
 
 pub mod reload;
 
-/// A running node. There is one per process, in an `Arc`. Workers get only `shared`, and the
-/// operations of [`NodeControl`](ringcache_protocol::node_control::NodeControl).
+/// A running node. There is one per process, in an `Arc`. Only `server/mod.rs` sees all of it, and
+/// passes each thread the parts that it uses. Only `server/mod.rs` sees all of it, and passes each
+/// thread the parts that it uses. Only `server/mod.rs` sees all of it, and passes each thread the
+/// parts that it uses. Only `server/mod.rs` sees all of it, and passes each thread the parts that
+/// it uses. Only `server/mod.rs` sees all of it, and passes each thread the parts that it uses.
+/// Only `server/mod.rs` sees all of it, and passes each thread the parts that it uses. Workers get
+/// only `shared`, and the operations of
+/// [`NodeControl`](ringcache_protocol::node_control::NodeControl).
 pub struct Node {
     /// The validated command line.
     pub config: Config,
@@ -33,10 +41,6 @@ pub struct Node {
     pub shared: Arc<WorkerShared>,
     /// The largest limit that `cache_memlimit` may set.
     pub memory_bytes_max: u64,
-    /// Set by SIGUSR1: keep the memory file of `-e` for the next start.
-    pub saves_memory: AtomicBool,
-    /// Set by the watchdog while a worker has not finished its turn for 10 seconds.
-    pub has_blocked_worker: AtomicBool,
     /// Users and passwords of `-S` and `-Y`.
     pub auth: Arc<Auth>,
     /// Certificates of `-Z`.
@@ -44,11 +48,11 @@ pub struct Node {
     /// The cluster of this node, with `--cluster`.
     pub cluster: Option<Arc<Cluster>>,
     /// Files that SIGHUP reloads.
-    pub reload: Reload,
-    /// Log verbosity; the `verbosity` command sets 0 to 2.
-    pub verbosity: AtomicU8,
-    /// Counter values at the last `stats reset`. Only the stats commands lock it.
-    pub baseline: Mutex<Baseline>,
+    pub reload: Arc<Reload>,
+    /// The replies of `stats`.
+    pub stats: Arc<NodeStats>,
+    /// Whether the node is alive and ready.
+    pub health: Arc<NodeHealth>,
 }
 
 /// The parts of a node that the server prepares before it opens the engine.
@@ -86,7 +90,7 @@ impl Node {
         started: Seconds,
     ) -> Self {
         let workers = config.workers;
-        let shared = WorkerShared {
+        let shared = Arc::new(WorkerShared {
             options: config.worker_options(),
             engine,
             workers: (0..workers).map(|_| WorkerStats::default()).collect(),
@@ -105,18 +109,20 @@ impl Node {
             replication: parts.replication,
             upstream: config.upstream.address.is_some().then(Arc::default),
             routing: parts.cluster.as_ref().map(|cluster| Arc::clone(&cluster.routing)),
-        };
+        });
         Self {
-            shared: Arc::new(shared),
             memory_bytes_max: machine::memory_bytes().max(config.memory.bytes),
-            saves_memory: AtomicBool::new(false),
-            has_blocked_worker: AtomicBool::new(false),
+            stats: Arc::new(NodeStats::new(
+                config.clone(),
+                Arc::clone(&shared),
+                Arc::clone(&parts.tls),
+            )),
+            health: Arc::new(NodeHealth::new(Arc::clone(&shared), parts.cluster.clone())),
             auth: parts.auth,
             tls: parts.tls,
             cluster: parts.cluster,
-            reload: Reload::default(),
-            verbosity: AtomicU8::new(config.process.verbosity),
-            baseline: Mutex::default(),
+            reload: Arc::default(),
+            shared,
             config,
         }
     }

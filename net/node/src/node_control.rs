@@ -1,26 +1,24 @@
 //! What clients' commands can do with the node.
 
-use std::sync::atomic::Ordering;
-
 use ringcache_engine::Now;
 use ringcache_protocol::node_control::{ClockChange, DelayedReply, Misuse, NodeControl, SessionId};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys::{self, Signal};
 
+use crate::log;
 use crate::node::Node;
-use crate::{log, stats};
 
 impl NodeControl for Node {
     fn write_stats(&self, what: &[u8], now: Now, out: &mut Vec<u8>) -> bool {
-        stats::report(self, now, what, out)
+        self.stats.report(now, what, out)
     }
 
     fn reset_stats(&self) {
-        stats::reset(self);
+        self.stats.reset();
     }
 
     fn set_verbosity(&self, level: u8) {
-        self.verbosity.store(level, Ordering::Relaxed);
+        self.stats.set_verbosity(level);
         log::set_verbosity(level);
     }
 

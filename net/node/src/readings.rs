@@ -10,14 +10,15 @@ use ringcache_monitor::report::{NodeReading, NodeSummary};
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use ringcache_worker::counters::Baseline;
+use ringcache_worker::shared::WorkerShared;
 
-use crate::node::Node;
+use crate::cluster::Cluster;
 use crate::stats;
 
 /// Reads the counters. `stats reset` does not affect them. Readiness is left to the caller, because
 /// its check needs the cluster thread.
-pub fn read_node(node: &Node) -> NodeReading {
-    let Baseline { counters, records } = Baseline::take(&node.shared.workers, &node.shared.engine);
+pub fn read_node(shared: &WorkerShared) -> NodeReading {
+    let Baseline { counters, records } = Baseline::take(&shared.workers, &shared.engine);
     let (commands, (user, system)) = (&counters.commands, sys::cpu_times());
     let deletes = commands.delete_hits + commands.delete_misses;
     let arithmetic =
@@ -36,19 +37,18 @@ pub fn read_node(node: &Node) -> NodeReading {
         rejected_connections: counters.rejected_connections,
         damaged_records: records.damaged,
         cpu_micros: (user + system).as_micros() as u64,
-        memory_bytes: node.shared.engine.memory_used(),
-        limit_bytes: node.shared.engine.memory_limit(),
-        lag_millis: node
-            .shared
+        memory_bytes: shared.engine.memory_used(),
+        limit_bytes: shared.engine.memory_limit(),
+        lag_millis: shared
             .replication
             .as_ref()
-            .map_or(0, |links| stats::lag_millis(links, node.shared.began.elapsed())),
-        latency: LatencySums::of(node.shared.workers.iter().flat_map(|worker| &worker.latency)),
+            .map_or(0, |links| stats::lag_millis(links, shared.began.elapsed())),
+        latency: LatencySums::of(shared.workers.iter().flat_map(|worker| &worker.latency)),
         facts: NodeSummary {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            role: role(node),
-            uptime_seconds: node.shared.began.elapsed().as_secs(),
-            workers: node.config.workers,
+            role: role(shared),
+            uptime_seconds: shared.began.elapsed().as_secs(),
+            workers: shared.workers.len() as u16,
             connections: counters.curr_connections,
             records: records.items,
             unready: None,
@@ -57,9 +57,9 @@ pub fn read_node(node: &Node) -> NodeReading {
 }
 
 /// The node's role in replication. In a cluster it is a spare unless the topology says otherwise.
-pub fn role(node: &Node) -> ShownRole {
-    match node.shared.replication.as_ref().map(|replication| replication.role()) {
-        _ if node.cluster.is_some() => ShownRole::Spare,
+pub fn role(shared: &WorkerShared) -> ShownRole {
+    match shared.replication.as_ref().map(|replication| replication.role()) {
+        _ if shared.routing.is_some() => ShownRole::Spare,
         None => ShownRole::Standalone,
         Some(Role::Primary) => ShownRole::Primary,
         Some(Role::Replica) => ShownRole::Replica,
@@ -68,8 +68,8 @@ pub fn role(node: &Node) -> ShownRole {
 }
 
 /// Asks the cluster thread for the topology. `None` if the node has none.
-pub fn read_cluster(node: &Node) -> Option<ClusterLayout> {
-    node.cluster.as_ref()?.call(|node, now| layout(node, now)).ok()?
+pub fn read_cluster(cluster: &Cluster) -> Option<ClusterLayout> {
+    cluster.call(|node, now| layout(node, now)).ok()?
 }
 
 fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {

@@ -11,7 +11,8 @@ mod settings;
 
 use std::fmt::Display;
 use std::io::Write;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringcache_engine::{Now, ShardStats};
@@ -20,46 +21,70 @@ use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::sys;
 use ringcache_worker::counters::{Baseline, CounterSums};
+use ringcache_worker::shared::WorkerShared;
 
-use crate::certificates::TlsCounts;
+use crate::certificates::{Tls, TlsCounts};
 use crate::config::Config;
-use crate::node::Node;
 pub use replication::lag_millis;
 
-/// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command line;
-/// unknown words after the first are ignored. Returns false, and leaves `out` unchanged, if there
-/// are no such statistics.
-///
-/// Costs one pass over the counters of every worker and shard, and one system call.
-pub fn report(node: &Node, now: Now, what: &[u8], out: &mut Vec<u8>) -> bool {
-    let mut words = what.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
-    let write: fn(&Snapshot, &mut Lines) = match words.next().unwrap_or_default() {
-        b"" => general::write,
-        b"settings" => settings::write,
-        b"items" => classes::write_items,
-        b"slabs" => classes::write_slabs,
-        b"conns" => {
-            conns::write(&node.shared.clients.lines(now.seconds.0), &mut Lines { out });
-            out.extend_from_slice(b"END\r\n");
-            return true;
-        }
-        b"replication" => {
-            replication::write(node, &mut Lines { out });
-            out.extend_from_slice(b"END\r\n");
-            return true;
-        }
-        _ => return false,
-    };
-    write(&Snapshot::take(node, now), &mut Lines { out });
-    out.extend_from_slice(b"END\r\n");
-    true
+/// The source of the replies to `stats`. It only reads the node's counters.
+pub struct NodeStats {
+    /// `stats settings` reports all of it.
+    config: Config,
+    shared: Arc<WorkerShared>,
+    tls: Arc<Tls>,
+    verbosity: AtomicU8,
+    /// Counter values at the last `stats reset`.
+    baseline: Mutex<Baseline>,
 }
 
-/// Sets the counters to zero: stores their sums as the baseline of later reports.
-pub fn reset(node: &Node) {
-    let latest = Baseline::take(&node.shared.workers, &node.shared.engine);
-    *node.baseline.lock().expect("no thread panics while it holds the lock") = latest;
-    node.tls.reset();
+impl NodeStats {
+    /// Creates the statistics of a node that has just started.
+    pub fn new(config: Config, shared: Arc<WorkerShared>, tls: Arc<Tls>) -> Self {
+        let verbosity = AtomicU8::new(config.process.verbosity);
+        Self { config, shared, tls, verbosity, baseline: Mutex::default() }
+    }
+
+    /// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command
+    /// line; unknown words after the first are ignored. Returns false, and leaves `out` unchanged,
+    /// if there are no such statistics.
+    ///
+    /// Costs one pass over the counters of every worker and shard, and one system call.
+    pub fn report(&self, now: Now, what: &[u8], out: &mut Vec<u8>) -> bool {
+        let mut words = what.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
+        let write: fn(&Snapshot, &mut Lines) = match words.next().unwrap_or_default() {
+            b"" => general::write,
+            b"settings" => settings::write,
+            b"items" => classes::write_items,
+            b"slabs" => classes::write_slabs,
+            b"conns" => {
+                conns::write(&self.shared.clients.lines(now.seconds.0), &mut Lines { out });
+                out.extend_from_slice(b"END\r\n");
+                return true;
+            }
+            b"replication" => {
+                replication::write(&self.shared, &mut Lines { out });
+                out.extend_from_slice(b"END\r\n");
+                return true;
+            }
+            _ => return false,
+        };
+        write(&Snapshot::take(self, now), &mut Lines { out });
+        out.extend_from_slice(b"END\r\n");
+        true
+    }
+
+    /// Sets the counters to zero: stores their sums as the baseline of later reports.
+    pub fn reset(&self) {
+        let latest = Baseline::take(&self.shared.workers, &self.shared.engine);
+        *self.baseline.lock().expect("no thread panics while it holds the lock") = latest;
+        self.tls.reset();
+    }
+
+    /// Sets the log verbosity that `stats settings` reports.
+    pub fn set_verbosity(&self, level: u8) {
+        self.verbosity.store(level, Ordering::Relaxed);
+    }
 }
 
 /// All values that a report prints, independent of the node, so that reports can be tested without
@@ -85,28 +110,28 @@ struct Snapshot<'n> {
 }
 
 impl<'n> Snapshot<'n> {
-    fn take(node: &'n Node, now: Now) -> Self {
+    fn take(stats: &'n NodeStats, now: Now) -> Self {
         let baseline =
-            node.baseline.lock().expect("no thread panics while it holds the lock").clone();
+            stats.baseline.lock().expect("no thread panics while it holds the lock").clone();
         let Baseline { counters, records } =
-            Baseline::take(&node.shared.workers, &node.shared.engine).since(&baseline);
-        let tuning = node.shared.sessions.tuning().clone();
+            Baseline::take(&stats.shared.workers, &stats.shared.engine).since(&baseline);
+        let tuning = stats.shared.sessions.tuning().clone();
         let (cpu_user, cpu_system) = sys::cpu_times();
         Self {
-            config: &node.config,
+            config: &stats.config,
             counters,
             records,
-            memory_limit: node.shared.engine.memory_limit(),
-            verbosity: node.verbosity.load(Ordering::Relaxed),
+            memory_limit: stats.shared.engine.memory_limit(),
+            verbosity: stats.verbosity.load(Ordering::Relaxed),
             tuning,
-            crawl_running: node.shared.sessions.crawls.is_running(),
-            crawl_starts: node.shared.sessions.crawls.starts(),
-            counts_prefixes: node.shared.sessions.observers.counts_prefixes(),
-            watch: node.shared.sessions.observers.watch_counts(),
-            tls: node.tls.counts(),
-            warm_open: node.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
+            crawl_running: stats.shared.sessions.crawls.is_running(),
+            crawl_starts: stats.shared.sessions.crawls.starts(),
+            counts_prefixes: stats.shared.sessions.observers.counts_prefixes(),
+            watch: stats.shared.sessions.observers.watch_counts(),
+            tls: stats.tls.counts(),
+            warm_open: stats.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
             unix_seconds: now.wall.0,
-            uptime_seconds: now.seconds.0.saturating_sub(node.shared.started.0),
+            uptime_seconds: now.seconds.0.saturating_sub(stats.shared.started.0),
             cpu_user,
             cpu_system,
         }

@@ -11,8 +11,7 @@ use serde_json::{Value, json};
 use super::cluster::{self, ClusterContext};
 use super::operator::Operator;
 use super::{
-    AdminContext, Failure, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, monitor,
-    status,
+    AdminContext, Failure, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, status,
 };
 use crate::backup::take::BackupSource;
 use crate::limits::ADMIN_PROGRESS_MILLIS;
@@ -44,7 +43,7 @@ pub(super) fn execute(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
 ) -> Result<Value, Failure> {
-    if let Some(reason) = refusal(&request, origin, context.node.cluster.is_some()) {
+    if let Some(reason) = refusal(&request, origin, context.cluster.is_some()) {
         return Err(Failure(reason.to_owned()));
     }
     if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
@@ -52,9 +51,9 @@ pub(super) fn execute(
         // above all on an overloaded machine.
         sys::work_when_idle();
     }
-    let (node, asks_others) = (&context.node, origin != Origin::Member);
+    let (shared, asks_others) = (&context.shared, origin != Origin::Member);
     match request {
-        AdminRequest::Status {} => Ok(status::report(context)),
+        AdminRequest::Status {} => Ok(context.status()),
         AdminRequest::Promote { force, mode } => {
             context.operator()?.promote(force, mode.as_deref())
         }
@@ -69,17 +68,17 @@ pub(super) fn execute(
         }
         AdminRequest::Watch { millis } => watch(context, sink, millis),
         AdminRequest::Hot { limit } => {
-            Ok(hot::report(&node.shared.traffic, &context.tasks, limit)?.to_json())
+            Ok(hot::report(&shared.traffic, &context.tasks, limit)?.to_json())
         }
         AdminRequest::Report { seconds, hot } => {
-            Ok(monitor::report(context, seconds, hot).encode().into())
+            Ok(context.monitor.report(seconds, hot).encode().into())
         }
-        AdminRequest::Overview { charts } => Ok(monitor::overview(context, &charts).to_json()),
+        AdminRequest::Overview { charts } => Ok(context.monitor.overview(&charts).to_json()),
         AdminRequest::Keys { prefix, limit } => {
             Ok(json!(keys::list(context.keys(), sink, &prefix, limit, asks_others)?))
         }
         AdminRequest::ExplainMiss { key } => {
-            Ok(miss::explain(context.keys(), node.shared.started, &key, asks_others)?.to_json())
+            Ok(miss::explain(context.keys(), shared.started, &key, asks_others)?.to_json())
         }
         AdminRequest::ClusterStatus {} => cluster::show(context.cluster()?),
         AdminRequest::ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
@@ -93,7 +92,7 @@ pub(super) fn execute(
         AdminRequest::ClusterUnpin { slots } => cluster::unpin(context.cluster()?, &slots),
         AdminRequest::ClusterCancel {} => cluster::cancel(context.cluster()?),
         AdminRequest::ClusterHot {} => {
-            cluster::hot(context.cluster()?.cluster, context.keys(), &node.shared.traffic)
+            cluster::hot(context.cluster()?.cluster, context.keys(), &shared.traffic)
         }
         AdminRequest::ClusterRecover {} => cluster::recover(context.cluster()?),
     }
@@ -107,32 +106,30 @@ impl AdminContext {
     }
 
     fn cluster(&self) -> Result<ClusterContext<'_>, Failure> {
-        let (Some(cluster), Some(replication)) =
-            (&self.node.cluster, &self.node.shared.replication)
-        else {
+        let (Some(cluster), Some(replication)) = (&self.cluster, &self.shared.replication) else {
             let why = "this node belongs to no cluster: it was started without --cluster";
             return Err(Failure(why.to_owned()));
         };
-        Ok(ClusterContext { cluster, replication, began: self.node.shared.began })
+        Ok(ClusterContext { cluster, replication, began: self.shared.began })
+    }
+
+    fn status(&self) -> Value {
+        status::report(&self.shared, self.operator.as_deref(), self.logs_changes)
     }
 
     fn keys(&self) -> KeyContext<'_> {
-        KeyContext {
-            tasks: &self.tasks,
-            cluster: self.node.cluster.as_deref(),
-            members: &self.members,
-        }
+        KeyContext { tasks: &self.tasks, cluster: self.cluster.as_deref(), members: &self.members }
     }
 
     fn backup_source(&self) -> BackupSource<'_> {
-        let node = &self.node;
+        let shared = &self.shared;
         BackupSource {
-            engine: &node.shared.engine,
+            engine: &shared.engine,
             tasks: &self.tasks,
-            backups: &node.shared.backups,
-            clock: &node.shared.clock,
-            logs_changes: node.config.logs_changes(),
-            replicates: node.shared.replication.is_some(),
+            backups: &shared.backups,
+            clock: &shared.clock,
+            logs_changes: self.logs_changes,
+            replicates: shared.replication.is_some(),
         }
     }
 }
@@ -144,8 +141,8 @@ fn watch(
     millis: u64,
 ) -> Result<Value, Failure> {
     let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
-    while !context.node.shared.stopping.load(Ordering::Relaxed) {
-        sink.send(&AdminReply::Status { status: status::report(context) })?;
+    while !context.shared.stopping.load(Ordering::Relaxed) {
+        sink.send(&AdminReply::Status { status: context.status() })?;
         thread::sleep(pause);
     }
     Ok(json!({ "stopping": true }))

@@ -3,10 +3,9 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use ringcache_engine::{
-    Cut, HashRange, HashSeed, KeyHash, KeyTrace, Now, ShardId, ShardStats, SlotCursor, SlotDigests,
+    Cut, HashRange, HashSeed, KeyHash, KeyTrace, ShardId, ShardStats, SlotCursor, SlotDigests,
     SlotSet, Version,
 };
 use ringcache_replication::limits::VERIFY_LIST_RECORDS_MAX;
@@ -15,45 +14,14 @@ use ringcache_replication::verify::{
     ComparedNode, List, NodePosition, ProgressCallback, VerifyError,
 };
 use ringcache_uring::sys;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{ShardContext, TaskSender};
-
-use crate::node::Node;
-
-/// What the commands about replication may read of a node.
-pub trait NodeView: Send + Sync {
-    /// The counters of each shard.
-    fn shard_stats(&self) -> Vec<ShardStats>;
-    /// The present time.
-    fn now(&self) -> Now;
-    /// Time since the node started, which replication uses as its clock.
-    fn uptime(&self) -> Duration;
-    /// Whether links use TLS.
-    fn encrypts_links(&self) -> bool;
-}
-
-impl NodeView for Node {
-    fn shard_stats(&self) -> Vec<ShardStats> {
-        (0..self.config.workers).map(|id| self.shared.engine.stats(ShardId(id))).collect()
-    }
-
-    fn now(&self) -> Now {
-        self.shared.clock.now()
-    }
-
-    fn uptime(&self) -> Duration {
-        self.shared.began.elapsed()
-    }
-
-    fn encrypts_links(&self) -> bool {
-        self.config.replication.tls.is_some()
-    }
-}
 
 /// The local node in a comparison.
 #[derive(Clone)]
 pub struct LocalNode {
     /// Its counters and clocks.
-    pub node: Arc<dyn NodeView>,
+    pub shared: Arc<WorkerShared>,
     /// The replication state.
     pub replication: Arc<Replication>,
     /// Sends tasks to the workers.
@@ -70,7 +38,7 @@ impl ComparedNode for LocalNode {
     fn position(&mut self) -> Result<NodePosition, VerifyError> {
         let node_positions =
             self.tasks.run_on_all(|context| (context.shard.latest(), context.shard.flushed()))?;
-        let (stats, now) = (self.node.shard_stats(), self.node.now());
+        let (stats, now) = (self.shard_stats(), self.shared.clock.now());
         Ok(NodePosition {
             node: self.replication.node,
             role: self.replication.role(),
@@ -177,8 +145,17 @@ impl ComparedNode for LocalNode {
 
 impl LocalNode {
     /// Creates the local side. It identifies keys by their hashes under the seed of this node.
-    pub fn new(node: Arc<Node>, replication: Arc<Replication>, tasks: TaskSender) -> Self {
-        Self { node, replication, tasks, seed: HashSeed::own() }
+    pub fn new(
+        shared: Arc<WorkerShared>,
+        replication: Arc<Replication>,
+        tasks: TaskSender,
+    ) -> Self {
+        Self { shared, replication, tasks, seed: HashSeed::own() }
+    }
+
+    /// Returns the counters of each shard.
+    pub fn shard_stats(&self) -> Vec<ShardStats> {
+        (0..self.tasks.workers()).map(|id| self.shared.engine.stats(ShardId(id))).collect()
     }
 
     /// Passes the records and tombstones of `slots` whose hashes are in `range` to `take`, a few

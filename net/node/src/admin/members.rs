@@ -84,7 +84,7 @@ pub fn answer(mut stream: PeerStream, context: &AdminContext, connections: &Atom
     sys::yield_processor(NICE);
     if connections.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
         refuse(&mut stream, "too many nodes are connected");
-    } else if context.node.cluster.is_none() {
+    } else if context.cluster.is_none() {
         refuse(&mut stream, "this node belongs to no cluster");
     } else if stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS))).is_ok() {
         // The other node has disconnected, so nobody needs the error.

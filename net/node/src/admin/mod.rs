@@ -45,13 +45,14 @@ use std::time::{Duration, Instant};
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ProgressLine};
 use ringcache_uring::sys;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{Stopped, TaskSender};
 
 use crate::cluster::Cluster;
+use crate::config::AdminSocket;
 use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
 };
-use crate::node::Node;
 use crate::threads;
 use members::MemberDialler;
 use operator::Operator;
@@ -70,11 +71,17 @@ impl From<Stopped> for Failure {
     }
 }
 
-/// The whole node. Only reports get all of this; other commands get the parts that they need.
+/// The parts of a node that operators can reach. `dispatch` passes each command the ones it needs.
 #[derive(Clone)]
 pub struct AdminContext {
     /// State that all workers share.
-    pub node: Arc<Node>,
+    pub shared: Arc<WorkerShared>,
+    /// The cluster of this node, with `--cluster`.
+    pub cluster: Option<Arc<Cluster>>,
+    /// `--admin-socket`. If it is off, operators on other machines are refused too.
+    pub socket: AdminSocket,
+    /// Whether the log keeps all changes that an incremental backup needs.
+    pub logs_changes: bool,
     /// Sends tasks to the workers.
     pub tasks: TaskSender,
     /// The commands about replication, if the node replicates.

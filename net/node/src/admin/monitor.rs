@@ -13,20 +13,22 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
 use ringcache_monitor::admin::{AdminRequest, HotRanking};
+use ringcache_monitor::layout::ClusterLayout;
 use ringcache_monitor::overview::{ChartQuery, CollectedReports, HOT_ROWS, Overview};
 use ringcache_monitor::report::{HotSpots, MonitorReport, NodeRecorder};
 use ringcache_uring::sys;
+use ringcache_worker::shared::WorkerShared;
 
-use super::members::MemberConnection;
-use super::{AdminContext, NICE};
-use crate::node::Node;
-use crate::threads;
-use crate::{health, machine, readings};
+use super::NICE;
+use super::members::{MemberConnection, MemberDialler};
+use crate::cluster::Cluster;
+use crate::health::NodeHealth;
+use crate::{machine, readings, threads};
 
 /// How often a node of a cluster checks for a new topology.
 const TOPOLOGY_EVERY_MILLIS: u64 = 100;
@@ -41,8 +43,24 @@ const WATCH_TIME: Duration = Duration::from_secs(15);
 /// Time that another node has for its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The options of the [`Monitor`].
+#[derive(Clone, Copy, Debug)]
+pub struct MonitorOptions {
+    /// `-p`: outside of a cluster, the port is part of the node's name.
+    pub port: Option<u16>,
+    /// `--http`: collect the reports of other nodes even while nobody watches.
+    pub always_collects: bool,
+    /// Whether reports may name hot keys. `-X` and `-W` forbid that.
+    pub shows_keys: bool,
+}
+
 /// The history of this node, and what it knows about the others.
 pub struct Monitor {
+    options: MonitorOptions,
+    shared: Arc<WorkerShared>,
+    cluster: Option<Arc<Cluster>>,
+    health: Arc<NodeHealth>,
+    members: MemberDialler,
     /// The address of this node in its cluster, or else its host name and port.
     name: String,
     /// The same moment by two clocks. Setting the system clock later changes no chart.
@@ -65,29 +83,41 @@ impl MonitorState {
     fn is_watched(&self) -> bool {
         self.watched_at.is_some_and(|at| at.elapsed() < WATCH_TIME)
     }
-
-    fn collects(&self, node: &Node) -> bool {
-        self.is_watched() || node.config.http.is_some()
-    }
 }
 
 impl Monitor {
-    /// Creates an empty history. [`start`] fills it.
-    pub fn new(node: &Node) -> Self {
-        let name = match (&node.cluster, node.config.sockets.port) {
+    /// Creates an empty history. [`Monitor::start`] fills it.
+    pub fn new(
+        options: MonitorOptions,
+        shared: Arc<WorkerShared>,
+        cluster: Option<Arc<Cluster>>,
+        health: Arc<NodeHealth>,
+        members: MemberDialler,
+    ) -> Self {
+        let name = match (&cluster, options.port) {
             (Some(cluster), _) => cluster.address.to_string(),
             (None, Some(port @ 1..)) => format!("{}:{port}", machine::host_name()),
             (None, _) => machine::host_name(),
         };
         let epoch = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
         let state = MonitorState {
-            recorder: NodeRecorder::new(readings::read_node(node), epoch.1.as_millis() as u64),
+            recorder: NodeRecorder::new(readings::read_node(&shared), epoch.1.as_millis() as u64),
             reports: CollectedReports::default(),
             watched_at: None,
             others: HashSet::new(),
             collectors: HashMap::new(),
         };
-        Self { name, epoch, state: Mutex::new(state), hot: Mutex::default() }
+        Self {
+            options,
+            shared,
+            cluster,
+            health,
+            members,
+            name,
+            epoch,
+            state: Mutex::new(state),
+            hot: Mutex::default(),
+        }
     }
 
     fn millis(&self) -> u64 {
@@ -101,141 +131,150 @@ impl Monitor {
     fn lock(&self) -> MutexGuard<'_, MonitorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// Starts the thread that records the history. It ends when the node stops.
-pub fn start(context: AdminContext) -> io::Result<()> {
-    threads::spawn("monitor", move || record(&context)).map(drop)
-}
+    fn layout(&self) -> Option<ClusterLayout> {
+        self.cluster.as_deref().and_then(readings::read_cluster)
+    }
 
-fn record(context: &AdminContext) {
-    sys::yield_processor(NICE);
-    let AdminContext { node, monitor, .. } = context;
-    let every = if node.cluster.is_some() { TOPOLOGY_EVERY_MILLIS } else { 1000 };
-    let (mut second, mut routes_version) = (monitor.millis() / 1000, 0);
-    while !node.shared.stopping.load(Ordering::Relaxed) {
-        thread::sleep(monitor.until_multiple_of(every));
-        if let Some((version, _)) =
-            node.cluster.as_ref().and_then(|cluster| cluster.routing.newer_routes(routes_version))
-        {
-            routes_version = version;
-            record_topology(context);
+    fn collects(&self, state: &MonitorState) -> bool {
+        state.is_watched() || self.options.always_collects
+    }
+
+    /// Starts the thread that records the history. It ends when the node stops.
+    pub fn start(self: Arc<Self>) -> io::Result<()> {
+        threads::spawn("monitor", move || self.record()).map(drop)
+    }
+
+    fn record(self: &Arc<Self>) {
+        sys::yield_processor(NICE);
+        let every = if self.cluster.is_some() { TOPOLOGY_EVERY_MILLIS } else { 1000 };
+        let (mut second, mut routes_version) = (self.millis() / 1000, 0);
+        while !self.shared.stopping.load(Ordering::Relaxed) {
+            thread::sleep(self.until_multiple_of(every));
+            if let Some((version, _)) = self
+                .cluster
+                .as_ref()
+                .and_then(|cluster| cluster.routing.newer_routes(routes_version))
+            {
+                routes_version = version;
+                self.record_topology();
+            }
+            let millis = self.millis();
+            if std::mem::replace(&mut second, millis / 1000) != second {
+                let mut reading = readings::read_node(&self.shared);
+                reading.facts.unready =
+                    self.health.check_ready().err().map(|reason| reason.to_string());
+                self.lock().recorder.record(reading, millis);
+            }
+            self.start_collectors();
         }
-        let millis = monitor.millis();
-        if std::mem::replace(&mut second, millis / 1000) != second {
-            let mut reading = readings::read_node(node);
-            reading.facts.unready =
-                health::check_ready(node).err().map(|reason| reason.to_string());
-            monitor.lock().recorder.record(reading, millis);
+    }
+
+    fn record_topology(&self) {
+        let Some(layout) = self.layout() else { return };
+        let others =
+            layout.members.iter().filter(|member| member.is_up && member.address != self.name);
+        let mut state = self.lock();
+        state.others = others.map(|member| member.address.clone()).collect();
+        state.recorder.record_layout(layout, self.millis());
+    }
+
+    fn start_collectors(self: &Arc<Self>) {
+        let state = &mut *self.lock();
+        if !self.collects(state) {
+            return state.reports = CollectedReports::default();
         }
-        start_collectors(context);
-    }
-}
-
-fn record_topology(AdminContext { node, monitor, .. }: &AdminContext) {
-    let Some(layout) = readings::read_cluster(node) else { return };
-    let others =
-        layout.members.iter().filter(|member| member.is_up && member.address != monitor.name);
-    let mut state = monitor.lock();
-    state.others = others.map(|member| member.address.clone()).collect();
-    state.recorder.record_layout(layout, monitor.millis());
-}
-
-fn start_collectors(context: &AdminContext) {
-    let state = &mut *context.monitor.lock();
-    if !state.collects(&context.node) {
-        return state.reports = CollectedReports::default();
-    }
-    for address in &state.others {
-        if state.collectors.contains_key(address) {
-            continue;
+        for address in &state.others {
+            if state.collectors.contains_key(address) {
+                continue;
+            }
+            let (monitor, other) = (Arc::clone(self), address.clone());
+            let started = threads::spawn("collector", move || monitor.collect(&other));
+            // After a failure, the next call tries again.
+            state.collectors.extend(started.map(|thread| (address.clone(), thread)));
         }
-        let (context, other) = (context.clone(), address.clone());
-        let started = threads::spawn("collector", move || collect(&context, &other));
-        // After a failure, the next call tries again.
-        state.collectors.extend(started.map(|thread| (address.clone(), thread)));
     }
-}
 
-/// Collects the reports of a node until it is down, or nobody needs them.
-fn collect(context: &AdminContext, address: &str) {
-    let (monitor, mut connection) = (&context.monitor, None);
-    loop {
-        let mut state = monitor.lock();
-        if !state.collects(&context.node) || !state.others.contains(address) {
-            state.reports.retire(address);
-            state.collectors.remove(address);
-            return;
+    /// Collects the reports of a node until it is down, or nobody needs them.
+    fn collect(&self, address: &str) {
+        let mut connection = None;
+        loop {
+            let mut state = self.lock();
+            if !self.collects(&state) || !state.others.contains(address) {
+                state.reports.retire(address);
+                state.collectors.remove(address);
+                return;
+            }
+            let (seconds, is_watched) =
+                (state.reports.missing_seconds(address, self.millis()), state.is_watched());
+            drop(state);
+            let report = self.fetch(
+                address,
+                &mut connection,
+                &AdminRequest::Report { seconds, hot: is_watched },
+            );
+            let every = if is_watched || report.is_err() { 1000 } else { UNWATCHED_EVERY_MILLIS };
+            self.lock().reports.add(address, report, self.millis());
+            thread::park_timeout(self.until_multiple_of(every) + COLLECT_DELAY);
         }
-        let (seconds, is_watched) =
-            (state.reports.missing_seconds(address, monitor.millis()), state.is_watched());
-        drop(state);
-        let report = fetch(
-            context,
-            address,
-            &mut connection,
-            &AdminRequest::Report { seconds, hot: is_watched },
-        );
-        let every = if is_watched || report.is_err() { 1000 } else { UNWATCHED_EVERY_MILLIS };
-        monitor.lock().reports.add(address, report, monitor.millis());
-        thread::park_timeout(monitor.until_multiple_of(every) + COLLECT_DELAY);
     }
-}
 
-fn fetch(
-    context: &AdminContext,
-    address: &str,
-    kept: &mut Option<MemberConnection>,
-    request: &AdminRequest,
-) -> Result<MonitorReport, String> {
-    let opened = kept.take().map_or_else(|| context.members.connect(address, REPORT_TIMEOUT), Ok);
-    let mut connection = opened.map_err(|failure| failure.0)?;
-    let result = connection.ask(request).map_err(|failure| failure.0)?;
-    *kept = Some(connection);
-    MonitorReport::decode(result.as_str().unwrap_or_default()).map_err(|error| error.to_string())
-}
-
-/// This node's report about the last `seconds`, if `hot` with its hottest keys and slots.
-pub(super) fn report(context: &AdminContext, seconds: u32, hot: bool) -> MonitorReport {
-    let mut report = context.monitor.lock().recorder.report(seconds, context.monitor.millis());
-    report.moves =
-        readings::read_cluster(&context.node).map(|layout| layout.moves).unwrap_or_default();
-    if hot {
-        report.hot = hot_spots(context);
+    fn fetch(
+        &self,
+        address: &str,
+        kept: &mut Option<MemberConnection>,
+        request: &AdminRequest,
+    ) -> Result<MonitorReport, String> {
+        let opened = kept.take().map_or_else(|| self.members.connect(address, REPORT_TIMEOUT), Ok);
+        let mut connection = opened.map_err(|failure| failure.0)?;
+        let result = connection.ask(request).map_err(|failure| failure.0)?;
+        *kept = Some(connection);
+        MonitorReport::decode(result.as_str().unwrap_or_default())
+            .map_err(|error| error.to_string())
     }
-    report
-}
 
-fn hot_spots(AdminContext { node, monitor, .. }: &AdminContext) -> HotSpots {
-    let (ranked_in, spots) = &mut *monitor.hot.lock().unwrap_or_else(PoisonError::into_inner);
-    let period = monitor.millis() / HOT_EVERY_MILLIS;
-    if std::mem::replace(ranked_in, period) != period {
-        let hottest = node.shared.traffic.hottest(HOT_ROWS);
-        let rates = |ranking: HotRanking| {
-            let entries = ranking.by_requests.into_iter();
-            entries.map(|entry| (entry.name, entry.requests_per_second.ceil() as u64)).collect()
-        };
-        let shows_keys = node.config.sessions.dump_enabled && node.config.sessions.watch_enabled;
-        *spots =
-            HotSpots { keys: shows_keys.then(|| rates(hottest.keys)), slots: rates(hottest.slots) };
+    /// This node's report about the last `seconds`, if `hot` with its hottest keys and slots.
+    pub(super) fn report(&self, seconds: u32, hot: bool) -> MonitorReport {
+        let mut report = self.lock().recorder.report(seconds, self.millis());
+        report.moves = self.layout().map(|layout| layout.moves).unwrap_or_default();
+        if hot {
+            report.hot = self.hot_spots();
+        }
+        report
     }
-    spots.clone()
-}
 
-/// The cluster as this node knows it now. Never waits for another node, so in the first overview
-/// after a pause the figures of others are missing, or up to 3 seconds old.
-pub fn overview(context: &AdminContext, query: &ChartQuery) -> Overview {
-    let AdminContext { node, monitor, .. } = context;
-    let (layout, hot) = (readings::read_cluster(node), hot_spots(context));
-    let mut state = monitor.lock();
-    if !state.is_watched() {
-        state.collectors.values().for_each(Thread::unpark);
+    fn hot_spots(&self) -> HotSpots {
+        let (ranked_in, spots) = &mut *self.hot.lock().unwrap_or_else(PoisonError::into_inner);
+        let period = self.millis() / HOT_EVERY_MILLIS;
+        if std::mem::replace(ranked_in, period) != period {
+            let hottest = self.shared.traffic.hottest(HOT_ROWS);
+            let rates = |ranking: HotRanking| {
+                let entries = ranking.by_requests.into_iter();
+                entries.map(|entry| (entry.name, entry.requests_per_second.ceil() as u64)).collect()
+            };
+            let shows_keys = self.options.shows_keys;
+            *spots = HotSpots {
+                keys: shows_keys.then(|| rates(hottest.keys)),
+                slots: rates(hottest.slots),
+            };
+        }
+        spots.clone()
     }
-    state.watched_at = Some(Instant::now());
-    let millis = monitor.millis();
-    let mut own =
-        state.recorder.report(state.reports.missing_seconds(&monitor.name, millis), millis);
-    own.hot = hot;
-    state.reports.add(&monitor.name, Ok(own), millis);
-    state.reports.overview(&monitor.name, layout, query)
+
+    /// The cluster as this node knows it now. Never waits for another node, so in the first
+    /// overview after a pause the figures of others are missing, or up to 3 seconds old.
+    pub fn overview(&self, query: &ChartQuery) -> Overview {
+        let (layout, hot) = (self.layout(), self.hot_spots());
+        let mut state = self.lock();
+        if !state.is_watched() {
+            state.collectors.values().for_each(Thread::unpark);
+        }
+        state.watched_at = Some(Instant::now());
+        let millis = self.millis();
+        let mut own =
+            state.recorder.report(state.reports.missing_seconds(&self.name, millis), millis);
+        own.hot = hot;
+        state.reports.add(&self.name, Ok(own), millis);
+        state.reports.overview(&self.name, layout, query)
+    }
 }

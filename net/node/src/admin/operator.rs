@@ -34,13 +34,19 @@ pub type DialForVerify = Box<dyn Fn(&str) -> io::Result<RemoteNode<PeerStream>> 
 pub struct Operator {
     here: LocalNode,
     port: Option<u16>,
+    encrypts_links: bool,
     dial: DialForVerify,
 }
 
 impl Operator {
     /// Creates the commands for a node whose replication port is `port`.
-    pub fn new(here: LocalNode, port: Option<u16>, dial: DialForVerify) -> Self {
-        Self { here, port, dial }
+    pub fn new(
+        here: LocalNode,
+        port: Option<u16>,
+        encrypts_links: bool,
+        dial: DialForVerify,
+    ) -> Self {
+        Self { here, port, encrypts_links, dial }
     }
 
     fn command(&self, command: RoleCommand) -> Result<Value, Failure> {
@@ -125,7 +131,7 @@ impl Operator {
     pub fn status(&self) -> Value {
         let replication = &*self.here.replication;
         let histories = replication.histories().clone();
-        let at = self.here.node.uptime();
+        let at = self.here.shared.began.elapsed();
         let links: Vec<Value> =
             replication.links.all().iter().map(|entry| describe(entry, at)).collect();
         let state = self.state();
@@ -142,7 +148,7 @@ impl Operator {
             "port": self.port,
             "mode": replication.guarantee().ack_mode.to_string(),
             "follows": replication.sources.all().iter().map(describe_source).collect::<Vec<_>>(),
-            "tls": self.here.node.encrypts_links(),
+            "tls": self.encrypts_links,
             "history": histories.current.to_string(),
             "followed_history": followed,
             "former_history": histories.former.map(|former| former.history.to_string()),
@@ -286,7 +292,7 @@ fn describe_source(source: &Source) -> Value {
 
 /// The number of records of a node, and their size in bytes.
 fn held(here: &LocalNode) -> (u64, u64) {
-    let shards = here.node.shard_stats().into_iter();
+    let shards = here.shard_stats().into_iter();
     shards.fold((0, 0), |(records, bytes), shard| (records + shard.items, bytes + shard.bytes))
 }
 

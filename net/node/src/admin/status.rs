@@ -4,35 +4,35 @@ use std::sync::atomic::Ordering;
 
 use ringcache_engine::ShardId;
 use ringcache_protocol::MEMCACHED_VERSION;
+use ringcache_worker::shared::WorkerShared;
 use serde_json::{Value, json};
 
-use super::AdminContext;
+use super::operator::Operator;
 
 /// Returns the status of a node. Cost: a few atomic loads per worker.
-pub fn report(context: &AdminContext) -> Value {
-    let node = &context.node;
-    let shards: Vec<_> =
-        (0..node.config.workers).map(|shard| node.shared.engine.stats(ShardId(shard))).collect();
+pub fn report(shared: &WorkerShared, operator: Option<&Operator>, logs_changes: bool) -> Value {
+    let workers = shared.workers.len() as u16;
+    let shards: Vec<_> = (0..workers).map(|shard| shared.engine.stats(ShardId(shard))).collect();
     let sum = |of: fn(&ringcache_engine::ShardStats) -> u64| shards.iter().map(of).sum::<u64>();
     let connections: u64 =
-        node.shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
-    let replication = context.operator.as_ref().map(|operator| operator.status());
+        shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
+    let replication = operator.map(Operator::status);
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "memcached_version": MEMCACHED_VERSION,
         "pid": std::process::id(),
-        "uptime_seconds": node.shared.clock.now().seconds.0.saturating_sub(node.shared.started.0),
-        "workers": node.config.workers,
+        "uptime_seconds": shared.clock.now().seconds.0.saturating_sub(shared.started.0),
+        "workers": workers,
         "connections": connections,
         "records": sum(|shard| shard.items),
         "record_bytes": sum(|shard| shard.bytes),
         "evictions": sum(|shard| shard.evictions),
         "damaged_records": sum(|shard| shard.damaged),
-        "memory_used_bytes": node.shared.engine.memory_used(),
-        "memory_limit_bytes": node.shared.engine.memory_limit(),
-        "last_backup": node.shared.backups.last(),
-        "logs_changes": node.config.logs_changes(),
-        "stopping": node.shared.stopping.load(Ordering::Relaxed),
+        "memory_used_bytes": shared.engine.memory_used(),
+        "memory_limit_bytes": shared.engine.memory_limit(),
+        "last_backup": shared.backups.last(),
+        "logs_changes": logs_changes,
+        "stopping": shared.stopping.load(Ordering::Relaxed),
         "role": if replication.is_some() { "replicating" } else { "standalone" },
         "replication": replication,
     })

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use ringcache_engine::OncePerSecond;
 use ringcache_http::{HttpRequest, HttpResponse, StatusCode, header};
+use ringcache_worker::clock::Clock;
 use ringcache_worker::options::Encryption;
 use subtle::ConstantTimeEq;
 
-use crate::certificates::options::Verify;
-use crate::config::Config;
+use crate::auth::Auth;
+use crate::certificates::Tls;
+use crate::config::HttpOptions;
 use crate::machine;
-use crate::node::Node;
 use crate::peer::credentials::{Credentials, CredentialsError};
 
 /// What a request asks for.
@@ -29,7 +30,11 @@ pub struct HttpAccess {
     /// Those between nodes, or only the password of `--http-password`.
     credentials: Credentials,
     has_own_password: bool,
-    /// Names of this node, in addition to its name in the cluster.
+    /// The users of the cache.
+    auth: Arc<Auth>,
+    /// The certificates for clients of the cache.
+    client_tls: Arc<Tls>,
+    /// The host names under which browsers may reach this node.
     names: Vec<String>,
     failed_logins: OncePerSecond,
 }
@@ -38,8 +43,12 @@ impl HttpAccess {
     /// Derives the rules from the flags and the credentials between nodes.
     ///
     /// Errors: the file of `--http-password` cannot be read, or is empty.
-    pub fn read(config: &Config, of_nodes: &Credentials) -> Result<Self, CredentialsError> {
-        let options = config.http.clone().unwrap_or_default();
+    pub fn read(
+        options: HttpOptions,
+        of_nodes: &Credentials,
+        auth: Arc<Auth>,
+        client_tls: Arc<Tls>,
+    ) -> Result<Self, CredentialsError> {
         let credentials = match &options.password_file {
             Some(path) => Credentials::read(Some(path), None)?,
             None => Credentials { secret: of_nodes.secret.clone(), tls: of_nodes.tls.clone() },
@@ -47,6 +56,8 @@ impl HttpAccess {
         Ok(Self {
             credentials,
             has_own_password: options.password_file.is_some(),
+            auth,
+            client_tls,
             names: options
                 .names
                 .into_iter()
@@ -57,30 +68,36 @@ impl HttpAccess {
         })
     }
 
+    /// Allows one more host name.
+    pub(super) fn allow_name(&mut self, name: &str) {
+        self.names.push(name.to_owned());
+    }
+
     /// The settings of HTTPS. Those that require a certificate of the browser come first.
-    pub(super) fn tls(&self, node: &Node) -> Option<Arc<rustls::ServerConfig>> {
-        match (mutual_encryption(&node.config), &self.credentials.tls) {
-            (Some(encryption), _) => node.tls.config(encryption),
+    pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        match (self.client_tls.mutual_encryption(), &self.credentials.tls) {
+            (Some(encryption), _) => self.client_tls.config(encryption),
             (None, Some(certificates)) => Some(certificates.accepting()),
-            (None, None) => node.tls.config(Encryption::ServerOnly),
+            (None, None) => self.client_tls.config(Encryption::ServerOnly),
         }
     }
 
     /// Errors: the response that refuses the request.
     pub(super) fn check(
         &self,
-        node: &Node,
+        clock: &Clock,
         request: &HttpRequest,
         content: Content,
     ) -> Result<(), HttpResponse> {
         let is_page = content == Content::Page;
-        let needs_login = node.auth.has_file()
+        let needs_login = self.auth.has_file()
             || self.has_own_password
             || is_page && self.credentials.secret.is_some();
         let needs_tls = match is_page {
-            true => self.tls(node).is_some(),
+            true => self.tls().is_some(),
             false => {
-                mutual_encryption(&node.config).is_some() || needs_login && node.config.tls.enabled
+                self.client_tls.mutual_encryption().is_some()
+                    || needs_login && self.client_tls.is_enabled()
             }
         };
         if needs_tls && !request.is_encrypted {
@@ -91,27 +108,27 @@ impl HttpAccess {
         }
         // A browser sends no password to a stranger's name, and accepts no certificate for it.
         match (needs_login, request.is_encrypted) {
-            (true, _) => self.check_login(node, request),
+            (true, _) => self.check_login(clock, request),
             (false, true) => Ok(()),
-            (false, false) => self.check_name(node, request, content),
+            (false, false) => self.check_name(request, content),
         }
     }
 
-    fn check_login(&self, node: &Node, request: &HttpRequest) -> Result<(), HttpResponse> {
+    fn check_login(&self, clock: &Clock, request: &HttpRequest) -> Result<(), HttpResponse> {
         if let Some((user, password)) = request.login() {
             // Digests have equal lengths, so the time does not reveal that of the secret.
             let is_secret = |secret| {
                 digest(&SHA256, secret).as_ref().ct_eq(digest(&SHA256, &password).as_ref()).into()
             };
-            let is_user = !self.has_own_password && node.auth.authenticates(&user, &password);
+            let is_user = !self.has_own_password && self.auth.authenticates(&user, &password);
             if is_user || self.credentials.secret.as_deref().is_some_and(is_secret) {
                 return Ok(());
             }
-            if let Some(unlogged) = self.failed_logins.admit(node.shared.clock.now().seconds) {
+            if let Some(unlogged) = self.failed_logins.admit(clock.now().seconds) {
                 tracing::warn!(from = %request.peer, unlogged, "authentication failed on the HTTP port");
             }
         }
-        let hint = match (self.has_own_password, node.auth.has_file()) {
+        let hint = match (self.has_own_password, self.auth.has_file()) {
             (true, _) => "log in with any user name and the password of --http-password",
             (false, true) => "log in as a user of the cache",
             (false, false) => "log in with any user name, and --replication-secret as the password",
@@ -122,34 +139,17 @@ impl HttpAccess {
     }
 
     /// Refuses names that a stranger may have pointed at this node (DNS rebinding).
-    fn check_name(
-        &self,
-        node: &Node,
-        request: &HttpRequest,
-        content: Content,
-    ) -> Result<(), HttpResponse> {
+    fn check_name(&self, request: &HttpRequest, content: Content) -> Result<(), HttpResponse> {
         // Prometheus knows its targets by names that they cannot guess.
         let is_remote_scrape = content == Content::Metrics
             && !request.peer.is_loopback()
             && !request.is_from_browser();
         let Some(name) = request.public_name().filter(|_| !is_remote_scrape) else { return Ok(()) };
-        let in_cluster =
-            node.cluster.as_ref().map(|cluster| ringcache_cluster::host(&cluster.address));
-        let mut known = self.names.iter().map(String::as_str).chain(in_cluster);
-        if known.any(|known| known.trim_end_matches('.').eq_ignore_ascii_case(name)) {
+        if self.names.iter().any(|known| known.trim_end_matches('.').eq_ignore_ascii_case(name)) {
             return Ok(());
         }
         let advice =
             "unknown host name: use the node's IP address, or allow the name with --http-name";
         Err(HttpResponse::text(StatusCode::FORBIDDEN, advice))
-    }
-}
-
-/// The encryption of those listeners whose clients need a certificate, if there are any.
-fn mutual_encryption(config: &Config) -> Option<Encryption> {
-    match config.tls.verify {
-        _ if !config.tls.enabled => None,
-        Verify::Require | Verify::Once => Some(Encryption::ByFlags),
-        _ => config.has_mutual_listener().then_some(Encryption::Mutual),
     }
 }

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::fs;
+use std::sync::Arc;
 
 use ringcache_engine::EvictionAges;
 use ringcache_monitor::latency::{BOUNDS_MICROS, LatencySums};
@@ -11,51 +12,69 @@ use ringcache_monitor::metrics::{HistogramSeries, MetricSources, MetricsFormat, 
 use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_protocol::wire::peek::CommandKind;
 use ringcache_uring::sys::{self, Resource};
+use ringcache_worker::shared::WorkerShared;
 
-use crate::node::Node;
-use crate::{health, readings, stats};
+use crate::cluster::Cluster;
+use crate::health::NodeHealth;
+use crate::readings;
+use crate::stats::NodeStats;
 
 /// Produces the responses to scrapes.
-#[derive(Default)]
 pub(super) struct Exporter {
-    /// `cmd_set` at the last scrape, and the part of it that was not `cas`.
-    last_stores: Cell<(f64, f64)>,
+    shared: Arc<WorkerShared>,
+    cluster: Option<Arc<Cluster>>,
+    stats: Arc<NodeStats>,
+    health: Arc<NodeHealth>,
+    sets: SetCounter,
 }
 
 impl Exporter {
+    pub(super) fn new(
+        shared: Arc<WorkerShared>,
+        cluster: Option<Arc<Cluster>>,
+        stats: Arc<NodeStats>,
+        health: Arc<NodeHealth>,
+    ) -> Self {
+        Self { shared, cluster, stats, health, sets: SetCounter::default() }
+    }
+
     /// Reads all metrics. This waits for the cluster thread, but never for a worker.
-    pub(super) fn export(&self, node: &Node, format: MetricsFormat) -> String {
+    pub(super) fn export(&self, format: MetricsFormat) -> String {
+        let shared = &*self.shared;
         let mut replies = Vec::new();
         for report in ["", "settings", "items", "slabs", "replication"] {
-            stats::report(node, node.shared.clock.now(), report.as_bytes(), &mut replies);
+            self.stats.report(shared.clock.now(), report.as_bytes(), &mut replies);
         }
         let replies = String::from_utf8_lossy(&replies);
         let mut sources = MetricSources::of_stats(&replies);
-        self.add_derived(node, &mut sources);
+        self.add_derived(&mut sources);
         add_process(&mut sources);
-        let layout = readings::read_cluster(node);
-        let id = node.shared.replication.as_ref().map(|replication| replication.node as u64);
+        let layout = self.cluster.as_deref().and_then(readings::read_cluster);
+        let id = shared.replication.as_ref().map(|replication| replication.node as u64);
         let member = layout.as_ref().and_then(|layout| layout.member(id?));
         if let Some(layout) = &layout {
             add_cluster(layout, member, &mut sources);
         }
         let mut text = MetricsText::new(format, &sources);
-        write_labels(member.map_or_else(|| readings::role(node), |member| member.role), &mut text);
-        write_latency(node, &mut text);
-        write_eviction_ages(node, &mut text);
+        write_labels(
+            member.map_or_else(|| readings::role(shared), |member| member.role),
+            &mut text,
+        );
+        write_latency(shared, &mut text);
+        write_eviction_ages(shared, &mut text);
         text.finish()
     }
 
-    fn add_derived(&self, node: &Node, sources: &mut MetricSources<'_>) {
+    fn add_derived(&self, sources: &mut MetricSources<'_>) {
         let stat = |name| sources.get(name).unwrap_or(0.0);
         let compares = stat("cas_hits") + stat("cas_misses") + stat("cas_badval");
         let unused = stat("total_malloced") - stat("bytes") - stat("ringcache_index_bytes");
         for (name, value) in [
             ("=up", 1.0),
-            ("=ready", health::check_ready(node).is_ok().into()),
-            ("=sets", self.sets(stat("cmd_set"), compares)),
+            ("=ready", self.health.check_ready().is_ok().into()),
+            ("=sets", self.sets.update(stat("cmd_set"), compares)),
             ("=cpu", stat("rusage_user") + stat("rusage_system")),
-            ("=started", node.shared.started.0.into()),
+            ("=started", self.shared.started.0.into()),
             ("=reclaimable", unused.max(0.0)),
         ] {
             sources.set(name, value);
@@ -64,10 +83,18 @@ impl Exporter {
             sources.set("=lag", millis / 1000.0);
         }
     }
+}
 
-    /// Counts stores other than `cas`. The counters are not read at the same instant, so their
-    /// difference can shrink, which Prometheus would interpret as a restart.
-    fn sets(&self, stores: f64, compares: f64) -> f64 {
+/// Counts stores other than `cas`. The counters are not read at the same instant, so their
+/// difference can shrink, which Prometheus would interpret as a restart.
+#[derive(Default)]
+struct SetCounter {
+    /// `cmd_set` at the last scrape, and the part of it that was not `cas`.
+    last_stores: Cell<(f64, f64)>,
+}
+
+impl SetCounter {
+    fn update(&self, stores: f64, compares: f64) -> f64 {
         let (last_stores, last_sets) = self.last_stores.get();
         let was_reset = stores < last_stores;
         let sets = (stores - compares).max(if was_reset { 0.0 } else { last_sets });
@@ -137,11 +164,10 @@ fn write_labels(role: ShownRole, text: &mut MetricsText) {
     }
 }
 
-fn write_latency(node: &Node, text: &mut MetricsText) {
+fn write_latency(shared: &WorkerShared, text: &mut MetricsText) {
     let series = CommandKind::ALL.map(|(kind, name)| {
-        let sums = LatencySums::of(
-            node.shared.workers.iter().map(|worker| &worker.latency[kind as usize]),
-        );
+        let sums =
+            LatencySums::of(shared.workers.iter().map(|worker| &worker.latency[kind as usize]));
         let label = Some(format!("command=\"{name}\""));
         HistogramSeries { label, counts: sums.buckets.into(), sum: sums.micros as f64 / 1e6 }
     });
@@ -150,8 +176,8 @@ fn write_latency(node: &Node, text: &mut MetricsText) {
     text.histograms("ringcache_command_duration_seconds", help, &bounds, &series);
 }
 
-fn write_eviction_ages(node: &Node, text: &mut MetricsText) {
-    let ages = node.shared.engine.eviction_ages();
+fn write_eviction_ages(shared: &WorkerShared, text: &mut MetricsText) {
+    let ages = shared.engine.eviction_ages();
     let series =
         HistogramSeries { label: None, counts: ages.counts.into(), sum: ages.seconds as f64 };
     let help = "How long evicted records had been unused.";
@@ -165,14 +191,14 @@ fn write_eviction_ages(node: &Node, text: &mut MetricsText) {
 
 #[cfg(test)]
 mod tests {
-    use super::Exporter;
+    use super::SetCounter;
 
     #[test]
     fn the_number_of_sets_shrinks_only_after_a_reset() {
-        let exporter = Exporter::default();
+        let sets = SetCounter::default();
         let scrapes = [(10.0, 2.0), (10.0, 3.0), (12.0, 3.0), (1.0, 0.0)];
         assert_eq!(
-            scrapes.map(|(stores, compares)| exporter.sets(stores, compares)),
+            scrapes.map(|(stores, compares)| sets.update(stores, compares)),
             [8.0, 8.0, 9.0, 1.0]
         );
     }

@@ -13,37 +13,50 @@ use ringcache_http::{HttpRequest, HttpResponse, Site, StatusCode, header};
 use ringcache_monitor::history::ChartPeriod;
 use ringcache_monitor::metrics::MetricsFormat;
 use ringcache_monitor::overview::ChartQuery;
+use ringcache_worker::shared::WorkerShared;
 
-use crate::admin::{AdminContext, monitor};
-use crate::health::{self, Unready};
+use crate::admin::monitor::Monitor;
+use crate::cluster::Cluster;
+use crate::health::{NodeHealth, Unready};
+use crate::stats::NodeStats;
 use access::Content;
 pub use access::HttpAccess;
 use metrics::Exporter;
 
 /// The paths of a node.
 pub struct NodeSite {
-    context: AdminContext,
+    shared: Arc<WorkerShared>,
+    health: Arc<NodeHealth>,
+    monitor: Arc<Monitor>,
     access: HttpAccess,
     exporter: Exporter,
 }
 
 impl NodeSite {
     /// Creates the site of a running node.
-    pub fn new(context: AdminContext, access: HttpAccess) -> Self {
-        Self { context, access, exporter: Exporter::default() }
+    pub fn new(
+        mut access: HttpAccess,
+        shared: Arc<WorkerShared>,
+        cluster: Option<Arc<Cluster>>,
+        stats: Arc<NodeStats>,
+        health: Arc<NodeHealth>,
+        monitor: Arc<Monitor>,
+    ) -> Self {
+        if let Some(cluster) = &cluster {
+            access.allow_name(ringcache_cluster::host(&cluster.address));
+        }
+        let exporter = Exporter::new(Arc::clone(&shared), cluster, stats, Arc::clone(&health));
+        Self { shared, health, monitor, access, exporter }
     }
 
     fn metrics(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {
-        self.access.check(&self.context.node, request, Content::Metrics)?;
+        self.access.check(&self.shared.clock, request, Content::Metrics)?;
         let format = MetricsFormat::accepted(request.header("accept").unwrap_or_default());
-        Ok(HttpResponse::ok(
-            format.content_type(),
-            self.exporter.export(&self.context.node, format),
-        ))
+        Ok(HttpResponse::ok(format.content_type(), self.exporter.export(format)))
     }
 
     fn page(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {
-        self.access.check(&self.context.node, request, Content::Page)?;
+        self.access.check(&self.shared.clock, request, Content::Page)?;
         if request.path() == "/api/overview" {
             return self.overview(request);
         }
@@ -61,7 +74,7 @@ impl NodeSite {
                 "period takes minutes or hour, after a Unix time",
             )
         })?;
-        let body = monitor::overview(&self.context, &query).encode();
+        let body = self.monitor.overview(&query).encode();
         let mut hasher = DefaultHasher::new();
         hasher.write(body.as_bytes());
         let tag = format!("\"{:x}\"", hasher.finish());
@@ -76,8 +89,8 @@ impl NodeSite {
 impl Site for NodeSite {
     fn respond(&self, request: &HttpRequest) -> HttpResponse {
         match request.path() {
-            "/healthz" => answer_probe(health::check_alive(&self.context.node)),
-            "/readyz" => answer_probe(health::check_ready(&self.context.node)),
+            "/healthz" => answer_probe(self.health.check_alive()),
+            "/readyz" => answer_probe(self.health.check_ready()),
             "/metrics" => self.metrics(request).unwrap_or_else(|refusal| refusal),
             _ => self.page(request).unwrap_or_else(|refusal| refusal),
         }
@@ -88,7 +101,7 @@ impl Site for NodeSite {
     }
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
-        self.access.tls(&self.context.node)
+        self.access.tls()
     }
 }
 

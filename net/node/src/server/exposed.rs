@@ -9,26 +9,12 @@ use std::path::Path;
 
 use ringcache_uring::sys;
 
-use crate::config::Config;
-
-/// Logs a warning for each exposed file.
-pub(super) fn warn(config: &Config) {
-    let (tls, links) = (&config.tls, &config.replication);
-    let key = tls.key.as_deref().or(tls.chain.as_deref()).filter(|_| tls.enabled);
-    let etcd = config.cluster.as_ref().and_then(|cluster| cluster.etcd.as_ref());
-    let etcd_certificate = etcd.and_then(|etcd| etcd.credentials.certificate.as_ref());
-    let files = [
-        ("-o ssl_key", key),
-        ("-Y", config.auth_file.as_deref()),
-        ("MEMCACHED_SASL_PWDB", config.sasl_file.as_deref()),
-        ("--replication-secret", links.secret_file.as_deref()),
-        ("--replication-tls-key", links.tls.as_ref().map(|files| files.key.as_path())),
-        ("--http-password", config.http.as_ref().and_then(|http| http.password_file.as_deref())),
-        ("ETCDCTL_KEY", etcd_certificate.map(|(_, key)| key.as_path())),
-    ];
-    let node_user = config.process.user.as_deref().and_then(sys::find_user);
+/// Logs a warning for each exposed file. `files` has the flag and the path of each file with
+/// secrets, and `user` is the user of `-u`.
+pub(super) fn warn(files: &[(&str, &Path)], user: Option<&str>) {
+    let node_user = user.and_then(sys::find_user);
     let trusted = [0, sys::user_id(), node_user.map_or(0, |user| user.id)];
-    for (option, path) in files.into_iter().filter_map(|(option, path)| Some((option, path?))) {
+    for (option, path) in files {
         // The code that reads the file reports if it is missing.
         if let Ok(metadata) = fs::metadata(path)
             && let Some(problem) = problem(&metadata, path, &trusted)

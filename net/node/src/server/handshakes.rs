@@ -23,14 +23,15 @@ use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 use ringcache_uring::sys::{self, Poller, SocketEnd};
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::channel;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tls::handshake::{Handshake, HandshakeError};
 use ringcache_worker::worker::AdmittedClient;
 use ringcache_worker::worker::handshakes::{AcceptedQueue, HandshakeQueue, TlsConnection};
 
 use super::ServeError;
 use super::error::start_thread;
+use crate::certificates::Tls;
 use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX};
-use crate::node::Node;
 
 /// Poller key of the event that signals new sockets. All other keys belong to handshakes.
 const ARRIVALS: u64 = 0;
@@ -42,6 +43,9 @@ const NICE: i32 = 10;
 /// The state of the handshake thread. Create it with [`Handshakes::new`], then call
 /// [`Handshakes::start`].
 pub struct Handshakes {
+    shared: Arc<WorkerShared>,
+    tls: Arc<Tls>,
+    wakers: Arc<Wakers>,
     arrivals: channel::Receiver<AdmittedClient>,
     event: Arc<OwnedFd>,
     poller: Poller,
@@ -74,16 +78,23 @@ impl Handshakes {
     /// connections per worker.
     ///
     /// Errors: the kernel refuses a file descriptor.
-    pub fn new(workers: u16) -> io::Result<(Self, HandshakeQueue, Vec<AcceptedQueue>)> {
+    pub fn new(
+        shared: Arc<WorkerShared>,
+        tls: Arc<Tls>,
+        wakers: Arc<Wakers>,
+    ) -> io::Result<(Self, HandshakeQueue, Vec<AcceptedQueue>)> {
         let event = Arc::new(sys::event()?);
         let poller = Poller::new()?;
         poller.watch_event(event.as_fd(), ARRIVALS)?;
         let (sender, arrivals) = channel::unbounded();
         let (accepted_queues, ends): (Vec<_>, Vec<_>) =
-            (0..workers).map(|_| channel::unbounded()).unzip();
+            (0..shared.workers.len()).map(|_| channel::unbounded()).unzip();
         let handshake_queue = HandshakeQueue::new(sender, Arc::clone(&event));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES];
         let handshakes = Self {
+            shared,
+            tls,
+            wakers,
             arrivals,
             event,
             poller,
@@ -96,17 +107,17 @@ impl Handshakes {
     }
 
     /// Starts the thread. It runs until the process ends.
-    pub fn start(mut self, node: Arc<Node>, wakers: Arc<Wakers>) -> Result<(), ServeError> {
+    pub fn start(mut self) -> Result<(), ServeError> {
         let run = move || {
             sys::yield_processor(NICE);
             loop {
-                self.turn(&node, &wakers);
+                self.turn();
             }
         };
         start_thread("handshakes", run)
     }
 
-    fn turn(&mut self, node: &Node, wakers: &Wakers) {
+    fn turn(&mut self) {
         let mut names = Vec::new();
         let deadline = self.handshakes.first_key_value().map(|(_, handshake)| handshake.deadline);
         let time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -118,45 +129,45 @@ impl Handshakes {
         for name in names {
             if name == ARRIVALS {
                 sys::drain_event(self.event.as_fd());
-                self.admit_some(node, wakers);
+                self.admit_some();
             } else {
-                self.resume(name, node, wakers);
+                self.resume(name);
             }
         }
-        self.close_slow(Instant::now(), node, wakers);
-        node.tls.handshakes.store(self.handshakes.len() as u64, Ordering::Relaxed);
+        self.close_slow(Instant::now());
+        self.tls.handshakes.store(self.handshakes.len() as u64, Ordering::Relaxed);
     }
 
     /// Starts up to [`ADMITTED_PER_TURN`] handshakes. The event is signalled again, so that the
     /// rest follows after the handshakes in progress had their turn.
-    fn admit_some(&mut self, node: &Node, wakers: &Wakers) {
+    fn admit_some(&mut self) {
         for _ in 0..ADMITTED_PER_TURN {
             let Ok(arrival) = self.arrivals.try_recv() else { return };
-            self.admit(arrival, node, wakers);
+            self.admit(arrival);
         }
         sys::signal_event(self.event.as_fd());
     }
 
-    fn admit(&mut self, arrival: AdmittedClient, node: &Node, wakers: &Wakers) {
-        let begun = node.tls.config(arrival.settings.encryption).map(Handshake::accept);
+    fn admit(&mut self, arrival: AdmittedClient) {
+        let begun = self.tls.config(arrival.settings.encryption).map(Handshake::accept);
         let Some(Ok(handshake)) = begun else {
-            return tell(node, &arrival, "no certificate is configured for this listener");
+            return self.tell(&arrival, "no certificate is configured for this listener");
         };
         if self.handshakes.len() >= HANDSHAKES_MAX {
-            self.close_oldest("too many handshakes are in progress", node, wakers);
+            self.close_oldest("too many handshakes are in progress");
         }
         self.last_name += 1;
         if let Err(error) = self.poller.watch(arrival.socket.as_fd(), self.last_name) {
-            return tell(node, &arrival, error);
+            return self.tell(&arrival, error);
         }
         self.handshakes
             .insert(self.last_name, PendingHandshake::new(arrival, handshake, Instant::now()));
         // The first bytes may have arrived with the socket.
-        self.resume(self.last_name, node, wakers);
+        self.resume(self.last_name);
     }
 
     /// Continues a handshake as far as the received data allows.
-    fn resume(&mut self, name: u64, node: &Node, wakers: &Wakers) {
+    fn resume(&mut self, name: u64) {
         let Some(handshake) = self.handshakes.get_mut(&name) else { return };
         let visit = handshake.resume(&mut self.buffer);
         // Yield after each step: a worker on the same core then waits for one step, not for a whole
@@ -168,14 +179,14 @@ impl Handshakes {
         let handshake = self.handshakes.remove(&name).expect("found above");
         match visit {
             HandshakeProgress::Goes => unreachable!("returned above"),
-            HandshakeProgress::Gone => node.shared.clients.unassign(handshake.arrival.worker),
-            HandshakeProgress::Failed(failure) => tell(node, &handshake.arrival, failure),
-            HandshakeProgress::Done => self.deliver(handshake, node, wakers),
+            HandshakeProgress::Gone => self.shared.clients.unassign(handshake.arrival.worker),
+            HandshakeProgress::Failed(failure) => self.tell(&handshake.arrival, failure),
+            HandshakeProgress::Done => self.deliver(handshake),
         }
     }
 
     /// Hands a finished connection to its worker.
-    fn deliver(&mut self, handshake: PendingHandshake, node: &Node, wakers: &Wakers) {
+    fn deliver(&mut self, handshake: PendingHandshake) {
         let PendingHandshake {
             arrival: AdmittedClient { socket, settings, worker },
             handshake,
@@ -193,27 +204,50 @@ impl Handshakes {
         }
         let socket = socket.into();
         let (channel, early) = handshake.finish();
-        node.tls.note_session(channel.is_new_session());
+        self.tls.note_session(channel.is_new_session());
         let connection = TlsConnection { socket, settings, channel: Box::new(channel), early };
         // Sending fails only if the worker has ended, and then the process ends too.
         if self.accepted_queues[usize::from(worker)].send(connection).is_ok() {
-            sys::signal_event(wakers.event(worker));
+            sys::signal_event(self.wakers.event(worker));
         }
     }
 
-    fn close_slow(&mut self, now: Instant, node: &Node, wakers: &Wakers) {
+    fn close_slow(&mut self, now: Instant) {
         while self.handshakes.first_key_value().is_some_and(|(_, oldest)| oldest.deadline <= now) {
-            self.close_oldest("timeout", node, wakers);
+            self.close_oldest("timeout");
         }
     }
 
     /// Closes the oldest handshake, unless data that its client has sent in the meantime completes
     /// it.
-    fn close_oldest(&mut self, reason: &str, node: &Node, wakers: &Wakers) {
+    fn close_oldest(&mut self, reason: &str) {
         let Some((&name, _)) = self.handshakes.first_key_value() else { return };
-        self.resume(name, node, wakers);
+        self.resume(name);
         if let Some(oldest) = self.handshakes.remove(&name) {
-            tell(node, &oldest.arrival, reason);
+            self.tell(&oldest.arrival, reason);
+        }
+    }
+
+    /// Counts a failed handshake and logs the reason, at most once per second. Watchers get every
+    /// reason. The client gets only the alert that rustls has sent. The socket is closed when
+    /// `arrival` is dropped.
+    fn tell(&self, arrival: &AdmittedClient, reason: impl Display) {
+        self.tls.handshake_errors.fetch_add(1, Ordering::Relaxed);
+        self.shared.clients.unassign(arrival.worker);
+        let now = self.shared.clock.now();
+        if self.shared.sessions.observers.wants(Streams::CONNEVENTS) {
+            let socket = arrival.socket.as_raw_fd();
+            self.shared
+                .sessions
+                .observers
+                .note(arrival.worker, &WatchEvent::TlsError { socket, reason: &reason });
+            // The worker may be asleep, so flush the event for it.
+            self.shared.sessions.observers.flush(arrival.worker, now);
+        }
+        if let Some(unlogged) = self.tls.failed.admit(now.seconds) {
+            let client = sys::socket_address(arrival.socket.as_raw_fd(), SocketEnd::Peer);
+            let client = client.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+            tracing::warn!(client, unlogged, "TLS handshake failed: {reason}");
         }
     }
 }
@@ -267,29 +301,6 @@ impl PendingHandshake {
     }
 }
 
-/// Counts a failed handshake and logs the reason, at most once per second. Watchers get every
-/// reason. The client gets only the alert that rustls has sent. The socket is closed when `arrival`
-/// is dropped.
-fn tell(node: &Node, arrival: &AdmittedClient, reason: impl Display) {
-    node.tls.handshake_errors.fetch_add(1, Ordering::Relaxed);
-    node.shared.clients.unassign(arrival.worker);
-    let now = node.shared.clock.now();
-    if node.shared.sessions.observers.wants(Streams::CONNEVENTS) {
-        let socket = arrival.socket.as_raw_fd();
-        node.shared
-            .sessions
-            .observers
-            .note(arrival.worker, &WatchEvent::TlsError { socket, reason: &reason });
-        // The worker may be asleep, so flush the event for it.
-        node.shared.sessions.observers.flush(arrival.worker, now);
-    }
-    if let Some(unlogged) = node.tls.failed.admit(now.seconds) {
-        let client = sys::socket_address(arrival.socket.as_raw_fd(), SocketEnd::Peer);
-        let client = client.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
-        tracing::warn!(client, unlogged, "TLS handshake failed: {reason}");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{ErrorKind, Read, Write};
@@ -325,7 +336,8 @@ mod tests {
         let (engine, _shards) = Engine::open(&engine_options(&config), 1).unwrap();
         let node = Node::new(config, engine, Seconds(1));
         let (_ends, wakers) = mesh::mesh::<()>(1).unwrap();
-        let (mut handshakes, _submitted, _accepted) = Handshakes::new(1).unwrap();
+        let (mut handshakes, _submitted, _accepted) =
+            Handshakes::new(Arc::clone(&node.shared), Arc::clone(&node.tls), wakers).unwrap();
         let (begun, limit) = (Instant::now(), Duration::from_secs(HANDSHAKE_SECONDS_MAX));
         let seconds = Duration::from_secs;
         let mut visit = |name: u64, since: Instant, says: &[u8]| {
@@ -356,7 +368,7 @@ mod tests {
             (limit + Duration::from_millis(999), [false, true, true]),
             (limit + seconds(1), [false, false, true]),
         ] {
-            handshakes.close_slow(begun + passed, &node, &wakers);
+            handshakes.close_slow(begun + passed);
             let now = [&mut silent, &mut halting, &mut later].map(is_open);
             assert_eq!(now, open, "after {passed:?}");
         }

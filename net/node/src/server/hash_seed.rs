@@ -6,11 +6,11 @@ use std::time::Instant;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_engine::{Engine, HashSeed};
+use ringcache_replication::state::ReplicationOptions;
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::verify::{ComparedNode, VerifyError};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
-use crate::config::Config;
 use crate::limits::LINK_GREETING_TIME;
 use crate::peer::PeerStream;
 use crate::peer::credentials::Credentials;
@@ -18,10 +18,14 @@ use crate::peer::credentials::Credentials;
 /// Returns the seed of the first replication source that answers. Each unreachable host delays the
 /// start by up to [`LINK_DIAL_TIME`](crate::limits::LINK_DIAL_TIME). After [`LINK_GREETING_TIME`]
 /// no further node is asked.
-pub(super) fn of_sources(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
-    let (sources, begun) = (config.replication.links.sources(), Instant::now());
+pub(super) fn of_sources(
+    options: &ReplicationOptions,
+    workers: u16,
+    credentials: &Credentials,
+) -> Option<HashSeed> {
+    let (sources, begun) = (options.sources(), Instant::now());
     let mut in_time = sources.iter().take_while(|_| begun.elapsed() < LINK_GREETING_TIME);
-    in_time.find_map(|address| match ask(address, config, credentials) {
+    in_time.find_map(|address| match ask(address, options, workers, credentials) {
         Ok(seed) => Some(seed),
         Err(error) => {
             tracing::info!(source = address, "cannot get the hash seed: {error}");
@@ -40,13 +44,18 @@ pub(super) fn of_cluster(credentials: &Credentials) -> HashSeed {
     HashSeed(u128::from_le_bytes(*seed))
 }
 
-fn ask(address: &str, config: &Config, credentials: &Credentials) -> Result<HashSeed, VerifyError> {
+fn ask(
+    address: &str,
+    options: &ReplicationOptions,
+    workers: u16,
+    credentials: &Credentials,
+) -> Result<HashSeed, VerifyError> {
     let hello = Hello {
         node: u128::from_le_bytes(random()),
         incarnation: 0,
-        number: config.replication.links.node_number,
+        number: options.node_number,
         purpose: Purpose::Comparison,
-        shards: config.workers,
+        shards: workers,
         shard: 0,
         nonce: random(),
     };
@@ -55,12 +64,12 @@ fn ask(address: &str, config: &Config, credentials: &Credentials) -> Result<Hash
     Ok(RemoteNode::new(stream).answered_within(LINK_GREETING_TIME).position()?.seed)
 }
 
-/// Sets the seed of this process: the one in `config`, else the one stored in the `metadata` of the
-/// memory file, else a new random one.
-pub(super) fn set(config: &Config, metadata: Option<&[u8]>) {
+/// Sets the seed of this process: `given`, else the one stored in the `metadata` of the memory
+/// file, else a new random one.
+pub(super) fn set(given: Option<HashSeed>, metadata: Option<&[u8]>) {
     let kept = || metadata.and_then(Engine::seed_in);
     let new = || HashSeed(u128::from_le_bytes(random()));
-    config.replication.hash_seed.or_else(kept).unwrap_or_else(new).set_own();
+    given.or_else(kept).unwrap_or_else(new).set_own();
 }
 
 fn random<const BYTES: usize>() -> [u8; BYTES] {

@@ -18,17 +18,16 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use ringcache_engine::{Engine, EngineOptions, MemoryFile, Shard, StartOutcome};
+use ringcache_engine::{Engine, EngineOptions, HashSeed, MemoryFile, Shard, StartOutcome};
 use ringcache_replication::history::ReplicationState;
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity::random_word;
+use ringcache_worker::shared::WorkerShared;
 
 use super::{ServeError, hash_seed, saved_state};
-use crate::config::Config;
 use crate::files::{self, PRIVATE_MODE, PrivateFileError, Replacement, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
-use crate::node::Node;
 
 /// Size of the blocks that `st_blocks` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -108,8 +107,8 @@ impl Claim {
     /// deletes the metadata, so no other start can load them afterwards.
     pub(super) fn open(
         self,
-        config: &Config,
         options: &EngineOptions,
+        seed: Option<HashSeed>,
         clock: &Clock,
     ) -> Result<Begun, ServeError> {
         let Self { path, metadata, file } = self;
@@ -121,9 +120,9 @@ impl Claim {
         let (left, memory) = take().map_err(failed)?;
         let (replication_state, left) =
             left.as_deref().map(|left| saved_state::split(clock.resume(left))).unzip();
-        hash_seed::set(config, left);
+        hash_seed::set(seed, left);
         let (engine, shards, outcome) =
-            Engine::open_in_file(options, config.workers, memory, left, clock.now())?;
+            Engine::open_in_file(options, options.shards, memory, left, clock.now())?;
         let is_adopted = matches!(outcome, StartOutcome::Adopted(_));
         report(&path, outcome);
         let replication_state = replication_state.filter(|_| is_adopted).unwrap_or_default();
@@ -134,12 +133,14 @@ impl Claim {
 impl Keeper {
     /// Saves the records for the next start. On failure it logs an error, and the next start is
     /// empty.
-    pub(super) fn save(&self, node: &Node, shards: Vec<Shard>) {
-        let now = node.shared.clock.now();
-        let node_state =
-            [node.shared.clock.save(), saved_state::to_bytes(saved_state::of(node, &shards))]
-                .concat();
-        let kept = node.shared.engine.save(shards, now).map_err(io::Error::other);
+    pub(super) fn save(&self, shared: &WorkerShared, shards: Vec<Shard>) {
+        let now = shared.clock.now();
+        let node_state = [
+            shared.clock.save(),
+            saved_state::to_bytes(saved_state::of(shared.replication.as_deref(), &shards)),
+        ]
+        .concat();
+        let kept = shared.engine.save(shards, now).map_err(io::Error::other);
         match kept.and_then(|metadata| write_metadata(&self.metadata, &node_state, &metadata)) {
             Ok(()) => {
                 tracing::info!(metadata = %self.metadata.display(), "saved the records for the next start")

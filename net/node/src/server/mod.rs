@@ -1,5 +1,6 @@
 //! Starts a node from a checked configuration, runs it, and shuts it down. [`serve`] is the entry
-//! point.
+//! point. This file is the composition root: only it sees the whole `Config` and the whole `Node`,
+//! and it passes each module the parts that it uses.
 //!
 //! - Sockets: `sockets`, with `addresses` and `open_files`.
 //! - Threads: `worker_threads` for the workers, `handshakes` for TLS, `replication`, `upstream`,
@@ -33,7 +34,7 @@ mod worker_threads;
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringcache_engine::{Engine, EngineOptions, Shard, ShardId};
 use ringcache_protocol::limits::ITEM_CAS_BYTES;
@@ -51,18 +52,18 @@ use ringcache_worker::worker::{Listener, ThreadQueues, WorkerInit};
 use crate::admin::AdminContext;
 use crate::admin::local_node::LocalNode;
 use crate::admin::members::MemberDialler;
-use crate::admin::monitor::{self, Monitor};
+use crate::admin::monitor::{Monitor, MonitorOptions};
 use crate::admin::operator::Operator;
 use crate::config::Config;
-use crate::http::HttpAccess;
+use crate::http::{HttpAccess, NodeSite};
 use crate::node::{Node, NodeParts};
 use crate::peer::credentials::Credentials;
 use crate::socket_file::SocketFile;
 pub use error::ServeError;
 use files::StartReport;
 use handshakes::Handshakes;
-use http::HttpPort;
 use memory_file::{Begun, Claim, Keeper};
+use open_files::DescriptorNeeds;
 use operators::Entry;
 use restoring::Backups;
 use sockets::Sockets;
@@ -74,8 +75,10 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     sys::hold_back_signals();
     sys::survive_file_size_limit();
     driver::check()?;
-    let link_descriptors = open_files::raise_limit(&config)?;
-    allow_core_dumps(&config)?;
+    let link_descriptors = open_files::raise_limit(&descriptor_needs(&config))?;
+    if config.process.core_dumps {
+        allow_core_dumps()?;
+    }
     let mut parts = NodeParts::new(&config);
     // Read before the privileges are dropped: the user of -u may not be allowed to read the keys.
     if config.tls.enabled {
@@ -83,19 +86,28 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     }
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
-    let http_access = HttpAccess::read(&config, &credentials)?;
-    let sockets = Sockets::open_as_user(&config)?;
-    let entry = operators::listen(&config, &sockets)?;
+    let http_options = config.http.clone().unwrap_or_default();
+    let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
+    let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
+    let (sockets, entry) = open_sockets(&config)?;
     // Ask before the replication port is open: two nodes that start at the same time must not wait
     // for each other.
     let sources_seed = || match &config.cluster {
         Some(_) => Some(hash_seed::of_cluster(&credentials)),
-        None => hash_seed::of_sources(&config, &credentials),
+        None => hash_seed::of_sources(&config.replication.links, config.workers, &credentials),
     };
     config.replication.hash_seed = config.replication.hash_seed.or_else(sources_seed);
-    let opened = replication::open(&config, credentials, link_descriptors, sockets.client_port())?;
+    let opened = replication::open(
+        &config.replication,
+        config.cluster.as_ref(),
+        &config.sockets,
+        config.workers,
+        credentials,
+        link_descriptors,
+        sockets.client_port(),
+    )?;
     parts.auth.load()?;
-    exposed::warn(&config);
+    exposed::warn(&config.secret_files(), config.process.user.as_deref());
     let backups = Backups::check(&config.restore)?;
     let records = Records::claim(&config, &backups, &parts.clock)?;
     // A core dump is written to the current directory, so a daemon with core dumps keeps it.
@@ -124,6 +136,25 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     run(&node, shards, worker_parts, announcement, opened, entry, keeper)
 }
 
+/// Opens the sockets for clients and operators, and switches to the user of `-u`.
+fn open_sockets(config: &Config) -> Result<(Sockets, Option<Entry>), ServeError> {
+    let Config { sockets: options, process, .. } = config;
+    let sockets = Sockets::open_as_user(
+        options,
+        config.http.as_ref(),
+        config.workers,
+        config.tls.enabled,
+        process.user.as_deref(),
+    )?;
+    let entry = operators::listen(
+        &config.admin_socket,
+        &sockets,
+        options.socket_path.as_deref(),
+        process.service.directory.as_deref(),
+    )?;
+    Ok((sockets, entry))
+}
+
 /// Registers the files of users and certificates, which SIGHUP reloads.
 fn register_reloads(node: &Node) {
     if node.auth.has_file() {
@@ -149,7 +180,7 @@ impl Records {
     fn claim(config: &Config, backups: &Backups, clock: &Clock) -> Result<Self, ServeError> {
         let options = engine_options(config);
         let Some(path) = &config.memory.file else {
-            hash_seed::set(config, None);
+            hash_seed::set(config.replication.hash_seed, None);
             let (engine, mut shards) = Engine::open(&options, config.workers)?;
             backups.install(&engine, &mut shards, clock)?;
             return Ok(Records::Anonymous(engine, shards));
@@ -168,7 +199,8 @@ impl Records {
                 keeper: None,
             }),
             Records::File(claim) => {
-                let mut begun = claim.open(config, &engine_options(config), clock)?;
+                let mut begun =
+                    claim.open(&engine_options(config), config.replication.hash_seed, clock)?;
                 backups.install(&begun.engine, &mut begun.shards, clock)?;
                 Ok(begun)
             }
@@ -198,35 +230,31 @@ fn run(
         sockets.iter().for_each(|socket| node.shared.clients.add_udp_socket(worker, *socket));
     }
     let Started { workers, wakers, tasks, requests } = start_workers(node, shards, worker_parts)?;
-    let watched = Arc::clone(&wakers);
-    reload::start(node, requests.clone())?;
-    signals::start(Arc::clone(node), wakers);
-    let mut admin = AdminContext {
-        node: Arc::clone(node),
-        tasks: tasks.clone(),
-        operator: None,
-        members: MemberDialler::default(),
-        monitor: Arc::new(Monitor::new(node)),
-    };
-    let mut neighbours = None;
+    let (shared, saves_memory) = (&node.shared, Arc::new(AtomicBool::new(false)));
+    reload::start(Arc::clone(&node.reload), Arc::clone(&node.tls), requests.clone())?;
+    signals::start(
+        Arc::clone(shared),
+        node.cluster.clone(),
+        Arc::clone(&node.reload),
+        Arc::clone(&saves_memory),
+        Arc::clone(&wakers),
+    );
+    let admin = admin_context(node, &tasks, opened.as_ref());
+    let neighbours = opened.as_ref().map(|opened| opened.dialler(config.workers).for_comparisons());
     if let Some(opened) = opened {
-        let replication = Arc::clone(&opened.replication);
-        let here = LocalNode::new(Arc::clone(node), replication, tasks.clone());
-        let dialler = opened.dialler(tasks.workers());
-        admin.operator =
-            Some(Arc::new(Operator::new(here, opened.port(), dialler.for_comparisons())));
-        admin.members = dialler.for_members();
-        neighbours = Some(dialler.for_comparisons());
-        opened.start(&admin, requests.clone())?;
+        opened.start(&admin, &node.reload, requests.clone())?;
     }
-    if let (Some(state), Some(address)) = (&node.shared.upstream, &config.upstream.address) {
+    if let (Some(state), Some(address)) = (&shared.upstream, &config.upstream.address) {
         upstream::start(address.clone(), state, requests)?;
     }
-    scrubbing::start(node, tasks, neighbours)?;
-    watchdog::start(node, &watched)?;
-    monitor::start(admin.clone())
+    scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, neighbours)?;
+    watchdog::start(Arc::clone(shared), Arc::clone(&node.health), wakers)?;
+    Arc::clone(&admin.monitor)
+        .start()
         .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
-    http.map(|port| port.start(admin.clone())).transpose()?;
+    if let Some((sockets, access)) = http {
+        http::start(sockets, http_site(node, access, Arc::clone(&admin.monitor)))?;
+    }
     let place = entry.map(|entry| entry.open(admin)).transpose()?;
     let pid_file = announcement.make(&config.process)?;
     tracing::info!(workers = config.workers, "serving");
@@ -237,9 +265,9 @@ fn run(
     drop(place);
     drop(socket_file);
     if let Some(keeper) = &keeper
-        && node.saves_memory.load(Ordering::SeqCst)
+        && saves_memory.load(Ordering::SeqCst)
     {
-        keeper.save(node, shards);
+        keeper.save(shared, shards);
     }
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
@@ -247,6 +275,45 @@ fn run(
     drop(pid_file);
     let failure = node.cluster.as_ref().and_then(|cluster| cluster.take_failure());
     failure.map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Collects the parts of the node that the commands of operators use.
+fn admin_context(
+    node: &Node,
+    tasks: &TaskSender,
+    opened: Option<&replication::OpenedReplication>,
+) -> AdminContext {
+    let config = &node.config;
+    let (mut operator, mut members) = (None, MemberDialler::default());
+    if let Some(opened) = opened {
+        let replication = Arc::clone(&opened.replication);
+        let here = LocalNode::new(Arc::clone(&node.shared), replication, tasks.clone());
+        let (dialler, has_tls) = (opened.dialler(config.workers), config.replication.tls.is_some());
+        operator = Some(Operator::new(here, opened.port(), has_tls, dialler.for_comparisons()));
+        members = dialler.for_members();
+    }
+    let options = MonitorOptions {
+        port: config.sockets.port,
+        always_collects: config.http.is_some(),
+        shows_keys: config.sessions.dump_enabled && config.sessions.watch_enabled,
+    };
+    let (shared, health) = (Arc::clone(&node.shared), Arc::clone(&node.health));
+    let monitor = Monitor::new(options, shared, node.cluster.clone(), health, members.clone());
+    AdminContext {
+        shared: Arc::clone(&node.shared),
+        cluster: node.cluster.clone(),
+        socket: config.admin_socket.clone(),
+        logs_changes: config.logs_changes(),
+        tasks: tasks.clone(),
+        operator: operator.map(Arc::new),
+        monitor: Arc::new(monitor),
+        members,
+    }
+}
+
+fn http_site(node: &Node, access: HttpAccess, monitor: Arc<Monitor>) -> NodeSite {
+    let (stats, health) = (Arc::clone(&node.stats), Arc::clone(&node.health));
+    NodeSite::new(access, Arc::clone(&node.shared), node.cluster.clone(), stats, health, monitor)
 }
 
 /// Everything that workers need to start, except their shards.
@@ -259,8 +326,8 @@ struct WorkerParts {
     datagram_sockets: Vec<Vec<RawFd>>,
     /// The socket file of `-s`.
     socket_file: Option<SocketFile>,
-    /// The port of `--http`.
-    http: Option<HttpPort>,
+    /// The listeners of `--http`, and their access rules.
+    http: Option<(Vec<OwnedFd>, HttpAccess)>,
 }
 
 impl WorkerParts {
@@ -283,7 +350,7 @@ impl WorkerParts {
             listeners,
             datagram_sockets,
             socket_file,
-            http: HttpPort::new(sockets.http, http_access),
+            http: (!sockets.http.is_empty()).then_some((sockets.http, http_access)),
         })
     }
 }
@@ -337,20 +404,32 @@ fn start_handshakes(
     if !node.config.tls.enabled {
         return Ok((None, Vec::new().into_iter()));
     }
-    let (handshakes, handshake_queue, accepted_queues) = Handshakes::new(node.config.workers)
-        .map_err(|source| ServeError::System { what: "cannot make events", source })?;
-    handshakes.start(Arc::clone(node), Arc::clone(wakers))?;
+    let (shared, tls) = (Arc::clone(&node.shared), Arc::clone(&node.tls));
+    let (handshakes, handshake_queue, accepted_queues) =
+        Handshakes::new(shared, tls, Arc::clone(wakers))
+            .map_err(|source| ServeError::System { what: "cannot make events", source })?;
+    handshakes.start()?;
     Ok((Some(handshake_queue), accepted_queues.into_iter()))
 }
 
-fn allow_core_dumps(config: &Config) -> Result<(), ServeError> {
-    if config.process.core_dumps {
-        let most = sys::limit(Resource::CoreDump).map_or(0, |limit| limit.most);
-        sys::raise_limit(Resource::CoreDump, u64::MAX)
-            .or_else(|_| sys::raise_limit(Resource::CoreDump, most))
-            .map_err(|source| ServeError::System { what: "failed to allow core dumps", source })?;
-    }
+fn allow_core_dumps() -> Result<(), ServeError> {
+    let most = sys::limit(Resource::CoreDump).map_or(0, |limit| limit.most);
+    sys::raise_limit(Resource::CoreDump, u64::MAX)
+        .or_else(|_| sys::raise_limit(Resource::CoreDump, most))
+        .map_err(|source| ServeError::System { what: "failed to allow core dumps", source })?;
     Ok(())
+}
+
+fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
+    DescriptorNeeds {
+        sockets: &config.sockets,
+        connections_max: config.clients.connections_max,
+        workers: config.workers,
+        sources: config.replication.links.sources().len(),
+        has_replication_port: config.replication.port.is_some(),
+        is_in_cluster: config.cluster.is_some(),
+        has_http: config.http.is_some(),
+    }
 }
 
 fn engine_options(config: &Config) -> EngineOptions {

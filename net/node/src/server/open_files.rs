@@ -7,7 +7,7 @@ use ringcache_uring::sys::{self, Resource};
 
 use super::ServeError;
 use crate::admin::members;
-use crate::config::Config;
+use crate::config::SocketOptions;
 use crate::limits::{
     DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED, LINK_DESCRIPTORS_MIN, RESERVED_FILES_MAX,
 };
@@ -17,14 +17,27 @@ use crate::limits::{
 const HTTP_DESCRIPTORS: u64 =
     (ringcache_http::limits::CONNECTIONS_MAX + ringcache_cluster::limits::NODES_MAX + 8) as u64;
 
+/// The options that determine how many file descriptors a node needs.
+pub(super) struct DescriptorNeeds<'a> {
+    pub sockets: &'a SocketOptions,
+    /// `-c`.
+    pub connections_max: u32,
+    pub workers: u16,
+    /// Number of nodes that this one follows.
+    pub sources: usize,
+    pub has_replication_port: bool,
+    pub is_in_cluster: bool,
+    pub has_http: bool,
+}
+
 /// Raises the limit of open files. Returns the number of descriptors that connections to the
 /// replication port may use: enough for [`REPLICAS_MAX`] replicas, or whatever the limit leaves
 /// after those reserved for clients.
 ///
 /// Errors: the limit cannot be raised to what `-c` clients need.
-pub(super) fn raise_limit(config: &Config) -> Result<usize, ServeError> {
-    let of_clients = without_links(config);
-    let has_port = config.replication.port.is_some();
+pub(super) fn raise_limit(needs: &DescriptorNeeds<'_>) -> Result<usize, ServeError> {
+    let of_clients = without_links(needs);
+    let has_port = needs.has_replication_port;
     let needed = of_clients + if has_port { LINK_DESCRIPTORS_MIN } else { 0 };
     let failed = |source: io::Error| ServeError::OpenFiles { needed, source };
     sys::raise_limit(Resource::OpenFiles, needed).map_err(failed)?;
@@ -32,8 +45,8 @@ pub(super) fn raise_limit(config: &Config) -> Result<usize, ServeError> {
     if !has_port {
         return Ok(0);
     }
-    let of_members = if config.cluster.is_some() { members::CONNECTIONS_MAX as u64 } else { 0 };
-    let wanted = needed + of_members + u64::from(config.workers) * REPLICAS_MAX as u64;
+    let of_members = if needs.is_in_cluster { members::CONNECTIONS_MAX as u64 } else { 0 };
+    let wanted = needed + of_members + u64::from(needs.workers) * REPLICAS_MAX as u64;
     if sys::raise_limit(Resource::OpenFiles, wanted).is_err() {
         // Only root can exceed the hard limit.
         let most = sys::limit(Resource::OpenFiles).map_err(failed)?.most;
@@ -43,16 +56,15 @@ pub(super) fn raise_limit(config: &Config) -> Result<usize, ServeError> {
     Ok((allowed.min(wanted) - of_clients) as usize)
 }
 
-fn without_links(config: &Config) -> u64 {
-    let workers = u64::from(config.workers);
-    let datagram_sockets = if config.sockets.udp_port.is_some() {
-        2 * config.sockets.listen.len().max(1) as u64
+fn without_links(needs: &DescriptorNeeds<'_>) -> u64 {
+    let workers = u64::from(needs.workers);
+    let datagram_sockets = if needs.sockets.udp_port.is_some() {
+        2 * needs.sockets.listen.len().max(1) as u64
     } else {
         0
     };
     // Assumes that a primary has as many shards as this node, which is usually true.
-    let per_worker =
-        DESCRIPTORS_PER_WORKER + datagram_sockets + config.replication.links.sources().len() as u64;
-    let http = if config.http.is_some() { HTTP_DESCRIPTORS } else { 0 };
-    u64::from(config.clients.connections_max) + DESCRIPTORS_RESERVED + http + workers * per_worker
+    let per_worker = DESCRIPTORS_PER_WORKER + datagram_sockets + needs.sources as u64;
+    let http = if needs.has_http { HTTP_DESCRIPTORS } else { 0 };
+    u64::from(needs.connections_max) + DESCRIPTORS_RESERVED + http + workers * per_worker
 }

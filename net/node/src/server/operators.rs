@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ringcache_uring::sys::{self, SocketEnd};
 
@@ -11,7 +11,7 @@ use super::ServeError;
 use super::sockets::Sockets;
 use crate::admin::socket_path;
 use crate::admin::{self, AdminContext};
-use crate::config::{AdminSocket, Config};
+use crate::config::AdminSocket;
 use crate::socket_file::{self, SocketFile};
 
 /// Mode of the socket file: anyone who can open it can control the node, so only the node's user
@@ -25,15 +25,22 @@ pub(super) struct Entry {
 }
 
 /// Binds the operators' socket. Returns `None` with `--admin-socket off`, or if there is no port to
-/// derive a path from.
+/// derive a path from. `unix_socket` is the path of `-s`, and `service_directory` the runtime
+/// directory from systemd. `unix_socket` is the path of `-s`, and `service_directory` the runtime
+/// directory from systemd.
 ///
 /// Errors: the path of the command line cannot be bound. For the default path, that is only a
 /// warning.
-pub(super) fn listen(config: &Config, sockets: &Sockets) -> Result<Option<Entry>, ServeError> {
-    let (path, is_asked_for) = match &config.admin_socket {
+pub(super) fn listen(
+    socket: &AdminSocket,
+    sockets: &Sockets,
+    unix_socket: Option<&Path>,
+    service_directory: Option<&Path>,
+) -> Result<Option<Entry>, ServeError> {
+    let (path, is_asked_for) = match socket {
         AdminSocket::Off => return Ok(None),
         AdminSocket::At(path) => (Ok(path.clone()), true),
-        AdminSocket::ByPort => match default_path(config, sockets) {
+        AdminSocket::ByPort => match default_path(sockets, unix_socket, service_directory) {
             Some(path) => (path, false),
             None => return Ok(None),
         },
@@ -53,13 +60,17 @@ pub(super) fn listen(config: &Config, sockets: &Sockets) -> Result<Option<Entry>
 }
 
 /// Derives the path from the socket of `-s` or from the first port.
-fn default_path(config: &Config, sockets: &Sockets) -> Option<io::Result<PathBuf>> {
-    if let Some(path) = &config.sockets.socket_path {
+fn default_path(
+    sockets: &Sockets,
+    unix_socket: Option<&Path>,
+    service_directory: Option<&Path>,
+) -> Option<io::Result<PathBuf>> {
+    if let Some(path) = unix_socket {
         return Some(Ok(socket_path::default_for_socket(path)));
     }
     let listener = sockets.listeners.first()?;
     let address = sys::socket_address(listener.socket.as_raw_fd(), SocketEnd::Local)?;
-    Some(socket_path::default_for_port(address.port(), config.process.service.directory.as_deref()))
+    Some(socket_path::default_for_port(address.port(), service_directory))
 }
 
 impl Entry {

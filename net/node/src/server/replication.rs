@@ -28,6 +28,7 @@ use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
 use ringcache_worker::routes::SlotOwner;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
 use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
 
@@ -35,10 +36,10 @@ use super::ServeError;
 use super::addresses::Group;
 use super::error::start_thread;
 use crate::admin::AdminContext;
-use crate::cluster::{self, Cluster};
-use crate::config::{Config, Listen};
+use crate::cluster::{self, Cluster, ClusterOptions};
+use crate::config::{Listen, ReplicationConfig, SocketOptions};
 use crate::files;
-use crate::node::Node;
+use crate::node::reload::Reload;
 use crate::peer::PeerStream;
 use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::credentials::Credentials;
@@ -67,7 +68,8 @@ pub struct OpenedReplication {
 /// What the replication threads work with.
 #[derive(Clone)]
 struct ThreadContext {
-    node: Arc<Node>,
+    shared: Arc<WorkerShared>,
+    cluster: Option<Arc<Cluster>>,
     replication: Arc<Replication>,
     tasks: TaskSender,
     /// Hands links to the workers.
@@ -101,21 +103,23 @@ struct NewConnection {
 /// Errors: the port is in use, or other machines could reach it without authentication; the node
 /// file cannot be read.
 pub(super) fn open(
-    config: &Config,
+    options: &ReplicationConfig,
+    cluster: Option<&ClusterOptions>,
+    sockets: &SocketOptions,
+    workers: u16,
     credentials: Credentials,
     descriptors_max: usize,
     client_port: u16,
 ) -> Result<Option<OpenedReplication>, ServeError> {
-    let options = &config.replication;
     if !options.is_wanted() {
         return Ok(None);
     }
     let mut listeners = Vec::new();
     if let Some(port) = options.port {
-        for group in groups(&config.sockets.listen, port, credentials.requires_authentication())? {
-            let sockets = group
-                .open("replication", |address| sys::listen_tcp(address, config.sockets.backlog))?;
-            listeners.extend(sockets.into_iter().map(TcpListener::from));
+        for group in groups(&sockets.listen, port, credentials.requires_authentication())? {
+            let bound =
+                group.open("replication", |address| sys::listen_tcp(address, sockets.backlog))?;
+            listeners.extend(bound.into_iter().map(TcpListener::from));
         }
     }
     let (node, incarnation) = match &options.node_file {
@@ -125,16 +129,16 @@ pub(super) fn open(
         None => (random_u128(), 1),
     };
     // Replicas are known to the cluster by the same ID.
-    let node = if config.cluster.is_some() { u128::from(node as u64) } else { node };
+    let node = if cluster.is_some() { u128::from(node as u64) } else { node };
     let replication = Arc::new(Replication::new(
         options.links.clone(),
-        config.workers,
+        workers,
         node,
         incarnation,
         random_u128(),
     ));
     let admission = Admission::new(descriptors_max);
-    let cluster = config.cluster.as_ref().map(|cluster| {
+    let cluster = cluster.map(|cluster| {
         let port = options.port.unwrap_or_default();
         cluster::OpenedCluster::open(cluster, NodeId(node as u64), port, client_port)
     });
@@ -220,11 +224,12 @@ impl OpenedReplication {
     pub(super) fn start(
         self,
         admin: &AdminContext,
+        reload: &Reload,
         requests: RequestSender,
     ) -> Result<(), ServeError> {
-        let node = &admin.node;
         let context = ThreadContext {
-            node: Arc::clone(node),
+            shared: Arc::clone(&admin.shared),
+            cluster: self.cluster(),
             replication: Arc::clone(&self.replication),
             tasks: admin.tasks.clone(),
             requests,
@@ -239,7 +244,7 @@ impl OpenedReplication {
         };
         let OpenedReplication { listeners, credentials, cluster, .. } = self;
         if let Some(certificates) = credentials.tls.clone() {
-            node.reload.register(move || certificates.reload());
+            reload.register(move || certificates.reload());
         }
         let (events, received) = mpsc::channel();
         context.replication.roles.connect(events);
@@ -267,7 +272,7 @@ impl ThreadContext {
     /// Lowers the priority of this thread and of those that it starts, except in a cluster. There
     /// they handle heartbeats and failovers, and a delay makes a healthy node count as down.
     fn lower_priority(&self) {
-        if self.node.cluster.is_none() {
+        if self.cluster.is_none() {
             sys::yield_processor(NICE);
         }
     }
@@ -305,8 +310,8 @@ impl ThreadContext {
 
     /// Stops the node if it cannot take part in its cluster. `serve` returns the reason.
     fn stop_if_failed(&self) {
-        if self.node.cluster.as_ref().is_some_and(|cluster| cluster.has_failed()) {
-            self.node.shared.stopping.store(true, Ordering::SeqCst);
+        if self.cluster.as_ref().is_some_and(|cluster| cluster.has_failed()) {
+            self.shared.stopping.store(true, Ordering::SeqCst);
             // Wakes the workers.
             self.close_links(false, false);
         }
@@ -346,7 +351,7 @@ impl ThreadContext {
         if self.replication.role() != Role::Replica {
             return *before = None;
         }
-        let shards = (0..self.tasks.workers()).map(|id| self.node.shared.engine.stats(ShardId(id)));
+        let shards = (0..self.tasks.workers()).map(|id| self.shared.engine.stats(ShardId(id)));
         let lost: u64 = shards.map(|shard| shard.evictions + shard.no_memory).sum();
         let (before, has_warned) = before.get_or_insert((lost, false));
         if !*has_warned && lost > *before {
@@ -394,7 +399,7 @@ impl ThreadContext {
     }
 
     fn start_dialling(&self, source: SourceId, address: String, shard: u16) {
-        if self.node.shared.stopping.load(Ordering::Relaxed) {
+        if self.shared.stopping.load(Ordering::Relaxed) {
             let result = Err("the node stops".to_owned());
             return self.replication.roles.notify(RoleEvent::Dialled { source, shard, result });
         }
@@ -441,7 +446,7 @@ impl ThreadContext {
     /// again has the same address, but no records. A replica that followed it would delete its own
     /// records just before it takes over.
     fn is_assigned_primary(&self, peer: &Hello) -> bool {
-        let Some(cluster) = &self.node.cluster else { return true };
+        let Some(cluster) = &self.cluster else { return true };
         let primary = cluster.call(|node, _| Some(node.topology()?.group_of(node.id())?.primary));
         primary == Ok(Some(NodeId(peer.node as u64)))
     }

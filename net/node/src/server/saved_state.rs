@@ -17,9 +17,8 @@ use ringcache_engine::Shard;
 use ringcache_replication::history::ReplicationState;
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::Roles;
+use ringcache_replication::state::Replication;
 use ringcache_replication::wire::message::FollowRequest;
-
-use crate::node::Node;
 
 /// How long to wait for the replication thread to return its state. That thread may have a low
 /// priority, and without its state the next start needs a full copy.
@@ -27,8 +26,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
-pub(super) fn of(node: &Node, shards: &[Shard]) -> ReplicationState {
-    let Some(replication) = &node.shared.replication else { return ReplicationState::default() };
+pub(super) fn of(replication: Option<&Replication>, shards: &[Shard]) -> ReplicationState {
+    let Some(replication) = replication else { return ReplicationState::default() };
     match replication.role() {
         Role::Primary => {
             let history = replication.histories().current;

@@ -24,6 +24,7 @@ use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
 use ringcache_replication::verify::{ComparedNode, VerifyError};
 use ringcache_uring::sys;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
 use super::ServeError;
@@ -33,19 +34,19 @@ use crate::limits::{
     SCRUB_LINES_MAX, SCRUB_LOOK_EVERY, SCRUB_LOST_MAX, SCRUB_PAUSE_MAX, SCRUB_PAUSE_MIN,
     SCRUB_STEP_BYTES,
 };
-use crate::node::Node;
 
-/// Starts the thread. It ends when the node stops. `dial` connects to the nodes that this one
-/// follows; `None` if it can never follow one.
+/// Starts the thread. It ends when the node stops. `pass_seconds` is `--scrub-seconds`. `dial`
+/// connects to the nodes that this one follows; `None` if it can never follow one.
 pub(super) fn start(
-    node: &Arc<Node>,
+    shared: Arc<WorkerShared>,
+    pass_seconds: u32,
     tasks: TaskSender,
     dial: Option<DialForVerify>,
 ) -> Result<(), ServeError> {
     let workers = tasks.workers();
     let scrubber = Scrubber {
-        pass: Duration::from_secs(u64::from(node.config.memory.scrub_seconds)),
-        node: Arc::clone(node),
+        pass: Duration::from_secs(u64::from(pass_seconds)),
+        shared,
         tasks,
         dial,
         shard: 0,
@@ -65,7 +66,7 @@ pub(super) fn start(
 struct Scrubber {
     /// Duration of one pass over all memory; zero disables the search.
     pass: Duration,
-    node: Arc<Node>,
+    shared: Arc<WorkerShared>,
     tasks: TaskSender,
     dial: Option<DialForVerify>,
     /// The shard being checked; `cursor` is the position in it.
@@ -95,7 +96,7 @@ impl Scrubber {
                 self.repair()?;
                 repair_at = Instant::now() + self.timeout;
             }
-            thread::sleep(pause(self.pass, self.node.shared.engine.memory_used()));
+            thread::sleep(pause(self.pass, self.shared.engine.memory_used()));
         }
     }
 
@@ -118,7 +119,7 @@ impl Scrubber {
     fn look(&mut self) -> Result<(), Stopped> {
         for shard in 0..self.tasks.workers() {
             let ShardStats { damaged, damaged_slabs, .. } =
-                self.node.shared.engine.stats(ShardId(shard));
+                self.shared.engine.stats(ShardId(shard));
             let seen = &mut self.seen[usize::from(shard)];
             if std::mem::replace(seen, damaged + damaged_slabs) == damaged + damaged_slabs {
                 continue;
@@ -138,7 +139,7 @@ impl Scrubber {
     }
 
     fn repair(&mut self) -> Result<(), Stopped> {
-        let role = self.node.shared.replication.as_ref().map(|replication| replication.role());
+        let role = self.shared.replication.as_ref().map(|replication| replication.role());
         if role != Some(Role::Replica) {
             let lost = std::mem::take(&mut self.lost);
             return self.delete(lost.into_iter().filter_map(|lost| lost.key));
@@ -178,7 +179,7 @@ impl Scrubber {
     /// replicas.
     fn ask_for(&self, traces: &[KeyTrace]) -> Result<(), VerifyError> {
         let entries =
-            self.node.shared.replication.iter().flat_map(|replication| replication.links.all());
+            self.shared.replication.iter().flat_map(|replication| replication.links.all());
         let sources: HashMap<u128, String> = entries
             .filter_map(|entry| match entry {
                 LinkInfo::Receiver { node, address, .. } => Some((node, address)),

@@ -12,7 +12,7 @@ use ringcache_worker::worker::Listener;
 
 use super::ServeError;
 use super::addresses::Group;
-use crate::config::{Config, ProcessOptions, SocketOptions};
+use crate::config::{HttpOptions, SocketOptions};
 use crate::socket_file::{self, SocketFile};
 
 /// All sockets for clients.
@@ -33,24 +33,35 @@ impl Sockets {
     ///
     /// Errors: an address does not belong to this machine or is in use; the socket file cannot be
     /// created; there is no such user.
-    pub(super) fn open_as_user(config: &Config) -> Result<Self, ServeError> {
-        let http = super::http::listen(config)?;
-        let Some(path) = &config.sockets.socket_path else {
+    pub(super) fn open_as_user(
+        options: &SocketOptions,
+        http: Option<&HttpOptions>,
+        workers: u16,
+        has_tls: bool,
+        user: Option<&str>,
+    ) -> Result<Self, ServeError> {
+        let http = super::http::listen(http, options.backlog)?;
+        let Some(path) = &options.socket_path else {
             let sockets = Self {
-                listeners: listen_tcp(&config.sockets)?,
-                datagrams: bind_udp(config)?,
+                listeners: listen_tcp(options)?,
+                datagrams: bind_udp(options, workers, has_tls)?,
                 file: None,
                 http,
             };
-            drop_privileges(&config.process)?;
+            drop_privileges(user)?;
             return Ok(sockets);
         };
-        drop_privileges(&config.process)?;
+        drop_privileges(user)?;
         let settings =
             ListenerSettings { encryption: Encryption::Off, ..ListenerSettings::default() };
-        let (socket, file) = listen_unix(path, &config.sockets)?;
+        let (socket, file) = listen_unix(path, options)?;
         let listeners = vec![Listener { socket, settings }];
-        Ok(Self { listeners, datagrams: bind_udp(config)?, file: Some(file), http })
+        Ok(Self {
+            listeners,
+            datagrams: bind_udp(options, workers, has_tls)?,
+            file: Some(file),
+            http,
+        })
     }
 
     /// The first TCP port for clients, or 0 if there is none.
@@ -77,17 +88,21 @@ fn listen_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
 
 /// Opens the UDP sockets if `-U` is given. Each worker has its own on every address, so that
 /// workers do not compete for datagrams. As with TCP, an address of `-l` can have its own port.
-fn bind_udp(config: &Config) -> Result<Vec<Vec<OwnedFd>>, ServeError> {
-    let mut workers: Vec<Vec<OwnedFd>> = (0..config.workers).map(|_| Vec::new()).collect();
-    let Some(port) = config.sockets.udp_port else { return Ok(workers) };
+fn bind_udp(
+    options: &SocketOptions,
+    workers: u16,
+    has_tls: bool,
+) -> Result<Vec<Vec<OwnedFd>>, ServeError> {
+    let mut by_worker: Vec<Vec<OwnedFd>> = (0..workers).map(|_| Vec::new()).collect();
+    let Some(port) = options.udp_port else { return Ok(by_worker) };
     // UDP is never encrypted, so with -Z it is only available on addresses without encryption.
-    let takes = |group: &Group| !config.tls.enabled || group.settings.encryption == Encryption::Off;
-    for group in Group::all(&config.sockets.listen, port)?.into_iter().filter(takes) {
-        for sockets in group.open("UDP", |address| bind_for_each(config.workers, address))? {
-            workers.iter_mut().zip(sockets).for_each(|(worker, socket)| worker.push(socket));
+    let takes = |group: &Group| !has_tls || group.settings.encryption == Encryption::Off;
+    for group in Group::all(&options.listen, port)?.into_iter().filter(takes) {
+        for sockets in group.open("UDP", |address| bind_for_each(workers, address))? {
+            by_worker.iter_mut().zip(sockets).for_each(|(worker, socket)| worker.push(socket));
         }
     }
-    Ok(workers)
+    Ok(by_worker)
 }
 
 /// Binds one socket per worker to the same address. The kernel distributes the clients among them.
@@ -115,8 +130,8 @@ fn listen_unix(path: &Path, options: &SocketOptions) -> Result<(OwnedFd, SocketF
     })
 }
 
-fn drop_privileges(options: &ProcessOptions) -> Result<(), ServeError> {
-    let Some(name) = &options.user else {
+fn drop_privileges(user: Option<&str>) -> Result<(), ServeError> {
+    let Some(name) = user else {
         if sys::is_root() {
             tracing::warn!("running as root: set a user with -u");
         }
@@ -125,7 +140,7 @@ fn drop_privileges(options: &ProcessOptions) -> Result<(), ServeError> {
     if !sys::is_root() {
         return Ok(());
     }
-    let user = sys::find_user(name).ok_or_else(|| ServeError::NoSuchUser(name.clone()))?;
+    let user = sys::find_user(name).ok_or_else(|| ServeError::NoSuchUser(name.to_owned()))?;
     sys::become_user(user).map_err(|source| ServeError::System {
         what: "failed to assume the identity of -u",
         source,

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
+use ringcache_worker::shared::WorkerShared;
 
 use super::ServeError;
 use super::error::start_thread;
-use crate::node::Node;
+use crate::health::NodeHealth;
 
 /// Time between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -32,15 +33,18 @@ struct Seen {
 }
 
 /// Starts the thread. It ends when the node stops.
-pub(super) fn start(node: &Arc<Node>, wakers: &Arc<Wakers>) -> Result<(), ServeError> {
-    let (node, wakers) = (Arc::clone(node), Arc::clone(wakers));
-    start_thread("watchdog", move || watch(&node, &wakers))
+pub(super) fn start(
+    shared: Arc<WorkerShared>,
+    health: Arc<NodeHealth>,
+    wakers: Arc<Wakers>,
+) -> Result<(), ServeError> {
+    start_thread("watchdog", move || watch(&shared, &health, &wakers))
 }
 
-fn watch(node: &Node, wakers: &Wakers) {
+fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
     let mut looked = Instant::now();
-    let mut seen = vec![Seen { turns: u64::MAX, since: looked }; node.shared.workers.len()];
-    while !node.shared.stopping.load(Ordering::Relaxed) {
+    let mut seen = vec![Seen { turns: u64::MAX, since: looked }; shared.workers.len()];
+    while !shared.stopping.load(Ordering::Relaxed) {
         thread::sleep(PAUSE);
         let now = Instant::now();
         let pause = now.duration_since(std::mem::replace(&mut looked, now));
@@ -52,7 +56,7 @@ fn watch(node: &Node, wakers: &Wakers) {
             );
         }
         for (worker, seen) in seen.iter_mut().enumerate() {
-            let turns = node.shared.workers[worker].turns.value();
+            let turns = shared.workers[worker].turns.value();
             if turns != seen.turns || stood_still {
                 *seen = Seen { turns, since: now };
             }
@@ -60,21 +64,21 @@ fn watch(node: &Node, wakers: &Wakers) {
         let (worker, oldest) =
             seen.iter().enumerate().min_by_key(|(_, seen)| seen.since).expect("a node has workers");
         let pause = now.duration_since(oldest.since);
-        node.has_blocked_worker.store(pause >= BLOCKED_AFTER, Ordering::Relaxed);
-        report(worker as u16, pause, node, wakers);
+        health.set_has_blocked_worker(pause >= BLOCKED_AFTER);
+        report(worker as u16, pause, shared, wakers);
     }
 }
 
 /// Logs the state of the worker whose last turn was longest ago, if it exceeds the limit.
-fn report(worker: u16, pause: Duration, node: &Node, wakers: &Wakers) {
+fn report(worker: u16, pause: Duration, shared: &WorkerShared, wakers: &Wakers) {
     let is_asleep = wakers.sleep_flag(worker).is_asleep();
     if pause < if is_asleep { SLEEP_TIME_MAX } else { PAUSE }
-        || node.shared.stopping.load(Ordering::Relaxed)
+        || shared.stopping.load(Ordering::Relaxed)
     {
         return;
     }
     let thread = thread_state(&format!("worker-{worker}")).unwrap_or_default();
-    let connections = node.shared.workers[usize::from(worker)].curr_connections.value();
+    let connections = shared.workers[usize::from(worker)].curr_connections.value();
     tracing::warn!(
         worker,
         millis = pause.as_millis(),

@@ -6,7 +6,6 @@ use std::time::Duration;
 use ringcache_protocol::MEMCACHED_VERSION;
 
 use super::{Lines, Snapshot};
-use crate::config::Config;
 use crate::limits::{DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED};
 
 pub(super) fn write(now: &Snapshot, lines: &mut Lines) {
@@ -40,12 +39,12 @@ fn write_connections(now: &Snapshot, lines: &mut Lines) {
     lines.line("connection_structures", now.counters.curr_connections);
     lines.zeros(&["response_obj_oom", "response_obj_count", "response_obj_bytes"]);
     lines.zeros(&["read_buf_count", "read_buf_bytes", "read_buf_bytes_free", "read_buf_oom"]);
-    lines.line("reserved_fds", reserved_descriptors(now.config));
+    lines.line("reserved_fds", reserved_descriptors(now.config.workers));
 }
 
 /// Returns the number of file descriptors that the process uses in addition to connections.
-fn reserved_descriptors(config: &Config) -> u64 {
-    DESCRIPTORS_RESERVED + u64::from(config.workers) * DESCRIPTORS_PER_WORKER
+fn reserved_descriptors(workers: u16) -> u64 {
+    DESCRIPTORS_RESERVED + u64::from(workers) * DESCRIPTORS_PER_WORKER
 }
 
 fn write_commands(now: &Snapshot, lines: &mut Lines) {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use ringcache_replication::history::Cause;
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_worker::counters::Baseline;
+use ringcache_worker::shared::WorkerShared;
 
 use super::Lines;
-use crate::node::Node;
 
 /// Writes the statistics. For a node that does not replicate, this is a single line.
-pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
-    let Some(replication) = &node.shared.replication else {
+pub(super) fn write(shared: &WorkerShared, lines: &mut Lines<'_>) {
+    let Some(replication) = &shared.replication else {
         return lines.line("role", "standalone");
     };
     let histories = replication.histories().clone();
@@ -22,8 +22,8 @@ pub(super) fn write(node: &Node, lines: &mut Lines<'_>) {
     lines.line("mode", replication.guarantee().ack_mode);
     lines.line("history", histories.current);
     lines.line("refuses_empty_primary", u8::from(replication.refuses_empty()));
-    write_links(replication, node.shared.began.elapsed(), lines);
-    let counters = Baseline::take(&node.shared.workers, &node.shared.engine).counters;
+    write_links(replication, shared.began.elapsed(), lines);
+    let counters = Baseline::take(&shared.workers, &shared.engine).counters;
     write_totals(replication, counters.zero_copy_bytes, lines);
     lines.line("writes_refused", counters.commands.writes_refused);
     lines.line("writes_in_doubt", counters.writes_in_doubt);

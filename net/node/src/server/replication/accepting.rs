@@ -60,7 +60,7 @@ impl ThreadContext {
     /// connection that was left out, so that frequent refusals of one node do not hide those of
     /// another.
     pub(super) fn log_refusal(&self, address: &str, reason: &dyn Display) {
-        let now = self.node.shared.clock.now();
+        let now = self.shared.clock.now();
         let mut last = self.refusals.last.lock().unwrap_or_else(PoisonError::into_inner);
         match self.refusals.limit.admit(now.seconds) {
             Some(unlogged) => {
@@ -104,8 +104,8 @@ impl ThreadContext {
     /// Answers the requests of a node that compares its records with those of this one.
     fn be_compared(&self, stream: PeerStream, address: &str) {
         sys::yield_processor(NICE);
-        let (node, replication) = (Arc::clone(&self.node), Arc::clone(&self.replication));
-        let mut here = LocalNode::new(node, replication, self.tasks.clone());
+        let (shared, replication) = (Arc::clone(&self.shared), Arc::clone(&self.replication));
+        let mut here = LocalNode::new(shared, replication, self.tasks.clone());
         let is_welcome = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
         let has_timeout = stream.set_timeout(Some(VERIFY_SILENCE));
         let served = has_timeout.map_err(Into::into).and_then(|()| {
@@ -131,7 +131,7 @@ impl ThreadContext {
 
     /// Receives the messages of another node of the cluster.
     fn hear_member(&self, stream: PeerStream, address: &str) {
-        let Some(cluster) = &self.node.cluster else {
+        let Some(cluster) = &self.cluster else {
             return self
                 .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
@@ -148,7 +148,7 @@ impl ThreadContext {
     }
 
     fn greet_peer(&self, stream: TcpStream) -> io::Result<(PeerStream, Hello)> {
-        if self.node.shared.stopping.load(Ordering::Relaxed) {
+        if self.shared.stopping.load(Ordering::Relaxed) {
             return Err(io::Error::other("the node stops"));
         }
         let (mut stream, peer) = PeerStream::accept(
@@ -159,12 +159,7 @@ impl ThreadContext {
         if peer.purpose == Purpose::Administration {
             // Refuse here, where the connection still counts towards the limit on handshakes.
             let has_proven = self.dialler.credentials.requires_authentication();
-            remote::admit(
-                &mut stream,
-                has_proven,
-                &self.node.config.admin_socket,
-                &self.operators,
-            )?;
+            remote::admit(&mut stream, has_proven, &self.admin.socket, &self.operators)?;
         }
         Ok((stream, peer))
     }

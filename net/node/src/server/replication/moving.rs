@@ -58,26 +58,26 @@ impl MoveHost for ThreadContext {
 
     fn record_bytes(&self) -> u64 {
         let shards = 0..self.tasks.workers();
-        shards.map(|shard| self.node.shared.engine.stats(ShardId(shard)).bytes).sum()
+        shards.map(|shard| self.shared.engine.stats(ShardId(shard)).bytes).sum()
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.node.shared.engine.memory_limit()
+        self.shared.engine.memory_limit()
     }
 
     fn slot_volumes(&self) -> Vec<Volume> {
-        self.node.shared.traffic.slots.totals().collect()
+        self.shared.traffic.slots.totals().collect()
     }
 
     fn note_clear(&self) {
-        self.node.shared.backups.renew_history();
+        self.shared.backups.renew_history();
     }
 }
 
 impl ThreadContext {
     /// Hands slots over to another primary.
     pub(super) fn export_slots(&self, mut stream: PeerStream, peer: &Hello, address: &str) {
-        let Some(cluster) = &self.node.cluster else {
+        let Some(cluster) = &self.cluster else {
             return self
                 .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
@@ -97,7 +97,7 @@ impl ThreadContext {
             replication: Arc::clone(&self.replication),
             tasks: self.tasks.clone(),
             host: Arc::new(self.clone()),
-            began: self.node.shared.began,
+            began: self.shared.began,
         }
     }
 }
