@@ -9,7 +9,7 @@ use ringcache_uring::sys;
 use serde_json::{Value, json};
 
 use super::cluster::{self, ClusterContext};
-use super::operator::Operator;
+use super::replication::Operator;
 use super::{
     AdminContext, Failure, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, status,
 };

@@ -31,8 +31,8 @@ pub mod local_node;
 pub mod members;
 mod miss;
 pub mod monitor;
-pub mod operator;
 pub mod remote;
+pub mod replication;
 pub mod socket_path;
 pub mod status;
 
@@ -55,7 +55,7 @@ use crate::limits::{
 };
 use crate::threads;
 use members::MemberDialler;
-use operator::Operator;
+use replication::Operator;
 
 /// Nice value of the threads that serve operators, so that workers run first.
 const NICE: i32 = 10;

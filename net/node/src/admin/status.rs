@@ -7,7 +7,7 @@ use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_worker::shared::WorkerShared;
 use serde_json::{Value, json};
 
-use super::operator::Operator;
+use super::replication::Operator;
 
 /// Returns the status of a node. Cost: a few atomic loads per worker.
 pub fn report(shared: &WorkerShared, operator: Option<&Operator>, logs_changes: bool) -> Value {

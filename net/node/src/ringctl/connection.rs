@@ -8,8 +8,8 @@ use ringcache_monitor::admin::{AdminReply, AdminRequest};
 use ringcache_node::admin::socket_path;
 use serde_json::Value;
 
+use crate::printer::Show;
 use crate::search::{self, Search};
-use crate::show::Show;
 
 /// The error for a port whose process cannot be reached for commands.
 const HIDDEN: &str = "a process listens there, but its socket for operators cannot be reached: run ringctl as root or as \

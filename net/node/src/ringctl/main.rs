@@ -7,9 +7,9 @@ mod connection;
 mod inspect;
 #[cfg(test)]
 mod manual_tests;
+mod printer;
 mod remote;
 mod search;
-mod show;
 mod top;
 
 use std::io::ErrorKind;
@@ -26,8 +26,8 @@ use serde_json::Value;
 use cluster::ClusterCommand;
 use connection::{NodeConnection, RequestError};
 use inspect::InspectCommand;
+use printer::Show;
 use remote::Remote;
-use show::Show;
 
 /// Controls a running ringcached. Exit codes: 0 success, 1 failure, 2 invalid usage, 3 two nodes
 /// differ

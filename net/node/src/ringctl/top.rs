@@ -15,7 +15,7 @@ use ringcache_monitor::overview::{ChartQuery, Overview};
 use serde_json::Value;
 
 use crate::connection::{NodeConnection, RequestError};
-use crate::show::Show;
+use crate::printer::Show;
 
 const REFRESH_EVERY: Duration = Duration::from_millis(250);
 /// An older overview is marked as out of date.

@@ -12,15 +12,14 @@
 //!   (warnings about unprotected files).
 
 mod addresses;
+mod admin_socket;
 mod error;
-mod exposed;
-mod files;
 mod handshakes;
 mod hash_seed;
 mod http;
 mod memory_file;
 mod open_files;
-mod operators;
+mod permissions;
 mod reload;
 mod replication;
 mod restoring;
@@ -28,6 +27,7 @@ mod saved_state;
 mod scrubbing;
 mod signals;
 mod sockets;
+mod start_report;
 mod upstream;
 mod watchdog;
 mod worker_threads;
@@ -53,20 +53,20 @@ use crate::admin::AdminContext;
 use crate::admin::local_node::LocalNode;
 use crate::admin::members::MemberDialler;
 use crate::admin::monitor::{Monitor, MonitorOptions};
-use crate::admin::operator::Operator;
+use crate::admin::replication::Operator;
 use crate::config::Config;
 use crate::http::{HttpAccess, NodeSite};
 use crate::node::{Node, NodeParts};
 use crate::peer::credentials::Credentials;
 use crate::socket_file::SocketFile;
+use admin_socket::Entry;
 pub use error::ServeError;
-use files::StartReport;
 use handshakes::Handshakes;
 use memory_file::{Begun, Claim, Keeper};
 use open_files::DescriptorNeeds;
-use operators::Entry;
 use restoring::Backups;
 use sockets::Sockets;
+use start_report::StartReport;
 use worker_threads::{Running, WorkerThread};
 
 /// Runs a node until a signal or a command stops it. Errors in the configuration are reported
@@ -107,7 +107,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         sockets.client_port(),
     )?;
     parts.auth.load()?;
-    exposed::warn(&config.secret_files(), config.process.user.as_deref());
+    permissions::warn(&config.secret_files(), config.process.user.as_deref());
     let backups = Backups::check(&config.restore)?;
     let records = Records::claim(&config, &backups, &parts.clock)?;
     // A core dump is written to the current directory, so a daemon with core dumps keeps it.
@@ -146,7 +146,7 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<Entry>), ServeError>
         config.tls.enabled,
         process.user.as_deref(),
     )?;
-    let entry = operators::listen(
+    let entry = admin_socket::listen(
         &config.admin_socket,
         &sockets,
         options.socket_path.as_deref(),

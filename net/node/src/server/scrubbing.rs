@@ -29,7 +29,7 @@ use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
 use super::ServeError;
 use super::error::start_thread;
-use crate::admin::operator::DialForVerify;
+use crate::admin::replication::DialForVerify;
 use crate::limits::{
     SCRUB_LINES_MAX, SCRUB_LOOK_EVERY, SCRUB_LOST_MAX, SCRUB_PAUSE_MAX, SCRUB_PAUSE_MIN,
     SCRUB_STEP_BYTES,

@@ -9,7 +9,7 @@ use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
 use crate::admin::members::MemberDialler;
-use crate::admin::operator::DialForVerify;
+use crate::admin::replication::DialForVerify;
 use crate::limits::VERIFY_SILENCE;
 use crate::peer::PeerStream;
 use crate::peer::credentials::Credentials;

@@ -1,0 +1,91 @@
+//! Defines the flags of replication and clusters, with their help texts.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, value_parser};
+
+use super::long_only;
+
+pub(super) fn replication_flags() -> [Arg; 18] {
+    let file = |name, help| long_only(name, "file", help).value_parser(value_parser!(PathBuf));
+    [
+        long_only(
+            "replication-port",
+            "num",
+            "port that replicas connect to; -1 lets the kernel choose (default: none)",
+        ),
+        long_only("replica-of", "addr", "HOST:PORT of the replication port of the primary to follow"),
+        long_only(
+            "peer",
+            "addr",
+            "HOST:PORT of the replication port of another node that accepts writes; can be repeated",
+        )
+        .action(ArgAction::Append),
+        long_only(
+            "replication-mode",
+            "mode",
+            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all (default: async)",
+        ),
+        long_only("sync-timeout-ms", "num", "how long a write waits for replicas (default: 1000)"),
+        long_only("min-replicas", "num", "refuse writes with fewer connected replicas (default: 0)"),
+        long_only("max-lag-ms", "num", "replicas with a larger lag do not count (default: any)"),
+        long_only("replication-timeout-ms", "num", "close a silent link after this time (default: 5000)"),
+        long_only("replication-window", "MiB", "unacknowledged data on a link (default: 4)"),
+        long_only("link-via", "route", "NODE=TUNNEL: receive the records of a node through a tunnel; can be repeated")
+            .action(ArgAction::Append),
+        Arg::new("replication-compress")
+            .long("replication-compress")
+            .help("compress the data on links if that makes it smaller")
+            .action(ArgAction::SetTrue),
+        file("replication-secret", "file with the secret that all nodes share"),
+        file(
+            "replication-tls-cert",
+            "encrypt links (TLS 1.3) and present this certificate to other nodes (PEM)",
+        ),
+        file("replication-tls-key", "its key (PEM)"),
+        file("replication-tls-ca", "the authorities that sign the certificates of other nodes (PEM)"),
+        long_only(
+            "on-new-history",
+            "what",
+            "if the primary has restarted empty: keep this node's records, or copy it (default: keep)",
+        ),
+        file("node-file", "stores the node's ID between starts"),
+        long_only("node-number", "num", "unique number of this node among its peers, 0 to 63 (default: 0)"),
+    ]
+}
+
+pub(super) fn cluster_flags() -> [Arg; 8] {
+    [
+        long_only(
+            "cluster",
+            "addrs",
+            "replication ports of the nodes that form a cluster, HOST:PORT,..., or etcd://HOST:PORT,.../NAME",
+        ),
+        long_only("replicas", "num", "replicas of each primary (default: 0)"),
+        long_only(
+            "without-majority",
+            "mode",
+            "serve or stop while most voters do not answer (default: serve)",
+        ),
+        long_only(
+            "balance",
+            "mode",
+            "move slots by memory and load: on, memory or off (default: on)",
+        ),
+        long_only(
+            "move-rate",
+            "MB/s",
+            "limit for the records that a node takes over (default: none)",
+        ),
+        Arg::new("witness")
+            .long("witness")
+            .help("vote, but hold no data")
+            .action(ArgAction::SetTrue),
+        long_only("cluster-dir", "dir", "state of this voter (default: /var/lib/ringcache/PORT)"),
+        long_only(
+            "advertise",
+            "addr",
+            "HOST:PORT of this node for other nodes (default: a local address)",
+        ),
+    ]
+}
