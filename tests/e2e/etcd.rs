@@ -73,7 +73,7 @@ impl EtcdServer {
             .spawn();
         self.child = Some(child.expect("etcd starts"));
         let deadline = Instant::now() + CHANGE_TIMEOUT;
-        while let Err(error) = self.client("any").carry_out(&READ) {
+        while let Err(error) = self.client("any").execute(&READ) {
             assert!(Instant::now() < deadline, "etcd does not answer: {error}");
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -90,7 +90,7 @@ impl EtcdServer {
 
     /// Repeats a request until etcd answers, because the client waits only 200 ms.
     fn ask(&self, name: &str, request: &StoreRequest) -> StoreContent {
-        await_value(|| self.client(name).carry_out(request), Result::is_ok).expect("etcd answers")
+        await_value(|| self.client(name).execute(request), Result::is_ok).expect("etcd answers")
     }
 
     fn stop(&mut self) {
@@ -317,7 +317,7 @@ fn etcd_can_require_certificates_and_a_login() {
     etcd.flags = server.into_iter().chain(clients).map(Into::into).collect();
     etcd.start();
     let refusal = |etcd: &EtcdServer| {
-        etcd.client("any").carry_out(&READ).expect_err("the credentials are invalid").to_string()
+        etcd.client("any").execute(&READ).expect_err("the credentials are invalid").to_string()
     };
     authority.install(&authority.sign());
     await_value(|| refusal(&etcd), |reason| reason.contains("CommonName"));

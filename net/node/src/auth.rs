@@ -43,7 +43,7 @@ pub enum UserFileError {
 pub struct Auth {
     file: Option<(PathBuf, UserFileFormat)>,
     users: RwLock<Users>,
-    complaints: OncePerSecond,
+    failed_logins: OncePerSecond,
 }
 
 impl Auth {
@@ -51,11 +51,11 @@ impl Auth {
     /// reading it.
     pub fn new(text_file: Option<&Path>, sasl_file: Option<&Path>) -> Self {
         let file = match (text_file, sasl_file) {
-            (Some(path), _) => Some((lasting(path), UserFileFormat::Pairs)),
-            (None, Some(path)) => Some((lasting(path), UserFileFormat::Fields)),
+            (Some(path), _) => Some((absolute(path), UserFileFormat::Pairs)),
+            (None, Some(path)) => Some((absolute(path), UserFileFormat::Fields)),
             (None, None) => None,
         };
-        Self { file, users: RwLock::default(), complaints: OncePerSecond::default() }
+        Self { file, users: RwLock::default(), failed_logins: OncePerSecond::default() }
     }
 
     /// Whether clients have to log in.
@@ -66,11 +66,11 @@ impl Auth {
     /// Reads the file, if there is one, and returns the number of users. After an error the
     /// previous users remain valid.
     pub fn load(&self) -> Result<usize, UserFileError> {
-        let Some((path, layout)) = &self.file else { return Ok(0) };
+        let Some((path, format)) = &self.file else { return Ok(0) };
         let text = files::read(path, USER_FILE_BYTES_MAX);
         let text =
             text.map_err(|source| UserFileError::Unreadable { path: path.clone(), source })?;
-        let users = Users::parse(&text, *layout)
+        let users = Users::parse(&text, *format)
             .map_err(|reason| UserFileError::Malformed { path: path.clone(), reason })?;
         let count = users.count();
         self.replace(users);
@@ -98,13 +98,13 @@ impl Auth {
 
     /// Logs a failed login, at most once per second.
     pub fn log_failed_login(&self, now: Seconds, connection: u32, reason: &str) {
-        if let Some(unlogged) = self.complaints.admit(now) {
+        if let Some(unlogged) = self.failed_logins.admit(now) {
             tracing::warn!(connection, unlogged, "authentication failed: {reason}");
         }
     }
 }
 
-/// The absolute path: a daemon changes its directory before the file is read again.
-fn lasting(path: &Path) -> PathBuf {
+/// Makes a path absolute, because a daemon changes its directory before the file is read again.
+fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf())
 }

@@ -18,8 +18,8 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 
 use files::TlsFileError;
-use key_pair::Unusable;
-use options::{TlsOptions, Verify};
+use key_pair::KeyPairError;
+use options::{TlsOptions, VerifyMode};
 
 mod ciphers;
 pub mod files;
@@ -32,7 +32,7 @@ pub enum TlsError {
     /// TLS is off: `-Z` is not given.
     #[error("Error TLS not enabled")]
     Disabled,
-    /// They were already loaded 8 times in this second.
+    /// The certificates were already loaded 8 times in this second.
     #[error("Error loading the certificates: too many reloads per second")]
     TooOften,
     /// `ssl_chain_cert` is missing, unreadable or not a certificate.
@@ -43,7 +43,7 @@ pub enum TlsError {
     Key(TlsFileError),
     /// The key does not match the certificate or has an unsupported type.
     #[error("Error validating the certificate: {0}")]
-    Unusable(#[from] Unusable),
+    KeyPair(#[from] KeyPairError),
     /// The keys for session tickets could not be created, because the system has no random numbers.
     #[error("cannot create keys for sessions: {0}")]
     Tickets(rustls::Error),
@@ -65,7 +65,7 @@ pub struct Tls {
     options: TlsOptions,
     /// Whether a listener requires client certificates regardless of `ssl_verify_mode`.
     has_mutual: bool,
-    current: RwLock<Option<Loaded>>,
+    current: RwLock<Option<ServerConfigs>>,
     /// When the certificates were last loaded, in seconds of the monotonic clock.
     refreshed_seconds: AtomicU32,
     /// A second of the monotonic clock, shifted left by 8 bits, and the number of loads in that
@@ -78,9 +78,9 @@ pub struct Tls {
     /// Handshakes in progress.
     pub handshakes: AtomicU64,
     /// Limits log lines about failed handshakes.
-    pub failed: OncePerSecond,
+    pub failure_warnings: OncePerSecond,
     /// Limits log lines about TLS on ports without encryption.
-    pub misdirected: OncePerSecond,
+    pub plain_port_warnings: OncePerSecond,
 }
 
 /// A snapshot of the counters.
@@ -98,7 +98,7 @@ pub struct TlsCounts {
 
 /// The configurations built from one load, one for each kind of listener.
 #[derive(Clone)]
-struct Loaded {
+struct ServerConfigs {
     by_flags: Arc<ServerConfig>,
     server_only: Arc<ServerConfig>,
     /// `None` if no listener requires client certificates: it cannot be built without authorities.
@@ -124,8 +124,8 @@ impl Tls {
             new_sessions: AtomicU64::new(0),
             handshake_errors: AtomicU64::new(0),
             handshakes: AtomicU64::new(0),
-            failed: OncePerSecond::default(),
-            misdirected: OncePerSecond::default(),
+            failure_warnings: OncePerSecond::default(),
+            plain_port_warnings: OncePerSecond::default(),
         }
     }
 
@@ -140,8 +140,8 @@ impl Tls {
         if !self.may_load() {
             return Err(TlsError::TooOften);
         }
-        let loaded = Loaded::read(&self.options, self.has_mutual)?;
-        *self.current.write().expect("no thread panics while it holds the lock") = Some(loaded);
+        let configs = ServerConfigs::read(&self.options, self.has_mutual)?;
+        *self.current.write().expect("no thread panics while it holds the lock") = Some(configs);
         self.refreshed_seconds.store(monotonic_seconds() as u32, Ordering::Relaxed);
         Ok(())
     }
@@ -167,12 +167,12 @@ impl Tls {
     /// encrypted.
     pub fn config(&self, encryption: Encryption) -> Option<Arc<ServerConfig>> {
         let current = self.current.read().expect("no thread panics while it holds the lock");
-        let loaded = current.as_ref()?;
+        let configs = current.as_ref()?;
         match encryption {
             Encryption::Off => None,
-            Encryption::ByFlags => Some(Arc::clone(&loaded.by_flags)),
-            Encryption::ServerOnly => Some(Arc::clone(&loaded.server_only)),
-            Encryption::Mutual => loaded.mutual.clone(),
+            Encryption::ByFlags => Some(Arc::clone(&configs.by_flags)),
+            Encryption::ServerOnly => Some(Arc::clone(&configs.server_only)),
+            Encryption::Mutual => configs.mutual.clone(),
         }
     }
 
@@ -185,7 +185,7 @@ impl Tls {
     pub fn mutual_encryption(&self) -> Option<Encryption> {
         match self.options.verify {
             _ if !self.options.enabled => None,
-            Verify::Require | Verify::Once => Some(Encryption::ByFlags),
+            VerifyMode::Require | VerifyMode::Once => Some(Encryption::ByFlags),
             _ => self.has_mutual.then_some(Encryption::Mutual),
         }
     }
@@ -203,7 +203,7 @@ impl Tls {
     }
 
     /// Counts a successful handshake.
-    pub fn note_session(&self, is_new: bool) {
+    pub fn count_session(&self, is_new: bool) {
         if is_new && self.options.session_cache {
             self.new_sessions.fetch_add(1, Ordering::Relaxed);
         }
@@ -217,21 +217,21 @@ impl Tls {
     }
 }
 
-impl Loaded {
+impl ServerConfigs {
     fn read(options: &TlsOptions, has_mutual: bool) -> Result<Self, TlsError> {
         let provider = Arc::new(ciphers::provider(options.ciphers.as_deref())?);
         let chain = read_chain(options)?;
         let certificate = key_pair::join(chain, read_key(options)?, &provider)?;
         let authorities = options.authorities.as_deref().map(files::read_authorities).transpose();
         let authorities = authorities.map_err(TlsError::Authorities)?;
-        let verifier = |is_needed| verifier(authorities.as_ref(), &provider, is_needed);
+        let verifier = |is_required| verifier(authorities.as_ref(), &provider, is_required);
         let config = |verifier| server_config(options, &provider, &certificate, verifier);
         let by_flags = match options.verify {
-            Verify::Nothing => no_verifier(),
+            VerifyMode::Nothing => no_verifier(),
             // Without authorities no certificate could be verified, and none is required.
-            Verify::Request if authorities.is_none() => no_verifier(),
-            Verify::Request => verifier(false)?,
-            Verify::Require | Verify::Once => verifier(true)?,
+            VerifyMode::Request if authorities.is_none() => no_verifier(),
+            VerifyMode::Request => verifier(false)?,
+            VerifyMode::Require | VerifyMode::Once => verifier(true)?,
         };
         Ok(Self {
             by_flags: config(by_flags)?,
@@ -249,12 +249,12 @@ fn no_verifier() -> Arc<dyn ClientCertVerifier> {
 fn verifier(
     authorities: Option<&Arc<RootCertStore>>,
     provider: &Arc<CryptoProvider>,
-    is_needed: bool,
+    is_required: bool,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let authorities = authorities.ok_or(TlsError::NoAuthorities)?;
     let builder =
         WebPkiClientVerifier::builder_with_provider(Arc::clone(authorities), Arc::clone(provider));
-    let builder = if is_needed { builder } else { builder.allow_unauthenticated() };
+    let builder = if is_required { builder } else { builder.allow_unauthenticated() };
     builder.build().map_err(|_| TlsError::NoAuthorities)
 }
 
@@ -265,9 +265,9 @@ fn server_config(
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
-        .with_protocol_versions(versions(options.least_version))
+        .with_protocol_versions(versions(options.min_version))
         .map_err(|_| TlsError::Ciphers(options.ciphers.clone().unwrap_or_default()))?;
-    let asks_clients = verifier.offer_client_auth();
+    let requests_certificates = verifier.offer_client_auth();
     let certificate = Arc::clone(certificate);
     let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(certificate);
     // Sessions are stored by the clients, as tickets, so they need no memory here.
@@ -275,7 +275,7 @@ fn server_config(
     config.send_tls13_tickets = 0;
     // A resumed session does not present a certificate again, so clients that need one cannot
     // resume.
-    if options.session_cache && !asks_clients {
+    if options.session_cache && !requests_certificates {
         config.ticketer = ring::Ticketer::new().map_err(TlsError::Tickets)?;
         config.send_tls13_tickets = SESSION_TICKETS;
     }
@@ -294,9 +294,9 @@ const SESSION_TICKETS: usize = 2;
 
 static VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
 
-/// Returns the supported versions starting at `least`. Versions below TLS 1.2 are not supported.
-fn versions(least: u8) -> &'static [&'static SupportedProtocolVersion] {
-    if least >= 3 { &VERSIONS[..1] } else { &VERSIONS }
+/// Returns the supported versions starting at `min`. Versions below TLS 1.2 are not supported.
+fn versions(min: u8) -> &'static [&'static SupportedProtocolVersion] {
+    if min >= 3 { &VERSIONS[..1] } else { &VERSIONS }
 }
 
 fn read_chain(options: &TlsOptions) -> Result<Vec<CertificateDer<'static>>, TlsError> {

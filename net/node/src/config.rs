@@ -54,7 +54,7 @@ pub const EXIT_SYSTEM: i32 = 71;
 /// The complete configuration of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Where clients connect.
+    /// The addresses that clients connect to.
     pub sockets: SocketOptions,
     /// How workers accept connections and wait for their requests.
     pub clients: ClientOptions,
@@ -66,12 +66,13 @@ pub struct Config {
     pub restore: RestoreOptions,
     /// Flags of memcached that only `stats settings` reads.
     pub reported: ReportedOptions,
-    /// What clients may do. [`Config::session_options`] adds what follows from other options.
+    /// The commands and protocols that clients may use. [`Config::session_options`] adds the
+    /// settings that are derived from other options.
     pub sessions: SessionOptions,
     /// `-t`.
     pub workers: u16,
-    /// `-o relaxed_privileges`, in memcached only in debug builds: allows `debugtime`. The number
-    /// of seconds by which the system clock seems to be ahead at the start.
+    /// `-o relaxed_privileges`, in memcached only in debug builds: allows `debugtime`. The value is
+    /// the simulated offset of the system clock at the start, in seconds.
     pub debug_clock: Option<i64>,
     /// `--admin-socket`.
     pub admin_socket: AdminSocket,
@@ -125,7 +126,7 @@ impl Default for Config {
     }
 }
 
-/// What a command line asks for.
+/// The action that a command line requests.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "made once per process")]
 pub enum StartMode {
@@ -165,7 +166,7 @@ impl Config {
         config.read_protocol(&flags, env)?;
         config.read_limits(&flags)?;
         config.read_memory(&flags)?;
-        config.read_accepted(&flags)?;
+        config.read_ignored(&flags)?;
         config.read_operator(&flags, env)?;
         config.read_http(&flags)?;
         config.read_cluster(&flags, env)?;
@@ -263,15 +264,16 @@ impl Config {
             if binding.is_some_and(|binding| binding != Binding::Binary) {
                 return Err(usage("ERROR: You cannot allow the ASCII protocol while using SASL."));
             }
-            let wrong = "-S: MEMCACHED_SASL_PWDB has to name a file of user:password lines";
+            let message = "-S: MEMCACHED_SASL_PWDB has to name a file of user:password lines";
             let path = env("MEMCACHED_SASL_PWDB").filter(|path| !path.is_empty());
-            self.sasl_file = Some(path.ok_or_else(|| usage(wrong))?.into());
+            self.sasl_file = Some(path.ok_or_else(|| usage(message))?.into());
             self.sessions.binding = Binding::Binary;
         }
         self.auth_file = flags.path("auth-file");
         if self.auth_file.is_some() {
             if binding.is_some_and(|binding| binding != Binding::Ascii) {
-                let text = "ERROR: You cannot allow the BINARY protocol while using ascii authentication tokens.";
+                let text = "ERROR: You cannot allow the BINARY protocol while using ascii \
+                    authentication tokens.";
                 return Err(usage(text));
             }
             self.sessions.binding = Binding::Ascii;
@@ -281,9 +283,9 @@ impl Config {
 
     fn read_limits(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("conn-limit") {
-            let most = i32::MAX as u32;
-            let wrong = "Maximum connections must be greater than 0";
-            self.clients.connections_max = number("-c", text, 1, most, wrong)?;
+            let max = i32::MAX as u32;
+            let message = "Maximum connections must be greater than 0";
+            self.clients.connections_max = number("-c", text, 1, max, message)?;
         }
         if let Some(text) = flags.text("threads") {
             self.workers =
@@ -294,46 +296,47 @@ impl Config {
         }
         if self.workers > WORKERS_ADVISED_MAX {
             self.warnings.push(format!(
-                "{} threads are more than {WORKERS_ADVISED_MAX}: set -t to the number of cores or less",
+                "{} threads are more than {WORKERS_ADVISED_MAX}: set -t to the number of cores or \
+                 less",
                 self.workers
             ));
         }
         if let Some(text) = flags.text("max-reqs-per-event") {
-            let wrong = "Number of requests per event must be greater than 0";
-            self.reported.requests_per_turn = number("-R", text, 1, i32::MAX as u32, wrong)?;
+            let message = "Number of requests per event must be greater than 0";
+            self.reported.requests_per_turn = number("-R", text, 1, i32::MAX as u32, message)?;
             self.sessions.requests_limit = self.reported.requests_per_turn;
         }
         if let Some(text) = flags.text("spin-us") {
-            let wrong = format!("Spinning before sleep takes 0 to {SPIN_US_MAX} microseconds");
-            self.clients.spin_us = number("--spin-us", text, 0, SPIN_US_MAX, &wrong)?;
+            let message = format!("Spinning before sleep takes 0 to {SPIN_US_MAX} microseconds");
+            self.clients.spin_us = number("--spin-us", text, 0, SPIN_US_MAX, &message)?;
         }
         if let Some(text) = flags.text("listen-backlog") {
-            let wrong = "Listen backlog must be a number that is not negative";
-            self.sockets.backlog = number("-b", text, 0, i32::MAX as u32, wrong)?;
+            let message = "Listen backlog must be a number that is not negative";
+            self.sockets.backlog = number("-b", text, 0, i32::MAX as u32, message)?;
         }
         Ok(())
     }
 
     fn read_memory(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("memory-limit") {
-            let most = MEMORY_BYTES_MAX >> 20;
-            let wrong =
-                format!("Memory limit must be a number of megabytes up to {most} (-m {text})");
-            let megabytes: u64 = text.parse().map_err(|_| usage(&wrong))?;
+            let max = MEMORY_BYTES_MAX >> 20;
+            let message =
+                format!("Memory limit must be a number of megabytes up to {max} (-m {text})");
+            let megabytes: u64 = text.parse().map_err(|_| usage(&message))?;
             self.memory.bytes = megabytes
                 .checked_mul(1 << 20)
                 .filter(|b| *b <= MEMORY_BYTES_MAX)
-                .ok_or(usage(wrong))?;
+                .ok_or(usage(message))?;
         }
         if let Some(text) = flags.text("max-item-size") {
             self.sessions.item_bytes_max = item_bytes(text)?;
         }
-        let least = u64::from(self.workers) * WORKER_MEMORY_BYTES_MIN;
-        if self.memory.bytes < least {
+        let min = u64::from(self.workers) * WORKER_MEMORY_BYTES_MIN;
+        if self.memory.bytes < min {
             let (megabytes, workers) = (self.memory.bytes >> 20, self.workers);
-            let least = least.div_ceil(1 << 20);
+            let min = min.div_ceil(1 << 20);
             return Err(usage(format!(
-                "-m {megabytes} is too small for -t {workers}: at least -m {least} is needed"
+                "-m {megabytes} is too small for -t {workers}: at least -m {min} is needed"
             )));
         }
         if u64::from(self.sessions.item_bytes_max) > self.memory.bytes / 2 {
@@ -345,7 +348,7 @@ impl Config {
     }
 
     /// Validates flags that have no effect, so that memcached's command lines keep working.
-    fn read_accepted(&mut self, flags: &Flags) -> Result<(), ConfigError> {
+    fn read_ignored(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("slab-growth-factor") {
             let factor =
                 text.parse().ok().filter(|factor: &f64| *factor > 1.0 && factor.is_finite());
@@ -354,8 +357,8 @@ impl Config {
             self.ignored_options.push(format!("-f {text}"));
         }
         if let Some(text) = flags.text("slab-min-size") {
-            let wrong = "Chunk size must be greater than 0";
-            self.reported.chunk_bytes = number("-n", text, 1, i32::MAX as u32, wrong)?;
+            let message = "Chunk size must be greater than 0";
+            self.reported.chunk_bytes = number("-n", text, 1, i32::MAX as u32, message)?;
             self.ignored_options.push(format!("-n {text}"));
         }
         if let Some(text) = flags.text("prefix-delimiter") {
@@ -364,12 +367,14 @@ impl Config {
             self.sessions.detail_enabled = true;
         }
         if let Some(text) = flags.text("napi-ids") {
-            let wrong = "Maximum number of NAPI IDs must be greater than 0";
-            self.reported.napi_ids = number("-N", text, 1, i32::MAX as u32, wrong)?;
+            let message = "Maximum number of NAPI IDs must be greater than 0";
+            self.reported.napi_ids = number("-N", text, 1, i32::MAX as u32, message)?;
             if self.reported.napi_ids > u32::from(self.workers) {
                 let (ids, workers) = (self.reported.napi_ids, self.workers);
-                let wrong = "cannot be greater than number of threads";
-                return Err(usage(format!("Number of napi_ids (-N {ids}) {wrong} (-t {workers})")));
+                let message = "cannot be greater than number of threads";
+                return Err(usage(format!(
+                    "Number of napi_ids (-N {ids}) {message} (-t {workers})"
+                )));
             }
             self.ignored_options.push(format!("-N {text}"));
         }
@@ -387,9 +392,9 @@ fn item_bytes(text: &str) -> Result<u32, ConfigError> {
     };
     let bytes = digits.parse::<u64>().unwrap_or(0).saturating_mul(1 << shift);
     if bytes < u64::from(ITEM_BYTES_MIN) {
-        let wrong =
+        let message =
             format!("Item max size cannot be less than {ITEM_BYTES_MIN} bytes. (-I {text})");
-        return Err(usage(wrong));
+        return Err(usage(message));
     }
     match u32::try_from(bytes) {
         Ok(bytes) if bytes <= ITEM_BYTES_MAX => Ok(bytes),
@@ -397,16 +402,16 @@ fn item_bytes(text: &str) -> Result<u32, ConfigError> {
     }
 }
 
-/// Parses the value of `flag`; `wrong` is the error text.
+/// Parses the value of `flag`; `message` is the error text.
 fn number<N: FromStr + PartialOrd>(
     flag: &str,
     text: &str,
-    least: N,
-    most: N,
-    wrong: &str,
+    min: N,
+    max: N,
+    message: &str,
 ) -> Result<N, ConfigError> {
-    let number = text.parse().ok().filter(|number| least <= *number && *number <= most);
-    number.ok_or_else(|| failure(format!("{wrong} ({flag} {text})")))
+    let number = text.parse().ok().filter(|number| min <= *number && *number <= max);
+    number.ok_or_else(|| failure(format!("{message} ({flag} {text})")))
 }
 
 #[cfg(test)]

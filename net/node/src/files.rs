@@ -39,13 +39,13 @@ pub fn replace(path: &Path, text: &str) -> io::Result<()> {
             "the path exists and is not a regular file",
         ));
     }
-    let mut new = Replacement::create(path, NEW, PUBLIC_MODE)?;
+    let mut new = Replacement::create(path, NEW_SUFFIX, PUBLIC_MODE)?;
     new.file().write_all(text.as_bytes())?;
     new.commit()
 }
 
-/// Suffix of a new version that no other process writes at the same time.
-pub const NEW: &str = ".new";
+/// Suffix of the temporary file, for paths that only one process writes at a time.
+pub const NEW_SUFFIX: &str = ".new";
 /// Mode of a file that every user may read, if the umask allows it.
 const PUBLIC_MODE: u32 = 0o666;
 
@@ -53,20 +53,20 @@ const PUBLIC_MODE: u32 = 0o666;
 /// new one. Dropping it before [`Replacement::commit`] removes it.
 pub struct Replacement {
     path: PathBuf,
-    aside: PathBuf,
+    temporary: PathBuf,
     file: File,
     is_committed: bool,
 }
 
 impl Replacement {
-    /// Creates an empty file next to `path`, with `suffix` appended to its name. Removes what
-    /// another process or user has left there, and does not follow links.
+    /// Creates an empty file next to `path`, with `suffix` appended to its name. Removes any file
+    /// that another process or user has left there, and does not follow links.
     pub fn create(path: &Path, suffix: &str, mode: u32) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
-        let aside = with_suffix(&path, suffix);
-        remove(&aside)?;
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&aside)?;
-        Ok(Self { path, aside, file, is_committed: false })
+        let temporary = with_suffix(&path, suffix);
+        remove(&temporary)?;
+        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        Ok(Self { path, temporary, file, is_committed: false })
     }
 
     /// The file to write to.
@@ -77,7 +77,7 @@ impl Replacement {
     /// Writes the file to disk and renames it to its path.
     pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        fs::rename(&self.aside, &self.path)?;
+        fs::rename(&self.temporary, &self.path)?;
         self.is_committed = true;
         sync_directory(&self.path)
     }
@@ -86,9 +86,13 @@ impl Replacement {
 impl Drop for Replacement {
     fn drop(&mut self) {
         if !self.is_committed
-            && let Err(error) = fs::remove_file(&self.aside)
+            && let Err(error) = fs::remove_file(&self.temporary)
         {
-            tracing::warn!(path = %self.aside.display(), %error, "cannot remove an incomplete file");
+            tracing::warn!(
+                path = %self.temporary.display(),
+                %error,
+                "cannot remove an incomplete file"
+            );
         }
     }
 }
@@ -102,8 +106,8 @@ pub fn remove(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Writes the directory of a file to disk, and so the file's name or removal. `path` must be
-/// absolute.
+/// Syncs the directory of a file, which makes the file's creation, renaming or removal durable.
+/// `path` must be absolute.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a path from the root to a file has a directory");
     File::open(directory)?.sync_all()
@@ -184,7 +188,7 @@ mod tests {
     use std::os::unix::fs::symlink;
     use std::process::Command;
 
-    use super::{NEW, Replacement, read, replace};
+    use super::{NEW_SUFFIX, Replacement, read, replace};
 
     /// Two nodes can keep their files in one directory, with names that differ only at the end.
     #[test]
@@ -193,8 +197,9 @@ mod tests {
             std::env::temp_dir().join(format!("ringcache-versions-{}", std::process::id()));
         fs::create_dir_all(&directory).expect("the temporary directory is writable");
         let paths = ["node.1", "node.2", "node"].map(|name| directory.join(name));
-        let mut versions =
-            paths.each_ref().map(|path| Replacement::create(path, NEW, 0o600).expect("writable"));
+        let mut versions = paths
+            .each_ref()
+            .map(|path| Replacement::create(path, NEW_SUFFIX, 0o600).expect("writable"));
         for (version, text) in versions.iter_mut().zip(["1", "2", "3"]) {
             version.file().write_all(text.as_bytes()).expect("writable");
         }

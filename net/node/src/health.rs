@@ -1,4 +1,4 @@
-//! Whether a node is alive, and whether it is ready: the answers of `/healthz` and `/readyz`.
+//! The liveness and readiness checks behind `/healthz` and `/readyz`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,7 +78,8 @@ fn has_caught_up(replication: &Replication, uptime: Duration) -> bool {
     match replication.role() {
         Role::Primary => true,
         Role::Replica => has(SourceConnection::Up),
-        // A peer serves while other peers are down, once it has had the time to reach them.
+        // A peer is ready even if the other peers are down, once its attempts to connect have timed
+        // out.
         Role::Peer => {
             !has(SourceConnection::Copying)
                 && (has(SourceConnection::Up) || uptime > LINK_DIAL_TIME)

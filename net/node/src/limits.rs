@@ -22,13 +22,14 @@ pub const EXECUTOR_RING_DEPTH: usize = 32;
 /// File descriptors of the process in addition to connections and workers: listeners, standard
 /// streams and others.
 pub const DESCRIPTORS_RESERVED: u64 = 24;
-/// Open files for which the kernel's table has room from the start: 512 KiB.
+/// Most entries that are preallocated in the kernel's table of open files; they take 512 KiB.
 pub const RESERVED_FILES_MAX: u64 = 64 * 1024;
 /// File descriptors of one worker: its own ring, its eventfd, and glommio's rings and eventfds.
 pub const DESCRIPTORS_PER_WORKER: u64 = 8;
 /// Smallest `-I`, as in memcached.
 pub const ITEM_BYTES_MIN: u32 = 1024;
-/// Maximum size of a memory file's metadata; more is allowed for large files.
+/// Size of a memory file's metadata that is always accepted. Large files may have up to 1/64 of
+/// their size.
 pub const METADATA_BYTES_MIN: u64 = 16 << 20;
 /// Largest `-m`: less than a process can map on any 64-bit Linux.
 pub const MEMORY_BYTES_MAX: u64 = 64 << 40;
@@ -74,7 +75,7 @@ pub const BACKUP_UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 pub const BACKUP_CODEC_SKIPS_MAX: u32 = 63;
 /// Threads that check a backup.
 pub const BACKUP_CHECK_THREADS_MAX: usize = 4;
-/// Corrupted places that `--salvage` logs individually; it counts all of them.
+/// Damaged regions that `--salvage` logs individually; it counts all of them.
 pub const BACKUP_LOSSES_SHOWN_MAX: usize = 16;
 /// Files of one restore: a full backup and its incremental ones.
 pub const RESTORE_FILES_MAX: usize = 1024;
@@ -111,14 +112,14 @@ pub const SCRUB_PAUSE_MIN: Duration = Duration::from_micros(200);
 /// Longest pause between two such steps.
 pub const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How often the node checks whether corrupted records were found.
-pub const SCRUB_LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const SCRUB_COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Default of `--scrub-seconds`, the maximum duration of one search through all memory.
 pub const SCRUB_SECONDS_DEFAULT: u32 = 24 * 3600;
 /// Longest `--scrub-seconds`: a year.
 pub const SCRUB_SECONDS_MAX: u32 = 366 * 24 * 3600;
 /// Corrupted records that may wait to be fetched again from the primary.
 pub const SCRUB_LOST_MAX: usize = 64 * 1024;
-/// Corrupted places that are logged individually.
+/// Corrupted records that are logged individually.
 pub const SCRUB_LINES_MAX: usize = 16;
 
 // Replication.
@@ -156,7 +157,7 @@ pub const MOVE_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Longest `--warm-timeout-ms`.
 pub const WARM_TIMEOUT_MILLIS_MAX: u64 = 60_000;
-/// Timeout for connecting to the upstream, and for its version reply.
+/// Timeout for connecting to the upstream, and for its reply to the first request.
 pub const WARM_DIAL_TIME: Duration = Duration::from_secs(1);
 
 const _: () = assert!(

@@ -22,7 +22,7 @@ pub fn memory_bytes() -> u64 {
     memory_limit(&|path| fs::read_to_string(path).ok())
 }
 
-/// As [`memory_bytes`], with the files that `read` returns.
+/// Implements [`memory_bytes`]. Tests replace the files through `read`.
 fn memory_limit(read: &dyn Fn(&Path) -> Option<String>) -> u64 {
     let total = read(Path::new("/proc/meminfo")).and_then(|text| {
         let kibibytes = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;

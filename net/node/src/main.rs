@@ -8,7 +8,7 @@ use ringcache_node::config::{Config, StartMode};
 use ringcache_node::{log, server};
 
 fn main() {
-    end_with_any_panic();
+    abort_on_any_panic();
     let config = match Config::from_args(std::env::args_os(), &|name| std::env::var(name).ok()) {
         Ok(StartMode::Serve(config)) => config,
         Ok(StartMode::Print(text)) => {
@@ -34,7 +34,7 @@ fn main() {
 
 /// Aborts the process when any thread panics: a supervisor restarts a process only when it has
 /// exited, and a node without one of its workers would not recover.
-fn end_with_any_panic() {
+fn abort_on_any_panic() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         print(panic);

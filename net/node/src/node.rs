@@ -1,4 +1,4 @@
-//! The parts of a running node, put together from its configuration.
+//! The parts of a running node, assembled from its configuration.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16};

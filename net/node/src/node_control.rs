@@ -1,4 +1,5 @@
-//! What clients' commands can do with the node.
+//! Implements [`NodeControl`]: the client commands that affect the whole node, such as `stats`,
+//! `verbosity` and `shutdown`.
 
 use ringcache_engine::Now;
 use ringcache_protocol::node_control::{ClockChange, DelayedReply, Misuse, NodeControl, SessionId};
@@ -44,8 +45,8 @@ impl NodeControl for Node {
     }
 
     fn shut_down(&self, keeps_memory: bool) {
-        // As in memcached. The thread that waits for signals also hands over this node's role in
-        // its cluster.
+        // Shut down by a signal, as memcached does. The signal thread also hands over this node's
+        // role in its cluster.
         sys::request_by_signal(if keeps_memory { Signal::StopAndKeep } else { Signal::Stop });
     }
 
@@ -60,7 +61,7 @@ impl NodeControl for Node {
                 self.auth.log_failed_login(now.seconds, connection, reason)
             }
             Misuse::UnexpectedTls => {
-                if let Some(unlogged) = self.tls.misdirected.admit(now.seconds) {
+                if let Some(unlogged) = self.tls.plain_port_warnings.admit(now.seconds) {
                     tracing::warn!(connection, unlogged, "TLS on a port without TLS");
                 }
             }

@@ -46,7 +46,7 @@ pub struct PeerStream {
 
 impl PeerStream {
     /// Connects to `address`, HOST:PORT, introduces this node with `hello` and returns the other
-    /// node's.
+    /// node's `Hello`.
     ///
     /// Errors: no connection; a certificate that is not valid for HOST; a greeting that failed or
     /// timed out.
@@ -66,24 +66,25 @@ impl PeerStream {
         credentials: &Credentials,
     ) -> io::Result<(Self, Hello)> {
         let time = if is_urgent(hello.purpose) { CLUSTER_DIAL_TIME } else { LINK_DIAL_TIME };
-        let mut last = io::Error::new(ErrorKind::NotFound, "the host name has no address");
+        let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name has no address");
         for resolved in tunnel.to_socket_addrs()? {
             match TcpStream::connect_timeout(&resolved, time) {
                 Ok(socket) => {
                     let mut stream = Self::begin(socket)?;
                     stream.set_acknowledge_timeout(hello.purpose)?;
                     if let Some(certificates) = &credentials.tls {
-                        let handshake = Handshake::dial(certificates.dialling(), name_in(address)?);
-                        stream.shake(handshake.map_err(io::Error::other)?)?;
+                        let handshake =
+                            Handshake::dial(certificates.dialling(), server_name(address)?);
+                        stream.tls_handshake(handshake.map_err(io::Error::other)?)?;
                     }
                     let other =
                         stream.greet(Greeting::dial(hello, credentials.secret.as_deref()))?;
                     return Ok((stream, other));
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Authenticates an accepted connection and returns the other node's introduction.
@@ -96,7 +97,9 @@ impl PeerStream {
     ) -> io::Result<(Self, Hello)> {
         let mut stream = Self::begin(socket)?;
         if let Some(certificates) = &credentials.tls {
-            stream.shake(Handshake::accept(certificates.accepting()).map_err(io::Error::other)?)?;
+            stream.tls_handshake(
+                Handshake::accept(certificates.accepting()).map_err(io::Error::other)?,
+            )?;
         }
         let other = stream.greet(Greeting::accept(hello, credentials.secret.as_deref()))?;
         stream.set_acknowledge_timeout(other.purpose)?;
@@ -119,7 +122,10 @@ impl PeerStream {
     }
 
     /// Completes a TLS handshake.
-    fn shake<E: TlsEnd + 'static>(&mut self, mut handshake: Handshake<E>) -> io::Result<()> {
+    fn tls_handshake<E: TlsEnd + 'static>(
+        &mut self,
+        mut handshake: Handshake<E>,
+    ) -> io::Result<()> {
         let mut buffer = [0; RECEIVE_BUFFER_BYTES];
         loop {
             self.socket.write_all(&handshake.take_unsent())?;
@@ -208,14 +214,14 @@ impl PeerStream {
 
     /// Receives raw bytes; during a greeting only until its deadline.
     fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let timed_out = |why| io::Error::new(ErrorKind::TimedOut, why);
-        let mut why = "the other end does not respond";
+        let timed_out = |reason| io::Error::new(ErrorKind::TimedOut, reason);
+        let mut reason = "the other end does not respond";
         if let Some(deadline) = self.deadline {
-            why = "the greeting timed out";
+            reason = "the greeting timed out";
             let left = deadline.saturating_duration_since(Instant::now());
             // A peer that keeps sending never hits the read timeout, so check the deadline too.
             if left.is_zero() {
-                return Err(timed_out(why));
+                return Err(timed_out(reason));
             }
             self.socket.set_read_timeout(Some(left))?;
         }
@@ -226,9 +232,9 @@ impl PeerStream {
                 received => break received,
             }
         };
-        received.map_err(
-            |error| if error.kind() == ErrorKind::WouldBlock { timed_out(why) } else { error },
-        )
+        received.map_err(|error| {
+            if error.kind() == ErrorKind::WouldBlock { timed_out(reason) } else { error }
+        })
     }
 
     /// Receives and decrypts once. Returns the number of bytes on the wire; 0: the other end has
@@ -277,13 +283,13 @@ impl Write for PeerStream {
     }
 }
 
-/// Whether data that arrives late is worthless: heartbeats, and commands of clients that wait.
+/// Whether a connection needs short timeouts: it carries heartbeats, or clients wait for it.
 fn is_urgent(purpose: Purpose) -> bool {
     matches!(purpose, Purpose::Cluster | Purpose::Forwarding | Purpose::Moving)
 }
 
 /// The host in HOST:PORT, for which the other node's certificate must be valid.
-fn name_in(address: &str) -> io::Result<ServerName<'static>> {
+fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     ServerName::try_from(bare.to_owned()).map_err(|_| {
@@ -296,7 +302,7 @@ fn name_in(address: &str) -> io::Result<ServerName<'static>> {
 
 #[cfg(test)]
 mod tests {
-    use super::name_in;
+    use super::server_name;
 
     #[test]
     fn a_certificate_must_match_the_dialled_name() {
@@ -306,10 +312,10 @@ mod tests {
             ("[::1]:12211", "::1"),
             ("::1:12211", "::1"),
         ] {
-            assert_eq!(name_in(address).unwrap().to_str(), name, "{address}");
+            assert_eq!(server_name(address).unwrap().to_str(), name, "{address}");
         }
         for address in ["[fe80::1%eth0]:1", "a b:1", ":1"] {
-            assert!(name_in(address).is_err(), "{address}");
+            assert!(server_name(address).is_err(), "{address}");
         }
     }
 }

@@ -56,7 +56,8 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
     }
 }
 
-/// The node's role in replication. In a cluster it is a spare unless the topology says otherwise.
+/// The node's role in replication. In a cluster this returns `Spare`; callers override it with the
+/// role in the topology.
 pub fn role(shared: &WorkerShared) -> ShownRole {
     match shared.replication.as_ref().map(|replication| replication.role()) {
         _ if shared.routing.is_some() => ShownRole::Spare,
@@ -67,7 +68,8 @@ pub fn role(shared: &WorkerShared) -> ShownRole {
     }
 }
 
-/// Asks the cluster thread for the topology. `None` if the node has none.
+/// Asks the cluster thread for the topology. Returns `None` if the node has no topology yet, or is
+/// stopping.
 pub fn read_cluster(cluster: &Cluster) -> Option<ClusterLayout> {
     cluster.call(|node, now| layout(node, now)).ok()?
 }
@@ -111,7 +113,7 @@ fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
     }
 }
 
-/// `None` for hand-overs that copy no records.
+/// Describes a hand-over of slots. Returns `None` for hand-overs that copy no records.
 fn slot_move(node: &ClusterNode, handover: &Handover, now: Time) -> Option<SlotMove> {
     let Transfer::Slots { range, source, target, .. } = &handover.transfer else { return None };
     let seen = node.observations();

@@ -1,4 +1,4 @@
-//! Socket files of listening Unix sockets, which a process removes only if they are its own.
+//! Binds Unix sockets, and removes their files without touching those of other processes.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -80,7 +80,7 @@ fn is_used(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Device, inode and creation time: file systems reuse the inode numbers of removed files.
+/// Device, inode and modification time: file systems reuse the inode numbers of removed files.
 type Identity = (u64, u64, i64, i64);
 
 fn identity(file: &Metadata) -> Identity {

@@ -158,12 +158,12 @@ impl Lines<'_> {
     }
 
     /// Appends lines of one class: `STAT <before><name> <value>`.
-    fn class_line(&mut self, before: &str, name: &str, value: u64) {
-        write!(self.out, "STAT {before}{name} {value}\r\n").expect("writing to a Vec cannot fail");
+    fn class_line(&mut self, prefix: &str, name: &str, value: u64) {
+        write!(self.out, "STAT {prefix}{name} {value}\r\n").expect("writing to a Vec cannot fail");
     }
 }
 
-/// Formats a switch as memcached does.
+/// Formats a boolean as memcached does.
 fn yes_no(on: bool) -> &'static str {
     if on { "yes" } else { "no" }
 }

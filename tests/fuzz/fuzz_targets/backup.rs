@@ -12,10 +12,10 @@ use ringcache_engine::{
     Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Shard, Slot, SlotCursor,
     Store, Version, Write,
 };
-use ringcache_node::backup::file::Mode;
+use ringcache_node::backup::file::CheckMode;
 use ringcache_node::backup::format::{BackupFileKind, BackupHeader, BlockHead, HEAD_BYTES};
 use ringcache_node::backup::restore::{check_all, into_shards};
-use ringcache_node::backup::writer::Writer;
+use ringcache_node::backup::writer::BackupWriter;
 use ringcache_worker::clock::Clock;
 
 /// Earlier than any real clock, because versions from the future are refused.
@@ -34,7 +34,7 @@ fuzz_target!(|data: &[u8]| {
     let is_same = bytes == whole;
     let path = fresh_path();
     fs::write(&path, &bytes).expect("writable");
-    for salvage in [Mode::Strict, Mode::Salvage] {
+    for salvage in [CheckMode::Strict, CheckMode::Salvage] {
         let mut node = Node::open(1 + u16::from(mode >> 4 & 3));
         let Ok(files) = check_all(&[path.clone()], salvage, |_, _| true) else {
             assert!(!is_same, "an unchanged file is accepted");
@@ -42,7 +42,7 @@ fuzz_target!(|data: &[u8]| {
         };
         into_shards(&files, &mut node.shards, &Clock::new(None)).expect("the file does not change");
         if !is_forged {
-            assert!(salvage == Mode::Salvage || is_same, "a changed file is refused");
+            assert!(salvage == CheckMode::Salvage || is_same, "a changed file is refused");
             node.check(is_same);
         }
     }
@@ -76,7 +76,7 @@ fn backup(compresses: bool) -> Vec<u8> {
         since: vec![Version::ZERO; 2],
     };
     let path = fresh_path();
-    let mut writer = Writer::create(&path, header, compresses).expect("writable");
+    let mut writer = BackupWriter::create(&path, header, compresses).expect("writable");
     for (number, shard) in (0..).zip(&node.shards) {
         let mut cursor = SlotCursor::new(Slot(0), last);
         while !cursor.is_done() {

@@ -9,14 +9,14 @@ use ringcache_monitor::admin::ProgressLine;
 use ringcache_worker::tasks::TaskSender;
 use serde_json::Value;
 
-use super::{Failure, ProgressSink};
-use crate::backup::file::Mode;
-use crate::backup::restore::{Durations, check_all, into_node, report};
+use super::{AdminError, ProgressSink};
+use crate::backup::file::CheckMode;
+use crate::backup::restore::{RestoreDurations, check_all, into_node, report};
 use crate::backup::take::{BackupKind, BackupRequest, BackupSource};
 use crate::backup::{BackupError, BackupProgress, take};
 use crate::limits::RESTORE_FILES_MAX;
 
-impl From<BackupError> for Failure {
+impl From<BackupError> for AdminError {
     fn from(error: BackupError) -> Self {
         Self(error.to_string())
     }
@@ -24,11 +24,14 @@ impl From<BackupError> for Failure {
 
 /// Returns a function that reports the progress of a `phase` to the operator. It returns false if
 /// the operator has disconnected.
-fn reporting(phase: &str, sink: &mut ProgressSink<'_>) -> impl FnMut(BackupProgress) -> bool {
+fn progress_reporter(
+    phase: &str,
+    sink: &mut ProgressSink<'_>,
+) -> impl FnMut(BackupProgress) -> bool {
     move |progress| {
         let BackupProgress { done_bytes, total_bytes, records } = progress;
         let line = || ProgressLine { phase: phase.to_owned(), done_bytes, total_bytes, records };
-        sink.tell(line).is_ok()
+        sink.report(line).is_ok()
     }
 }
 
@@ -39,21 +42,23 @@ pub(super) fn take(
     slots: Option<(u16, u16)>,
     since: Option<PathBuf>,
     compresses: bool,
-) -> Result<Value, Failure> {
-    let extent = match (slots, since) {
+) -> Result<Value, AdminError> {
+    let kind = match (slots, since) {
         (None, None) => BackupKind::Whole,
         (None, Some(path)) => BackupKind::Since(path),
         (Some((first, last)), None) if first <= last && usize::from(last) < SLOTS => {
             BackupKind::Slots(Slot(first), Slot(last))
         }
-        (Some(_), None) => return Err(Failure(format!("slots are 0 to {}, in order", SLOTS - 1))),
+        (Some(_), None) => {
+            return Err(AdminError(format!("slots are 0 to {}, in order", SLOTS - 1)));
+        }
         (Some(_), Some(_)) => {
-            return Err(Failure("slots cannot be combined with since".to_owned()));
+            return Err(AdminError("slots cannot be combined with since".to_owned()));
         }
     };
-    let request = BackupRequest { path, extent, compresses };
-    let mut tell = reporting("backup", sink);
-    Ok(take::take(&request, source, &mut tell)?)
+    let request = BackupRequest { path, kind, compresses };
+    let mut on_progress = progress_reporter("backup", sink);
+    Ok(take::take(&request, source, &mut on_progress)?)
 }
 
 pub(super) fn restore(
@@ -61,19 +66,19 @@ pub(super) fn restore(
     sink: &mut ProgressSink<'_>,
     paths: &[PathBuf],
     salvage: bool,
-) -> Result<Value, Failure> {
+) -> Result<Value, AdminError> {
     if paths.is_empty() || paths.len() > RESTORE_FILES_MAX {
-        return Err(Failure(format!("a restore takes 1 to {RESTORE_FILES_MAX} files")));
+        return Err(AdminError(format!("a restore takes 1 to {RESTORE_FILES_MAX} files")));
     }
-    let begun = Instant::now();
-    let mode = if salvage { Mode::Salvage } else { Mode::Strict };
-    let mut tell = reporting("check", sink);
+    let started = Instant::now();
+    let mode = if salvage { CheckMode::Salvage } else { CheckMode::Strict };
+    let mut on_progress = progress_reporter("check", sink);
     let files = check_all(paths, mode, move |done_bytes, total_bytes| {
-        tell(BackupProgress { done_bytes, total_bytes, records: 0 })
+        on_progress(BackupProgress { done_bytes, total_bytes, records: 0 })
     })?;
-    let check = begun.elapsed();
-    let counts = into_node(&files, tasks, &mut reporting("restore", sink))?;
-    let took = Durations { check, install: begun.elapsed() - check };
+    let check = started.elapsed();
+    let counts = into_node(&files, tasks, &mut progress_reporter("restore", sink))?;
+    let took = RestoreDurations { check, install: started.elapsed() - check };
     let result = report(&files, counts, took);
     tracing::info!(%result, "backup restored");
     Ok(result)

@@ -14,7 +14,7 @@ use ringcache_replication::role::Role;
 use ringcache_replication::state::{LinkInfo, Replication};
 use serde_json::{Value, json};
 
-use super::Failure;
+use super::AdminError;
 use crate::cluster::{Cluster, ClusterStopped};
 pub(super) use hot::hot;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
@@ -22,13 +22,13 @@ pub(super) use placement::{cancel, drain, move_slots, unpin};
 /// How long a change of the topology may take before the operator is told that it has failed.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
-impl From<ClusterStopped> for Failure {
+impl From<ClusterStopped> for AdminError {
     fn from(stopped: ClusterStopped) -> Self {
         Self(stopped.to_string())
     }
 }
 
-/// What the commands about a cluster need.
+/// The parts of a node that the cluster commands use.
 #[derive(Clone, Copy)]
 pub(super) struct ClusterContext<'n> {
     pub cluster: &'n Cluster,
@@ -38,7 +38,7 @@ pub(super) struct ClusterContext<'n> {
 }
 
 /// Describes the cluster as this node sees it.
-pub(super) fn show(context: ClusterContext<'_>) -> Result<Value, Failure> {
+pub(super) fn show(context: ClusterContext<'_>) -> Result<Value, AdminError> {
     let (replicas, own) = lags(context);
     Ok(context.cluster.call(move |node, now| {
         let mut lags = replicas;
@@ -47,8 +47,8 @@ pub(super) fn show(context: ClusterContext<'_>) -> Result<Value, Failure> {
     })?)
 }
 
-/// How many milliseconds the replicas of this node are behind. If it is a replica itself, also how
-/// many this node is behind.
+/// Returns the lag of each replica of this node, and this node's own lag if it is a replica, in
+/// milliseconds.
 fn lags(context: ClusterContext<'_>) -> (BTreeMap<NodeId, u64>, Option<u64>) {
     let ClusterContext { replication, began, .. } = context;
     let (mut replicas, at) = (BTreeMap::new(), began.elapsed());
@@ -65,7 +65,7 @@ fn lags(context: ClusterContext<'_>) -> (BTreeMap<NodeId, u64>, Option<u64>) {
 }
 
 /// Describes which node serves a key.
-pub(super) fn explain(context: ClusterContext<'_>, key: &str) -> Result<Value, Failure> {
+pub(super) fn explain(context: ClusterContext<'_>, key: &str) -> Result<Value, AdminError> {
     let slot = KeyHash::of(key.as_bytes()).slot().0;
     let mut result = context.cluster.call(move |node, now| status::explain(node, slot, now))?;
     result["key"] = key.into();
@@ -73,38 +73,44 @@ pub(super) fn explain(context: ClusterContext<'_>, key: &str) -> Result<Value, F
 }
 
 /// Changes a setting of the whole cluster, and waits until the change is committed.
-pub(super) fn set(context: ClusterContext<'_>, name: &str, value: &str) -> Result<Value, Failure> {
+pub(super) fn set(
+    context: ClusterContext<'_>,
+    name: &str,
+    value: &str,
+) -> Result<Value, AdminError> {
     let topology = change(context.cluster, |wanted, _| {
-        settings::set(&mut wanted.settings, name, value).map_err(Failure)?;
-        settings::check(&wanted.settings).map_err(Failure)
+        settings::set(&mut wanted.settings, name, value).map_err(AdminError)?;
+        settings::check(&wanted.settings).map_err(AdminError)
     })?;
     Ok(json!({ "settings": settings::describe(&topology.settings) }))
 }
 
-/// A copy of what this node knows, so that long calculations do not delay the cluster thread.
-fn snapshot(cluster: &Cluster) -> Result<(Topology, Observations), Failure> {
+/// Copies the topology and this node's observations, so that long calculations do not delay the
+/// cluster thread.
+fn snapshot(cluster: &Cluster) -> Result<(Topology, Observations), AdminError> {
     let known = cluster
         .call(|node, _| Some((Topology::clone(node.topology()?), node.observations().clone())))?;
-    known.ok_or_else(|| Failure("the cluster is not formed yet".to_owned()))
+    known.ok_or_else(|| AdminError("the cluster is not formed yet".to_owned()))
 }
 
 /// Changes the settings or the placement, and returns the first topology that shows the change.
 /// `edit` must be idempotent: it is repeated until it changes nothing, because another operator may
-/// have been faster.
+/// change the topology concurrently.
 fn change(
     cluster: &Cluster,
-    edit: impl Fn(&mut Topology, &Observations) -> Result<(), Failure>,
-) -> Result<Topology, Failure> {
-    let (mut known, seen) = snapshot(cluster)?;
-    if edit(&mut known, &seen).is_err() {
-        // The operator's previous command may have ended at a node that is one change ahead.
+    edit: impl Fn(&mut Topology, &Observations) -> Result<(), AdminError>,
+) -> Result<Topology, AdminError> {
+    let (mut known, observations) = snapshot(cluster)?;
+    if edit(&mut known, &observations).is_err() {
+        // The operator may have sent the previous command to a node whose topology is newer. Give
+        // this node time to catch up.
         std::thread::sleep(timing::HEARTBEAT_INTERVAL);
     }
     let mut requested = None;
-    let changed = await_some(cluster, || {
-        let (topology, seen) = snapshot(cluster)?;
+    let changed = await_topology(cluster, || {
+        let (topology, observations) = snapshot(cluster)?;
         let mut wanted = topology.clone();
-        edit(&mut wanted, &seen)?;
+        edit(&mut wanted, &observations)?;
         if wanted == topology {
             return Ok(Some(topology));
         }
@@ -121,32 +127,32 @@ fn change(
     changed
 }
 
-/// Makes this node the only voter, after a majority of voters was lost for good.
-pub(super) fn recover(context: ClusterContext<'_>) -> Result<Value, Failure> {
+/// Makes this node the only voter, after a majority of voters was lost permanently.
+pub(super) fn recover(context: ClusterContext<'_>) -> Result<Value, AdminError> {
     let cluster = context.cluster;
     let epoch =
         |cluster: &Cluster| cluster.call(|node, _| node.topology().map(|topology| topology.epoch));
     let before = epoch(cluster)?;
-    cluster.call(|node, now| node.recover(now))?.map_err(|error| Failure(error.to_string()))?;
-    await_some(cluster, || Ok((epoch(cluster)? > before).then_some(())))?;
+    cluster.call(|node, now| node.recover(now))?.map_err(|error| AdminError(error.to_string()))?;
+    await_topology(cluster, || Ok((epoch(cluster)? > before).then_some(())))?;
     show(context)
 }
 
-/// Calls `look` for each new topology until it returns a value.
-fn await_some<T>(
+/// Calls `check` for each new topology until it returns a value.
+fn await_topology<T>(
     cluster: &Cluster,
-    mut look: impl FnMut() -> Result<Option<T>, Failure>,
-) -> Result<T, Failure> {
+    mut check: impl FnMut() -> Result<Option<T>, AdminError>,
+) -> Result<T, AdminError> {
     let deadline = Instant::now() + CHANGE_TIME_MAX;
     let mut version = cluster.routing.await_change(0, Duration::ZERO);
     loop {
-        if let Some(value) = look()? {
+        if let Some(value) = check()? {
             return Ok(value);
         }
         let Some(left) = deadline.checked_duration_since(Instant::now()) else {
-            let why =
+            let reason =
                 "the cluster has not agreed on the change in time: see `ringctl cluster status`";
-            return Err(Failure(why.to_owned()));
+            return Err(AdminError(reason.to_owned()));
         };
         version = cluster.routing.await_change(version, left);
     }

@@ -9,25 +9,26 @@ use ringcache_uring::sys;
 use serde_json::{Value, json};
 
 use super::cluster::{self, ClusterContext};
-use super::replication::Operator;
+use super::replication::ReplicationCommands;
 use super::{
-    AdminContext, Failure, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, status,
+    AdminContext, AdminError, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, status,
 };
 use crate::backup::take::BackupSource;
 use crate::limits::ADMIN_PROGRESS_MILLIS;
 
-/// Why this node does not accept a request from `origin`, if it does not.
+/// Returns the reason for refusing a request from `origin`, or `None` if it is allowed.
 fn refusal(request: &AdminRequest, origin: Origin, is_in_cluster: bool) -> Option<&'static str> {
     use AdminRequest::{Backup, Demote, Promote, Replicate, Restore};
     Some(match request {
         _ if origin == Origin::Member && !request.is_read_only() => {
             "other nodes may only send requests that change nothing"
         }
-        Backup { .. } | Restore { .. } if origin == Origin::Elsewhere => {
+        Backup { .. } | Restore { .. } if origin == Origin::Remote => {
             "backups are files on the node's machine: run ringctl there to write or restore one"
         }
         Restore { .. } if is_in_cluster => {
-            "a node of a cluster cannot restore a backup: it would also store records that belong to other nodes"
+            "a node of a cluster cannot restore a backup: it would also store records that belong \
+             to other nodes"
         }
         Promote { .. } | Demote { .. } | Replicate { .. } if is_in_cluster => {
             "the cluster decides the roles of its nodes: see `ringctl cluster status`"
@@ -42,24 +43,26 @@ pub(super) fn execute(
     origin: Origin,
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
-) -> Result<Value, Failure> {
+) -> Result<Value, AdminError> {
     if let Some(reason) = refusal(&request, origin, context.cluster.is_some()) {
-        return Err(Failure(reason.to_owned()));
+        return Err(AdminError(reason.to_owned()));
     }
     if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
         // Backups and restores are long and not urgent. All other commands must respond quickly,
-        // above all on an overloaded machine.
+        // especially on an overloaded machine.
         sys::work_when_idle();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
     match request {
         AdminRequest::Status {} => Ok(context.status()),
         AdminRequest::Promote { force, mode } => {
-            context.operator()?.promote(force, mode.as_deref())
+            context.replication_commands()?.promote(force, mode.as_deref())
         }
-        AdminRequest::Demote { of } => context.operator()?.demote(of.as_deref()),
-        AdminRequest::Replicate { of } => context.operator()?.replicate(&of),
-        AdminRequest::Verify { with } => context.operator()?.verify(with.as_deref(), sink),
+        AdminRequest::Demote { of } => context.replication_commands()?.demote(of.as_deref()),
+        AdminRequest::Replicate { of } => context.replication_commands()?.replicate(&of),
+        AdminRequest::Verify { with } => {
+            context.replication_commands()?.verify(with.as_deref(), sink)
+        }
         AdminRequest::Backup { path, slots, since, compress } => {
             backup::take(&context.backup_source(), sink, path, slots, since, compress)
         }
@@ -99,22 +102,22 @@ pub(super) fn execute(
 }
 
 impl AdminContext {
-    fn operator(&self) -> Result<&Operator, Failure> {
-        let why =
+    fn replication_commands(&self) -> Result<&ReplicationCommands, AdminError> {
+        let reason =
             "not a replicating node: it was started without --replication-port and --replica-of";
-        self.operator.as_deref().ok_or_else(|| Failure(why.to_owned()))
+        self.replication_commands.as_deref().ok_or_else(|| AdminError(reason.to_owned()))
     }
 
-    fn cluster(&self) -> Result<ClusterContext<'_>, Failure> {
+    fn cluster(&self) -> Result<ClusterContext<'_>, AdminError> {
         let (Some(cluster), Some(replication)) = (&self.cluster, &self.shared.replication) else {
-            let why = "this node belongs to no cluster: it was started without --cluster";
-            return Err(Failure(why.to_owned()));
+            let reason = "this node belongs to no cluster: it was started without --cluster";
+            return Err(AdminError(reason.to_owned()));
         };
         Ok(ClusterContext { cluster, replication, began: self.shared.began })
     }
 
     fn status(&self) -> Value {
-        status::report(&self.shared, self.operator.as_deref(), self.logs_changes)
+        status::report(&self.shared, self.replication_commands.as_deref(), self.logs_changes)
     }
 
     fn keys(&self) -> KeyContext<'_> {
@@ -139,7 +142,7 @@ fn watch(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
     millis: u64,
-) -> Result<Value, Failure> {
+) -> Result<Value, AdminError> {
     let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
     while !context.shared.stopping.load(Ordering::Relaxed) {
         sink.send(&AdminReply::Status { status: context.status() })?;

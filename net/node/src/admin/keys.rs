@@ -1,7 +1,7 @@
 //! `ringctl keys`: lists the keys of a node or of its whole cluster.
 //!
 //! Keys are sent in batches while the workers scan their shards in short steps, so memory does not
-//! grow with the limit. A batch may be empty: it shows that the scan is alive, and fails if the
+//! grow with the limit. A batch may be empty: it serves as a heartbeat, and sending it fails if the
 //! operator has disconnected.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use ringcache_monitor::key_text::unescape;
 use ringcache_worker::routes::{Destination, Routes};
 use ringcache_worker::tasks::ShardContext;
 
-use super::{Failure, KeyContext, ProgressSink};
+use super::{AdminError, KeyContext, ProgressSink};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
 
 /// Sends up to `limit` keys that start with `prefix`. In a cluster, these are the keys that this
@@ -27,7 +27,7 @@ pub(super) fn list(
     prefix: &str,
     limit: u64,
     asks_others: bool,
-) -> Result<ListingEnd, Failure> {
+) -> Result<ListingEnd, AdminError> {
     let routes = context.cluster.map(|cluster| cluster.routing.routes());
     let filter = Arc::new(Filter { prefix: unescape(prefix), routes: routes.clone() });
     let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
@@ -37,12 +37,13 @@ pub(super) fn list(
     let Some(routes) = routes else { return Ok(listing.end) };
     for owner in routes.owners.iter().filter(|_| asks_others) {
         listing.relay(&owner.address, prefix).map_err(|reason| {
-            Failure(format!("the list is incomplete: {}: {reason}", owner.address))
+            AdminError(format!("the list is incomplete: {}: {reason}", owner.address))
         })?;
     }
     if !listing.end.has_more && !is_stable(context, &routes) {
-        let why = "the list may be incomplete, because slots have changed their node or have none";
-        return Err(Failure(why.to_owned()));
+        let reason =
+            "the list may be incomplete, because slots have changed their node or have none";
+        return Err(AdminError(reason.to_owned()));
     }
     Ok(listing.end)
 }
@@ -88,7 +89,7 @@ struct Listing<'a, 's> {
 }
 
 impl Listing<'_, '_> {
-    fn scan(&mut self, shard: u16, filter: &Arc<Filter>) -> Result<(), Failure> {
+    fn scan(&mut self, shard: u16, filter: &Arc<Filter>) -> Result<(), AdminError> {
         let (mut cursor, mut sent_at) = (SlotCursor::all(), Instant::now());
         while !cursor.is_done() && !self.end.has_more {
             let filter = Arc::clone(filter);
@@ -105,7 +106,7 @@ impl Listing<'_, '_> {
         Ok(())
     }
 
-    fn relay(&mut self, address: &str, prefix: &str) -> Result<(), Failure> {
+    fn relay(&mut self, address: &str, prefix: &str) -> Result<(), AdminError> {
         if self.end.has_more {
             return Ok(());
         }
@@ -113,17 +114,17 @@ impl Listing<'_, '_> {
         let limit = (self.limit - self.end.listed).saturating_add(1);
         let request = AdminRequest::Keys { prefix: prefix.to_owned(), limit };
         let mut connection = self.context.members.connect(address, MEMBER_SILENCE_MAX)?;
-        let pass_on = |reply| match reply {
+        let forward = |reply| match reply {
             AdminReply::Keys { keys } => self.send(keys),
             _ => Ok(()),
         };
-        connection.ask_streaming(&request, pass_on).map(drop)
+        connection.request_streaming(&request, forward).map(drop)
     }
 
-    fn send(&mut self, mut keys: Vec<ListedKey>) -> Result<(), Failure> {
-        let room = (self.limit - self.end.listed) as usize;
-        self.end.has_more |= keys.len() > room;
-        keys.truncate(room);
+    fn send(&mut self, mut keys: Vec<ListedKey>) -> Result<(), AdminError> {
+        let remaining = (self.limit - self.end.listed) as usize;
+        self.end.has_more |= keys.len() > remaining;
+        keys.truncate(remaining);
         self.end.listed += keys.len() as u64;
         Ok(self.sink.send(&AdminReply::Keys { keys })?)
     }

@@ -1,4 +1,5 @@
-//! The local node in a comparison. Its workers are asked by tasks, in bounded steps.
+//! This node's side of a comparison (`ringctl verify`). It reads the shards through short tasks on
+//! the workers.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use ringcache_worker::tasks::{ShardContext, TaskSender};
 /// The local node in a comparison.
 #[derive(Clone)]
 pub struct LocalNode {
-    /// Its counters and clocks.
+    /// The node's counters and clocks.
     pub shared: Arc<WorkerShared>,
     /// The replication state.
     pub replication: Arc<Replication>,
@@ -88,8 +89,8 @@ impl ComparedNode for LocalNode {
         tell: ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError> {
         let mut all = Vec::new();
-        let is_whole = self.pass(slots, range, tell, |some| {
-            all.extend(some);
+        let is_whole = self.scan(slots, range, tell, |batch| {
+            all.extend(batch);
             all.len() <= VERIFY_LIST_RECORDS_MAX
         })?;
         Ok(is_whole.then_some(all))
@@ -133,7 +134,7 @@ impl ComparedNode for LocalNode {
         }
         for shard in 0..self.tasks.workers() {
             for mut trace in traces.iter().copied() {
-                while !self.repeat_some(shard, &mut trace)? {
+                while !self.repeat_step(shard, &mut trace)? {
                     tell(0)?;
                 }
                 tell(0)?;
@@ -160,7 +161,7 @@ impl LocalNode {
 
     /// Passes the records and tombstones of `slots` whose hashes are in `range` to `take`, a few
     /// thousand at a time, until it returns false. Returns whether all of them were passed.
-    fn pass(
+    fn scan(
         &self,
         slots: &SlotSet,
         range: HashRange,
@@ -173,14 +174,14 @@ impl LocalNode {
             while !is_done {
                 let slots = Arc::clone(&slots);
                 let step = move |context: &mut ShardContext<'_>| {
-                    let mut some = Vec::new();
+                    let mut batch = Vec::new();
                     let is_done =
-                        context.shard.slot_list(&mut cursor, &slots, context.now, &mut some);
-                    (cursor, some, is_done)
+                        context.shard.slot_list(&mut cursor, &slots, context.now, &mut batch);
+                    (cursor, batch, is_done)
                 };
-                let some;
-                (cursor, some, is_done) = self.tasks.run_on(shard, step)?;
-                if !take(some) {
+                let batch;
+                (cursor, batch, is_done) = self.tasks.run_on(shard, step)?;
+                if !take(batch) {
                     return Ok(false);
                 }
                 tell(0)?;
@@ -199,8 +200,8 @@ impl LocalNode {
         let (mut slots, mut all) = (SlotSet::default(), Vec::new());
         hashes.iter().for_each(|hash| slots.insert(hash.slot()));
         let hashes: HashSet<KeyHash> = hashes.iter().copied().collect();
-        self.pass(&slots, HashRange::WHOLE, tell, |some| {
-            all.extend(some.into_iter().filter(|record| hashes.contains(&record.hash)));
+        self.scan(&slots, HashRange::WHOLE, tell, |batch| {
+            all.extend(batch.into_iter().filter(|record| hashes.contains(&record.hash)));
             true
         })?;
         Ok(all)
@@ -230,7 +231,7 @@ impl LocalNode {
 
     /// Executes one step of the search for a key that a follower has lost. Returns true when the
     /// search is complete.
-    fn repeat_some(&self, shard: u16, trace: &mut KeyTrace) -> Result<bool, VerifyError> {
+    fn repeat_step(&self, shard: u16, trace: &mut KeyTrace) -> Result<bool, VerifyError> {
         let mut left = *trace;
         let step = move |context: &mut ShardContext<'_>| {
             let is_done = context.shard.repeat(&mut left, context.now);
@@ -246,12 +247,12 @@ impl LocalNode {
         let mut follows: Vec<(u128, Vec<Version>)> = Vec::new();
         for entry in self.replication.links.all() {
             let LinkInfo::Receiver { node, shard, counters, .. } = entry else { continue };
-            let place =
+            let index =
                 follows.iter().position(|(followed, _)| *followed == node).unwrap_or_else(|| {
                     follows.push((node, Vec::new()));
                     follows.len() - 1
                 });
-            let (applied, shard) = (&mut follows[place].1, usize::from(shard));
+            let (applied, shard) = (&mut follows[index].1, usize::from(shard));
             applied.resize(applied.len().max(shard + 1), Version::ZERO);
             applied[shard] = Version(counters.position.load(Ordering::Relaxed));
         }

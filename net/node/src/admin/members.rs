@@ -1,7 +1,7 @@
-//! Requests of one node of a cluster to another, over its replication port.
+//! Admin requests between the nodes of a cluster, over the replication port.
 //!
-//! Only [read-only](AdminRequest::is_read_only) requests are answered. So they also work in a
-//! cluster on one machine that has no secret, and with `--admin-socket off`. Their connections do
+//! Only [read-only](AdminRequest::is_read_only) requests are answered. They therefore also work in
+//! a cluster on one machine that has no secret, and with `--admin-socket off`. Their connections do
 //! not count towards the limit for operators.
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,26 +13,31 @@ use ringcache_monitor::admin::{AdminReply, AdminRequest};
 use ringcache_uring::sys;
 use serde_json::Value;
 
-use super::{AdminContext, Failure, NICE, Origin, refuse, serve};
+use super::{AdminContext, AdminError, NICE, Origin, refuse, serve};
 use crate::cluster::peers::Dial;
 use crate::limits::ADMIN_IDLE_SECONDS;
 use crate::peer::PeerStream;
 
-/// Connections of other nodes: one of each for its live page, and as many for commands.
+/// Maximum number of connections from other nodes: for each node, one for its live page and one for
+/// commands.
 pub const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
 /// Longest line of a reply.
 const REPLY_BYTES_MAX: u64 = 4 << 20;
 
-/// Connects to the other nodes. It is empty if this node does not replicate.
+/// Connects to the other nodes. It holds `None` if this node does not replicate.
 #[derive(Clone, Default)]
 pub struct MemberDialler(pub Option<Dial>);
 
 impl MemberDialler {
-    /// Connects to the node with this address in the topology. It may then be silent for `timeout`
-    /// during a request.
+    /// Connects to the node with this address in the topology. `timeout` applies to each read and
+    /// write on the connection.
     ///
     /// Errors: this node does not replicate; the other one cannot be reached.
-    pub fn connect(&self, address: &str, timeout: Duration) -> Result<MemberConnection, Failure> {
+    pub fn connect(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<MemberConnection, AdminError> {
         let dial = self.0.as_ref().ok_or_else(|| failure("this node knows no others"))?;
         let stream = dial(address).map_err(failure)?;
         stream.set_timeout(Some(timeout)).map_err(failure)?;
@@ -47,16 +52,16 @@ impl MemberConnection {
     /// Sends a request and waits for its result. Progress reports are skipped.
     ///
     /// Errors: the connection breaks or times out; the other node refuses the request.
-    pub fn ask(&mut self, request: &AdminRequest) -> Result<Value, Failure> {
-        self.ask_streaming(request, |_| Ok(()))
+    pub fn request(&mut self, request: &AdminRequest) -> Result<Value, AdminError> {
+        self.request_streaming(request, |_| Ok(()))
     }
 
-    /// As [`MemberConnection::ask`], and passes each line before the result to `receive`.
-    pub fn ask_streaming(
+    /// Like [`MemberConnection::request`], but passes each line before the result to `receive`.
+    pub fn request_streaming(
         &mut self,
         request: &AdminRequest,
-        mut receive: impl FnMut(AdminReply) -> Result<(), Failure>,
-    ) -> Result<Value, Failure> {
+        mut receive: impl FnMut(AdminReply) -> Result<(), AdminError>,
+    ) -> Result<Value, AdminError> {
         let mut line = request.encode().map_err(failure)?;
         self.0.get_mut().write_all(&line).map_err(failure)?;
         loop {
@@ -67,15 +72,15 @@ impl MemberConnection {
             }
             match AdminReply::decode(&line).map_err(failure)? {
                 AdminReply::Done { result } => return Ok(result),
-                AdminReply::Failed { reason } => return Err(Failure(reason)),
+                AdminReply::Failed { reason } => return Err(AdminError(reason)),
                 other => receive(other)?,
             }
         }
     }
 }
 
-fn failure(reason: impl ToString) -> Failure {
-    Failure(reason.to_string())
+fn failure(reason: impl ToString) -> AdminError {
+    AdminError(reason.to_string())
 }
 
 /// Answers the requests of another node until it disconnects or has been silent for

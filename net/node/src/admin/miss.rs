@@ -1,4 +1,5 @@
-//! `ringctl explain-miss`: what the node that serves a key knows about it.
+//! `ringctl explain-miss`: reports whether a key was evicted, has expired or was deleted, from the
+//! history of the node that serves it.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{KeyHash, Seconds};
@@ -6,7 +7,7 @@ use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation};
 use ringcache_monitor::key_text::{escape, unescape};
 use ringcache_worker::routes::Destination;
 
-use super::{Failure, KeyContext};
+use super::{AdminError, KeyContext};
 use crate::limits::MEMBER_SILENCE_MAX;
 
 /// Explains a key of this node, or with `asks_others` of any node of its cluster.
@@ -17,22 +18,23 @@ pub(super) fn explain(
     started: Seconds,
     text: &str,
     asks_others: bool,
-) -> Result<MissExplanation, Failure> {
+) -> Result<MissExplanation, AdminError> {
     let key = unescape(text);
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-        return Err(Failure(format!("a key has 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
+        return Err(AdminError(format!("a key has 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
     }
     let hash = KeyHash::of(&key);
     let routes = context.cluster.map(|cluster| cluster.routing.routes());
     match routes.as_ref().map(|routes| routes.destination(hash.slot())) {
         None | Some(Destination::Here) => {}
         Some(Destination::Node(owner)) if asks_others => {
-            let failed = |why| Failure(format!("the key's node is {}: {why}", owner.address));
-            return ask(context, &owner.address, text).map_err(failed);
+            let failed =
+                |reason| AdminError(format!("the key's node is {}: {reason}", owner.address));
+            return explain_remotely(context, &owner.address, text).map_err(failed);
         }
         Some(_) => {
-            let why = "no node serves this key at the moment: see `ringctl cluster status`";
-            return Err(Failure(why.to_owned()));
+            let reason = "no node serves this key at the moment: see `ringctl cluster status`";
+            return Err(AdminError(reason.to_owned()));
         }
     }
     let slot = routes.map(|_| hash.slot().0);
@@ -47,9 +49,14 @@ pub(super) fn explain(
     })?)
 }
 
-fn ask(context: KeyContext<'_>, address: &str, key: &str) -> Result<MissExplanation, Failure> {
+fn explain_remotely(
+    context: KeyContext<'_>,
+    address: &str,
+    key: &str,
+) -> Result<MissExplanation, AdminError> {
     let request = AdminRequest::ExplainMiss { key: key.to_owned() };
-    let result = context.members.connect(address, MEMBER_SILENCE_MAX)?.ask(&request)?;
-    let theirs = MissExplanation::from_json(result).map_err(|error| Failure(error.to_string()))?;
+    let result = context.members.connect(address, MEMBER_SILENCE_MAX)?.request(&request)?;
+    let theirs =
+        MissExplanation::from_json(result).map_err(|error| AdminError(error.to_string()))?;
     Ok(MissExplanation { node: Some(address.to_owned()), ..theirs })
 }

@@ -17,7 +17,7 @@
 //! - `status`: the result of `status`.
 //! - `keys`, `miss`: the commands `keys` and `explain-miss`.
 //! - `cluster`: the commands of `ringctl cluster`.
-//! - `operator`: the commands about replication; `local_node` is this node's side of a comparison.
+//! - `replication`: the replication commands; `local_node` is this node's side of a comparison.
 //!
 //! Each connection has its own thread, which sends tasks to the workers. Workers never wait for an
 //! operator.
@@ -55,7 +55,7 @@ use crate::limits::{
 };
 use crate::threads;
 use members::MemberDialler;
-use replication::Operator;
+use replication::ReplicationCommands;
 
 /// Nice value of the threads that serve operators, so that workers run first.
 const NICE: i32 = 10;
@@ -63,9 +63,9 @@ const NICE: i32 = 10;
 /// Why a command failed, as text for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Failure(pub String);
+pub struct AdminError(pub String);
 
-impl From<Stopped> for Failure {
+impl From<Stopped> for AdminError {
     fn from(stopped: Stopped) -> Self {
         Self(stopped.to_string())
     }
@@ -84,8 +84,8 @@ pub struct AdminContext {
     pub logs_changes: bool,
     /// Sends tasks to the workers.
     pub tasks: TaskSender,
-    /// The commands about replication, if the node replicates.
-    pub operator: Option<Arc<Operator>>,
+    /// The replication commands, if the node replicates.
+    pub replication_commands: Option<Arc<ReplicationCommands>>,
     /// The data of the live page and of `ringctl top`.
     pub monitor: Arc<monitor::Monitor>,
     /// Connects to other nodes.
@@ -104,9 +104,9 @@ struct KeyContext<'n> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     /// The Unix socket: an operator on the same machine, with access to its files.
-    Here,
+    Local,
     /// The replication port: usually another machine, without access to the node's files.
-    Elsewhere,
+    Remote,
     /// Another node of the cluster, which may only read.
     Member,
 }
@@ -133,14 +133,15 @@ pub fn start(listener: UnixListener, context: AdminContext) -> io::Result<()> {
 fn admit(stream: UnixStream, context: &AdminContext, clients: &Arc<AtomicUsize>) {
     if clients.fetch_add(1, Ordering::Relaxed) >= ADMIN_CLIENTS_MAX {
         clients.fetch_sub(1, Ordering::Relaxed);
-        return refuse(&mut &stream, &too_many());
+        return refuse(&mut &stream, &too_many_operators());
     }
     let (context, count) = (context.clone(), Arc::clone(clients));
     let run = move || {
         let idle = Some(Duration::from_secs(ADMIN_IDLE_SECONDS));
-        let patient = stream.set_read_timeout(idle).and_then(|()| stream.set_write_timeout(idle));
+        let timeouts_set =
+            stream.set_read_timeout(idle).and_then(|()| stream.set_write_timeout(idle));
         // The operator has disconnected, so nobody needs the error.
-        let _ = patient.and_then(|()| serve(&stream, Origin::Here, &context));
+        let _ = timeouts_set.and_then(|()| serve(&stream, Origin::Local, &context));
         count.fetch_sub(1, Ordering::Relaxed);
     };
     if let Err(error) = threads::spawn("operator", run) {
@@ -149,13 +150,13 @@ fn admit(stream: UnixStream, context: &AdminContext, clients: &Arc<AtomicUsize>)
     }
 }
 
-fn too_many() -> String {
+fn too_many_operators() -> String {
     format!("{ADMIN_CLIENTS_MAX} operators are already connected")
 }
 
 fn refuse(stream: &mut dyn Write, reason: &str) {
     // The operator may have disconnected.
-    let _ = say(stream, &AdminReply::Failed { reason: reason.to_owned() });
+    let _ = send_reply(stream, &AdminReply::Failed { reason: reason.to_owned() });
 }
 
 /// Answers the requests of one connection in order. The caller sets the stream's timeouts.
@@ -164,8 +165,8 @@ fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> i
     let mut line = Vec::new();
     loop {
         line.clear();
-        let most = ADMIN_LINE_BYTES_MAX as u64 + 1;
-        if input.by_ref().take(most).read_until(b'\n', &mut line)? == 0 {
+        let bytes_max = ADMIN_LINE_BYTES_MAX as u64 + 1;
+        if input.by_ref().take(bytes_max).read_until(b'\n', &mut line)? == 0 {
             return Ok(());
         }
         if line.last() != Some(&b'\n') {
@@ -179,17 +180,17 @@ fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> i
             Ok(request) => {
                 dispatch::execute(request, origin, context, &mut ProgressSink::of(input.get_mut()))
             }
-            Err(error) => Err(Failure(format!("not a request: {error}"))),
+            Err(error) => Err(AdminError(format!("not a request: {error}"))),
         };
         let reply = match reply {
             Ok(result) => AdminReply::Done { result },
-            Err(Failure(reason)) => AdminReply::Failed { reason },
+            Err(AdminError(reason)) => AdminReply::Failed { reason },
         };
-        say(input.get_mut(), &reply)?;
+        send_reply(input.get_mut(), &reply)?;
     }
 }
 
-fn say(stream: &mut dyn Write, reply: &AdminReply) -> io::Result<()> {
+fn send_reply(stream: &mut dyn Write, reply: &AdminReply) -> io::Result<()> {
     stream.write_all(&reply.encode()?)
 }
 
@@ -203,7 +204,7 @@ pub struct ProgressSink<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiverGone;
 
-impl From<ReceiverGone> for Failure {
+impl From<ReceiverGone> for AdminError {
     fn from(_: ReceiverGone) -> Self {
         Self("the operator has disconnected".to_owned())
     }
@@ -215,19 +216,19 @@ impl<'a> ProgressSink<'a> {
     }
 
     /// Sends a progress report unless the last one was sent less than [`ADMIN_PROGRESS_MILLIS`]
-    /// ago. `report` is called only if a report is sent.
+    /// ago. `line` is called only if a report is sent.
     ///
     /// Errors: the operator has disconnected. Commands that can be cancelled should stop then.
-    pub fn tell(&mut self, report: impl FnOnce() -> ProgressLine) -> Result<(), ReceiverGone> {
+    pub fn report(&mut self, line: impl FnOnce() -> ProgressLine) -> Result<(), ReceiverGone> {
         let pause = Duration::from_millis(ADMIN_PROGRESS_MILLIS);
         if self.sent_at.is_some_and(|sent_at| sent_at.elapsed() < pause) {
             return Ok(());
         }
         self.sent_at = Some(Instant::now());
-        self.send(&AdminReply::Progress(report()))
+        self.send(&AdminReply::Progress(line()))
     }
 
     fn send(&mut self, reply: &AdminReply) -> Result<(), ReceiverGone> {
-        say(self.stream, reply).map_err(|_| ReceiverGone)
+        send_reply(self.stream, reply).map_err(|_| ReceiverGone)
     }
 }

@@ -1,9 +1,9 @@
 //! The threads behind the live page and `ringctl top`.
 //!
 //! ```text
-//! counters, topology --> thread "monitor" --> NodeRecorder --> report --+
-//!                                                                       +--> CollectedReports --> overview
-//! reports of other nodes --> one thread "collector" for each -----------+
+//! counters, topology --> thread "monitor" --> NodeRecorder --+
+//!                                                            +--> CollectedReports --> overview
+//! reports of other nodes --> a thread "collector" for each --+
 //! ```
 //!
 //! Every node records its own history. It collects the reports of others every second while
@@ -38,9 +38,9 @@ const UNWATCHED_EVERY_MILLIS: u64 = 3000;
 const COLLECT_DELAY: Duration = Duration::from_millis(50);
 /// Ranking the hot keys takes milliseconds, so all readers share one ranking for this time.
 const HOT_EVERY_MILLIS: u64 = 2000;
-/// Somebody counts as watching for this time after the last overview.
+/// The page counts as watched for this time after the last request for an overview.
 const WATCH_TIME: Duration = Duration::from_secs(15);
-/// Time that another node has for its report.
+/// Timeout for the report of another node.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of the [`Monitor`].
@@ -54,7 +54,7 @@ pub struct MonitorOptions {
     pub shows_keys: bool,
 }
 
-/// The history of this node, and what it knows about the others.
+/// The history of this node, and the reports that it has collected from the others.
 pub struct Monitor {
     options: MonitorOptions,
     shared: Arc<WorkerShared>,
@@ -63,7 +63,8 @@ pub struct Monitor {
     members: MemberDialler,
     /// The address of this node in its cluster, or else its host name and port.
     name: String,
-    /// The same moment by two clocks. Setting the system clock later changes no chart.
+    /// The start time by the monotonic and the system clock. Later changes of the system clock
+    /// therefore do not affect the charts.
     epoch: (Instant, Duration),
     state: Mutex<MonitorState>,
     /// The last ranking, with the number of its period.
@@ -222,18 +223,20 @@ impl Monitor {
     fn fetch(
         &self,
         address: &str,
-        kept: &mut Option<MemberConnection>,
+        cached: &mut Option<MemberConnection>,
         request: &AdminRequest,
     ) -> Result<MonitorReport, String> {
-        let opened = kept.take().map_or_else(|| self.members.connect(address, REPORT_TIMEOUT), Ok);
+        let opened =
+            cached.take().map_or_else(|| self.members.connect(address, REPORT_TIMEOUT), Ok);
         let mut connection = opened.map_err(|failure| failure.0)?;
-        let result = connection.ask(request).map_err(|failure| failure.0)?;
-        *kept = Some(connection);
+        let result = connection.request(request).map_err(|failure| failure.0)?;
+        *cached = Some(connection);
         MonitorReport::decode(result.as_str().unwrap_or_default())
             .map_err(|error| error.to_string())
     }
 
-    /// This node's report about the last `seconds`, if `hot` with its hottest keys and slots.
+    /// Returns this node's report about the last `seconds`. With `hot`, it includes the hottest
+    /// keys and slots.
     pub(super) fn report(&self, seconds: u32, hot: bool) -> MonitorReport {
         let mut report = self.lock().recorder.report(seconds, self.millis());
         report.moves = self.layout().map(|layout| layout.moves).unwrap_or_default();
@@ -261,8 +264,8 @@ impl Monitor {
         spots.clone()
     }
 
-    /// The cluster as this node knows it now. Never waits for another node, so in the first
-    /// overview after a pause the figures of others are missing, or up to 3 seconds old.
+    /// Returns this node's current view of the cluster. Never waits for another node, so in the
+    /// first overview after a pause the figures of others are missing, or up to 3 seconds old.
     pub fn overview(&self, query: &ChartQuery) -> Overview {
         let (layout, hot) = (self.layout(), self.hot_spots());
         let mut state = self.lock();

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::{AdminContext, Origin, refuse, serve, too_many};
+use super::{AdminContext, Origin, refuse, serve, too_many_operators};
 use crate::config::AdminSocket;
 use crate::limits::{ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, LINK_GREETING_TIME};
 use crate::peer::PeerStream;
@@ -14,24 +14,25 @@ use crate::peer::PeerStream;
 /// Reserves one of the [`ADMIN_CLIENTS_MAX`] connections for operators on other machines.
 /// `operators` counts those in use; [`answer`] releases the connection.
 ///
-/// `has_proven`: the handshake required a secret or a certificate.
+/// `is_authenticated`: the handshake required a secret or a certificate.
 ///
 /// Errors: the reason why the operator was refused. It has already been sent, which can take up to
 /// [`LINK_GREETING_TIME`].
 pub fn admit(
     stream: &mut PeerStream,
-    has_proven: bool,
+    is_authenticated: bool,
     socket: &AdminSocket,
     operators: &AtomicUsize,
 ) -> io::Result<()> {
-    let reason = if !has_proven {
-        "commands from other machines need a node with --replication-secret or --replication-tls-cert"
+    let reason = if !is_authenticated {
+        "commands from other machines need a node with --replication-secret or \
+         --replication-tls-cert"
             .to_owned()
     } else if *socket == AdminSocket::Off {
         "this node takes no commands: --admin-socket is off".to_owned()
     } else if operators.fetch_add(1, Ordering::Relaxed) >= ADMIN_CLIENTS_MAX {
         operators.fetch_sub(1, Ordering::Relaxed);
-        too_many()
+        too_many_operators()
     } else {
         return Ok(());
     };
@@ -44,9 +45,9 @@ pub fn admit(
 /// Answers the requests of an admitted operator until it disconnects or has been silent for
 /// [`ADMIN_IDLE_SECONDS`].
 pub fn answer(mut stream: PeerStream, context: &AdminContext, operators: &AtomicUsize) {
-    let has_timeout = stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS)));
+    let timeout_set = stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS)));
     // The operator has disconnected, so nobody needs the error.
-    let _ = has_timeout.and_then(|()| serve(&mut stream, Origin::Elsewhere, context));
+    let _ = timeout_set.and_then(|()| serve(&mut stream, Origin::Remote, context));
     stream.hang_up();
     operators.fetch_sub(1, Ordering::Relaxed);
 }

@@ -1,4 +1,5 @@
-//! The replication commands of `ringctl`.
+//! The replication commands of `ringctl`: `promote`, `demote`, `replicate` and `verify`, and the
+//! replication part of `status`.
 
 use std::fmt::Display;
 use std::io;
@@ -23,7 +24,7 @@ use ringcache_worker::tasks::Stopped;
 use serde_json::{Value, json};
 
 use super::local_node::LocalNode;
-use super::{Failure, ProgressSink};
+use super::{AdminError, ProgressSink};
 use crate::config::replication::is_address;
 use crate::peer::PeerStream;
 
@@ -31,26 +32,27 @@ use crate::peer::PeerStream;
 pub type DialForVerify = Box<dyn Fn(&str) -> io::Result<RemoteNode<PeerStream>> + Send + Sync>;
 
 /// Executes the replication commands of `ringctl`.
-pub struct Operator {
-    here: LocalNode,
+pub struct ReplicationCommands {
+    local: LocalNode,
     port: Option<u16>,
     encrypts_links: bool,
     dial: DialForVerify,
 }
 
-impl Operator {
+impl ReplicationCommands {
     /// Creates the commands for a node whose replication port is `port`.
     pub fn new(
-        here: LocalNode,
+        local: LocalNode,
         port: Option<u16>,
         encrypts_links: bool,
         dial: DialForVerify,
     ) -> Self {
-        Self { here, port, encrypts_links, dial }
+        Self { local, port, encrypts_links, dial }
     }
 
-    fn command(&self, command: RoleCommand) -> Result<Value, Failure> {
-        let done = self.here.replication.roles.command(command).ok_or(Stopped)?.map_err(Failure)?;
+    fn command(&self, command: RoleCommand) -> Result<Value, AdminError> {
+        let done =
+            self.local.replication.roles.command(command).ok_or(Stopped)?.map_err(AdminError)?;
         self.await_workers()?;
         Ok(json!({ "done": done }))
     }
@@ -59,7 +61,7 @@ impl Operator {
     /// zero if the full copy of the shard is incomplete. The history is [`HistoryId::NONE`] if the
     /// node follows none.
     fn state(&self) -> ReplicationState {
-        let replication = &self.here.replication;
+        let replication = &self.local.replication;
         // Read before `Roles` is asked: if a link ends in between, the
         // answer includes its last state.
         let entries = replication.links.all();
@@ -71,9 +73,10 @@ impl Operator {
             let LinkInfo::Receiver { shard, counters, .. } = entry else { continue };
             let position = Version(counters.position.load(Ordering::Relaxed));
             // Before the primary accepts the link, both are zero.
-            let has_begun =
+            let has_started =
                 position != Version::ZERO || counters.copying.load(Ordering::Relaxed) != 0;
-            if let Some(offset) = state.offsets.get_mut(usize::from(*shard)).filter(|_| has_begun) {
+            if let Some(offset) = state.offsets.get_mut(usize::from(*shard)).filter(|_| has_started)
+            {
                 offset.position = position;
             }
         }
@@ -81,21 +84,21 @@ impl Operator {
     }
 
     /// Checks whether this node can follow the one at `address`, before anything changes.
-    fn check_primary(&self, address: &str) -> Result<(), Failure> {
+    fn check_primary(&self, address: &str) -> Result<(), AdminError> {
         check_address(address)?;
-        if self.here.replication.role() == Role::Peer {
-            return Err(Failure(
+        if self.local.replication.role() == Role::Peer {
+            return Err(AdminError(
                 "this node is a peer and can only follow the nodes of --peer".to_owned(),
             ));
         }
         let failed = |error: &dyn Display| {
-            Failure(format!(
+            AdminError(format!(
                 "cannot follow {address}: {error}. Name the --replication-port of a running primary"
             ))
         };
-        let mut there = (self.dial)(address).map_err(|error| failed(&error))?;
-        let position = there.position().map_err(|error| failed(&error))?;
-        let (records, _) = held(&self.here);
+        let mut remote = (self.dial)(address).map_err(|error| failed(&error))?;
+        let position = remote.position().map_err(|error| failed(&error))?;
+        let (records, _) = record_totals(&self.local);
         match position.role {
             Role::Replica => {
                 Err(failed(&"it is a replica itself: promote it first, or follow its primary"))
@@ -104,42 +107,44 @@ impl Operator {
             Role::Primary
                 if position.records == 0
                     && records > 0
-                    && !self.here.replication.refuses_empty() =>
+                    && !self.local.replication.refuses_empty() =>
             {
-                let why = format!(
-                    "it is empty, and the {records} records here would be lost. If intended, store one there"
+                let reason = format!(
+                    "it is empty, and the {records} records here would be lost. If intended, store \
+                     one there"
                 );
-                Err(failed(&why))
+                Err(failed(&reason))
             }
             Role::Primary => Ok(()),
         }
     }
 
     /// Waits until every worker uses the new role.
-    fn await_workers(&self) -> Result<(), Failure> {
+    fn await_workers(&self) -> Result<(), AdminError> {
         // After the second pass every worker has finished the turn in which it saw the new role.
         for _ in 0..2 {
-            self.here.tasks.run_on_all(|_| ())?;
+            self.local.tasks.run_on_all(|_| ())?;
         }
         Ok(())
     }
 }
 
-impl Operator {
+impl ReplicationCommands {
     /// Returns role, peers, lag in records, bytes and milliseconds, mode and history as a JSON
     /// object, which is shown unchanged.
     pub fn status(&self) -> Value {
-        let replication = &*self.here.replication;
+        let replication = &*self.local.replication;
         let histories = replication.histories().clone();
-        let at = self.here.shared.began.elapsed();
+        let at = self.local.shared.began.elapsed();
         let links: Vec<Value> =
-            replication.links.all().iter().map(|entry| describe(entry, at)).collect();
+            replication.links.all().iter().map(|entry| describe_link(entry, at)).collect();
         let state = self.state();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
         let followed = (state.history != HistoryId::NONE).then(|| state.history.to_string());
         // This node has every write up to this position, whatever the shard.
         let position =
             positions.iter().min().copied().filter(|position| *position != Version::ZERO);
+        let positions: Vec<_> = positions.iter().map(|position| position.0.to_string()).collect();
         json!({
             "role": replication.role().name(),
             "node": format!("{:032x}", replication.node),
@@ -153,7 +158,7 @@ impl Operator {
             "followed_history": followed,
             "former_history": histories.former.map(|former| former.history.to_string()),
             "position": position.map(|position| position.0.to_string()),
-            "positions": positions.iter().map(|position| position.0.to_string()).collect::<Vec<_>>(),
+            "positions": positions,
             "refuses_empty_primary": replication.refuses_empty(),
             "links": links,
         })
@@ -163,17 +168,19 @@ impl Operator {
     /// replication mode of its former primary unless `mode` or its own flags set another one.
     ///
     /// Errors: the node is the primary already; its copy is incomplete; the mode is unknown.
-    pub fn promote(&self, force: bool, mode: Option<&str>) -> Result<Value, Failure> {
-        let replication = &self.here.replication;
-        let wrong = |()| Failure("--mode takes async, semi-sync, semi-sync:K or all".to_owned());
-        let asked = mode.map(|text| text.parse::<AckMode>().map_err(wrong)).transpose()?;
+    pub fn promote(&self, force: bool, mode: Option<&str>) -> Result<Value, AdminError> {
+        let replication = &self.local.replication;
+        let invalid =
+            |()| AdminError("--mode takes async, semi-sync, semi-sync:K or all".to_owned());
+        let requested_mode =
+            mode.map(|text| text.parse::<AckMode>().map_err(invalid)).transpose()?;
         let former = replication
             .sources
             .all()
             .into_iter()
             .find(|source| source.connection == SourceConnection::Up);
         let mut result = self.command(RoleCommand::Promote { force })?;
-        if let Some(ack_mode) = asked {
+        if let Some(ack_mode) = requested_mode {
             replication.set_guarantee(Guarantee { ack_mode, ..Guarantee::default() });
             self.await_workers()?;
         }
@@ -191,18 +198,22 @@ impl Operator {
 
     /// Makes a primary a replica of `of`.
     ///
-    /// Errors: the node is not a primary; no address is given; those of [`Operator::replicate`].
-    pub fn demote(&self, of: Option<&str>) -> Result<Value, Failure> {
-        let role = self.here.replication.role();
+    /// Errors: the node is not a primary; no address is given; those of
+    /// [`ReplicationCommands::replicate`].
+    pub fn demote(&self, of: Option<&str>) -> Result<Value, AdminError> {
+        let role = self.local.replication.role();
         if role != Role::Primary {
-            let why = format!(
-                "this node is not a primary but a {}: a replica changes its primary with `ringctl replicate`",
+            let reason = format!(
+                "this node is not a primary but a {}: a replica changes its primary with `ringctl \
+                 replicate`",
                 role.name()
             );
-            return Err(Failure(why));
+            return Err(AdminError(reason));
         }
         let of = of.ok_or_else(|| {
-            Failure("name the new primary with --of HOST:PORT, its --replication-port".to_owned())
+            AdminError(
+                "name the new primary with --of HOST:PORT, its --replication-port".to_owned(),
+            )
         })?;
         self.replicate(of)
     }
@@ -211,16 +222,16 @@ impl Operator {
     ///
     /// Errors: the address is invalid; no node answers there, or it cannot be replicated; this
     /// node's records would be lost without a replacement.
-    pub fn replicate(&self, of: &str) -> Result<Value, Failure> {
+    pub fn replicate(&self, of: &str) -> Result<Value, AdminError> {
         self.check_primary(of)?;
-        let replication = &self.here.replication;
+        let replication = &self.local.replication;
         let former = replication.role();
         if former == Role::Primary {
             // Writes must stop before `written` is read, or it would not include all of them.
             replication.set_role(Role::Replica);
             self.await_workers()?;
         }
-        let written = self.here.tasks.run_on_all(|context| context.shard.latest())?;
+        let written = self.local.tasks.run_on_all(|context| context.shard.latest())?;
         let result = self.command(RoleCommand::Replicate { address: of.to_owned(), written });
         if result.is_err() && former == Role::Primary {
             replication.set_role(former);
@@ -238,43 +249,44 @@ impl Operator {
         &self,
         with: Option<&str>,
         sink: &mut ProgressSink<'_>,
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value, AdminError> {
         let unknown = || {
-            let why = "this node follows no other: name the replication port of a node with --with HOST:PORT";
-            Failure(why.to_owned())
+            let reason = "this node follows no other: name the replication port of a node with \
+                --with HOST:PORT";
+            AdminError(reason.to_owned())
         };
         with.map_or(Ok(()), check_address)?;
         let address = with
             .map(str::to_owned)
-            .or_else(|| source(&self.here.replication))
+            .or_else(|| source_address(&self.local.replication))
             .ok_or_else(unknown)?;
-        let failure = |error: VerifyError| Failure(error.to_string());
-        let begun = Instant::now();
-        let mut there = (self.dial)(&address).map_err(|error| failure(error.into()))?;
-        let mut here = self.here.clone();
-        let (records, bytes) = held(&self.here);
+        let failure = |error: VerifyError| AdminError(error.to_string());
+        let started = Instant::now();
+        let mut remote = (self.dial)(&address).map_err(|error| failure(error.into()))?;
+        let mut local = self.local.clone();
+        let (records, bytes) = record_totals(&self.local);
         let mut done = 0;
-        let mut tell = |summed: u64| {
+        let mut on_progress = |summed: u64| {
             done = summed.max(done);
             let done_bytes =
                 (u128::from(bytes) * u128::from(done) / u128::from(records.max(1))) as u64;
             let phase = "verify".to_owned();
             let progress = || ProgressLine { phase, done_bytes, total_bytes: bytes, records: done };
-            sink.tell(progress).map_err(|_| VerifyError::Gone)
+            sink.report(progress).map_err(|_| VerifyError::Gone)
         };
-        let report = verify::compare(&mut here, &mut there, &mut tell).map_err(failure)?;
+        let report = verify::compare(&mut local, &mut remote, &mut on_progress).map_err(failure)?;
         let mut result = describe_report(&report);
         result["with"] = address.into();
-        result["seconds"] = begun.elapsed().as_secs_f64().into();
+        result["seconds"] = started.elapsed().as_secs_f64().into();
         tracing::info!(%result, "verification finished");
         Ok(result)
     }
 }
 
-fn check_address(address: &str) -> Result<(), Failure> {
-    let wrong =
-        || Failure(format!("{address} is not the HOST:PORT of a node's --replication-port"));
-    is_address(address).then_some(()).ok_or_else(wrong)
+fn check_address(address: &str) -> Result<(), AdminError> {
+    let invalid =
+        || AdminError(format!("{address} is not the HOST:PORT of a node's --replication-port"));
+    is_address(address).then_some(()).ok_or_else(invalid)
 }
 
 /// Describes a node that this one follows. The reason is included until the connection is complete.
@@ -291,13 +303,13 @@ fn describe_source(source: &Source) -> Value {
 }
 
 /// The number of records of a node, and their size in bytes.
-fn held(here: &LocalNode) -> (u64, u64) {
-    let shards = here.shard_stats().into_iter();
+fn record_totals(local: &LocalNode) -> (u64, u64) {
+    let shards = local.shard_stats().into_iter();
     shards.fold((0, 0), |(records, bytes), shard| (records + shard.items, bytes + shard.bytes))
 }
 
 /// The address of the node that this one follows.
-fn source(replication: &Replication) -> Option<String> {
+fn source_address(replication: &Replication) -> Option<String> {
     replication.links.all().into_iter().find_map(|entry| match entry {
         LinkInfo::Receiver { address, .. } => Some(address),
         LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
@@ -317,22 +329,27 @@ fn describe_report(report: &Report) -> Value {
         })
     });
     let faults = Difference::ALL.iter().zip(report.faults).filter(|(_, count)| *count > 0);
+    let by_kind = faults.map(|(fault, count)| (fault.name().to_owned(), Value::from(count)));
     json!({
         "equal": report.is_equal(),
         "slots_checked": SLOTS,
         "primary_records": report.records[0],
         "replica_records": report.records[1],
         "differences": report.faults.iter().sum::<u64>() + u64::from(report.flushes_differ),
-        "by_kind": faults.map(|(fault, count)| (fault.name().to_owned(), Value::from(count))).collect::<Value>(),
+        "by_kind": by_kind.collect::<Value>(),
         "flushes_differ": report.flushes_differ,
         "slots_listed": report.slots_listed,
         "keys_looked_at": report.keys_looked_at,
-        "explained": { "evicted": report.evicted, "expired": report.expired, "changing": report.changing },
+        "explained": {
+            "evicted": report.evicted,
+            "expired": report.expired,
+            "changing": report.changing,
+        },
         "shown": shown.collect::<Vec<_>>(),
     })
 }
 
-fn describe(entry: &LinkInfo, at: Duration) -> Value {
+fn describe_link(entry: &LinkInfo, at: Duration) -> Value {
     match entry {
         LinkInfo::Sender { node, address, shard, counters } => json!({
             "link": "replica",
@@ -392,5 +409,6 @@ fn copies(counters: &SenderCounters) -> Value {
 fn percentiles(counters: &SenderCounters) -> Value {
     let mut link = Totals::default();
     link.add_sender(counters);
-    json!({ "p50": link.lag_millis(500), "p99": link.lag_millis(990), "max": link.lag_millis(1000) })
+    let [p50, p99, max] = [500, 990, 1000].map(|permille| link.lag_millis(permille));
+    json!({ "p50": p50, "p99": p99, "max": max })
 }

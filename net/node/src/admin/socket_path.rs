@@ -1,4 +1,4 @@
-//! The default path of the operators' socket; `--admin-socket` sets another one.
+//! The default path of the admin socket; `--admin-socket` sets another one.
 //!
 //! ```text
 //! $RUNTIME_DIRECTORY/PORT.sock     in a systemd service
@@ -53,7 +53,7 @@ fn is_private(metadata: &Metadata) -> bool {
     metadata.is_dir() && metadata.uid() == sys::user_id() && metadata.mode() & 0o022 == 0
 }
 
-/// Returns the operators' socket path of a server that listens on the Unix socket `path`.
+/// Returns the admin socket's path of a server that listens on the Unix socket `path`.
 pub fn default_for_socket(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".admin");

@@ -7,16 +7,20 @@ use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_worker::shared::WorkerShared;
 use serde_json::{Value, json};
 
-use super::replication::Operator;
+use super::replication::ReplicationCommands;
 
 /// Returns the status of a node. Cost: a few atomic loads per worker.
-pub fn report(shared: &WorkerShared, operator: Option<&Operator>, logs_changes: bool) -> Value {
+pub fn report(
+    shared: &WorkerShared,
+    commands: Option<&ReplicationCommands>,
+    logs_changes: bool,
+) -> Value {
     let workers = shared.workers.len() as u16;
     let shards: Vec<_> = (0..workers).map(|shard| shared.engine.stats(ShardId(shard))).collect();
     let sum = |of: fn(&ringcache_engine::ShardStats) -> u64| shards.iter().map(of).sum::<u64>();
     let connections: u64 =
         shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
-    let replication = operator.map(Operator::status);
+    let replication = commands.map(ReplicationCommands::status);
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "memcached_version": MEMCACHED_VERSION,

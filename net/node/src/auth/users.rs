@@ -41,7 +41,7 @@ pub struct Users {
 struct User {
     name: Field,
     password: Field,
-    layout: UserFileFormat,
+    format: UserFileFormat,
 }
 
 /// Up to [`USER_LINE_BYTES_MAX`] nonzero bytes, padded with zeros.
@@ -49,7 +49,7 @@ struct Field([u8; USER_LINE_BYTES_MAX + 1]);
 
 impl Users {
     /// Parses the text of a user file.
-    pub fn parse(text: &[u8], layout: UserFileFormat) -> Result<Self, BadLine> {
+    pub fn parse(text: &[u8], format: UserFileFormat) -> Result<Self, BadLine> {
         let mut users = Vec::new();
         for (at, line) in lines(text).enumerate() {
             let number = at + 1;
@@ -57,7 +57,7 @@ impl Users {
                 return Err(BadLine::TooLong(number));
             }
             let Some(end) = line.iter().position(|&byte| byte == b':') else {
-                match layout {
+                match format {
                     UserFileFormat::Pairs => return Err(BadLine::Malformed(number)),
                     UserFileFormat::Fields => continue,
                 }
@@ -68,7 +68,7 @@ impl Users {
             users.push(User {
                 name: Field::of(&line[..end]),
                 password: Field::of(&line[end + 1..]),
-                layout,
+                format,
             });
         }
         Ok(Self { users })
@@ -81,8 +81,8 @@ impl Users {
 
     /// Whether there is a user with this name and password.
     pub fn admits(&self, name: &[u8], password: &[u8]) -> bool {
-        let is_possible = |given: &[u8]| given.len() <= USER_LINE_BYTES_MAX && !given.contains(&0);
-        if !is_possible(name) || !is_possible(password) {
+        let is_valid = |given: &[u8]| given.len() <= USER_LINE_BYTES_MAX && !given.contains(&0);
+        if !is_valid(name) || !is_valid(password) {
             return false;
         }
         let mut is_found = Choice::from(0);
@@ -95,11 +95,11 @@ impl Users {
 
 impl User {
     fn has_password(&self, given: &[u8]) -> Choice {
-        let is_all = self.password.is(given);
-        match self.layout {
-            UserFileFormat::Pairs => is_all,
+        let is_equal = self.password.is(given);
+        match self.format {
+            UserFileFormat::Pairs => is_equal,
             UserFileFormat::Fields => {
-                is_all
+                is_equal
                     | self.password.begins_with(given) & self.password.0[given.len()].ct_eq(&b':')
             }
         }
@@ -135,19 +135,19 @@ mod tests {
     use super::{BadLine, UserFileFormat, Users};
     use crate::limits::{USER_LINE_BYTES_MAX, USERS_MAX};
 
-    fn admits(text: &str, layout: UserFileFormat, name: &str, password: &str) -> bool {
-        let users = Users::parse(text.as_bytes(), layout).unwrap();
+    fn admits(text: &str, format: UserFileFormat, name: &str, password: &str) -> bool {
+        let users = Users::parse(text.as_bytes(), format).unwrap();
         users.admits(name.as_bytes(), password.as_bytes())
     }
 
     #[test]
     fn name_and_password_must_match_completely() {
-        for layout in [UserFileFormat::Pairs, UserFileFormat::Fields] {
+        for format in [UserFileFormat::Pairs, UserFileFormat::Fields] {
             for file in
                 ["ann:secret\nbob:other", "ann:secret\r\nbob:other\r\n", "bob:other\nann:secret\n"]
             {
-                assert!(admits(file, layout, "ann", "secret"), "{file:?}");
-                assert!(admits(file, layout, "bob", "other"), "{file:?}");
+                assert!(admits(file, format, "ann", "secret"), "{file:?}");
+                assert!(admits(file, format, "bob", "other"), "{file:?}");
                 for (name, password) in [
                     ("ann", "other"),
                     ("ann", "secre"),
@@ -162,7 +162,7 @@ mod tests {
                     ("ann:secret", ""),
                 ] {
                     assert!(
-                        !admits(file, layout, name, password),
+                        !admits(file, format, name, password),
                         "{file:?} {name:?} {password:?}"
                     );
                 }
@@ -187,9 +187,9 @@ mod tests {
 
     #[test]
     fn an_empty_file_has_no_users() {
-        for layout in [UserFileFormat::Pairs, UserFileFormat::Fields] {
-            assert_eq!(Users::parse(b"", layout).unwrap().count(), 0);
-            assert!(!admits("", layout, "", ""));
+        for format in [UserFileFormat::Pairs, UserFileFormat::Fields] {
+            assert_eq!(Users::parse(b"", format).unwrap().count(), 0);
+            assert!(!admits("", format, "", ""));
         }
         assert!(!Users::default().admits(b"", b""));
     }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn the_number_of_an_invalid_line_is_reported() {
         let parse =
-            |text: &str, layout| Users::parse(text.as_bytes(), layout).map(|users| users.count());
+            |text: &str, format| Users::parse(text.as_bytes(), format).map(|users| users.count());
         assert_eq!(parse("a:b\nnothing\n", UserFileFormat::Pairs), Err(BadLine::Malformed(2)));
         assert_eq!(parse("a:b\n\nc:d", UserFileFormat::Pairs), Err(BadLine::Malformed(2)));
         assert_eq!(parse("# a file\n\na:b\n", UserFileFormat::Fields), Ok(1));

@@ -41,7 +41,7 @@ pub struct Block {
 }
 
 /// A backup that was checked: all blocks listed here can be restored.
-pub struct Checked {
+pub struct CheckedBackup {
     /// The backup file.
     pub backup: Arc<Backup>,
     /// The blocks of records, in file order.
@@ -62,24 +62,24 @@ pub struct Losses {
     /// Descriptions of the first [`BACKUP_LOSSES_SHOWN_MAX`] damaged parts.
     pub shown: Vec<String>,
     /// Number of damaged parts.
-    pub places: u64,
+    pub regions: u64,
     /// Known number of lost bytes.
     pub bytes: u64,
 }
 
 impl Losses {
-    fn note(&mut self, fault: &FileFault, bytes: u64) {
+    fn record(&mut self, fault: &FileFault, bytes: u64) {
         if self.shown.len() < BACKUP_LOSSES_SHOWN_MAX {
             self.shown.push(fault.to_string());
         }
-        self.places += 1;
+        self.regions += 1;
         self.bytes += bytes;
     }
 }
 
 /// How to handle damaged files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum CheckMode {
     /// Refuse the file.
     Strict,
     /// Skip the damaged parts.
@@ -90,12 +90,12 @@ impl Backup {
     /// Opens and maps the file at `path`.
     ///
     /// Errors: the file does not exist, is not a backup or has a newer format; its header is
-    /// damaged, unless `mode` is [`Mode::Salvage`].
-    pub fn open(path: &Path, mode: Mode) -> Result<Self, BackupError> {
+    /// damaged, unless `mode` is [`CheckMode::Salvage`].
+    pub fn open(path: &Path, mode: CheckMode) -> Result<Self, BackupError> {
         Self::map(path, mode).map_err(BackupError::at(path))
     }
 
-    fn map(path: &Path, mode: Mode) -> Result<Self, FileFault> {
+    fn map(path: &Path, mode: CheckMode) -> Result<Self, FileFault> {
         // Without O_NONBLOCK, opening a pipe would wait for its other end.
         let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         if !file.metadata()?.is_file() || file.metadata()?.len() == 0 {
@@ -108,7 +108,7 @@ impl Backup {
         match BackupHeader::decode(&map) {
             Ok((header, body_at)) => Ok(Self { path, map, header: Some(header), body_at }),
             Err(FileFault::Damaged { .. } | FileFault::Foreign)
-                if mode == Mode::Salvage && next_block(&map, 0, None).is_some() =>
+                if mode == CheckMode::Salvage && next_block(&map, 0, None).is_some() =>
             {
                 Ok(Self { path, map, header: None, body_at: 0 })
             }
@@ -173,77 +173,82 @@ impl Backup {
         closing.ok_or(Damage::Short.at(self.bytes())).map_err(BackupError::at(&self.path))
     }
 
-    /// Checks the whole file. Calls `tell` repeatedly with the number of bytes checked; if it
-    /// returns `false`, the check is cancelled.
+    /// Checks the whole file. Calls `on_progress` repeatedly with the number of bytes checked; if
+    /// it returns `false`, the check is cancelled.
     ///
-    /// Errors: the first damage found, unless `mode` is [`Mode::Salvage`]; the check was cancelled.
-    pub fn check(self, mode: Mode, tell: impl FnMut(u64) -> bool) -> Result<Checked, BackupError> {
+    /// Errors: the first damage found, unless `mode` is [`CheckMode::Salvage`]; the check was
+    /// cancelled.
+    pub fn check(
+        self,
+        mode: CheckMode,
+        on_progress: impl FnMut(u64) -> bool,
+    ) -> Result<CheckedBackup, BackupError> {
         let path = self.path.clone();
         let at = BackupError::at(&path);
         let mut losses = Losses::default();
         let (blocks, closing) = self.find_blocks(mode, &mut losses).map_err(&at)?;
         let shards = self.header.as_ref().map_or(0, |header| header.since.len());
         let backup = Arc::new(self);
-        let (verdicts, is_whole) = check_payloads(&backup, &blocks, mode, tell);
-        if !is_whole {
-            return Err(BackupError::Gone);
+        let (results, is_complete) = check_payloads(&backup, &blocks, mode, on_progress);
+        if !is_complete {
+            return Err(BackupError::Cancelled);
         }
         let mut totals = BackupTotals::default();
         let (mut intact, mut flush) = (Vec::with_capacity(blocks.len()), LastFlush::default());
-        for (block, verdict) in blocks.into_iter().zip(verdicts) {
-            match verdict {
+        for (block, result) in blocks.into_iter().zip(results) {
+            match result {
                 Ok((counted, last_flush)) => {
                     totals.add(&counted);
                     flush = flush.max(last_flush);
                     intact.push(block);
                 }
-                Err(fault) if mode == Mode::Strict => return Err(at(fault)),
-                Err(fault) => losses.note(&fault, u64::from(block.head.stored_bytes)),
+                Err(fault) if mode == CheckMode::Strict => return Err(at(fault)),
+                Err(fault) => losses.record(&fault, u64::from(block.head.stored_bytes)),
             }
         }
         let closing = closing.filter(|block| backup.verify(block).is_ok()).and_then(|block| {
             Closing::decode(backup.payload(&block), shards).map(|closing| (block, closing))
         });
-        let sums = match &closing {
+        let closing_fault = match &closing {
             None => Some(Damage::Short.at(backup.bytes())),
             Some((block, closing)) if closing.totals != totals => {
                 Some(Damage::Sums.at(block.at as u64))
             }
             Some(_) => None,
         };
-        match sums {
-            Some(fault) if mode == Mode::Strict => return Err(at(fault)),
-            Some(fault) if losses.places == 0 => losses.note(&fault, 0),
+        match closing_fault {
+            Some(fault) if mode == CheckMode::Strict => return Err(at(fault)),
+            Some(fault) if losses.regions == 0 => losses.record(&fault, 0),
             _ => {}
         }
         let (closing, flush) = (closing.map(|(_, closing)| closing), flush.pending());
-        Ok(Checked { backup, blocks: intact, totals, closing, flush, losses })
+        Ok(CheckedBackup { backup, blocks: intact, totals, closing, flush, losses })
     }
 
     /// Follows the block heads through the file. Returns the blocks of records and the closing
     /// block.
     fn find_blocks(
         &self,
-        mode: Mode,
+        mode: CheckMode,
         losses: &mut Losses,
     ) -> Result<(Vec<Block>, Option<Block>), FileFault> {
         if self.header.is_none() {
-            losses.note(&Damage::Header.at(0), 0);
+            losses.record(&Damage::Header.at(0), 0);
         }
         let mut identity = self.header.as_ref().map(|header| header.identity);
         let (mut blocks, mut closing, mut at, mut expected) = (Vec::new(), None, self.body_at, 0);
         while closing.is_none() {
             let block = match self.block_at(at, identity) {
-                Ok(block) if mode == Mode::Salvage || block.head.number == expected => block,
+                Ok(block) if mode == CheckMode::Salvage || block.head.number == expected => block,
                 Ok(block) => {
                     return Err(Damage::Number { found: block.head.number, expected }.at(at as u64));
                 }
-                Err(damage) if mode == Mode::Strict => return Err(damage.at(at as u64)),
+                Err(damage) if mode == CheckMode::Strict => return Err(damage.at(at as u64)),
                 Err(damage) => {
                     let next = next_block(&self.map, at + 1, identity);
                     let to = next.as_ref().map_or(self.map.len(), |block| block.at);
                     if self.header.is_some() || at > 0 {
-                        losses.note(&damage.at(at as u64), (to - at) as u64);
+                        losses.record(&damage.at(at as u64), (to - at) as u64);
                     }
                     let Some(block) = next else { break };
                     block
@@ -259,10 +264,10 @@ impl Backup {
         }
         if closing.is_some() && at != self.map.len() {
             let fault = Damage::Trailing.at(at as u64);
-            if mode == Mode::Strict {
+            if mode == CheckMode::Strict {
                 return Err(fault);
             }
-            losses.note(&fault, (self.map.len() - at) as u64);
+            losses.record(&fault, (self.map.len() - at) as u64);
         }
         Ok((blocks, closing))
     }
@@ -291,51 +296,51 @@ fn next_block(file: &[u8], from: usize, identity: Option<u64>) -> Option<Block> 
         .find_map(|found| whole_block(file, from + found, identity).ok())
 }
 
-/// Checks all payloads on several threads. Returns false if `tell` cancelled the check.
+/// Checks all payloads on several threads. Returns false if `on_progress` cancelled the check.
 fn check_payloads(
     backup: &Backup,
     blocks: &[Block],
-    mode: Mode,
-    mut tell: impl FnMut(u64) -> bool,
-) -> (Vec<Verdict>, bool) {
+    mode: CheckMode,
+    mut on_progress: impl FnMut(u64) -> bool,
+) -> (Vec<BlockResult>, bool) {
     let threads =
         thread::available_parallelism().map_or(1, usize::from).clamp(1, BACKUP_CHECK_THREADS_MAX);
     let (next, checked) = (AtomicUsize::new(0), AtomicU64::new(0));
-    let verdicts: Vec<Mutex<Verdict>> =
+    let results: Vec<Mutex<BlockResult>> =
         blocks.iter().map(|_| Mutex::new(Ok(Default::default()))).collect();
-    let judge_some = || {
+    let check_next = || {
         let number = next.fetch_add(1, Ordering::Relaxed);
         let Some(block) = blocks.get(number) else { return false };
-        let verdict = check_block(backup, block);
+        let result = check_block(backup, block);
         checked.fetch_add(u64::from(block.head.stored_bytes), Ordering::Relaxed);
-        if verdict.is_err() && mode == Mode::Strict {
+        if result.is_err() && mode == CheckMode::Strict {
             // Only the first damage is reported, so the remaining blocks are skipped.
             next.fetch_max(blocks.len(), Ordering::Relaxed);
         }
-        *verdicts[number].lock().expect("a check never panics") = verdict;
+        *results[number].lock().expect("a check never panics") = result;
         true
     };
-    let is_whole = thread::scope(|scope| {
+    let is_complete = thread::scope(|scope| {
         for number in 1..threads {
             let thread = thread::Builder::new().name(format!("check-{number}"));
             // Without this thread the check is only slower.
-            let _ = thread.spawn_scoped(scope, || while judge_some() {});
+            let _ = thread.spawn_scoped(scope, || while check_next() {});
         }
-        while judge_some() {
-            if !tell(checked.load(Ordering::Relaxed)) {
+        while check_next() {
+            if !on_progress(checked.load(Ordering::Relaxed)) {
                 next.fetch_max(blocks.len(), Ordering::Relaxed);
                 return false;
             }
         }
         true
     });
-    let verdicts =
-        verdicts.into_iter().map(|verdict| verdict.into_inner().expect("a check never panics"));
-    (verdicts.collect(), is_whole)
+    let results =
+        results.into_iter().map(|result| result.into_inner().expect("a check never panics"));
+    (results.collect(), is_complete)
 }
 
 /// The result of checking a block: the totals of its records, and its last flush.
-type Verdict = Result<(BackupTotals, LastFlush), FileFault>;
+type BlockResult = Result<(BackupTotals, LastFlush), FileFault>;
 
 /// The version and expiry of the last flush in a backup. The expiry is [`Expiry::NEVER`] if the
 /// flush was executed.
@@ -359,7 +364,7 @@ impl LastFlush {
 }
 
 /// Checks a block down to each record: checksum, lengths, count and versions.
-fn check_block(backup: &Backup, block: &Block) -> Verdict {
+fn check_block(backup: &Backup, block: &Block) -> BlockResult {
     let at = block.at as u64;
     backup.verify(block)?;
     let records = backup.records(block)?;

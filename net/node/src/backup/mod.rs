@@ -49,7 +49,7 @@ pub enum BackupError {
     Stopped(#[from] Stopped),
     /// The operator has disconnected.
     #[error("cancelled: the operator has disconnected")]
-    Gone,
+    Cancelled,
 }
 
 impl BackupError {

@@ -18,14 +18,14 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
 use serde_json::{Value, json};
 
-use super::file::{Backup, Block, Checked, Mode};
+use super::file::{Backup, Block, CheckMode, CheckedBackup};
 use super::format::{BackupFileKind, Codec};
 use super::{BackupError, BackupProgress, FileFault};
 use crate::limits::{RESTORE_BATCHES_AHEAD, RESTORE_PAUSE, RESTORE_STEP_BYTES};
 
-/// The number of records by the result of their restore.
+/// Counts the records of a restore by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct RestoreCounts {
     /// Stored, deleted, touched or flushed.
     pub applied: u64,
     /// Skipped, because the node has the same or a newer version.
@@ -39,8 +39,8 @@ pub struct Counts {
     pub refused: u64,
 }
 
-impl Counts {
-    fn add(&mut self, other: &Counts) {
+impl RestoreCounts {
+    fn add(&mut self, other: &RestoreCounts) {
         self.applied += other.applied;
         self.older += other.older;
         self.expired += other.expired;
@@ -48,7 +48,7 @@ impl Counts {
         self.refused += other.refused;
     }
 
-    fn note(&mut self, installed: Installed) {
+    fn count(&mut self, installed: Installed) {
         match installed {
             Installed::Applied => self.applied += 1,
             Installed::Older => self.older += 1,
@@ -59,21 +59,21 @@ impl Counts {
     }
 }
 
-/// Opens and checks backups that are to be restored in this order: a full one or one of some slots,
-/// followed by the incremental ones that continue it. `tell` works as in [`Backup::check`], with
-/// the bytes of all files.
+/// Opens and checks backups that are to be restored in this order: a full backup or one of a range
+/// of slots, followed by the incremental ones that continue it. `on_progress` works as in
+/// [`Backup::check`], with the bytes of all files.
 ///
 /// Errors: the first problem with any of the files. Then none of them may be restored.
 pub fn check_all(
     paths: &[PathBuf],
-    mode: Mode,
-    mut tell: impl FnMut(u64, u64) -> bool,
-) -> Result<Vec<Checked>, BackupError> {
+    mode: CheckMode,
+    mut on_progress: impl FnMut(u64, u64) -> bool,
+) -> Result<Vec<CheckedBackup>, BackupError> {
     let files = paths.iter().map(|path| Backup::open(path, mode)).collect::<Result<Vec<_>, _>>()?;
     let mut before = None;
     for file in &files {
         let Some(header) = file.header() else { continue };
-        if mode == Mode::Strict
+        if mode == CheckMode::Strict
             && header.kind == BackupFileKind::Changes
             && before != Some(header.base)
         {
@@ -86,19 +86,19 @@ pub fn check_all(
     let mut checked = Vec::new();
     for file in files {
         let bytes = file.bytes();
-        checked.push(file.check(mode, |bytes| tell(done + bytes, total))?);
+        checked.push(file.check(mode, |bytes| on_progress(done + bytes, total))?);
         done += bytes;
     }
     Ok(checked)
 }
 
 /// Returns the total size of the records in all files.
-pub fn record_bytes(files: &[Checked]) -> u64 {
+pub fn record_bytes(files: &[CheckedBackup]) -> u64 {
     files.iter().map(|file| file.totals.bytes).sum()
 }
 
 /// Estimates how many keys each of `shards` shards receives from the files.
-fn keys_per_shard(files: &[Checked], shards: u16) -> u64 {
+fn keys_per_shard(files: &[CheckedBackup], shards: u16) -> u64 {
     let records =
         files.iter().flat_map(|file| &file.blocks).map(|block| u64::from(block.head.records));
     records.sum::<u64>() / u64::from(shards)
@@ -106,7 +106,7 @@ fn keys_per_shard(files: &[Checked], shards: u16) -> u64 {
 
 /// Durations of the two phases of a restore.
 #[derive(Clone, Copy, Debug)]
-pub struct Durations {
+pub struct RestoreDurations {
     /// Time to check all files.
     pub check: Duration,
     /// Time to install all records.
@@ -114,12 +114,13 @@ pub struct Durations {
 }
 
 /// Returns the result of a restore as JSON.
-pub fn report(files: &[Checked], counts: Counts, took: Durations) -> Value {
+pub fn report(files: &[CheckedBackup], counts: RestoreCounts, took: RestoreDurations) -> Value {
     let bytes = record_bytes(files);
     let seconds = (took.check + took.install).as_secs_f64();
     let lost: Vec<&String> = files.iter().flat_map(|file| &file.losses.shown).collect();
+    let paths = files.iter().map(|file| file.backup.path().display().to_string());
     json!({
-        "files": files.iter().map(|file| file.backup.path().display().to_string()).collect::<Vec<_>>(),
+        "files": paths.collect::<Vec<_>>(),
         "records": files.iter().map(|file| file.totals.records).sum::<u64>(),
         "record_bytes": bytes,
         "applied": counts.applied,
@@ -127,7 +128,7 @@ pub fn report(files: &[Checked], counts: Counts, took: Durations) -> Value {
         "expired": counts.expired,
         "no_memory": counts.no_memory,
         "refused": counts.refused,
-        "damaged_places": files.iter().map(|file| file.losses.places).sum::<u64>(),
+        "damaged_places": files.iter().map(|file| file.losses.regions).sum::<u64>(),
         "damaged_bytes": files.iter().map(|file| file.losses.bytes).sum::<u64>(),
         "damage": lost,
         "check_seconds": took.check.as_secs_f64(),
@@ -140,10 +141,10 @@ pub fn report(files: &[Checked], counts: Counts, took: Durations) -> Value {
 ///
 /// Errors: a file has changed since it was checked; records installed before that remain.
 pub fn into_shards(
-    files: &[Checked],
+    files: &[CheckedBackup],
     shards: &mut [Shard],
     clock: &Clock,
-) -> Result<Counts, BackupError> {
+) -> Result<RestoreCounts, BackupError> {
     let count = shards.len() as u16;
     let keys = keys_per_shard(files, count);
     thread::scope(|scope| {
@@ -153,7 +154,7 @@ pub fn into_shards(
                 let (sender, batches) = channel::bounded::<Batch>(RESTORE_BATCHES_AHEAD);
                 let thread = thread::Builder::new().name(format!("restore-{}", shard.id().0));
                 let own = move || {
-                    let mut counts = Counts::default();
+                    let mut counts = RestoreCounts::default();
                     let now = clock.now();
                     shard.fill(keys, now, |shard| {
                         while let Some(mut batch) = next_batch(&batches, shard, clock) {
@@ -167,15 +168,16 @@ pub fn into_shards(
                 (sender, started.expect("a thread can be started before the first connection"))
             })
             .unzip();
-        let mut owned = Threads(senders);
+        let mut threads = RestoreThreads(senders);
         let flush = pending_flush(files);
-        let handed = files.iter().try_for_each(|file| hand_out(file, flush, count, &mut owned));
-        drop(owned);
-        let mut counts = Counts::default();
+        let distributed =
+            files.iter().try_for_each(|file| distribute(file, flush, count, &mut threads));
+        drop(threads);
+        let mut counts = RestoreCounts::default();
         owners
             .into_iter()
             .for_each(|owner| counts.add(&owner.join().expect("a panic ends the process")));
-        handed.map(|()| counts)
+        distributed.map(|()| counts)
     })
 }
 
@@ -196,16 +198,16 @@ fn next_batch(batches: &Receiver<Batch>, shard: &mut Shard, clock: &Clock) -> Op
     }
 }
 
-/// Installs checked files in a running node. `tell` receives the progress, and returns false to
-/// cancel the restore.
+/// Installs checked files in a running node. `on_progress` receives the progress, and returns false
+/// to cancel the restore.
 ///
-/// Errors: the node is stopping, or `tell` has returned false; records installed before that
+/// Errors: the node is stopping, or `on_progress` has returned false; records installed before that
 /// remain.
 pub fn into_node(
-    files: &[Checked],
+    files: &[CheckedBackup],
     tasks: &TaskSender,
-    tell: &mut dyn FnMut(BackupProgress) -> bool,
-) -> Result<Counts, BackupError> {
+    on_progress: &mut dyn FnMut(BackupProgress) -> bool,
+) -> Result<RestoreCounts, BackupError> {
     let workers = tasks.workers();
     let keys = keys_per_shard(files, workers);
     for worker in 0..workers {
@@ -214,33 +216,33 @@ pub fn into_node(
     let mut owners = Workers {
         tasks,
         pending: (0..workers).map(|_| None).collect(),
-        counts: Counts::default(),
+        counts: RestoreCounts::default(),
         done_bytes: 0,
         total_bytes: record_bytes(files),
-        tell,
+        on_progress,
     };
     let flush = pending_flush(files);
-    files.iter().try_for_each(|file| hand_out(file, flush, workers, &mut owners))?;
+    files.iter().try_for_each(|file| distribute(file, flush, workers, &mut owners))?;
     owners.finish()
 }
 
 /// Installs batches in their shards.
-trait Owners {
-    fn hand(&mut self, shard: u16, batch: Batch) -> Result<(), BackupError>;
+trait BatchSink {
+    fn send(&mut self, shard: u16, batch: Batch) -> Result<(), BackupError>;
 }
 
-/// The delayed flush that was pending at the end of the last backup. It also ends the records of
-/// earlier backups, which were taken before the flush was requested.
-fn pending_flush(files: &[Checked]) -> Option<Expiry> {
+/// The delayed flush that was pending at the end of the last backup. It also applies to the records
+/// of earlier backups, which were taken before the flush was requested.
+fn pending_flush(files: &[CheckedBackup]) -> Option<Expiry> {
     files.last()?.flush
 }
 
 /// Reads the blocks of a file and distributes their records.
-fn hand_out(
-    file: &Checked,
+fn distribute(
+    file: &CheckedBackup,
     flush: Option<Expiry>,
     shards: u16,
-    owners: &mut impl Owners,
+    sink: &mut impl BatchSink,
 ) -> Result<(), BackupError> {
     let taken = file.backup.header().map_or(0, |header| header.unix_millis / 1000);
     let times = BackupTimes { taken: Seconds(u32::try_from(taken).unwrap_or(u32::MAX)), flush };
@@ -248,8 +250,8 @@ fn hand_out(
         // Verified again, because another process can change the mapped file, and records are
         // installed without checking their checksums.
         file.backup.verify(block).map_err(BackupError::at(file.backup.path()))?;
-        let bytes = Bytes::of(&file.backup, block)?;
-        let mut places: Vec<Vec<u32>> = vec![Vec::new(); usize::from(shards)];
+        let bytes = BlockBytes::of(&file.backup, block)?;
+        let mut offsets: Vec<Vec<u32>> = vec![Vec::new(); usize::from(shards)];
         let mut at = 0;
         let records = bytes.get();
         while at < records.len() {
@@ -257,11 +259,11 @@ fn hand_out(
             // A flush has no key, and any shard can apply it.
             let shard =
                 if head.kind == RecordKind::Flush { 0 } else { head.hash().shard(shards).0 };
-            places[usize::from(shard)].push(at as u32);
+            offsets[usize::from(shard)].push(at as u32);
             at += head.total;
         }
-        for (shard, places) in (0..).zip(places).filter(|(_, places)| !places.is_empty()) {
-            owners.hand(shard, Batch { bytes: bytes.clone(), times, places, next: 0 })?;
+        for (shard, offsets) in (0..).zip(offsets).filter(|(_, offsets)| !offsets.is_empty()) {
+            sink.send(shard, Batch { bytes: bytes.clone(), times, offsets, next: 0 })?;
         }
     }
     Ok(())
@@ -269,60 +271,60 @@ fn hand_out(
 
 /// The records of a block: mapped, or decompressed.
 #[derive(Clone)]
-enum Bytes {
+enum BlockBytes {
     Mapped(Arc<Backup>, Block),
-    Raw(Arc<[u8]>),
+    Decompressed(Arc<[u8]>),
 }
 
-impl Bytes {
+impl BlockBytes {
     fn of(backup: &Arc<Backup>, block: &Block) -> Result<Self, BackupError> {
         if block.head.codec == Codec::None {
             return Ok(Self::Mapped(Arc::clone(backup), *block));
         }
         let records = backup.records(block).map_err(BackupError::at(backup.path()))?;
-        Ok(Self::Raw(records.into_owned().into()))
+        Ok(Self::Decompressed(records.into_owned().into()))
     }
 
     fn get(&self) -> &[u8] {
         match self {
-            Bytes::Mapped(backup, block) => backup.payload(block),
-            Bytes::Raw(bytes) => bytes,
+            BlockBytes::Mapped(backup, block) => backup.payload(block),
+            BlockBytes::Decompressed(bytes) => bytes,
         }
     }
 }
 
 /// Records of one shard, and how many of them are installed.
 struct Batch {
-    bytes: Bytes,
+    bytes: BlockBytes,
     times: BackupTimes,
-    places: Vec<u32>,
+    offsets: Vec<u32>,
     next: usize,
 }
 
 impl Batch {
-    /// Installs records until `most` bytes are reached or the turn's memory budget is low. Returns
-    /// the number of bytes installed.
+    /// Installs records until `bytes_max` bytes are reached or the turn's memory budget is low.
+    /// Returns the number of bytes installed.
     fn install_some(
         &mut self,
         shard: &mut Shard,
         now: Now,
-        most: usize,
-        counts: &mut Counts,
+        bytes_max: usize,
+        counts: &mut RestoreCounts,
     ) -> usize {
         let bytes = self.bytes.get();
         let mut done = 0;
-        while let Some(&place) = self.places.get(self.next) {
-            if done >= most || shard.turn_budget() < TURN_BUDGET_LOW {
+        while let Some(&offset) = self.offsets.get(self.next) {
+            if done >= bytes_max || shard.turn_budget() < TURN_BUDGET_LOW {
                 break;
             }
-            let installed = shard.restore(&bytes[place as usize..], self.times, now);
+            let installed = shard.restore(&bytes[offset as usize..], self.times, now);
             if let Ok((Installed::TryAgain, _)) = installed {
                 break;
             }
             self.next += 1;
             match installed {
                 Ok((installed, total)) => {
-                    counts.note(installed);
+                    counts.count(installed);
                     done += total;
                 }
                 Err(error) => {
@@ -335,11 +337,11 @@ impl Batch {
     }
 
     fn is_done(&self) -> bool {
-        self.next == self.places.len()
+        self.next == self.offsets.len()
     }
 
     /// Installs the whole batch in a shard that has no readers yet.
-    fn install_all(&mut self, shard: &mut Shard, clock: &Clock, counts: &mut Counts) {
+    fn install_all(&mut self, shard: &mut Shard, clock: &Clock, counts: &mut RestoreCounts) {
         while !self.is_done() {
             let now = clock.now();
             self.install_some(shard, now, usize::MAX, counts);
@@ -348,11 +350,11 @@ impl Batch {
     }
 }
 
-/// Owners on dedicated threads.
-struct Threads(Vec<SyncSender<Batch>>);
+/// The dedicated threads that own the shards during a restore at the start.
+struct RestoreThreads(Vec<SyncSender<Batch>>);
 
-impl Owners for Threads {
-    fn hand(&mut self, shard: u16, batch: Batch) -> Result<(), BackupError> {
+impl BatchSink for RestoreThreads {
+    fn send(&mut self, shard: u16, batch: Batch) -> Result<(), BackupError> {
         self.0[usize::from(shard)].send(batch).map_err(|_| BackupError::Stopped(Stopped))
     }
 }
@@ -361,27 +363,27 @@ impl Owners for Threads {
 /// applied after the value that it refers to. Meanwhile the next batch is prepared.
 struct Workers<'a> {
     tasks: &'a TaskSender,
-    pending: Vec<Option<PendingResult<Step>>>,
-    counts: Counts,
+    pending: Vec<Option<PendingResult<StepResult>>>,
+    counts: RestoreCounts,
     done_bytes: u64,
     total_bytes: u64,
-    tell: &'a mut dyn FnMut(BackupProgress) -> bool,
+    on_progress: &'a mut dyn FnMut(BackupProgress) -> bool,
 }
 
 /// The result of a task. It returns the batch if records remain to be installed.
-struct Step {
+struct StepResult {
     batch: Option<Batch>,
     bytes: usize,
-    counts: Counts,
+    counts: RestoreCounts,
 }
 
 impl Workers<'_> {
     fn start(&mut self, shard: u16, mut batch: Batch) {
         let pending = self.tasks.start(shard, move |context| {
-            let mut counts = Counts::default();
+            let mut counts = RestoreCounts::default();
             let bytes =
                 batch.install_some(context.shard, context.now, RESTORE_STEP_BYTES, &mut counts);
-            Step { batch: Some(batch).filter(|batch| !batch.is_done()), bytes, counts }
+            StepResult { batch: Some(batch).filter(|batch| !batch.is_done()), bytes, counts }
         });
         self.pending[usize::from(shard)] = Some(pending);
     }
@@ -389,7 +391,7 @@ impl Workers<'_> {
     /// Waits until a shard has installed all records that were sent to it.
     fn await_batch(&mut self, shard: u16) -> Result<(), BackupError> {
         while let Some(pending) = self.pending[usize::from(shard)].take() {
-            let Step { batch, bytes, counts } = pending.wait()?;
+            let StepResult { batch, bytes, counts } = pending.wait()?;
             self.counts.add(&counts);
             self.done_bytes += bytes as u64;
             if let Some(batch) = batch {
@@ -401,10 +403,10 @@ impl Workers<'_> {
             total_bytes: self.total_bytes,
             records: self.counts.applied,
         };
-        if (self.tell)(progress) { Ok(()) } else { Err(BackupError::Gone) }
+        if (self.on_progress)(progress) { Ok(()) } else { Err(BackupError::Cancelled) }
     }
 
-    fn finish(mut self) -> Result<Counts, BackupError> {
+    fn finish(mut self) -> Result<RestoreCounts, BackupError> {
         for shard in 0..self.tasks.workers() {
             self.await_batch(shard)?;
         }
@@ -412,8 +414,8 @@ impl Workers<'_> {
     }
 }
 
-impl Owners for Workers<'_> {
-    fn hand(&mut self, shard: u16, batch: Batch) -> Result<(), BackupError> {
+impl BatchSink for Workers<'_> {
+    fn send(&mut self, shard: u16, batch: Batch) -> Result<(), BackupError> {
         self.await_batch(shard)?;
         self.start(shard, batch);
         Ok(())

@@ -1,7 +1,7 @@
 //! Takes a backup of a running node.
 //!
-//! A full backup, or one of some slots, walks over the index. Every key that exists during the
-//! whole walk is therefore included exactly once, and the walk ends however many writes arrive.
+//! A full backup, or one of a range of slots, walks over the index. Every key that exists during
+//! the whole walk is therefore included exactly once, and the walk ends however many writes arrive.
 //! Writes during the walk may or may not be included. The closing block contains the positions from
 //! before the walk, so the next incremental backup, which reads the log from these positions,
 //! includes them.
@@ -23,21 +23,21 @@ use ringcache_worker::identity;
 use ringcache_worker::tasks::{PendingResult, ShardContext, TaskSender};
 use serde_json::{Value, json};
 
-use super::file::{Backup, Mode};
+use super::file::{Backup, CheckMode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
-use super::writer::Writer;
+use super::writer::BackupWriter;
 use super::{BackupError, BackupProgress, FileFault};
 use crate::limits::BACKUP_STEP_BYTES;
 
 /// The parts of a node that a backup needs.
 pub struct BackupSource<'a> {
-    /// Tells the size of the records.
+    /// Provides the total size of the records.
     pub engine: &'a Engine,
     /// Copies the records on the workers.
     pub tasks: &'a TaskSender,
     /// The state of earlier backups.
     pub backups: &'a Arc<Backups>,
-    /// Dates the file.
+    /// Provides the timestamps of the file.
     pub clock: &'a Clock,
     /// Whether the log has everything that an incremental backup needs.
     pub logs_changes: bool,
@@ -51,7 +51,7 @@ pub struct BackupRequest {
     /// Path of the new file.
     pub path: PathBuf,
     /// Which records to include.
-    pub extent: BackupKind,
+    pub kind: BackupKind,
     /// Whether to compress with LZ4 where that saves space.
     pub compresses: bool,
 }
@@ -67,35 +67,40 @@ pub enum BackupKind {
     Since(PathBuf),
 }
 
-/// Takes a backup. The result contains the path and totals. `tell` receives the progress, and
-/// returns false to cancel the backup.
+/// Takes a backup. The result contains the path and totals. `on_progress` receives the progress,
+/// and returns false to cancel the backup.
 ///
 /// Errors: another backup is running; the file cannot be written; the log no longer contains all
-/// changes since the earlier backup; the node is stopping; `tell` has returned false. After an
-/// error, no file is left.
+/// changes since the earlier backup; the node is stopping; `on_progress` has returned false. After
+/// an error, no file is left.
 pub fn take(
     request: &BackupRequest,
     source: &BackupSource<'_>,
-    tell: &mut dyn FnMut(BackupProgress) -> bool,
+    on_progress: &mut dyn FnMut(BackupProgress) -> bool,
 ) -> Result<Value, BackupError> {
-    let (begun, tasks) = (Instant::now(), source.tasks);
+    let (started, tasks) = (Instant::now(), source.tasks);
     let permit = source.backups.begin().ok_or(BackupError::Busy)?;
     let plan = Plan::make(request, source)?;
     let at = BackupError::at(&request.path);
-    let writer =
-        Writer::create(&request.path, plan.header.clone(), request.compresses).map_err(&at)?;
-    let mut taking =
-        Taking { tasks, tell, writer, path: &request.path, total_bytes: plan.expected_bytes };
+    let writer = BackupWriter::create(&request.path, plan.header.clone(), request.compresses)
+        .map_err(&at)?;
+    let mut backup = RunningBackup {
+        tasks,
+        on_progress,
+        writer,
+        path: &request.path,
+        total_bytes: plan.expected_bytes,
+    };
     let mut positions = Vec::new();
     for shard in 0..tasks.workers() {
-        positions.push(taking.walk(shard, plan.walk_of(shard))?);
+        positions.push(backup.walk(shard, plan.walk_of(shard))?);
     }
     let now = source.clock.now().unix_millis;
-    let written = taking.writer.close(positions.clone(), now).map_err(&at)?;
+    let written = backup.writer.close(positions.clone(), now).map_err(&at)?;
     if plan.header.kind != BackupFileKind::Slots {
         keep_log_since(source, &positions)?;
     }
-    let result = report(request, &plan.header, written, begun.elapsed());
+    let result = report(request, &plan.header, written, started.elapsed());
     permit.note(&result);
     tracing::info!(%result, "backup taken");
     Ok(result)
@@ -126,7 +131,7 @@ fn report(
     })
 }
 
-/// Makes the log keep what the next incremental backup needs, within its size limits.
+/// Makes the log keep the changes for the next incremental backup, within its size limits.
 fn keep_log_since(source: &BackupSource<'_>, positions: &[Version]) -> Result<(), BackupError> {
     (0..).zip(positions).for_each(|(shard, position)| source.backups.follow(shard, *position));
     let (backups, replicates) = (Arc::clone(source.backups), source.replicates);
@@ -146,19 +151,19 @@ fn follow(backups: &Backups, replicates: bool, context: &mut ShardContext<'_>) {
 struct Plan {
     header: BackupHeader,
     /// The position of each shard before the walk.
-    begun: Vec<Version>,
+    start_positions: Vec<Version>,
     /// Expected size of the records; 0 if unknown.
     expected_bytes: u64,
 }
 
 impl Plan {
     fn make(request: &BackupRequest, source: &BackupSource<'_>) -> Result<Self, BackupError> {
-        let earlier = match &request.extent {
+        let earlier = match &request.kind {
             BackupKind::Since(path) => Some(earlier(path, source)?),
             _ => None,
         };
         let (backups, replicates) = (Arc::clone(source.backups), source.replicates);
-        let begun = source.tasks.run_on_all(move |context| {
+        let start_positions = source.tasks.run_on_all(move |context| {
             let position = context.shard.position();
             if backups.followed(context.number).is_none() {
                 backups.follow(context.number, position);
@@ -167,7 +172,7 @@ impl Plan {
             position
         })?;
         let last = Slot(SLOTS as u16 - 1);
-        let (kind, first, last) = match request.extent {
+        let (kind, first, last) = match request.kind {
             BackupKind::Whole => (BackupFileKind::Whole, Slot(0), last),
             BackupKind::Slots(first, last) => (BackupFileKind::Slots, first, last),
             BackupKind::Since(_) => (BackupFileKind::Changes, Slot(0), last),
@@ -181,7 +186,8 @@ impl Plan {
             }
             BackupFileKind::Changes => 0,
         };
-        let (base, since) = earlier.unwrap_or_else(|| (0, vec![Version::ZERO; begun.len()]));
+        let (base, since) =
+            earlier.unwrap_or_else(|| (0, vec![Version::ZERO; start_positions.len()]));
         let header = BackupHeader {
             kind,
             identity: identity::random_word(),
@@ -192,15 +198,15 @@ impl Plan {
             last,
             since,
         };
-        Ok(Self { header, begun, expected_bytes })
+        Ok(Self { header, start_positions, expected_bytes })
     }
 
     fn walk_of(&self, shard: u16) -> Walk {
-        let (begun, since) =
-            (self.begun[usize::from(shard)], self.header.since[usize::from(shard)]);
+        let (start, since) =
+            (self.start_positions[usize::from(shard)], self.header.since[usize::from(shard)]);
         match self.header.kind {
             BackupFileKind::Changes => Walk::Log(Box::new(LogCursor::new(since))),
-            _ => Walk::Slots(SlotCursor::new(self.header.first, self.header.last), begun),
+            _ => Walk::Slots(SlotCursor::new(self.header.first, self.header.last), start),
         }
     }
 }
@@ -210,7 +216,7 @@ fn earlier(path: &Path, source: &BackupSource<'_>) -> Result<(u64, Vec<Version>)
     if !source.logs_changes {
         return Err(BackupError::NotInLog("this node does not log changes (--log-changes)"));
     }
-    let file = Backup::open(path, Mode::Strict)?;
+    let file = Backup::open(path, CheckMode::Strict)?;
     let Closing { positions, .. } = file.closing()?;
     let header = file.header().expect("only salvage opens files without one");
     let fault = if header.kind == BackupFileKind::Slots {
@@ -238,12 +244,12 @@ struct WalkStep {
     walk: Walk,
     records: Vec<u8>,
     large: Vec<LargeRecord>,
-    end: Option<End>,
+    end: Option<WalkEnd>,
 }
 
 /// How a walk ended.
 #[derive(Clone, Copy)]
-enum End {
+enum WalkEnd {
     /// All changes up to this position were read.
     At(Version),
     /// The log no longer contains all requested changes.
@@ -261,7 +267,7 @@ impl WalkStep {
 
     fn read(&mut self, context: &mut ShardContext<'_>) {
         self.end = match &mut self.walk {
-            Walk::Slots(cursor, begun) => {
+            Walk::Slots(cursor, start) => {
                 cursor.hand_out(
                     context.shard,
                     context.now,
@@ -269,9 +275,9 @@ impl WalkStep {
                     &mut self.records,
                     &mut self.large,
                 );
-                cursor.is_done().then_some(End::At(*begun))
+                cursor.is_done().then_some(WalkEnd::At(*start))
             }
-            Walk::Log(cursor) if cursor.has_lost(context.shard) => Some(End::Lost),
+            Walk::Log(cursor) if cursor.has_lost(context.shard) => Some(WalkEnd::Lost),
             Walk::Log(cursor) => {
                 match cursor.read(context.shard, context.now, BACKUP_STEP_BYTES, &mut self.records)
                 {
@@ -280,7 +286,7 @@ impl WalkStep {
                         self.large.push(record);
                         None
                     }
-                    LogStep::CaughtUp(position) => Some(End::At(position)),
+                    LogStep::CaughtUp(position) => Some(WalkEnd::At(position)),
                 }
             }
         };
@@ -288,15 +294,15 @@ impl WalkStep {
 }
 
 /// A running backup.
-struct Taking<'a> {
+struct RunningBackup<'a> {
     tasks: &'a TaskSender,
-    tell: &'a mut dyn FnMut(BackupProgress) -> bool,
-    writer: Writer,
+    on_progress: &'a mut dyn FnMut(BackupProgress) -> bool,
+    writer: BackupWriter,
     path: &'a Path,
     total_bytes: u64,
 }
 
-impl Taking<'_> {
+impl RunningBackup<'_> {
     /// Reads all records of one shard and returns its position. The worker prepares the next step
     /// while this thread writes the previous one.
     fn walk(&mut self, shard: u16, walk: Walk) -> Result<Version, BackupError> {
@@ -306,8 +312,8 @@ impl Taking<'_> {
             let WalkStep { walk, mut records, large, end } = pending.wait()?;
             let next = match end {
                 None => ControlFlow::Continue(self.start(shard, walk, mem::take(&mut spare))),
-                Some(End::At(position)) => ControlFlow::Break(position),
-                Some(End::Lost) => {
+                Some(WalkEnd::At(position)) => ControlFlow::Break(position),
+                Some(WalkEnd::Lost) => {
                     return Err(BackupError::NotInLog("the log has lost changes since then"));
                 }
             };
@@ -322,8 +328,8 @@ impl Taking<'_> {
     }
 
     fn start(&self, shard: u16, walk: Walk, records: Vec<u8>) -> PendingResult<WalkStep> {
-        let stride = WalkStep { walk, records, large: Vec::new(), end: None };
-        self.tasks.start(shard, move |context| stride.run(context))
+        let step = WalkStep { walk, records, large: Vec::new(), end: None };
+        self.tasks.start(shard, move |context| step.run(context))
     }
 
     fn write(
@@ -343,7 +349,7 @@ impl Taking<'_> {
         let (totals, total_bytes) = (self.writer.totals(), self.total_bytes);
         let progress =
             BackupProgress { done_bytes: totals.bytes, total_bytes, records: totals.records };
-        if (self.tell)(progress) { Ok(()) } else { Err(BackupError::Gone) }
+        if (self.on_progress)(progress) { Ok(()) } else { Err(BackupError::Cancelled) }
     }
 
     fn write_records(

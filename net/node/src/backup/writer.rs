@@ -21,9 +21,10 @@ use crate::limits::{BACKUP_CODEC_SKIPS_MAX, BACKUP_UNSYNCED_BYTES_MAX};
 /// Mode of the file, which contains clients' data.
 const MODE: u32 = 0o600;
 
-/// A backup that is being written. Call [`Writer::records`] and [`Writer::large_record`] for the
-/// contents, then [`Writer::close`]. Dropping it before that removes the temporary file.
-pub struct Writer {
+/// A backup that is being written. Call [`BackupWriter::records`] and
+/// [`BackupWriter::large_record`] for the contents, then [`BackupWriter::close`]. Dropping it
+/// before that removes the temporary file.
+pub struct BackupWriter {
     file: Replacement,
     header: BackupHeader,
     blocks: u32,
@@ -42,20 +43,23 @@ pub struct BackupSummary {
     pub file_bytes: u64,
 }
 
-impl Writer {
+impl BackupWriter {
     /// Creates a temporary file for a backup at `path`. `compresses` enables LZ4 for blocks that it
     /// makes smaller.
     ///
     /// Errors: the file at `path` is not a backup; a system call failed.
     pub fn create(path: &Path, header: BackupHeader, compresses: bool) -> Result<Self, FileFault> {
         let path = std::path::absolute(path)?;
-        if !is_free(&path)? {
+        if !is_replaceable(&path)? {
             return Err(FileFault::WouldOverwrite);
         }
         remove_stale(&path)?;
         // In containers, servers that share a volume can have the same process ID.
-        let mut file =
-            Replacement::create(&path, &format!("{ASIDE}{:016x}", header.identity), MODE)?;
+        let mut file = Replacement::create(
+            &path,
+            &format!("{TEMPORARY_INFIX}{:016x}", header.identity),
+            MODE,
+        )?;
         // The lock shows other processes that this temporary file is in use.
         file.file().lock()?;
         let mut writer = Self {
@@ -181,10 +185,10 @@ impl Writer {
 }
 
 /// Separates the file name from the backup's identity in the name of a temporary file.
-const ASIDE: &str = ".tmp-";
+const TEMPORARY_INFIX: &str = ".tmp-";
 
 /// Whether `path` does not exist or is a backup that may be replaced.
-fn is_free(path: &Path) -> io::Result<bool> {
+fn is_replaceable(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
         Err(error) => return Err(error),
@@ -202,13 +206,13 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::from(io::ErrorKind::IsADirectory));
     };
-    let prefix = [name.as_encoded_bytes(), ASIDE.as_bytes()].concat();
+    let prefix = [name.as_encoded_bytes(), TEMPORARY_INFIX.as_bytes()].concat();
     for found in fs::read_dir(directory)? {
         let found = found?.path();
-        let is_aside =
+        let is_temporary =
             found.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(&prefix));
         // A process that is still writing the file holds its lock.
-        let is_stale = is_aside
+        let is_stale = is_temporary
             && OpenOptions::new()
                 .write(true)
                 .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW)
@@ -240,10 +244,11 @@ impl Compressor {
         self.out.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
         let bytes = lz4_flex::block::compress_into(raw, &mut self.out)
             .expect("the buffer has the maximum size");
-        let pays = bytes < raw.len() - raw.len() / 8;
-        self.skips = if pays { 0 } else { (2 * self.skips + 1).min(BACKUP_CODEC_SKIPS_MAX) };
+        let is_worthwhile = bytes < raw.len() - raw.len() / 8;
+        self.skips =
+            if is_worthwhile { 0 } else { (2 * self.skips + 1).min(BACKUP_CODEC_SKIPS_MAX) };
         self.skips_left = self.skips;
-        pays.then_some(&self.out[..bytes])
+        is_worthwhile.then_some(&self.out[..bytes])
     }
 }
 
@@ -253,7 +258,7 @@ mod tests {
 
     use ringcache_engine::{Slot, Version};
 
-    use super::{BackupHeader, Writer};
+    use super::{BackupHeader, BackupWriter};
     use crate::backup::format::BackupFileKind;
 
     /// Goal: an unfinished backup never replaces a finished one. Method: one process writes two
@@ -276,7 +281,7 @@ mod tests {
                 last,
                 since,
             };
-            Writer::create(&path, header, false).expect("the directory is writable")
+            BackupWriter::create(&path, header, false).expect("the directory is writable")
         };
         let (finished, unfinished) = (writer(1), writer(2));
         let summary = finished.close(vec![Version::ZERO], 1).expect("the directory is writable");

@@ -10,37 +10,37 @@ use rustls::{CipherSuite, SupportedCipherSuite};
 use super::TlsError;
 
 /// A cipher suite of TLS 1.2 and the OpenSSL keywords that match it.
-struct Words(CipherSuite, &'static [&'static str]);
+struct SuiteKeywords(CipherSuite, &'static [&'static str]);
 
-const WORDS: [Words; 6] = [
-    Words(
+const SUITE_KEYWORDS: [SuiteKeywords; 6] = [
+    SuiteKeywords(
         CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
         &["ECDHE-ECDSA-AES256-GCM-SHA384", "ECDSA", "aECDSA", "AES", "AES256", "AESGCM", "SHA384"],
     ),
-    Words(
+    SuiteKeywords(
         CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
         &["ECDHE-ECDSA-AES128-GCM-SHA256", "ECDSA", "aECDSA", "AES", "AES128", "AESGCM", "SHA256"],
     ),
-    Words(
+    SuiteKeywords(
         CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
         &["ECDHE-ECDSA-CHACHA20-POLY1305", "ECDSA", "aECDSA", "CHACHA20"],
     ),
-    Words(
+    SuiteKeywords(
         CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
         &["ECDHE-RSA-AES256-GCM-SHA384", "aRSA", "AES", "AES256", "AESGCM", "SHA384"],
     ),
-    Words(
+    SuiteKeywords(
         CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
         &["ECDHE-RSA-AES128-GCM-SHA256", "aRSA", "AES", "AES128", "AESGCM", "SHA256"],
     ),
-    Words(
+    SuiteKeywords(
         CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
         &["ECDHE-RSA-CHACHA20-POLY1305", "aRSA", "CHACHA20"],
     ),
 ];
 
 /// Keywords that match every suite.
-const EVERY: [&str; 8] =
+const MATCH_ALL_KEYWORDS: [&str; 8] =
     ["ALL", "DEFAULT", "COMPLEMENTOFDEFAULT", "HIGH", "ECDHE", "EECDH", "kECDHE", "kEECDH"];
 
 /// Returns rustls' provider without the suites that `list` excludes. A list selects among the
@@ -53,21 +53,21 @@ pub(super) fn provider(list: Option<&str>) -> Result<CryptoProvider, TlsError> {
     let Some(list) = list else { return Ok(provider) };
     let words: Vec<&str> = list.split([':', ',', ' ']).filter(|word| !word.is_empty()).collect();
     let is_named =
-        |suite: &SupportedCipherSuite| words.contains(&newer_name(suite.suite()).as_str());
-    let names_newer =
+        |suite: &SupportedCipherSuite| words.contains(&tls13_name(suite.suite()).as_str());
+    let names_tls13 =
         provider.cipher_suites.iter().any(|suite| suite.tls13().is_some() && is_named(suite));
     provider.cipher_suites.retain(|suite| match suite {
-        SupportedCipherSuite::Tls13(_) => !names_newer || is_named(suite),
+        SupportedCipherSuite::Tls13(_) => !names_tls13 || is_named(suite),
         SupportedCipherSuite::Tls12(_) => is_selected(suite.suite(), &words),
     });
     // A list that matches no suite of TLS 1.2 is an error, even though suites of TLS 1.3 remain.
-    let is_meant =
-        names_newer || provider.cipher_suites.iter().any(|suite| suite.tls13().is_none());
-    if is_meant { Ok(provider) } else { Err(TlsError::Ciphers(list.to_owned())) }
+    let has_match =
+        names_tls13 || provider.cipher_suites.iter().any(|suite| suite.tls13().is_none());
+    if has_match { Ok(provider) } else { Err(TlsError::Ciphers(list.to_owned())) }
 }
 
 /// Returns OpenSSL's name of a TLS 1.3 suite: `TLS13_AES_128_GCM_SHA256` without the `13`.
-fn newer_name(suite: CipherSuite) -> String {
+fn tls13_name(suite: CipherSuite) -> String {
     suite.as_str().unwrap_or_default().replacen("TLS13_", "TLS_", 1)
 }
 
@@ -77,9 +77,9 @@ fn is_selected(suite: CipherSuite, words: &[&str]) -> bool {
     let mut selected = false;
     for word in words {
         match word.split_at(usize::from(word.starts_with(['!', '-', '+']))) {
-            ("!", rest) if means(rest, suite) => return false,
-            ("-", rest) if means(rest, suite) => selected = false,
-            ("", rest) if means(rest, suite) => selected = true,
+            ("!", rest) if matches_suite(rest, suite) => return false,
+            ("-", rest) if matches_suite(rest, suite) => selected = false,
+            ("", rest) if matches_suite(rest, suite) => selected = true,
             _ => {}
         }
     }
@@ -87,10 +87,13 @@ fn is_selected(suite: CipherSuite, words: &[&str]) -> bool {
 }
 
 /// Whether every part of a keyword such as `ECDHE+AESGCM` matches the suite.
-fn means(word: &str, suite: CipherSuite) -> bool {
-    let Some(Words(_, known)) = WORDS.iter().find(|words| words.0 == suite) else { return false };
+fn matches_suite(word: &str, suite: CipherSuite) -> bool {
+    let Some(SuiteKeywords(_, known)) = SUITE_KEYWORDS.iter().find(|words| words.0 == suite) else {
+        return false;
+    };
     let name = suite.as_str().unwrap_or_default();
-    word.split('+').all(|part| EVERY.contains(&part) || known.contains(&part) || part == name)
+    word.split('+')
+        .all(|part| MATCH_ALL_KEYWORDS.contains(&part) || known.contains(&part) || part == name)
 }
 
 #[cfg(test)]

@@ -10,11 +10,11 @@ use rustls::{CertificateError, Error, InconsistentKeys};
 
 /// Why a key cannot be used with a certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum Unusable {
+pub enum KeyPairError {
     /// The cryptographic library does not support this type of key.
     #[error(
-        "this kind of key is not supported ({0}): create an RSA key of 2048 to 4096 bits, or an ECDSA key with \
-         `openssl ecparam -name prime256v1 -genkey -noout`"
+        "this kind of key is not supported ({0}): create an RSA key of 2048 to 4096 bits, or an \
+         ECDSA key with `openssl ecparam -name prime256v1 -genkey -noout`"
     )]
     Key(Error),
     /// The first certificate is malformed.
@@ -33,16 +33,16 @@ pub fn join(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     provider: &CryptoProvider,
-) -> Result<Arc<SingleCertAndKey>, Unusable> {
-    let key = provider.key_provider.load_private_key(key).map_err(Unusable::Key)?;
+) -> Result<Arc<SingleCertAndKey>, KeyPairError> {
+    let key = provider.key_provider.load_private_key(key).map_err(KeyPairError::Key)?;
     let joined = CertifiedKey::new(chain, key);
     match joined.keys_match() {
         Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
         Err(Error::InvalidCertificate(CertificateError::BadEncoding)) => {
-            return Err(Unusable::Certificate);
+            return Err(KeyPairError::Certificate);
         }
         Err(Error::InvalidCertificate(_)) if contains_key(&joined) => {}
-        Err(_) => return Err(Unusable::Mismatch),
+        Err(_) => return Err(KeyPairError::Mismatch),
     }
     Ok(Arc::new(SingleCertAndKey::from(joined)))
 }

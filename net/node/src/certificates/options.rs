@@ -16,13 +16,13 @@ pub struct TlsOptions {
     /// `ssl_keyformat`: the format of the private key.
     pub key_format: KeyFormat,
     /// `ssl_verify_mode`: whether clients need certificates.
-    pub verify: Verify,
+    pub verify: VerifyMode,
     /// `ssl_ca_cert`: the authorities that sign clients' certificates (PEM).
     pub authorities: Option<PathBuf>,
     /// `ssl_ciphers`, as given.
     pub ciphers: Option<String>,
     /// `ssl_min_version`: 0 to 3 mean TLS 1.0 to 1.3.
-    pub least_version: u8,
+    pub min_version: u8,
     /// `ssl_session_cache`: lets clients resume sessions.
     pub session_cache: bool,
     /// `ssl_wbuf_size`: how many bytes are encrypted for one send.
@@ -40,14 +40,14 @@ pub enum KeyFormat {
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verify {
+pub enum VerifyMode {
     /// No certificate is requested.
     Nothing,
     /// A certificate is optional, but must be valid if present.
     Request,
     /// A valid certificate is required.
     Require,
-    /// The same as [`Verify::Require`]. In memcached it only differs when a connection is
+    /// The same as [`VerifyMode::Require`]. In memcached it only differs when a connection is
     /// renegotiated, which neither server does.
     Once,
 }
@@ -60,10 +60,10 @@ impl Default for TlsOptions {
             chain: None,
             key: None,
             key_format: KeyFormat::Pem,
-            verify: Verify::Nothing,
+            verify: VerifyMode::Nothing,
             authorities: None,
             ciphers: None,
-            least_version: 2,
+            min_version: 2,
             session_cache: false,
             send_bytes: TLS_SEND_BYTES,
         }
@@ -72,8 +72,8 @@ impl Default for TlsOptions {
 
 impl TlsOptions {
     /// Returns the minimum version as `stats settings` shows it.
-    pub fn least_version_name(&self) -> &'static str {
-        ["tlsv1.0", "tlsv1.1", "tlsv1.2", "tlsv1.3"][usize::from(self.least_version)]
+    pub fn min_version_name(&self) -> &'static str {
+        ["tlsv1.0", "tlsv1.1", "tlsv1.2", "tlsv1.3"][usize::from(self.min_version)]
     }
 }
 
@@ -87,15 +87,15 @@ impl KeyFormat {
     }
 }
 
-impl Verify {
+impl VerifyMode {
     /// Returns OpenSSL's flags for the mode, which `stats settings` shows: 1 verify, 2 fail without
     /// a certificate, 4 only once.
     pub fn bits(self) -> u8 {
         match self {
-            Verify::Nothing => 0,
-            Verify::Request => 1,
-            Verify::Require => 3,
-            Verify::Once => 7,
+            VerifyMode::Nothing => 0,
+            VerifyMode::Request => 1,
+            VerifyMode::Require => 3,
+            VerifyMode::Once => 7,
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The topology of a cluster in etcd (`--cluster etcd://...`): one key, which changes by
-//! compare-and-set. A thread carries out the requests of the cluster thread, one at a time.
+//! compare-and-set. A thread executes the requests of the cluster thread, one at a time.
 
 mod gateway;
 
@@ -19,8 +19,8 @@ pub use gateway::{EtcdCredentials, EtcdOptions, GatewayError};
 
 /// Precedes the name of the cluster in its key.
 const KEY_PREFIX: &str = "ringcache/";
-/// Precedes the topology in the value. It tells operators what the value is, and this node that the
-/// value is no other program's.
+/// Precedes the topology in the value. It identifies the value, for operators and as a check that
+/// no other program uses the key.
 const VALUE_PREFIX: &[u8] = b"ringcache cluster\n";
 /// An outage is logged after this time: a single request may be slow.
 const LOG_AFTER: Duration = Duration::from_secs(1);
@@ -52,12 +52,12 @@ pub struct Etcd {
     key: String,
     /// Whether the key has had a topology.
     has_cluster: bool,
-    /// Since when requests fail, and the error that was logged.
+    /// The time of the first failed request, and the error that was logged.
     failure: Option<(Instant, Option<String>)>,
 }
 
 impl Etcd {
-    /// A client without connections.
+    /// Creates a client. It connects at the first request.
     pub fn new(options: &EtcdOptions) -> Self {
         Self {
             gateway: Gateway::new(options),
@@ -67,31 +67,31 @@ impl Etcd {
         }
     }
 
-    /// Starts the thread that carries out what is put into the result. `answer` gets the outcomes,
-    /// and returns false when the thread must end. `fail` gets the error if this node can never
-    /// join the cluster.
+    /// Starts the thread that executes requests, and returns its inbox. `on_reply` gets the
+    /// outcomes, and returns false when the thread must end. `on_fatal` gets the error if this node
+    /// can never join the cluster.
     pub fn start(
         mut self,
-        answer: impl Fn(StoreReply) -> bool + Send + 'static,
-        fail: impl Fn(EtcdError) + Send + 'static,
+        on_reply: impl Fn(StoreReply) -> bool + Send + 'static,
+        on_fatal: impl Fn(EtcdError) + Send + 'static,
     ) -> io::Result<Arc<Latest<StoreRequest>>> {
         let requests = Arc::new(Latest::<StoreRequest>::default());
-        let waiting = Arc::clone(&requests);
+        let inbox = Arc::clone(&requests);
         let run = move || {
             loop {
-                let request = waiting.take();
-                let content = match self.carry_out(&request) {
+                let request = inbox.take();
+                let content = match self.execute(&request) {
                     Ok(content) => {
-                        self.note_success();
+                        self.record_success();
                         Some(content)
                     }
-                    Err(error) if self.is_final(&error) => return fail(error),
+                    Err(error) if self.is_fatal(&error) => return on_fatal(error),
                     Err(error) => {
-                        self.note_failure(&error);
+                        self.record_failure(&error);
                         None
                     }
                 };
-                if !answer(StoreReply { number: request.number, content }) {
+                if !on_reply(StoreReply { number: request.number, content }) {
                     return;
                 }
             }
@@ -100,19 +100,19 @@ impl Etcd {
         Ok(requests)
     }
 
-    /// Whether the value cannot be that of this node's cluster. A node that has a cluster serves
-    /// nevertheless.
-    fn is_final(&self, error: &EtcdError) -> bool {
+    /// Whether the error prevents this node from ever joining: the key has a foreign or invalid
+    /// value. A node that has already read a topology keeps serving.
+    fn is_fatal(&self, error: &EtcdError) -> bool {
         !self.has_cluster && !matches!(error, EtcdError::Gateway(_))
     }
 
-    fn note_success(&mut self) {
+    fn record_success(&mut self) {
         if let Some((_, Some(_))) = self.failure.take() {
             tracing::info!("etcd is reachable again");
         }
     }
 
-    fn note_failure(&mut self, error: &EtcdError) {
+    fn record_failure(&mut self, error: &EtcdError) {
         let (since, logged) = self.failure.get_or_insert_with(|| (Instant::now(), None));
         if logged.is_none() && since.elapsed() >= LOG_AFTER {
             let error = error.to_string();
@@ -121,12 +121,13 @@ impl Etcd {
         }
     }
 
-    /// Carries out a request. Waits for some hundred milliseconds at most.
+    /// Executes a request. Blocks for up to 200 ms, plus name lookups and a login if it must
+    /// connect first.
     ///
     /// Errors: there is no valid answer. A write may have been executed nevertheless.
-    pub fn carry_out(&mut self, request: &StoreRequest) -> Result<StoreContent, EtcdError> {
+    pub fn execute(&mut self, request: &StoreRequest) -> Result<StoreContent, EtcdError> {
         let key = BASE64_STANDARD.encode(&self.key);
-        // etcd answers from a majority of its members, unless a request asks for less.
+        // Reads in etcd are linearizable by default.
         let read = json!({ "key": key });
         let Some((revision, topology)) = &request.write else {
             let reply = self.gateway.post("kv/range", &read)?;
@@ -166,7 +167,7 @@ impl Etcd {
     }
 }
 
-/// JSON numbers are too small for revisions, so they are texts.
+/// JSON numbers are too small for revisions, so etcd sends them as strings.
 fn read_revision(value: &Value) -> Result<Revision, GatewayError> {
     value.as_str().and_then(|text| text.parse().ok()).ok_or(GatewayError::Reply)
 }

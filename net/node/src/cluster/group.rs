@@ -1,7 +1,8 @@
-//! What a primary does for its group: it decides which replicas are in sync, and hands its role
-//! over. A replica reports how far it has followed.
+//! The thread that manages this node's replication group. On a primary, it decides which replicas
+//! are in sync, and hands the role over. On a replica, it reports the replication position.
 //!
-//! This has a separate thread, because it waits for workers. It looks every `POLL_INTERVAL`.
+//! It is separate from the cluster thread because it waits for workers. It runs after each change
+//! of the routes, and at least every `POLL_INTERVAL`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -25,16 +26,16 @@ const FENCED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Writes wait for a replica before it is in sync, so it must be no further behind than this.
 const CANDIDATE_LAG_MAX: Duration = Duration::from_millis(100);
 
-/// Looks after the group of this node.
-pub struct GroupKeeper {
+/// The state of the group thread.
+pub struct GroupManager {
     context: MoveContext,
     /// When each in-sync replica last had all recent writes.
     followed_at: HashMap<NodeId, Time>,
-    /// Replicas that writes already wait for, and what they must have to be in sync.
+    /// Replicas that writes already wait for, and the versions that each must reach to be in sync.
     candidates: HashMap<NodeId, Vec<Version>>,
 }
 
-/// How far other nodes have followed this one: its replicas, and a primary that receives slots.
+/// The progress of the nodes that follow this one: its replicas, and a primary that receives slots.
 pub(super) struct Followers(HashMap<(NodeId, u16), Follower>);
 
 struct Follower {
@@ -60,10 +61,10 @@ impl Followers {
     }
 
     /// Whether a replica follows all shards, each of them with at most this lag.
-    pub fn is_near(&self, replica: NodeId, shards: u16, most: Duration) -> bool {
-        let is_near =
-            |shard| self.0.get(&(replica, shard)).is_some_and(|follower| follower.lag <= most);
-        (0..shards).all(is_near)
+    pub fn is_within_lag(&self, replica: NodeId, shards: u16, lag_max: Duration) -> bool {
+        let is_within_lag =
+            |shard| self.0.get(&(replica, shard)).is_some_and(|follower| follower.lag <= lag_max);
+        (0..shards).all(is_within_lag)
     }
 
     /// The lowest round-trip time of all links to a node; zero if none is known.
@@ -82,7 +83,7 @@ impl Followers {
     }
 }
 
-impl GroupKeeper {
+impl GroupManager {
     /// Creates the state of a node that has no group yet.
     pub fn new(context: MoveContext) -> Self {
         Self { context, followed_at: HashMap::new(), candidates: HashMap::new() }
@@ -90,9 +91,9 @@ impl GroupKeeper {
 
     /// Runs until the node stops.
     pub fn run(mut self) {
-        let mut seen = 0;
+        let mut version = 0;
         while self.reconcile().is_ok() {
-            seen = self.context.cluster.routing.await_change(seen, POLL_INTERVAL);
+            version = self.context.cluster.routing.await_change(version, POLL_INTERVAL);
         }
     }
 
@@ -131,12 +132,12 @@ impl GroupKeeper {
         let followers = self.context.followers();
         let (now, shards) = (sys::boot_time(), self.context.tasks.workers());
         // Without acknowledgements to wait for, a replica may be behind and still take over.
-        let most =
+        let lag_max =
             if topology.settings.is_semi_sync { timing::FAILURE_TIMEOUT } else { Duration::MAX };
         self.followed_at.retain(|replica, _| group.in_sync.contains(replica));
         for replica in &group.in_sync {
             let followed_at = self.followed_at.entry(*replica).or_insert(now);
-            if followers.is_near(*replica, shards, most) {
+            if followers.is_within_lag(*replica, shards, lag_max) {
                 *followed_at = now;
             }
         }
@@ -146,8 +147,8 @@ impl GroupKeeper {
         let mut in_sync: BTreeSet<NodeId> =
             group.in_sync.iter().filter(|replica| !is_lost(replica)).copied().collect();
         let can_join = |replica: &&NodeId| {
-            let is_near = followers.is_near(**replica, shards, CANDIDATE_LAG_MAX);
-            is_near && topology.is_up(**replica) && !group.in_sync.contains(replica)
+            let is_within_lag = followers.is_within_lag(**replica, shards, CANDIDATE_LAG_MAX);
+            is_within_lag && topology.is_up(**replica) && !group.in_sync.contains(replica)
         };
         self.set_candidates(group.replicas.iter().filter(can_join).copied().collect())?;
         let joining = self
@@ -165,8 +166,8 @@ impl GroupKeeper {
         Ok(())
     }
 
-    /// Changes for which replicas writes wait although they are not in sync. A new one must then
-    /// get every earlier write.
+    /// Sets the candidates: replicas that are not in sync yet, but that writes already wait for. A
+    /// new candidate must also receive every earlier write.
     fn set_candidates(&mut self, replicas: BTreeSet<NodeId>) -> Result<(), ClusterStopped> {
         if replicas == self.candidates.keys().copied().collect() {
             return Ok(());
@@ -182,9 +183,12 @@ impl GroupKeeper {
         Ok(())
     }
 
-    /// Hands the role over, if the topology says so.
+    /// Hands the role over, if the topology requests it.
     fn hand_over(&self, topology: &Topology, group: &Group) -> Result<(), ClusterStopped> {
-        let concerns_group = |handover: &&Handover| matches!(handover.transfer, Transfer::Role { group: of, .. } if of == group.id);
+        let concerns_group = |handover: &&Handover| match handover.transfer {
+            Transfer::Role { group: id, .. } => id == group.id,
+            _ => false,
+        };
         let handover = topology.handovers.iter().find(concerns_group);
         let Some(token) = handover.and_then(|handover| topology.token(handover)) else {
             return Ok(());

@@ -3,7 +3,7 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-/// A place for the newest value.
+/// A channel that holds only the newest value.
 pub struct Latest<T> {
     value: Mutex<Option<T>>,
     changed: Condvar,

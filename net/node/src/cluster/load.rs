@@ -11,8 +11,8 @@ use ringcache_uring::sys;
 
 use super::moves::MoveContext;
 
-/// How often the use of memory is reported.
-const REPORT_EVERY: Duration = Duration::from_millis(250);
+/// How often the load is reported.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reports the load until the node stops. Workers are not involved.
 pub(super) fn report_load(context: &MoveContext) {
@@ -28,12 +28,13 @@ pub(super) fn report_load(context: &MoveContext) {
             (began, cpu_before) = (began + window, cpu_before + used);
         }
         let (record_bytes, memory_bytes) = (host.record_bytes(), host.memory_bytes());
-        let load = NodeLoad { rate: meter.lasting.total, cpu_percent, record_bytes, memory_bytes };
-        let hot = meter.lasting.hot.clone();
+        let load =
+            NodeLoad { rate: meter.sustained.total, cpu_percent, record_bytes, memory_bytes };
+        let hot = meter.sustained.hot.clone();
         if cluster.call(move |node, _| node.report_load(load, &hot)).is_err() {
             return;
         }
-        thread::sleep(REPORT_EVERY);
+        thread::sleep(REPORT_INTERVAL);
     }
 }
 
@@ -45,11 +46,11 @@ fn cpu_time() -> Duration {
 /// Turns the totals of all slots into rates.
 #[derive(Default)]
 struct SlotMeter {
-    /// By slot, at the end of the last window.
+    /// The total of each slot at the end of the last window.
     totals: Vec<Volume>,
     last: Rates,
     /// The lower rates of the last two windows, so that a short burst moves no slot.
-    lasting: Rates,
+    sustained: Rates,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -68,7 +69,7 @@ impl SlotMeter {
             let (_, before) = self.last.hot.iter().find(|(other, _)| *other == slot)?;
             Some((slot, lower(rate, *before)))
         });
-        self.lasting = Rates { total: lower(newest.total, self.last.total), hot: hot.collect() };
+        self.sustained = Rates { total: lower(newest.total, self.last.total), hot: hot.collect() };
         (self.totals, self.last) = (totals, newest);
     }
 }
@@ -111,7 +112,7 @@ mod tests {
         }
         let rate = |requests| RequestRate { requests, bytes: 10 * requests };
         assert_eq!(
-            meter.lasting,
+            meter.sustained,
             Rates { total: rate(400), hot: vec![(2, rate(300)), (1, rate(100))] }
         );
     }

@@ -1,4 +1,4 @@
-//! The cluster thread: runs a [`ClusterNode`] with the real clock and carries out its effects.
+//! The cluster thread: runs a [`ClusterNode`] with the real clock and executes its effects.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use super::{Cluster, ClusterError, Event};
 /// Time between two calls of [`ClusterNode::tick`].
 const TICK: Duration = Duration::from_millis(10);
 /// How often a node logs what it waits for, or that it has found another cluster.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// A node that finds another cluster within this time after its start exits. Later, clients may
-/// need it.
-const JUST_STARTED: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// A node that finds another cluster within this time after its start exits. After that it only
+/// logs an error, because clients may depend on it.
+const STARTUP_PERIOD: Duration = Duration::from_secs(5);
 
-/// The newest work of the cluster thread for other threads.
+/// The channels from the cluster thread to its helper threads. Each holds only the newest value.
 pub(super) struct Outboxes {
     pub writes: Arc<Latest<VoterWrite>>,
     pub requests: Arc<Latest<StoreRequest>>,
@@ -47,7 +47,7 @@ pub(super) struct Member {
     /// The newest assignment.
     assignment: Option<NumberedAssignment>,
     /// Number of the newest assignment that is complete.
-    assumed: u64,
+    completed_assignment: u64,
     ip_addresses: IpAddresses,
     started: Time,
     next_tick: Time,
@@ -72,18 +72,18 @@ impl Member {
             tasks,
             outboxes,
             assignment: None,
-            assumed: 0,
+            completed_assignment: 0,
             ip_addresses: IpAddresses::new(),
             started: now,
             next_tick: now,
-            next_report: now + REPORT_EVERY,
+            next_report: now + REPORT_INTERVAL,
         }
     }
 
     /// Runs until the process ends.
     pub fn run(mut self, events: &Receiver<Event>) {
         loop {
-            self.carry_out();
+            self.execute_effects();
             let event = events.recv_timeout(self.next_tick.saturating_sub(sys::boot_time()));
             let now = sys::boot_time();
             match event {
@@ -121,30 +121,30 @@ impl Member {
     fn handle(&mut self, event: Event, now: Time) {
         match event {
             Event::Received(envelope) => {
-                self.peers.note_alive(&envelope.from);
+                self.peers.mark_alive(&envelope.from);
                 self.node.receive(&envelope.from, envelope.message, now);
             }
             Event::Persisted(number) => self.node.persisted(number, now),
-            Event::Answered(reply) => self.node.receive_from_store(reply, now),
+            Event::StoreReplied(reply) => self.node.receive_from_store(reply, now),
             Event::Call(run) => run(&mut self.node, now),
             Event::Publish(done) => {
                 self.publish();
                 // Fails only if the caller has ended.
                 let _ = done.send(());
             }
-            Event::Assumed(number) => {
-                self.assumed = number;
+            Event::RoleAssigned(number) => {
+                self.completed_assignment = number;
                 self.publish();
             }
-            Event::LookedUp(addresses) => {
+            Event::NamesResolved(addresses) => {
                 self.ip_addresses = addresses;
                 self.publish();
             }
         }
     }
 
-    /// Tells the workers for which replicas writes wait, and which slots this node serves. A new
-    /// primary serves none before its role is complete.
+    /// Publishes to the workers which replicas must acknowledge writes, and which slots this node
+    /// serves. A new primary serves no slots until its promotion is complete.
     fn publish(&mut self) {
         let Some(topology) = self.node.topology() else { return };
         let (node, settings) = (&self.node, &topology.settings);
@@ -159,8 +159,8 @@ impl Member {
         let counted =
             || node.counted_replicas().iter().map(|replica| u128::from(replica.0)).collect();
         let has_other_replicas = self.replication.in_sync.set(group.map(|_| counted()));
-        let is_ready = self.assignment == Some((self.assumed, Assignment::Primary));
-        let paused = [node.fenced(), self.cluster.held()];
+        let is_ready = self.assignment == Some((self.completed_assignment, Assignment::Primary));
+        let paused = [node.fenced(), self.cluster.paused_slots()];
         let mut routes = Routes::of(topology, node.id(), |slot| {
             is_ready && !paused.iter().flatten().any(|range| range.contains(slot))
         });
@@ -169,7 +169,8 @@ impl Member {
             return;
         }
         for worker in 0..self.tasks.workers() {
-            // Wakes the worker, whose replies or commands may wait. Fails only if the node stops.
+            // Wakes the worker, which may have replies or commands that wait for this change. Fails
+            // only if the node stops.
             let _ = self.tasks.send(worker, Box::new(|_| ()));
         }
     }
@@ -192,7 +193,7 @@ impl Member {
         self.outboxes.host_names.put(node_list::host_names(topology));
     }
 
-    fn carry_out(&mut self) {
+    fn execute_effects(&mut self) {
         self.cluster.routing.set_serves_until(self.node.serves_until());
         for effect in self.node.take_effects() {
             match effect {
@@ -200,23 +201,25 @@ impl Member {
                 Effect::SendToStore(request) => self.outboxes.requests.put(request),
                 Effect::Send(to, message) => self.peers.send(&to, message),
                 Effect::Applied(topology) => self.apply(&topology),
-                Effect::ForeignCluster { ours, theirs } => self.meet_foreigner(ours, theirs),
+                Effect::ForeignCluster { ours, theirs } => {
+                    self.handle_foreign_cluster(ours, theirs)
+                }
             }
         }
     }
 
-    fn meet_foreigner(&mut self, ours: ClusterId, theirs: ClusterId) {
+    fn handle_foreign_cluster(&mut self, ours: ClusterId, theirs: ClusterId) {
         let (error, now) =
             (ClusterError::TwoClusters { ours: ours.0, theirs: theirs.0 }, sys::boot_time());
-        if now < self.started + JUST_STARTED && !self.is_needed() {
+        if now < self.started + STARTUP_PERIOD && !self.is_needed() {
             self.cluster.fail(error);
         } else if self.may_report(now) {
             tracing::error!("{error}");
         }
     }
 
-    /// Whether this process has formed the cluster or has slots. Then the other node is the one
-    /// that is wrong.
+    /// Whether this process has formed the cluster or has slots. If so, the other node is the
+    /// misconfigured one.
     fn is_needed(&self) -> bool {
         let (Some(topology), me) = (self.node.topology(), self.node.id()) else { return false };
         topology.node(me).is_some_and(|member| member.term == 1)
@@ -226,7 +229,7 @@ impl Member {
     fn may_report(&mut self, now: Time) -> bool {
         let is_due = now >= self.next_report;
         if is_due {
-            self.next_report = now + REPORT_EVERY;
+            self.next_report = now + REPORT_INTERVAL;
         }
         is_due
     }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - `voter_disk`: the voter file.
-//! - `etcd`: the topology in etcd, which takes the place of the voter files.
+//! - `etcd`: the topology in etcd, which replaces the voter files.
 //! - `own_address`: finds the address under which other nodes know this one.
 //! - `peers`: connections to other nodes.
 //! - `member`: the cluster thread.
@@ -52,30 +52,30 @@ use ringcache_worker::tasks;
 use crate::peer::PeerStream;
 use crate::threads;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
-use group::GroupKeeper;
+use group::GroupManager;
 use latest::Latest;
 use member::{Member, Outboxes};
 use moves::{MoveContext, SlotMover};
 use node_list::IpAddresses;
 use peers::{Dial, Peers};
-use roles::RoleKeeper;
+use roles::RoleManager;
 use voter_disk::VoterDisk;
 pub use voter_disk::VoterDiskError;
 
-/// Events that wait for the cluster thread. Messages above this number are dropped; other nodes
-/// repeat what matters.
+/// Capacity of the cluster thread's event queue. If it is full, messages are dropped; other nodes
+/// retransmit those that still matter.
 const EVENTS_MAX: usize = 1024;
 /// How long a node that is shutting down waits for a replica to take over.
 const RETIRE_TIME_MAX: Duration = Duration::from_secs(2);
-/// Time for its last message to leave.
-const FAREWELL_TIME: Duration = Duration::from_millis(20);
+/// How long it waits for its last message to be sent; also the poll interval of that wait.
+const SEND_DELAY: Duration = Duration::from_millis(20);
 
 /// `--cluster` and the flags that need it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterOptions {
     /// `--cluster`: the replication ports of some nodes. Empty with etcd.
     pub listed: Vec<Address>,
-    /// `--cluster etcd://...`: etcd has the topology.
+    /// `--cluster etcd://...`: etcd stores the topology.
     pub etcd: Option<EtcdOptions>,
     /// `--replicas`, `--replication-mode`, `--min-replicas` and `--without-majority`: used only if
     /// this node forms the cluster.
@@ -107,8 +107,9 @@ pub enum ClusterError {
     Thread(#[from] io::Error),
     /// The node knows nodes of two clusters.
     #[error(
-        "this node belongs to cluster {ours:016x}, but it also knows cluster {theirs:016x}: correct --cluster, or, to \
-         join the other cluster, stop this node, delete the files in --cluster-dir, and start it again"
+        "this node belongs to cluster {ours:016x}, but it also knows cluster {theirs:016x}: \
+         correct --cluster, or, to join the other cluster, stop this node, delete the files in \
+         --cluster-dir, and start it again"
     )]
     TwoClusters {
         /// The cluster of this node.
@@ -125,15 +126,15 @@ enum Event {
     /// The write with this number is on disk.
     Persisted(u64),
     /// The outcome of a request to etcd.
-    Answered(StoreReply),
+    StoreReplied(StoreReply),
     /// A function that another thread runs on this one.
     Call(Call),
-    /// Tell the workers what has changed, then the caller.
+    /// Publish the current routes to the workers, then notify the caller.
     Publish(SyncSender<()>),
     /// The node has the role of the assignment with this number.
-    Assumed(u64),
+    RoleAssigned(u64),
     /// The IP addresses of the cluster's hosts.
-    LookedUp(IpAddresses),
+    NamesResolved(IpAddresses),
 }
 
 type Call = Box<dyn FnOnce(&mut ClusterNode, Time) + Send>;
@@ -154,10 +155,10 @@ pub struct Cluster {
     /// The address under which other nodes know this one.
     pub address: Address,
     events: SyncSender<Event>,
-    /// What the cluster thread publishes for the workers.
+    /// The routes and the lease, which the cluster thread publishes for the workers.
     pub routing: Arc<Routing>,
-    /// Slots that this node does not serve for a moment, although it owns them.
-    held: Mutex<Option<SlotRange>>,
+    /// Slots that this node owns, but has paused as backpressure during a move.
+    paused_slots: Mutex<Option<SlotRange>>,
     /// Why the node must end.
     failure: Mutex<Option<ClusterError>>,
 }
@@ -168,7 +169,7 @@ impl Cluster {
             address,
             events,
             routing: Arc::default(),
-            held: Mutex::default(),
+            paused_slots: Mutex::default(),
             failure: Mutex::default(),
         }
     }
@@ -179,25 +180,25 @@ impl Cluster {
         &self,
         run: impl FnOnce(&mut ClusterNode, Time) -> R + Send + 'static,
     ) -> Result<R, ClusterStopped> {
-        let (reply, answer) = channel::bounded(1);
+        let (reply, result) = channel::bounded(1);
         // Fails only if the caller has ended.
         let call = move |node: &mut ClusterNode, now| drop(reply.send(run(node, now)));
         self.events.send(Event::Call(Box::new(call))).map_err(|_| ClusterStopped)?;
-        answer.recv().map_err(|_| ClusterStopped)
+        result.recv().map_err(|_| ClusterStopped)
     }
 
-    /// Interrupts some slots until this is called with `None`. Requests for them wait.
-    fn hold(&self, slots: Option<SlotRange>) -> Result<(), ClusterStopped> {
-        *self.held.lock().unwrap_or_else(PoisonError::into_inner) = slots;
+    /// Pauses a range of slots until this is called with `None`. Requests for them wait.
+    fn pause_slots(&self, slots: Option<SlotRange>) -> Result<(), ClusterStopped> {
+        *self.paused_slots.lock().unwrap_or_else(PoisonError::into_inner) = slots;
         self.publish()
     }
 
-    fn held(&self) -> Option<SlotRange> {
-        *self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn paused_slots(&self) -> Option<SlotRange> {
+        *self.paused_slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns when the workers can see the effects of earlier calls. They do so in their next
-    /// turn.
+    /// Returns when the workers can see the effects of earlier calls. Each worker applies them in
+    /// its next turn.
     fn publish(&self) -> Result<(), ClusterStopped> {
         let (done, published) = channel::bounded(1);
         self.events.send(Event::Publish(done)).map_err(|_| ClusterStopped)?;
@@ -219,10 +220,10 @@ impl Cluster {
         let _ = self.call(|node, now| node.announce(Intent::Restart, now));
         while Instant::now() < deadline && self.call(move |node, _| has_successor(node)) == Ok(true)
         {
-            thread::sleep(FAREWELL_TIME);
+            thread::sleep(SEND_DELAY);
         }
         let _ = self.call(|node, now| node.announce(Intent::Exit, now));
-        thread::sleep(FAREWELL_TIME);
+        thread::sleep(SEND_DELAY);
     }
 
     /// Ends the node with an error.
@@ -257,27 +258,27 @@ impl Cluster {
     }
 }
 
-/// Everything that can fail before the process becomes a daemon. [`OpenedCluster::start`] starts
-/// the threads.
+/// The resources of a cluster member that are opened before the process becomes a daemon, so that
+/// errors are reported. [`OpenedCluster::start`] starts the threads.
 pub struct OpenedCluster {
     /// The handle for other threads.
     pub cluster: Arc<Cluster>,
     options: NodeOptions,
     saved: Option<VoterState>,
     storage: Storage,
-    heard: channel::Receiver<Event>,
+    received_events: channel::Receiver<Event>,
 }
 
-/// What keeps the topology while this node is not running.
+/// The storage that keeps the topology while this node is not running.
 enum Storage {
     Disk(VoterDisk),
     Etcd(Box<Etcd>),
 }
 
 impl OpenedCluster {
-    /// Opens the voter file unless etcd has the topology, and finds out under which address other
-    /// nodes know this one. `node` is its random ID, `port` its replication port, and `client_port`
-    /// the port for clients or 0.
+    /// Opens the voter file unless etcd stores the topology, and determines the address at which
+    /// other nodes reach this one. `node` is its random ID, `port` its replication port, and
+    /// `client_port` the port for clients or 0.
     ///
     /// Errors: the file is damaged, belongs to another user or is in use; no address is known.
     pub fn open(
@@ -310,35 +311,35 @@ impl OpenedCluster {
             settings: cluster.settings.clone(),
             seed: random_word(),
         };
-        let (events, heard) = channel::bounded(EVENTS_MAX);
+        let (events, received_events) = channel::bounded(EVENTS_MAX);
         let cluster = Arc::new(Cluster::new(options.address.clone(), events));
-        Ok(Self { cluster, options, saved, storage, heard })
+        Ok(Self { cluster, options, saved, storage, received_events })
     }
 
-    /// Starts the threads. They run until the process ends. `dial` connects this thread to other
-    /// nodes, `dial_forwarding` the workers.
+    /// Starts the threads. They run until the process ends. `dial` opens connections for cluster
+    /// messages, and `dial_forwarding` those on which workers forward commands.
     pub fn start(
         self,
         dial: Dial,
         dial_forwarding: DialForwarding,
         moves: MoveContext,
     ) -> Result<(), ClusterError> {
-        let Self { cluster, options, saved, storage, heard } = self;
+        let Self { cluster, options, saved, storage, received_events } = self;
         let MoveContext { replication, tasks, .. } = moves.clone();
         cluster.routing.set_dial(dial_forwarding);
         let (writes, requests) = storage.start(&cluster)?;
         let assignments = Arc::new(Latest::default());
-        let roles = RoleKeeper::new(Arc::clone(&replication), tasks.clone());
+        let roles = RoleManager::new(Arc::clone(&replication), tasks.clone());
         let (events, wanted) = (cluster.events.clone(), Arc::clone(&assignments));
         threads::spawn("roles", move || {
-            roles.run(&wanted, |number| events.send(Event::Assumed(number)).is_ok())
+            roles.run(&wanted, |number| events.send(Event::RoleAssigned(number)).is_ok())
         })?;
         let host_names = Arc::new(Latest::default());
-        let (events, asked) = (cluster.events.clone(), Arc::clone(&host_names));
+        let (events, names) = (cluster.events.clone(), Arc::clone(&host_names));
         let look_up =
-            move || events.send(Event::LookedUp(node_list::look_up(asked.take()))).is_ok();
+            move || events.send(Event::NamesResolved(node_list::look_up(names.take()))).is_ok();
         threads::spawn("names", move || while look_up() {})?;
-        let group = GroupKeeper::new(moves.clone());
+        let group = GroupManager::new(moves.clone());
         threads::spawn("group", move || group.run())?;
         let measured = moves.clone();
         threads::spawn("load", move || load::report_load(&measured))?;
@@ -347,7 +348,7 @@ impl OpenedCluster {
         let node = ClusterNode::new(options, saved, sys::boot_time());
         let outboxes = Outboxes { writes, requests, assignments, host_names };
         let member = Member::new(node, cluster, replication, tasks, peers, outboxes);
-        threads::spawn("cluster", move || member.run(&heard))?;
+        threads::spawn("cluster", move || member.run(&received_events))?;
         Ok(())
     }
 }
@@ -365,8 +366,8 @@ impl Storage {
             }
             Self::Etcd(etcd) => {
                 let failed = Arc::clone(cluster);
-                let answer = move |reply| events.send(Event::Answered(reply)).is_ok();
-                let requests = etcd.start(answer, move |error| failed.fail(error.into()))?;
+                let on_reply = move |reply| events.send(Event::StoreReplied(reply)).is_ok();
+                let requests = etcd.start(on_reply, move |error| failed.fail(error.into()))?;
                 Ok((Arc::default(), requests))
             }
         }

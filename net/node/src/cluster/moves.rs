@@ -64,8 +64,8 @@ pub trait MoveHost: Send + Sync {
     fn close_links(&self);
 
     /// Waits until all workers use the newest routes and have applied the writes and records
-    /// already in flight between them. Returns false if this takes longer than `most`.
-    fn finish_writes(&self, most: Duration) -> bool;
+    /// already in flight between them. Returns false if this takes longer than `timeout`.
+    fn finish_writes(&self, timeout: Duration) -> bool;
 
     /// Whether a pending reply still needs a record in these slots.
     fn has_pending_reads(&self, slots: SlotSpan) -> bool;
@@ -131,8 +131,8 @@ impl MoveContext {
         while let Some((worker, pending)) = steps.pop_front() {
             steps.extend(pending.wait()?.map(|cursor| step(worker, cursor)));
         }
-        // Replicas note the highest version of the clear for all shards. If another one is promoted
-        // later, it must not consider them outdated because of an idle shard.
+        // Replicas record the highest version of the clear for all shards. If another one is
+        // promoted later, it must not consider them outdated because of an idle shard.
         let latest = self.tasks.run_on_all(|context| context.shard.latest())?;
         let highest = latest.into_iter().max().unwrap_or_default();
         self.tasks.run_on_all(move |context| context.shard.rise_above(highest)).map(drop)
@@ -141,38 +141,38 @@ impl MoveContext {
 
 /// Receives slots for the group of this node, and removes the records of those that it has lost.
 ///
-/// This has a separate thread, because it waits for other nodes and for workers.
+/// It runs on its own thread, because it waits for other nodes and for workers.
 pub struct SlotMover {
     context: MoveContext,
     /// Slots for which this node may have records.
-    held: Vec<SlotSpan>,
+    stored_slots: Vec<SlotSpan>,
 }
 
 impl SlotMover {
     /// Creates the state of a node without slots.
     pub fn new(context: MoveContext) -> Self {
-        Self { context, held: Vec::new() }
+        Self { context, stored_slots: Vec::new() }
     }
 
     /// Runs until the node stops.
     pub fn run(mut self) {
-        let (mut seen, mut pause) = (0, RETRY_PAUSE_MIN);
+        let (mut seen_version, mut pause) = (0, RETRY_PAUSE_MIN);
         loop {
             // Read first, so that no change is missed.
             let version = self
                 .context
                 .cluster
                 .routing
-                .newer_routes(seen)
-                .map_or(seen, |(version, _)| version);
+                .newer_routes(seen_version)
+                .map_or(seen_version, |(version, _)| version);
             let role = self.context.replication.role();
             match self.reconcile() {
                 Ok(()) => {
-                    (seen, pause) = (version, RETRY_PAUSE_MIN);
-                    while self.context.cluster.routing.newer_routes(seen).is_none()
+                    (seen_version, pause) = (version, RETRY_PAUSE_MIN);
+                    while self.context.cluster.routing.newer_routes(seen_version).is_none()
                         && self.context.replication.role() == role
                     {
-                        self.context.cluster.routing.await_change(seen, POLL_INTERVAL);
+                        self.context.cluster.routing.await_change(seen_version, POLL_INTERVAL);
                     }
                 }
                 Err(MoveError::Stopped) => return,
@@ -191,16 +191,17 @@ impl SlotMover {
         if self.context.replication.role() != Role::Primary
             || group.is_some_and(|group| group.primary != me)
         {
-            // A replica is told by its primary what to clear.
-            self.held.clear();
+            // A replica clears slots when its primary's log says so.
+            self.stored_slots.clear();
             return Ok(());
         }
         let owned = group.map_or_else(Vec::new, |group| owned(&topology, group.id));
         let incoming = group.and_then(|group| IncomingMove::of(&topology, group.id));
         let intended = incoming.as_ref().map(|incoming| incoming.slots);
         let is_needed = |slot| owned.iter().chain(&intended).any(|span| span.has(slot));
-        let held = self.held.iter().flat_map(|span| (span.first.0..=span.last.0).map(Slot));
-        for slots in spans(held.filter(|slot| !is_needed(*slot))) {
+        let stored =
+            self.stored_slots.iter().flat_map(|span| (span.first.0..=span.last.0).map(Slot));
+        for slots in spans(stored.filter(|slot| !is_needed(*slot))) {
             self.context.clear(slots)?;
             tracing::info!(
                 first = slots.first.0,
@@ -208,8 +209,8 @@ impl SlotMover {
                 "cleared slots that have moved"
             );
         }
-        self.held = owned;
-        self.held.extend(intended);
+        self.stored_slots = owned;
+        self.stored_slots.extend(intended);
         incoming.map_or(Ok(()), |incoming| incoming.receive(&self.context))
     }
 }

@@ -1,4 +1,4 @@
-//! The list of nodes for clients that divide the keys themselves: `config get cluster`.
+//! The list of nodes for clients that shard keys themselves: `config get cluster`.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, ToSocketAddrs};

@@ -1,4 +1,4 @@
-//! Finds the address under which other nodes know this one.
+//! Determines the address at which other nodes reach this one, if `--advertise` is not given.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 ///
 /// Errors: no name can be resolved.
 pub fn find(listed: &[Address], port: u16) -> Result<Address, String> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let resolved: Vec<io::Result<Vec<SocketAddr>>> =
             listed.iter().map(|address| address.to_socket_addrs().map(Iterator::collect)).collect();
@@ -33,7 +33,7 @@ pub fn find(listed: &[Address], port: u16) -> Result<Address, String> {
             .zip(&resolved)
             .find_map(|(address, found)| Some((address, found.as_ref().err()?)));
         if let Some((address, error)) = failure
-            && begun.elapsed() < RESOLVE_TIME_MAX
+            && started.elapsed() < RESOLVE_TIME_MAX
         {
             tracing::info!("cannot resolve {address}: {error}");
             thread::sleep(PAUSE);
@@ -41,10 +41,13 @@ pub fn find(listed: &[Address], port: u16) -> Result<Address, String> {
         }
         let mut known = resolved.iter().flatten().flatten();
         let reached_from = known.find_map(|address| source_towards(address).ok());
-        return reached_from.map(|ip| SocketAddr::new(ip, port).to_string().into()).ok_or_else(|| {
-            "no address of --cluster can be resolved: check the names, or name this node with --advertise HOST:PORT"
-                .to_owned()
-        });
+        return reached_from.map(|ip| SocketAddr::new(ip, port).to_string().into()).ok_or_else(
+            || {
+                "no address of --cluster can be resolved: check the names, or name this node with \
+             --advertise HOST:PORT"
+                    .to_owned()
+            },
+        );
     }
 }
 
@@ -55,8 +58,8 @@ pub fn towards(members: &[Address], port: u16) -> Result<Address, String> {
     let found = find(members, port)?;
     let is_loopback = found.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     (!is_loopback).then_some(found).ok_or_else(|| {
-        "etcd runs on this machine, so the address of this node for others is unknown: name it with --advertise \
-         HOST:PORT, or with -l HOST"
+        "etcd runs on this machine, so the address of this node for others is unknown: name it \
+         with --advertise HOST:PORT, or with -l HOST"
             .to_owned()
     })
 }

@@ -1,8 +1,8 @@
 //! Connections to the other nodes of the cluster. Each node connects to those that it has messages
 //! for, and only sends on these connections.
 //!
-//! Messages may be lost. So a queue is bounded, and what waits for a broken connection is dropped:
-//! nodes repeat everything that still matters.
+//! Messages may be lost. Queues are therefore bounded, and messages for a broken connection are
+//! dropped: nodes retransmit everything that still matters.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
@@ -19,15 +19,15 @@ use crate::threads;
 /// Connects to the replication port of another node.
 pub type Dial = Arc<dyn Fn(&str) -> io::Result<PeerStream> + Send + Sync>;
 
-/// Messages that may wait for one node.
-const WAITING_MAX: usize = 64;
+/// Maximum number of queued messages for one node.
+const QUEUED_MAX: usize = 64;
 /// Nodes that this one may send to at the same time: old and new addresses of all nodes.
 const PEERS_MAX: usize = 3 * NODES_MAX;
 /// A connection without messages is closed after this time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The other end closes its connection after this time without a message.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Longest time of one send. After this time the connection counts as lost.
+/// Timeout of one send. After this time the connection counts as lost.
 const SEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// First pause after a failure; it doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -47,12 +47,12 @@ impl Peers {
         Self { from, dial, mailboxes: HashMap::new() }
     }
 
-    /// Notes that a message from this node has arrived, which ends the pause before the next
+    /// Records that a message from `node` has arrived, which ends the backoff before the next
     /// connection to it. A restarted node counts as down unless its heartbeats are answered within
     /// the failure timeout.
-    pub fn note_alive(&self, node: &Address) {
+    pub fn mark_alive(&self, node: &Address) {
         let Some(mailbox) = self.mailboxes.get(node) else { return };
-        if !std::mem::replace(&mut mailbox.lock().is_heard, true) {
+        if !std::mem::replace(&mut mailbox.lock().is_alive, true) {
             mailbox.changed.notify_one();
         }
     }
@@ -72,8 +72,8 @@ impl Peers {
             return;
         }
         let mailbox = Arc::new(Mailbox::default());
-        let (dial, address, waiting) = (Arc::clone(&self.dial), to.clone(), Arc::clone(&mailbox));
-        let started = threads::spawn("to-member", move || deliver(&waiting, &address, &*dial));
+        let (dial, address, inbox) = (Arc::clone(&self.dial), to.clone(), Arc::clone(&mailbox));
+        let started = threads::spawn("to-member", move || deliver(&inbox, &address, &*dial));
         match started {
             Ok(_) => {
                 // It is new, so it accepts the message.
@@ -88,63 +88,64 @@ impl Peers {
 /// The messages for one node.
 #[derive(Default)]
 struct Mailbox {
-    waiting: Mutex<Waiting>,
+    state: Mutex<MailboxState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct MailboxState {
     frames: VecDeque<Vec<u8>>,
     /// The node has sent a message since the last pause.
-    is_heard: bool,
+    is_alive: bool,
     /// The thread has ended.
     is_closed: bool,
 }
 
 impl Mailbox {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> std::sync::MutexGuard<'_, MailboxState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a message, and drops the oldest one if there are too many. Returns the message if the
     /// thread has ended.
     fn put(&self, frame: Vec<u8>) -> Result<(), Vec<u8>> {
-        let mut waiting = self.lock();
-        if waiting.is_closed {
+        let mut state = self.lock();
+        if state.is_closed {
             return Err(frame);
         }
-        if waiting.frames.len() >= WAITING_MAX {
-            waiting.frames.pop_front();
+        if state.frames.len() >= QUEUED_MAX {
+            state.frames.pop_front();
         }
-        waiting.frames.push_back(frame);
-        drop(waiting);
+        state.frames.push_back(frame);
+        drop(state);
         self.changed.notify_one();
         Ok(())
     }
 
     /// Removes the oldest message. If none arrives in time, the mailbox is closed.
     fn take(&self, time: Duration) -> Option<Vec<u8>> {
-        let is_empty = |waiting: &mut Waiting| waiting.frames.is_empty();
+        let is_empty = |state: &mut MailboxState| state.frames.is_empty();
         let waited = self.changed.wait_timeout_while(self.lock(), time, is_empty);
-        let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let frame = waiting.frames.pop_front();
-        waiting.is_closed = frame.is_none();
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let frame = state.frames.pop_front();
+        state.is_closed = frame.is_none();
         frame
     }
 
-    /// Waits for `time`, or until the node is heard, but at least for [`PAUSE_MIN`]. Then drops
-    /// the waiting messages.
+    /// Waits for `time`, or until a message from the node arrives, but at least for [`PAUSE_MIN`].
+    /// Then drops the waiting messages.
     fn pause(&self, time: Duration) {
         thread::sleep(PAUSE_MIN);
-        let is_silent = |waiting: &mut Waiting| !waiting.is_heard;
+        let is_silent = |state: &mut MailboxState| !state.is_alive;
         let waited = self.changed.wait_timeout_while(self.lock(), time - PAUSE_MIN, is_silent);
-        let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        waiting.is_heard = false;
-        waiting.frames.clear();
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        state.is_alive = false;
+        state.frames.clear();
     }
 }
 
-/// Sends the messages of a mailbox until there are none for a while. Connects when necessary.
+/// Sends the messages of a mailbox until it has been empty for [`IDLE_TIME_MAX`]. Connects when
+/// necessary.
 fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Result<PeerStream>) {
     let (mut stream, mut pause, mut failure) = (None, PAUSE_MIN, String::new());
     while let Some(frame) = mailbox.take(IDLE_TIME_MAX) {
@@ -164,9 +165,15 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
                 );
                 let error = error.to_string();
                 if failure != error && is_refusal {
-                    tracing::warn!(node = %address, "cannot connect to a node of the cluster: {error}");
+                    tracing::warn!(
+                        node = %address,
+                        "cannot connect to a node of the cluster: {error}"
+                    );
                 } else if failure != error {
-                    tracing::info!(node = %address, "cannot send to a node of the cluster: {error}");
+                    tracing::info!(
+                        node = %address,
+                        "cannot send to a node of the cluster: {error}"
+                    );
                 }
                 failure = error;
                 mailbox.pause(pause);
@@ -222,7 +229,7 @@ mod tests {
     use std::sync::{Arc, mpsc};
     use std::time::Duration;
 
-    use super::{Address, Mailbox, Peers, WAITING_MAX};
+    use super::{Address, Mailbox, Peers, QUEUED_MAX};
 
     #[test]
     fn a_message_from_a_node_ends_the_pause_before_connecting_to_it() {
@@ -238,7 +245,7 @@ mod tests {
         });
         for _ in 0..2 {
             assert!(resumed.recv_timeout(Duration::from_millis(100)).is_err());
-            peers.note_alive(&node);
+            peers.mark_alive(&node);
             resumed.recv_timeout(Duration::from_secs(60)).expect("the pause ends");
         }
     }
@@ -246,7 +253,7 @@ mod tests {
     #[test]
     fn a_full_mailbox_loses_its_oldest_messages() {
         let mailbox = Mailbox::default();
-        for number in 0..WAITING_MAX as u8 + 3 {
+        for number in 0..QUEUED_MAX as u8 + 3 {
             mailbox.put(vec![number]).expect("it is open");
         }
         assert_eq!(mailbox.take(Duration::ZERO), Some(vec![3]));

@@ -1,7 +1,7 @@
-//! Makes this node a primary or a replica, as the topology says.
+//! Makes this node a primary or a replica, as the topology assigns it.
 //!
-//! This has a separate thread, because a change of the role waits until links are closed and until
-//! every worker has seen it.
+//! This runs on its own thread, because a role change waits until links are closed and until every
+//! worker has seen it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,25 +40,25 @@ impl Assignment {
 /// An assignment with its number, which increases with each of them.
 pub type NumberedAssignment = (u64, Assignment);
 
-/// Carries out assignments.
-pub struct RoleKeeper {
+/// The state of the thread that applies assignments.
+pub struct RoleManager {
     replication: Arc<Replication>,
     tasks: TaskSender,
     current: Option<Assignment>,
 }
 
-impl RoleKeeper {
+impl RoleManager {
     /// Creates the state of a node that has no assignment yet.
     pub fn new(replication: Arc<Replication>, tasks: TaskSender) -> Self {
         Self { replication, tasks, current: None }
     }
 
-    /// Carries out the newest assignment, in a loop. `done` gets the number of each one that is
+    /// Applies the newest assignment, in a loop. `done` gets the number of each one that is
     /// complete, and returns false when the node stops.
     pub fn run(mut self, assignments: &Latest<NumberedAssignment>, done: impl Fn(u64) -> bool) {
         loop {
             let (mut number, mut assignment) = assignments.take();
-            while let Err(error) = self.assume(&assignment) {
+            while let Err(error) = self.apply(&assignment) {
                 tracing::warn!("cannot become {assignment:?}: {error}");
                 if let Some(newer) = assignments.take_within(RETRY_PAUSE) {
                     (number, assignment) = newer;
@@ -70,7 +70,7 @@ impl RoleKeeper {
         }
     }
 
-    fn assume(&mut self, assignment: &Assignment) -> Result<(), String> {
+    fn apply(&mut self, assignment: &Assignment) -> Result<(), String> {
         if self.current.as_ref() == Some(assignment) {
             return Ok(());
         }
@@ -85,7 +85,7 @@ impl RoleKeeper {
                     // Writes must stop before `written` is read, or it would not include all of
                     // them.
                     self.replication.set_role(Role::Replica);
-                    self.settle().map_err(|error| error.to_string())?;
+                    self.await_workers().map_err(|error| error.to_string())?;
                 }
                 let written = self.tasks.run_on_all(|context| context.shard.latest());
                 let written = written.map_err(|error| error.to_string())?;
@@ -93,8 +93,9 @@ impl RoleKeeper {
             }
         }
         self.current = Some(assignment.clone());
-        // Also without a change: the workers must know for which replicas writes wait.
-        self.settle().map_err(|error| error.to_string())
+        // Needed even if the role is unchanged: the workers must see which replicas acknowledge
+        // writes.
+        self.await_workers().map_err(|error| error.to_string())
     }
 
     fn execute(&self, command: RoleCommand) -> Result<(), String> {
@@ -104,7 +105,7 @@ impl RoleKeeper {
     }
 
     /// Waits until every worker has finished the turn in which it saw the new role.
-    fn settle(&self) -> Result<(), Stopped> {
+    fn await_workers(&self) -> Result<(), Stopped> {
         (0..2).try_for_each(|_| self.tasks.run_on_all(|_| ()).map(drop))
     }
 }

@@ -32,7 +32,10 @@ pub enum VoterDiskError {
         source: PrivateFileError,
     },
     /// The file has no valid state. A node that has lost its file gets a new one.
-    #[error("{path}: {source}: remove the file, and this node joins its cluster as a new voter", path = path.display())]
+    #[error(
+        "{path}: {source}: remove the file, and this node joins its cluster as a new voter",
+        path = path.display()
+    )]
     Content {
         /// The path.
         path: PathBuf,
@@ -64,29 +67,32 @@ impl VoterDisk {
         }
     }
 
-    /// Starts the thread that writes what is put into the result. `confirm` gets the number of each
-    /// write that is on disk, and returns false when the thread must end.
+    /// Starts the thread that writes the file, and returns its inbox. `confirm` gets the number of
+    /// each write that is on disk, and returns false when the thread must end.
     pub fn start(
         mut self,
         confirm: impl Fn(u64) -> bool + Send + 'static,
     ) -> io::Result<Arc<Latest<VoterWrite>>> {
         let writes = Arc::new(Latest::default());
-        let waiting = Arc::clone(&writes);
-        let run = move || while confirm(self.write_newest(&waiting)) {};
+        let inbox = Arc::clone(&writes);
+        let run = move || while confirm(self.write_newest(&inbox)) {};
         threads::spawn("voter", run)?;
         Ok(writes)
     }
 
     /// Waits for a write, completes it or a newer one, and returns its number.
-    fn write_newest(&mut self, waiting: &Latest<VoterWrite>) -> u64 {
-        let mut write: VoterWrite = waiting.take();
+    fn write_newest(&mut self, inbox: &Latest<VoterWrite>) -> u64 {
+        let mut write: VoterWrite = inbox.take();
         let mut has_failed = false;
         while let Err(error) = self.write(&write.state) {
             if !std::mem::replace(&mut has_failed, true) {
-                tracing::error!(file = %self.path.display(), "cannot write the voter file, so this node cannot vote: {error}");
+                tracing::error!(
+                    file = %self.path.display(),
+                    "cannot write the voter file, so this node cannot vote: {error}"
+                );
             }
             thread::sleep(RETRY_PAUSE);
-            write = waiting.take_within(Duration::ZERO).unwrap_or(write);
+            write = inbox.take_within(Duration::ZERO).unwrap_or(write);
         }
         if has_failed {
             tracing::info!(file = %self.path.display(), "the voter file can be written again");

@@ -15,9 +15,9 @@ use crate::cluster::{ClusterOptions, EtcdCredentials, EtcdOptions};
 /// Parent of the default `--cluster-dir`.
 const STATE_DIRECTORY: &str = "/var/lib/ringcache";
 /// The default replication port is the client port plus this number.
-const PORT_DISTANCE: u16 = 1000;
+const PORT_OFFSET: u16 = 1000;
 
-/// What `--cluster` begins with if etcd has the topology.
+/// The prefix of `--cluster` that stores the topology in etcd.
 const ETCD_SCHEME: &str = "etcd://";
 /// Longest name of a cluster in etcd.
 const ETCD_NAME_BYTES_MAX: usize = 255;
@@ -26,7 +26,7 @@ const ETCD_NAME_BYTES_MAX: usize = 255;
 const CLUSTER_FLAGS: [&str; 6] =
     ["replicas", "balance", "move-rate", "without-majority", "cluster-dir", "advertise"];
 
-/// Flags that contradict `--cluster`, and what to do instead.
+/// Flags that contradict `--cluster`, each with the reason.
 const REFUSED_FLAGS: [(&str, &str); 9] = [
     ("replica-of", "the cluster decides which node follows which"),
     ("peer", "the cluster decides which node follows which"),
@@ -48,8 +48,8 @@ impl Config {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), ConfigError> {
         let Some(text) = flags.text("cluster") else {
-            let is_alone = |flag: &&&str| flags.text(flag).is_some();
-            let flag = CLUSTER_FLAGS.iter().find(is_alone).copied();
+            let is_given = |flag: &&&str| flags.text(flag).is_some();
+            let flag = CLUSTER_FLAGS.iter().find(is_given).copied();
             return match flag.or(flags.given("witness").then_some("witness")) {
                 Some(flag) => Err(usage(format!("--{flag} needs --cluster"))),
                 None => Ok(()),
@@ -62,7 +62,8 @@ impl Config {
         if let Some((flag, reason)) = REFUSED_FLAGS.iter().find(|(flag, _)| is_given(flag)) {
             return Err(usage(format!("--{flag} cannot be combined with --cluster: {reason}")));
         }
-        // The topology tells which records are current, so nobody has to decide.
+        // The topology determines which records are current, so a replica always copies its
+        // primary.
         self.replication.links.on_new_history = OnNewHistory::Copy;
         self.replication.links.is_in_cluster = true;
         if flags.text("replication-port").is_none() {
@@ -74,7 +75,7 @@ impl Config {
                 "--cluster-dir is not needed with etcd: the node stores nothing on disk",
             ));
         }
-        let number_of_directory =
+        let directory_name =
             self.sockets.port.or(self.replication.port).unwrap_or_default().to_string();
         let directory = flags.text("cluster-dir").map(PathBuf::from);
         self.cluster = Some(ClusterOptions {
@@ -84,7 +85,7 @@ impl Config {
             bound: None,
             is_witness: flags.given("witness"),
             directory: directory
-                .unwrap_or_else(|| [STATE_DIRECTORY, &number_of_directory].iter().collect()),
+                .unwrap_or_else(|| [STATE_DIRECTORY, &directory_name].iter().collect()),
             advertise: flags
                 .text("advertise")
                 .map(|text| read_address("--advertise", text))
@@ -98,15 +99,15 @@ impl Config {
             .sockets
             .port
             .filter(|port| *port > 0)
-            .and_then(|port| port.checked_add(PORT_DISTANCE));
+            .and_then(|port| port.checked_add(PORT_OFFSET));
         port.ok_or_else(|| {
             usage("--cluster needs --replication-port, because -p has no fixed port below 64536")
         })
     }
 
-    /// Checks what depends on other flags. Call this after all of them were read.
+    /// Checks the combinations with other flags. Call this after all flags have been read.
     ///
-    /// Errors: a combination that a cluster does not support, with what to do about it.
+    /// Errors: a combination that a cluster does not support, with advice.
     pub(super) fn check_cluster(&mut self) -> Result<(), ConfigError> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         cluster.bound = own_address(&self.sockets.listen, self.replication.port);
@@ -122,23 +123,26 @@ impl Config {
             ))
         } else if self.sockets.udp_port.is_some() {
             Err(usage(
-                "-U cannot be combined with --cluster: a request may have to travel to another node",
+                "-U cannot be combined with --cluster: a request may have to travel to another \
+                 node",
             ))
         } else if !self.restore.paths.is_empty() {
             Err(usage(
-                "--restore cannot be combined with --cluster: no node has all records of the cluster",
+                "--restore cannot be combined with --cluster: no node has all records of the \
+                 cluster",
             ))
         } else if !cluster.listed.iter().all(|address| is_local(host(address)))
             && self.replication.secret_file.is_none()
         {
             Err(usage(
-                "--cluster connects several machines: add --replication-secret FILE, with the same secret on \
-                 each of them",
+                "--cluster connects several machines: add --replication-secret FILE, with the same \
+                 secret on each of them",
             ))
         } else if is_reachable && self.replication.secret_file.is_none() {
             Err(usage(
-                "--cluster needs --replication-secret FILE if clients on other machines can connect: it also \
-                 prevents them from choosing keys that collide. To serve only this machine, add -l 127.0.0.1",
+                "--cluster needs --replication-secret FILE if clients on other machines can \
+                 connect: it also prevents them from choosing keys that collide. To serve only \
+                 this machine, add -l 127.0.0.1",
             ))
         } else {
             Ok(())
@@ -161,15 +165,15 @@ fn read_list(text: &str) -> Result<Vec<Address>, ConfigError> {
 
 /// Reads `HOST:PORT,.../NAME`, and the credentials from the variables of `etcdctl`.
 fn read_etcd(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<EtcdOptions, ConfigError> {
-    let wrong = || {
+    let invalid = || {
         failure(format!("--cluster: {ETCD_SCHEME}{text} is not etcd://HOST:PORT,HOST:PORT/NAME"))
     };
-    let (endpoints, name) = text.split_once('/').ok_or_else(wrong)?;
+    let (endpoints, name) = text.split_once('/').ok_or_else(invalid)?;
     let is_name = (1..=ETCD_NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic());
     let endpoints: Vec<Address> = endpoints.split(',').map(Address::from).collect();
     if !is_name || !endpoints.iter().all(|address| is_address(address)) {
-        return Err(wrong());
+        return Err(invalid());
     }
     let variable = |name| env(name).filter(|value| !value.is_empty());
     let file = |name| variable(name).map(PathBuf::from);
@@ -191,7 +195,7 @@ fn read_etcd(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<EtcdOpt
     Ok(EtcdOptions { endpoints, name: name.to_owned(), credentials })
 }
 
-/// The address of this node for others, if `-l` names one.
+/// Returns the address at which other nodes reach this one, if `-l` names a host.
 fn own_address(listen: &[Listen], port: Option<u16>) -> Option<Address> {
     let hosts = listen.iter().filter_map(|listen| listen.host.as_deref());
     let is_specific = |host: &&str| ip(host).map_or(*host != "*", |ip| !ip.is_unspecified());
@@ -211,9 +215,9 @@ fn ip(host: &str) -> Option<IpAddr> {
 }
 
 fn read_address(flag: &str, text: &str) -> Result<Address, ConfigError> {
-    let wrong =
+    let invalid =
         || failure(format!("{flag}: {text} is not the HOST:PORT of a node's --replication-port"));
-    (is_address(text) && text.len() <= ADDRESS_BYTES_MAX).then(|| text.into()).ok_or_else(wrong)
+    (is_address(text) && text.len() <= ADDRESS_BYTES_MAX).then(|| text.into()).ok_or_else(invalid)
 }
 
 fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
@@ -254,8 +258,9 @@ mod tests {
         assert_eq!(config.replication.port, Some(12211));
         assert_eq!(cluster.settings.without_majority, WithoutMajority::Serve);
         let config = read(
-            "-p 7 --replication-port 9 --cluster a:9 --replication-secret s --replicas 2 --min-replicas 1 \
-             --replication-mode semi-sync --without-majority stop --witness --cluster-dir /x --advertise b:9",
+            "-p 7 --replication-port 9 --cluster a:9 --replication-secret s --replicas 2 \
+             --min-replicas 1 --replication-mode semi-sync --without-majority stop --witness \
+             --cluster-dir /x --advertise b:9",
         )
         .unwrap();
         let cluster = config.cluster.expect("it was given");

@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use ringcache_protocol::MEMCACHED_VERSION;
 
 use super::{ConfigError, EXIT_FAILURE, EXIT_USAGE, options};
-use distribution::{cluster_flags, replication_flags};
+use distribution::{cluster_flags, link_flags, replication_flags};
 
 /// The parsed flags with unchecked values.
 pub(super) struct Flags(ArgMatches);
@@ -24,8 +24,8 @@ impl Flags {
     /// attached values, unambiguous prefixes of long names, and the last of repeated values.
     pub(super) fn parse(args: impl Iterator<Item = OsString>) -> Result<Self, ConfigError> {
         // getopt accepts a value for --verbose, and memcached ignores it.
-        let with_value = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"--verbose=");
-        let args = args.map(|arg| if with_value(&arg) { "--verbose".into() } else { arg });
+        let has_value = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"--verbose=");
+        let args = args.map(|arg| if has_value(&arg) { "--verbose".into() } else { arg });
         command().try_get_matches_from(args).map(Flags).map_err(|error| reword(&error))
     }
 
@@ -69,7 +69,8 @@ impl Flags {
         if self.given("version") {
             return Some(format!("memcached {MEMCACHED_VERSION}\n"));
         }
-        let license = "Ringcache is licensed under either of the MIT license and the Apache License, version 2.0,\n\
+        let license = "Ringcache is licensed under either of the MIT license and the Apache \
+                       License, version 2.0,\n\
                        at your choice. Copyright the Ringcache authors.\n";
         self.given("license").then(|| license.to_owned())
     }
@@ -100,6 +101,7 @@ pub fn command() -> Command {
         .args(operator_flags())
         .args(http_flags())
         .args(replication_flags())
+        .args(link_flags())
         .args(cluster_flags())
         .args(upstream_flags())
         .arg(repeated("extended", 'o', "list", "comma separated extended options, listed below"))
@@ -108,13 +110,13 @@ pub fn command() -> Command {
 
 fn address_flags() -> [Arg; 7] {
     [
-        valued(
+        with_value(
             "port",
             'p',
             "num",
             "TCP port to listen on; 0 is off, -1 lets the kernel choose (default: 11211)",
         ),
-        valued(
+        with_value(
             "udp-port",
             'U',
             "num",
@@ -123,17 +125,23 @@ fn address_flags() -> [Arg; 7] {
         long_only(
             "udp-limit",
             "KiB",
-            "UDP replies per client and second, beyond 3 times what it sends; 0: no limit (default: 1024)",
+            "UDP replies per client and second, beyond 3 times what it sends; 0: no limit \
+             (default: 1024)",
         ),
         path("unix-socket", 's', "Unix socket to listen on (turns TCP off)"),
-        valued("unix-mask", 'a', "mask", "access bits of the Unix socket, in octal (default: 700)"),
+        with_value(
+            "unix-mask",
+            'a',
+            "mask",
+            "access bits of the Unix socket, in octal (default: 700)",
+        ),
         repeated(
             "listen",
             'l',
             "addr",
             "addresses to listen on, host, host:port or [v6]:port (default: all)",
         ),
-        valued(
+        with_value(
             "listen-backlog",
             'b',
             "num",
@@ -144,21 +152,21 @@ fn address_flags() -> [Arg; 7] {
 
 fn process_flags() -> [Arg; 13] {
     [
-        plain("enable-shutdown", 'A', "allow the shutdown command"),
-        plain("daemon", 'd', "run as a daemon"),
-        plain("enable-coredumps", 'r', "raise the core file limit"),
-        valued("user", 'u', "user", "run as this user (only when started by root)"),
+        switch("enable-shutdown", 'A', "allow the shutdown command"),
+        switch("daemon", 'd', "run as a daemon"),
+        switch("enable-coredumps", 'r', "raise the core file limit"),
+        with_value("user", 'u', "user", "run as this user (only when started by root)"),
         path("pidfile", 'P', "write the process id into this file"),
-        plain("lock-memory", 'k', "lock all memory"),
+        switch("lock-memory", 'k', "lock all memory"),
         counted(
             "verbose",
             'v',
             "log events, not only warnings; -vv adds connections, -vvv internal states",
         ),
-        plain("help", 'h', "print this help and exit"),
-        plain("license", 'i', "print the license and exit"),
-        plain("version", 'V', "print the version and exit"),
-        valued("napi-ids", 'N', "num", "accepted for compatibility, has no effect")
+        switch("help", 'h', "print this help and exit"),
+        switch("license", 'i', "print the license and exit"),
+        switch("version", 'V', "print the version and exit"),
+        with_value("napi-ids", 'N', "num", "accepted for compatibility, has no effect")
             .alias("napi_ids"),
         Arg::new("pin-workers")
             .long("pin-workers")
@@ -174,21 +182,21 @@ fn process_flags() -> [Arg; 13] {
 
 fn memory_flags() -> [Arg; 9] {
     [
-        valued(
+        with_value(
             "memory-limit",
             'm',
             "num",
             "memory for records and their index, in megabytes (default: 64)",
         ),
-        plain("disable-evictions", 'M', "return an error when memory is full instead of evicting"),
-        valued("conn-limit", 'c', "num", "maximum number of connections (default: 1024)"),
-        valued(
+        switch("disable-evictions", 'M', "return an error when memory is full instead of evicting"),
+        with_value("conn-limit", 'c', "num", "maximum number of connections (default: 1024)"),
+        with_value(
             "threads",
             't',
             "num",
             "workers (default: 4, or the number of cores if that is less)",
         ),
-        valued(
+        with_value(
             "max-item-size",
             'I',
             "size",
@@ -197,16 +205,17 @@ fn memory_flags() -> [Arg; 9] {
         path(
             "memory-file",
             'e',
-            "keep the records in this file, on tmpfs; after a stop by SIGUSR1 the next start loads them",
+            "keep the records in this file, on tmpfs; after a stop by SIGUSR1 the next start loads \
+             them",
         ),
-        plain("enable-largepages", 'L', "use huge memory pages"),
-        valued(
+        switch("enable-largepages", 'L', "use huge memory pages"),
+        with_value(
             "slab-growth-factor",
             'f',
             "num",
             "accepted for compatibility; there are no size classes",
         ),
-        valued(
+        with_value(
             "slab-min-size",
             'n',
             "bytes",
@@ -217,29 +226,42 @@ fn memory_flags() -> [Arg; 9] {
 
 fn protocol_flags() -> [Arg; 11] {
     [
-        valued(
+        with_value(
             "max-reqs-per-event",
             'R',
             "num",
-            "requests of one connection before other connections are served (default: 16 KiB of them)",
+            "requests of one connection before other connections are served (default: 16 KiB of \
+             them)",
         ),
-        plain("disable-cas", 'C', "return 0 as every CAS unique"),
-        valued(
+        switch("disable-cas", 'C', "return 0 as every CAS unique"),
+        with_value(
             "protocol",
             'B',
             "name",
             "ascii, binary, or auto: by a connection's first byte (default: auto)",
         ),
-        plain("enable-sasl", 'S', "SASL PLAIN with the users of MEMCACHED_SASL_PWDB; binary protocol only"),
-        path("auth-file", 'Y', "file of user:password lines for clients to log in with; text protocol only"),
-        plain(
+        switch(
+            "enable-sasl",
+            'S',
+            "SASL PLAIN with the users of MEMCACHED_SASL_PWDB; binary protocol only",
+        ),
+        path(
+            "auth-file",
+            'Y',
+            "file of user:password lines for clients to log in with; text protocol only",
+        ),
+        switch(
             "enable-ssl",
             'Z',
             "encrypt TCP connections (TLS); -o ssl_chain_cert and ssl_key name the certificate",
         ),
-        plain("disable-flush-all", 'F', "forbid flush_all, and cache_memlimit below the current limit"),
-        plain("disable-dumping", 'X', "forbid dumps of keys"),
-        plain("disable-watch", 'W', "forbid watch"),
+        switch(
+            "disable-flush-all",
+            'F',
+            "forbid flush_all, and cache_memlimit below the current limit",
+        ),
+        switch("disable-dumping", 'X', "forbid dumps of keys"),
+        switch("disable-watch", 'W', "forbid watch"),
         Arg::new("disable-admin")
             .long("disable-admin")
             .help("forbid all client commands that affect other clients; implies -F, -X and -W")
@@ -247,7 +269,10 @@ fn protocol_flags() -> [Arg; 11] {
         Arg::new("prefix-delimiter")
             .short('D')
             .value_name("char")
-            .help("count commands per key prefix that ends with this character; see `stats detail` (default: :)")
+            .help(
+                "count commands per key prefix that ends with this character; see `stats detail` \
+                (default: :)",
+            )
             .allow_hyphen_values(true),
     ]
 }
@@ -278,7 +303,8 @@ fn operator_flags() -> [Arg; 6] {
         long_only(
             "scrub-seconds",
             "num",
-            "check all memory for corrupted records once in this many seconds; 0 is off (default: 86400)",
+            "check all memory for corrupted records once in this many seconds; 0 is off (default: \
+             86400)",
         ),
         long_only(
             "hash-seed",
@@ -293,7 +319,8 @@ fn http_flags() -> [Arg; 3] {
         long_only(
             "http",
             "addr",
-            "[HOST:]PORT for the live page, /metrics, /healthz and /readyz; loopback without HOST (default: off)",
+            "[HOST:]PORT for the live page, /metrics, /healthz and /readyz; loopback without HOST \
+             (default: off)",
         ),
         long_only(
             "http-password",
@@ -321,15 +348,15 @@ fn upstream_flags() -> [Arg; 2] {
     ]
 }
 
-fn plain(name: &'static str, letter: char, help: &'static str) -> Arg {
+fn switch(name: &'static str, letter: char, help: &'static str) -> Arg {
     Arg::new(name).short(letter).long(name).help(help).action(ArgAction::SetTrue)
 }
 
 fn counted(name: &'static str, letter: char, help: &'static str) -> Arg {
-    plain(name, letter, help).action(ArgAction::Count)
+    switch(name, letter, help).action(ArgAction::Count)
 }
 
-fn valued(name: &'static str, letter: char, value: &'static str, help: &'static str) -> Arg {
+fn with_value(name: &'static str, letter: char, value: &'static str, help: &'static str) -> Arg {
     // getopt takes the next argument as the value, even if it looks like a flag ("-1", "-u").
     Arg::new(name).short(letter).long(name).value_name(value).help(help).allow_hyphen_values(true)
 }
@@ -340,11 +367,11 @@ fn long_only(name: &'static str, value: &'static str, help: &'static str) -> Arg
 }
 
 fn repeated(name: &'static str, letter: char, value: &'static str, help: &'static str) -> Arg {
-    valued(name, letter, value, help).action(ArgAction::Append)
+    with_value(name, letter, value, help).action(ArgAction::Append)
 }
 
 fn path(name: &'static str, letter: char, help: &'static str) -> Arg {
-    valued(name, letter, "file", help).value_parser(value_parser!(PathBuf))
+    with_value(name, letter, "file", help).value_parser(value_parser!(PathBuf))
 }
 
 /// Rewords an error of clap to match getopt.

@@ -1,6 +1,6 @@
 //! Listening addresses: the ports of `-p` and `-U`, the socket of `-s`, and the addresses of `-l`.
-//! The latter are `host`, `host:port`, `[v6]:port`, a bare IPv6 address or `*`, with memcached's
-//! prefixes.
+//! An address is `host`, `host:port`, `[v6]:port`, a bare IPv6 address or `*`, optionally
+//! optionally optionally with memcached's prefixes.
 
 use ringcache_worker::options::{Encryption, ListenerSettings};
 
@@ -38,11 +38,11 @@ impl Config {
             }
         }
         if let Some(text) = flags.text("udp-limit") {
-            let wrong = format!(
+            let message = format!(
                 "The limit of replies over UDP takes 0 to {UDP_LIMIT_KIB_MAX} KiB per second"
             );
             self.sockets.udp_bytes_per_second =
-                1024 * number("--udp-limit", text, 0, UDP_LIMIT_KIB_MAX, &wrong)?;
+                1024 * number("--udp-limit", text, 0, UDP_LIMIT_KIB_MAX, &message)?;
         }
         for list in flags.texts("listen") {
             // As in memcached, repeating an address has no effect.
@@ -135,7 +135,7 @@ impl Listen {
         let (settings, address) = strip_prefixes(text)?;
         let (host, port) = split_port(address);
         let port = match port {
-            Some(digits) => Some(digits.parse().map_err(|_| wrong(text))?),
+            Some(digits) => Some(digits.parse().map_err(|_| invalid_address(text))?),
             None => None,
         };
         let host = match host {
@@ -169,7 +169,7 @@ fn strip_prefixes(text: &str) -> Result<(ListenerSettings, &str), ConfigError> {
             bracketed(rest, "tag[", "]:").or(bracketed(rest, "tag_", "_:"))
         {
             if !(1..=8).contains(&name.len()) {
-                return Err(wrong(text));
+                return Err(invalid_address(text));
             }
             rest = after;
         } else {
@@ -190,7 +190,7 @@ fn protocol(name: &str, text: &str) -> Result<Binding, ConfigError> {
         "proxy" => {
             Err(ConfigError::new(EXIT_USAGE, format!("Server not built with proxy: {text}")))
         }
-        _ => Err(wrong(text)),
+        _ => Err(invalid_address(text)),
     }
 }
 
@@ -208,7 +208,7 @@ fn split_port(address: &str) -> (&str, Option<&str>) {
     }
 }
 
-fn wrong(text: &str) -> ConfigError {
+fn invalid_address(text: &str) -> ConfigError {
     ConfigError::new(EXIT_USAGE, format!("Invalid address to listen on: {text} (-l)"))
 }
 

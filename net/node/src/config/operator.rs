@@ -1,5 +1,5 @@
-//! Flags for operators: their socket, backups to restore, the log for incremental backups, and the
-//! scrubber.
+//! Flags for operators: the admin socket, backups to restore, the log for incremental backups, and
+//! the scrubber.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use super::flags::Flags;
 use super::{Config, ConfigError, failure, number};
 use crate::limits::SCRUB_SECONDS_MAX;
 
-/// The operators' socket (`--admin-socket`).
+/// The location of the admin socket (`--admin-socket`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AdminSocket {
     /// A private path derived from the port.
@@ -21,19 +21,20 @@ pub enum AdminSocket {
     Off,
 }
 
-/// What a service manager such as systemd passes in the environment.
+/// The environment variables of a service manager such as systemd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceManager {
     /// `RUNTIME_DIRECTORY`: a directory for this service alone.
     pub directory: Option<PathBuf>,
-    /// `NOTIFY_SOCKET`: where to report that the node serves. A path, or `@` and an abstract name.
+    /// `NOTIFY_SOCKET`: the socket for the readiness notification. A path, or `@` and an abstract
+    /// name.
     pub notify_socket: Option<String>,
 }
 
 impl Config {
     /// Whether the log keeps deletes, touches and flushes, for incremental backups or replication.
     pub fn logs_changes(&self) -> bool {
-        self.memory.log_changes || self.replication.is_wanted()
+        self.memory.log_changes || self.replication.is_enabled()
     }
 
     pub(super) fn read_operator(
@@ -55,9 +56,9 @@ impl Config {
         self.restore.paths = flags.paths("restore");
         self.restore.salvage = flags.given("salvage");
         if let Some(text) = flags.text("scrub-seconds") {
-            let wrong = format!("--scrub-seconds takes 0 to {SCRUB_SECONDS_MAX}");
+            let message = format!("--scrub-seconds takes 0 to {SCRUB_SECONDS_MAX}");
             self.memory.scrub_seconds =
-                number("--scrub-seconds", text, 0, SCRUB_SECONDS_MAX, &wrong)?;
+                number("--scrub-seconds", text, 0, SCRUB_SECONDS_MAX, &message)?;
         }
         if let Some(text) = flags.text("hash-seed") {
             let seed = u128::from_str_radix(text, 16);

@@ -8,7 +8,7 @@ use super::{Config, ConfigError, EXIT_FAILURE, EXIT_USAGE, tuning};
 /// Applies one `-o` list to `config`, from left to right.
 ///
 /// Errors: an unknown name, a missing value, or a value out of range, with exit code 1 as in
-/// memcached; an option in [`ABSENT`], with exit code 64.
+/// memcached; an option in [`UNSUPPORTED`], with exit code 64.
 pub(super) fn apply(list: &str, config: &mut Config) -> Result<(), ConfigError> {
     if list.is_empty() {
         return Ok(());
@@ -23,7 +23,7 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
         Some((name, value)) => (name, Some(value)),
         None => (part, None),
     };
-    if let Some((_, what)) = ABSENT.iter().find(|(absent, _)| *absent == name) {
+    if let Some((_, what)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == name) {
         return Err(ConfigError::new(EXIT_USAGE, format!("-o {name}: ringcached has no {what}")));
     }
     let Some(known) = SUB_OPTIONS.iter().find(|known| known.name == name) else {
@@ -51,27 +51,27 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
             let text = "-o read_buf_mem_limit has no effect: each connection has its own limit";
             config.warnings.push(text.into());
         }
-        _ if config.tls.take_option(name, value) => {}
+        _ if config.tls.apply_option(name, value) => {}
         _ => {
             config.clients.maxconns_fast &= name != "no_modern";
             config.ignored_options.push(format!("-o {part}"));
         }
     }
-    tuning::take_option(&mut config.tuning, name, value);
+    tuning::apply_option(&mut config.tuning, name, value);
     Ok(())
 }
 
-/// Lets tests start a node whose system clock is wrong: `RINGCACHE_CLOCK_AHEAD` has the seconds.
-/// Ignored without `relaxed_privileges`.
+/// Lets tests start a node whose system clock is wrong: `RINGCACHE_CLOCK_AHEAD` is the offset in
+/// seconds. Ignored without `relaxed_privileges`.
 pub(super) fn set_debug_clock(
     config: &mut Config,
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(), ConfigError> {
     if let (Some(ahead), Some(text)) = (&mut config.debug_clock, env("RINGCACHE_CLOCK_AHEAD")) {
-        let wrong = |_| {
+        let invalid = |_| {
             ConfigError::new(EXIT_USAGE, format!("RINGCACHE_CLOCK_AHEAD={text} is not a number"))
         };
-        *ahead = text.parse().map_err(wrong)?;
+        *ahead = text.parse().map_err(invalid)?;
     }
     Ok(())
 }
@@ -79,27 +79,27 @@ pub(super) fn set_debug_clock(
 /// Validates the sizes of slab classes as memcached does, although Ringcache has no size classes.
 fn check_sizes(list: &str, config: &Config) -> Result<(), ConfigError> {
     const CLASSES_MAX: usize = 62;
-    let most = config.tuning.shown("slab_chunk_max").parse().expect("it is shown as a number");
-    let wrong =
+    let max = config.tuning.shown("slab_chunk_max").parse().expect("it is shown as a number");
+    let invalid =
         |why: &str| Err(ConfigError::new(EXIT_USAGE, format!("{why} (-o slab_sizes={list})")));
-    let mut before = 0;
+    let mut previous = 0;
     for (number, text) in list.split('-').filter(|text| !text.is_empty()).enumerate() {
         let Some(size) =
-            text.parse().ok().filter(|size| (config.reported.chunk_bytes..=most).contains(size))
+            text.parse().ok().filter(|size| (config.reported.chunk_bytes..=max).contains(size))
         else {
-            return wrong(&format!("slab size {text} is out of valid range"));
+            return invalid(&format!("slab size {text} is out of valid range"));
         };
-        if number > 0 && size <= before + 8 {
-            return wrong(&format!(
+        if number > 0 && size <= previous + 8 {
+            return invalid(&format!(
                 "slab size {size} must be more than 8 bytes larger than previous class"
             ));
         }
         if number == CLASSES_MAX {
-            return wrong("too many slab classes specified");
+            return invalid("too many slab classes specified");
         }
-        before = size;
+        previous = size;
     }
-    if before == 0 { wrong("no slab size specified") } else { Ok(()) }
+    if previous == 0 { invalid("no slab size specified") } else { Ok(()) }
 }
 
 fn kibibytes(value: Option<&str>) -> usize {
@@ -121,7 +121,8 @@ pub fn help() -> String {
                         buffer for each watcher, and for each worker's events in a turn
   relaxed_privileges    for tests: the debugtime command sets the clock
   ssl_chain_cert=<file>, ssl_key=<file>, ssl_keyformat=PEM|DER
-                        the server's certificate chain (PEM), and its key if that is in a separate file
+                        the server's certificate chain (PEM), and its key if that is in a \
+                        separate file
   ssl_ca_cert=<file>    the authorities that sign clients' certificates (PEM)
   ssl_verify_mode=<n>   client certificates: 0 not requested (default), 1 optional, 2 or 3 required
   ssl_ciphers=<list>    cipher suites, in OpenSSL's syntax (default: all supported ones)
@@ -141,15 +142,15 @@ Accepted for compatibility, without effect; -v lists those that were given:",
 
 struct SubOption {
     name: &'static str,
-    wants: Wants,
+    value_kind: ValueKind,
 }
 
 /// The value that a suboption takes.
-enum Wants {
+enum ValueKind {
     /// No value; one that is given is ignored.
-    Nothing,
+    Switch,
     /// An optional number in this inclusive range.
-    Perhaps(u64, u64),
+    OptionalNumber(u64, u64),
     /// A number in this inclusive range.
     Number(u64, u64),
     /// A decimal number greater than the first and at most the second.
@@ -164,41 +165,44 @@ impl SubOption {
     fn check(&self, value: Option<&str>) -> Result<(), ConfigError> {
         let name = self.name;
         let fail = |text: String| Err(ConfigError::new(EXIT_FAILURE, text));
-        let text = match (&self.wants, value) {
-            (Wants::Nothing, _) | (Wants::Perhaps(..), None) => return Ok(()),
-            (Wants::Number(..), None) => {
+        let text = match (&self.value_kind, value) {
+            (ValueKind::Switch, _) | (ValueKind::OptionalNumber(..), None) => return Ok(()),
+            (ValueKind::Number(..), None) => {
                 return fail(format!("Missing numeric argument for {name}"));
             }
             (_, None) => return fail(format!("Missing {name} argument")),
             (_, Some(text)) => text,
         };
-        match self.wants {
-            Wants::Number(least, most) | Wants::Perhaps(least, most) => match text.parse::<u64>() {
-                Ok(number) if (least..=most).contains(&number) => Ok(()),
-                Ok(_) => fail(format!("{name} must be between {least} and {most}")),
-                Err(_) => fail(format!("could not parse argument to {name}")),
-            },
-            Wants::Fraction(least, most) => match text.parse::<f64>() {
-                Ok(number) if number > least && number <= most => Ok(()),
+        match self.value_kind {
+            ValueKind::Number(min, max) | ValueKind::OptionalNumber(min, max) => {
+                match text.parse::<u64>() {
+                    Ok(number) if (min..=max).contains(&number) => Ok(()),
+                    Ok(_) => fail(format!("{name} must be between {min} and {max}")),
+                    Err(_) => fail(format!("could not parse argument to {name}")),
+                }
+            }
+            ValueKind::Fraction(min, max) => match text.parse::<f64>() {
+                Ok(number) if number > min && number <= max => Ok(()),
                 Ok(number) if !number.is_nan() => {
-                    fail(format!("{name} must be > {least} and <= {most}"))
+                    fail(format!("{name} must be > {min} and <= {max}"))
                 }
                 _ => fail(format!("could not parse argument to {name}")),
             },
-            Wants::Word(words) if !words.contains(&text) => {
+            ValueKind::Word(words) if !words.contains(&text) => {
                 fail(format!("Unknown {name} option ({})", words.join(", ")))
             }
-            Wants::Word(_) | Wants::Text | Wants::Nothing => Ok(()),
+            ValueKind::Word(_) | ValueKind::Text | ValueKind::Switch => Ok(()),
         }
     }
 }
 
-/// Options that enable a feature of memcached that Ringcache lacks and a service would miss. The
-/// other `ext_*` options are harmless: without `ext_path`, memcached ignores them too.
-const ABSENT: [(&str, &str); 2] = [("ext_path", "storage on flash"), ("proxy_config", "proxy")];
+/// Options that enable a feature of memcached that Ringcache lacks, and that is too important to
+/// ignore. The other `ext_*` options are harmless: without `ext_path`, memcached ignores them too.
+const UNSUPPORTED: [(&str, &str); 2] =
+    [("ext_path", "storage on flash"), ("proxy_config", "proxy")];
 
-const fn sub(name: &'static str, wants: Wants) -> SubOption {
-    SubOption { name, wants }
+const fn sub(name: &'static str, value_kind: ValueKind) -> SubOption {
+    SubOption { name, value_kind }
 }
 
 /// The options that `apply_one` implements.
@@ -229,70 +233,70 @@ const I32: u64 = i32::MAX as u64;
 /// All suboptions of memcached 1.6.45, including those for TLS and external storage. The proxy's
 /// options are unknown, as in a memcached built without the proxy.
 const SUB_OPTIONS: &[SubOption] = &[
-    sub("maxconns_fast", Wants::Nothing),
-    sub("no_maxconns_fast", Wants::Nothing),
-    sub("idle_timeout", Wants::Number(0, I32)),
-    sub("track_sizes", Wants::Nothing),
-    sub("hashpower", Wants::Number(12, 32)),
-    sub("no_hashexpand", Wants::Nothing),
-    sub("hash_algorithm", Wants::Word(&["jenkins", "murmur3", "xxh3"])),
-    sub("slab_reassign", Wants::Nothing),
-    sub("no_slab_reassign", Wants::Nothing),
-    sub("slab_automove", Wants::Perhaps(0, 2)),
-    sub("no_slab_automove", Wants::Nothing),
-    sub("slab_automove_ratio", Wants::Fraction(0.0, 1.0)),
-    sub("slab_automove_window", Wants::Number(3, 1800)),
-    sub("slab_automove_freeratio", Wants::Fraction(f64::NEG_INFINITY, f64::INFINITY)),
-    sub("slab_sizes", Wants::Text),
-    sub("slab_chunk_max", Wants::Number(1, 1024)),
-    sub("no_chunked_items", Wants::Nothing),
-    sub("tail_repair_time", Wants::Number(10, I32)),
-    sub("lru_crawler", Wants::Nothing),
-    sub("no_lru_crawler", Wants::Nothing),
-    sub("lru_crawler_sleep", Wants::Number(0, 1_000_000)),
-    sub("lru_crawler_tocrawl", Wants::Number(0, U32)),
-    sub("lru_maintainer", Wants::Nothing),
-    sub("no_lru_maintainer", Wants::Nothing),
-    sub("hot_lru_pct", Wants::Number(1, 79)),
-    sub("warm_lru_pct", Wants::Number(1, 79)),
-    sub("hot_max_factor", Wants::Fraction(0.0, f64::INFINITY)),
-    sub("warm_max_factor", Wants::Fraction(0.0, f64::INFINITY)),
-    sub("temporary_ttl", Wants::Number(0, I32)),
-    sub("read_buf_mem_limit", Wants::Number(0, U32)),
-    sub("resp_obj_mem_limit", Wants::Nothing),
-    sub("watcher_logbuf_size", Wants::Number(0, U32)),
-    sub("worker_logbuf_size", Wants::Number(0, U32)),
-    sub("inline_ascii_resp", Wants::Nothing),
-    sub("no_inline_ascii_resp", Wants::Nothing),
-    sub("modern", Wants::Nothing),
-    sub("no_modern", Wants::Nothing),
-    sub("drop_privileges", Wants::Nothing),
-    sub("no_drop_privileges", Wants::Nothing),
-    sub("relaxed_privileges", Wants::Nothing),
-    sub("sock_cookie_id", Wants::Number(0, U32)),
-    sub("ssl_chain_cert", Wants::Text),
-    sub("ssl_key", Wants::Text),
-    sub("ssl_verify_mode", Wants::Number(0, 3)),
-    sub("ssl_keyformat", Wants::Word(&["PEM", "DER", "1", "2"])),
-    sub("ssl_ciphers", Wants::Text),
-    sub("ssl_ca_cert", Wants::Text),
-    sub("ssl_wbuf_size", Wants::Number(1, U32)),
-    sub("ssl_session_cache", Wants::Nothing),
-    sub("ssl_kernel_tls", Wants::Nothing),
-    sub("ssl_min_version", Wants::Number(0, 3)),
-    sub("ext_page_size", Wants::Number(0, U32)),
-    sub("ext_wbuf_size", Wants::Number(0, U32)),
-    sub("ext_threads", Wants::Number(0, U32)),
-    sub("ext_io_depth", Wants::Number(0, U32)),
-    sub("ext_item_size", Wants::Number(0, U32)),
-    sub("ext_item_age", Wants::Number(0, U32)),
-    sub("ext_low_ttl", Wants::Number(0, U32)),
-    sub("ext_recache_rate", Wants::Number(0, U32)),
-    sub("ext_compact_under", Wants::Number(0, U32)),
-    sub("ext_drop_under", Wants::Number(0, U32)),
-    sub("ext_max_sleep", Wants::Number(0, U32)),
-    sub("ext_max_frag", Wants::Fraction(f64::NEG_INFINITY, f64::INFINITY)),
-    sub("ext_drop_unread", Wants::Nothing),
+    sub("maxconns_fast", ValueKind::Switch),
+    sub("no_maxconns_fast", ValueKind::Switch),
+    sub("idle_timeout", ValueKind::Number(0, I32)),
+    sub("track_sizes", ValueKind::Switch),
+    sub("hashpower", ValueKind::Number(12, 32)),
+    sub("no_hashexpand", ValueKind::Switch),
+    sub("hash_algorithm", ValueKind::Word(&["jenkins", "murmur3", "xxh3"])),
+    sub("slab_reassign", ValueKind::Switch),
+    sub("no_slab_reassign", ValueKind::Switch),
+    sub("slab_automove", ValueKind::OptionalNumber(0, 2)),
+    sub("no_slab_automove", ValueKind::Switch),
+    sub("slab_automove_ratio", ValueKind::Fraction(0.0, 1.0)),
+    sub("slab_automove_window", ValueKind::Number(3, 1800)),
+    sub("slab_automove_freeratio", ValueKind::Fraction(f64::NEG_INFINITY, f64::INFINITY)),
+    sub("slab_sizes", ValueKind::Text),
+    sub("slab_chunk_max", ValueKind::Number(1, 1024)),
+    sub("no_chunked_items", ValueKind::Switch),
+    sub("tail_repair_time", ValueKind::Number(10, I32)),
+    sub("lru_crawler", ValueKind::Switch),
+    sub("no_lru_crawler", ValueKind::Switch),
+    sub("lru_crawler_sleep", ValueKind::Number(0, 1_000_000)),
+    sub("lru_crawler_tocrawl", ValueKind::Number(0, U32)),
+    sub("lru_maintainer", ValueKind::Switch),
+    sub("no_lru_maintainer", ValueKind::Switch),
+    sub("hot_lru_pct", ValueKind::Number(1, 79)),
+    sub("warm_lru_pct", ValueKind::Number(1, 79)),
+    sub("hot_max_factor", ValueKind::Fraction(0.0, f64::INFINITY)),
+    sub("warm_max_factor", ValueKind::Fraction(0.0, f64::INFINITY)),
+    sub("temporary_ttl", ValueKind::Number(0, I32)),
+    sub("read_buf_mem_limit", ValueKind::Number(0, U32)),
+    sub("resp_obj_mem_limit", ValueKind::Switch),
+    sub("watcher_logbuf_size", ValueKind::Number(0, U32)),
+    sub("worker_logbuf_size", ValueKind::Number(0, U32)),
+    sub("inline_ascii_resp", ValueKind::Switch),
+    sub("no_inline_ascii_resp", ValueKind::Switch),
+    sub("modern", ValueKind::Switch),
+    sub("no_modern", ValueKind::Switch),
+    sub("drop_privileges", ValueKind::Switch),
+    sub("no_drop_privileges", ValueKind::Switch),
+    sub("relaxed_privileges", ValueKind::Switch),
+    sub("sock_cookie_id", ValueKind::Number(0, U32)),
+    sub("ssl_chain_cert", ValueKind::Text),
+    sub("ssl_key", ValueKind::Text),
+    sub("ssl_verify_mode", ValueKind::Number(0, 3)),
+    sub("ssl_keyformat", ValueKind::Word(&["PEM", "DER", "1", "2"])),
+    sub("ssl_ciphers", ValueKind::Text),
+    sub("ssl_ca_cert", ValueKind::Text),
+    sub("ssl_wbuf_size", ValueKind::Number(1, U32)),
+    sub("ssl_session_cache", ValueKind::Switch),
+    sub("ssl_kernel_tls", ValueKind::Switch),
+    sub("ssl_min_version", ValueKind::Number(0, 3)),
+    sub("ext_page_size", ValueKind::Number(0, U32)),
+    sub("ext_wbuf_size", ValueKind::Number(0, U32)),
+    sub("ext_threads", ValueKind::Number(0, U32)),
+    sub("ext_io_depth", ValueKind::Number(0, U32)),
+    sub("ext_item_size", ValueKind::Number(0, U32)),
+    sub("ext_item_age", ValueKind::Number(0, U32)),
+    sub("ext_low_ttl", ValueKind::Number(0, U32)),
+    sub("ext_recache_rate", ValueKind::Number(0, U32)),
+    sub("ext_compact_under", ValueKind::Number(0, U32)),
+    sub("ext_drop_under", ValueKind::Number(0, U32)),
+    sub("ext_max_sleep", ValueKind::Number(0, U32)),
+    sub("ext_max_frag", ValueKind::Fraction(f64::NEG_INFINITY, f64::INFINITY)),
+    sub("ext_drop_unread", ValueKind::Switch),
 ];
 
 #[cfg(test)]

@@ -1,19 +1,19 @@
-//! The options of single parts of a node, with memcached's defaults.
+//! The groups of options that `Config` consists of, with memcached's defaults.
 
 use std::path::PathBuf;
 
 use super::{Listen, ServiceManager};
 use crate::limits::{SCRUB_SECONDS_DEFAULT, UDP_BYTES_PER_SECOND_DEFAULT};
 
-/// Where clients connect.
+/// The addresses that clients connect to.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SocketOptions {
     /// `-p`; `None`: off (`-p 0` or `-s`); `Some(0)`: the kernel chooses (`-p -1`).
     pub port: Option<u16>,
     /// `-U`; `None`: UDP is off; `Some(0)`: the kernel chooses (`-U -1`).
     pub udp_port: Option<u16>,
-    /// `--udp-limit`: bytes per second that each source may be sent in excess of what it sent; 0:
-    /// no limit.
+    /// `--udp-limit`: bytes per second that a client may receive beyond three times what it sends;
+    /// 0: no limit.
     pub udp_bytes_per_second: u64,
     /// `-l`; empty: every address.
     pub listen: Vec<Listen>,
@@ -47,7 +47,7 @@ impl Default for SocketOptions {
 pub struct MemoryOptions {
     /// `-m`, in bytes.
     pub bytes: u64,
-    /// Not `-M`.
+    /// False with `-M`.
     pub evictions: bool,
     /// `-e`: the file that holds the records' memory, so that the next process can reuse it.
     pub file: Option<PathBuf>,

@@ -28,13 +28,13 @@ pub struct ReplicationConfig {
     pub node_file: Option<PathBuf>,
     /// `--hash-seed`, or the seed of the node that this one follows.
     pub hash_seed: Option<HashSeed>,
-    /// `--replica-of`, `--peer`, `--replication-mode` and all other flags.
+    /// `--replica-of`, `--peer`, `--replication-mode` and the other flags of links.
     pub links: ReplicationOptions,
 }
 
 impl ReplicationConfig {
     /// Whether this node sends or receives a log at all.
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.port.is_some() || self.links.replica_of.is_some()
     }
 }
@@ -44,10 +44,10 @@ impl Config {
         let config = &mut self.replication;
         let options = &mut config.links;
         if let Some(text) = flags.text("replication-port") {
-            let wrong = "--replication-port takes 1 to 65535, or -1 for a free one";
+            let message = "--replication-port takes 1 to 65535, or -1 for a free one";
             config.port = match text {
                 "-1" => Some(0),
-                _ => Some(number("--replication-port", text, 1, u16::MAX, wrong)?),
+                _ => Some(number("--replication-port", text, 1, u16::MAX, message)?),
             };
         }
         options.replica_of = flags.text("replica-of").map(str::to_owned);
@@ -58,35 +58,35 @@ impl Config {
             )));
         }
         if let Some(text) = flags.text("replication-mode") {
-            let wrong = "--replication-mode takes async, semi-sync, semi-sync:K or all";
-            options.ack_mode = Some(text.parse().map_err(|()| failure(wrong))?);
+            let message = "--replication-mode takes async, semi-sync, semi-sync:K or all";
+            options.ack_mode = Some(text.parse().map_err(|()| failure(message))?);
         }
-        let millis = |name: &str, least: u64| -> Result<Option<Duration>, ConfigError> {
+        let millis = |name: &str, min: u64| -> Result<Option<Duration>, ConfigError> {
             let Some(text) = flags.text(name) else { return Ok(None) };
-            let wrong = format!("--{name} takes {least} to 3600000 milliseconds");
+            let message = format!("--{name} takes {min} to 3600000 milliseconds");
             Ok(Some(Duration::from_millis(number(
                 &format!("--{name}"),
                 text,
-                least,
+                min,
                 3_600_000,
-                &wrong,
+                &message,
             )?)))
         };
         options.sync_timeout = millis("sync-timeout-ms", 1)?.unwrap_or(options.sync_timeout);
         options.timeout = millis("replication-timeout-ms", 100)?.unwrap_or(options.timeout);
         options.max_lag = millis("max-lag-ms", 1)?;
         if let Some(text) = flags.text("min-replicas") {
-            let wrong = format!("--min-replicas takes 0 to {REPLICAS_MAX}");
+            let message = format!("--min-replicas takes 0 to {REPLICAS_MAX}");
             options.min_replicas =
-                Some(number("--min-replicas", text, 0, REPLICAS_MAX as u16, &wrong)?);
+                Some(number("--min-replicas", text, 0, REPLICAS_MAX as u16, &message)?);
         }
         if options.max_lag.is_some() && options.min_replicas.is_none_or(|replicas| replicas == 0) {
             options.min_replicas = Some(1);
         }
         if let Some(text) = flags.text("replication-window") {
-            let wrong = format!("--replication-window takes 1 to {LINK_WINDOW_MIB_MAX} MiB");
+            let message = format!("--replication-window takes 1 to {LINK_WINDOW_MIB_MAX} MiB");
             options.window_bytes =
-                number("--replication-window", text, 1, LINK_WINDOW_MIB_MAX, &wrong)? << 20;
+                number("--replication-window", text, 1, LINK_WINDOW_MIB_MAX, &message)? << 20;
         }
         options.compress = flags.given("replication-compress");
         options.tunnels = tunnels(flags)?;
@@ -101,8 +101,8 @@ impl Config {
             };
         }
         if let Some(text) = flags.text("node-number") {
-            let wrong = format!("--node-number takes 0 to {NODE_NUMBER_MAX}");
-            options.node_number = number("--node-number", text, 0, NODE_NUMBER_MAX, &wrong)?;
+            let message = format!("--node-number takes 0 to {NODE_NUMBER_MAX}");
+            options.node_number = number("--node-number", text, 0, NODE_NUMBER_MAX, &message)?;
         }
         check_peers(config, flags.text("node-number").is_some())?;
         check_port(config)
@@ -118,11 +118,12 @@ impl Config {
     pub(super) fn check_links(&mut self) -> Result<(), ConfigError> {
         let options = &self.replication;
         if self.tls.enabled
-            && options.is_wanted()
+            && options.is_enabled()
             && options.tls.is_none()
             && options.secret_file.is_some()
         {
-            let text = "clients use TLS (-Z), but links between nodes are not encrypted: add --replication-tls-cert";
+            let text = "clients use TLS (-Z), but links between nodes are not encrypted: add \
+                --replication-tls-cert";
             self.warnings.push(text.into());
         }
         let is_open =
@@ -135,8 +136,8 @@ impl Config {
         ];
         match protections.iter().find(|(_, is_given)| *is_given && is_open) {
             Some((flag, _)) => Err(usage(format!(
-                "{flag} protects the records, but --replication-port would send them to anyone: add --replication-secret \
-                 FILE or --replication-tls-cert, -key and -ca"
+                "{flag} protects the records, but --replication-port would send them to anyone: \
+                 add --replication-secret FILE or --replication-tls-cert, -key and -ca"
             ))),
             None => Ok(()),
         }
@@ -147,7 +148,7 @@ impl Config {
 /// versions.
 fn check_peers(config: &ReplicationConfig, has_number: bool) -> Result<(), ConfigError> {
     let peers = &config.links.peers;
-    let is_again = |at: usize| peers[..at].contains(&peers[at]);
+    let is_duplicate = |at: usize| peers[..at].contains(&peers[at]);
     if peers.is_empty() {
         Ok(())
     } else if config.links.replica_of.is_some() {
@@ -158,7 +159,7 @@ fn check_peers(config: &ReplicationConfig, has_number: bool) -> Result<(), Confi
         Err(usage("--peer needs --node-number, a different one for each node"))
     } else if peers.len() > REPLICAS_MAX {
         Err(failure(format!("a node has at most {REPLICAS_MAX} peers")))
-    } else if (0..peers.len()).any(is_again) {
+    } else if (0..peers.len()).any(is_duplicate) {
         Err(failure("the same --peer is given twice"))
     } else {
         Ok(())
@@ -167,7 +168,7 @@ fn check_peers(config: &ReplicationConfig, has_number: bool) -> Result<(), Confi
 
 /// Refuses options that have no effect without a replication port.
 fn check_port(config: &ReplicationConfig) -> Result<(), ConfigError> {
-    if config.tls.is_some() && !config.is_wanted() {
+    if config.tls.is_some() && !config.is_enabled() {
         return Err(usage("--replication-tls-cert needs --replication-port or --replica-of"));
     }
     let guarantee = config.links.guarantee(Guarantee::default());

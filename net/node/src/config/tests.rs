@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use ringcache_worker::options::ListenerSettings;
 
 use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode};
-use crate::certificates::options::{KeyFormat, TlsOptions, Verify};
+use crate::certificates::options::{KeyFormat, TlsOptions, VerifyMode};
 use crate::machine;
 
 fn start(line: &str) -> Result<StartMode, ConfigError> {
@@ -27,7 +27,7 @@ fn config(line: &str) -> Config {
 }
 
 /// Asserts that the command line results in the default configuration with one change.
-fn changed(line: &str, change: fn(&mut Config)) {
+fn assert_changes(line: &str, change: fn(&mut Config)) {
     let mut expected = Config::default();
     change(&mut expected);
     assert_eq!(config(line), expected, "{line}");
@@ -48,13 +48,13 @@ fn no_flag_gives_the_defaults() {
 
 #[test]
 fn every_accepted_flag_changes_its_field() {
-    changed("-p 1", |c| c.sockets.port = Some(1));
-    changed("-p -1", |c| c.sockets.port = Some(0));
-    changed("-p1 -p2", |c| c.sockets.port = Some(2));
-    changed("--port=65535", |c| c.sockets.port = Some(65535));
-    changed("--port 7", |c| c.sockets.port = Some(7));
-    changed("-a 0777", |c| c.sockets.socket_mode = 0o777);
-    changed("-l ::1 --listen=a:1,b", |c| {
+    assert_changes("-p 1", |c| c.sockets.port = Some(1));
+    assert_changes("-p -1", |c| c.sockets.port = Some(0));
+    assert_changes("-p1 -p2", |c| c.sockets.port = Some(2));
+    assert_changes("--port=65535", |c| c.sockets.port = Some(65535));
+    assert_changes("--port 7", |c| c.sockets.port = Some(7));
+    assert_changes("-a 0777", |c| c.sockets.socket_mode = 0o777);
+    assert_changes("-l ::1 --listen=a:1,b", |c| {
         let one = |host: &str, port| Listen {
             host: Some(host.into()),
             port,
@@ -63,16 +63,16 @@ fn every_accepted_flag_changes_its_field() {
         c.sockets.listen = vec![one("::1", None), one("a", Some(1)), one("b", None)];
         c.sockets.listen_text = Some("::1,a:1,b".into());
     });
-    changed("-s /tmp/x", |c| {
+    assert_changes("-s /tmp/x", |c| {
         (c.sockets.socket_path, c.sockets.port) = (Some("/tmp/x".into()), None)
     });
-    changed("-m64", |_| ());
-    changed("-m 1024", |c| c.memory.bytes = 1 << 30);
-    changed("-M", |c| c.memory.evictions = false);
-    changed("-c 1", |c| c.clients.connections_max = 1);
-    changed("-t 1", |c| c.workers = 1);
-    changed("--pin-workers", |c| c.process.pins_workers = true);
-    changed("--disable-admin", |c| {
+    assert_changes("-m64", |_| ());
+    assert_changes("-m 1024", |c| c.memory.bytes = 1 << 30);
+    assert_changes("-M", |c| c.memory.evictions = false);
+    assert_changes("-c 1", |c| c.clients.connections_max = 1);
+    assert_changes("-t 1", |c| c.workers = 1);
+    assert_changes("--pin-workers", |c| c.process.pins_workers = true);
+    assert_changes("--disable-admin", |c| {
         (
             c.sessions.admin_enabled,
             c.sessions.flush_enabled,
@@ -80,101 +80,105 @@ fn every_accepted_flag_changes_its_field() {
             c.sessions.watch_enabled,
         ) = (false, false, false, false);
     });
-    changed("-I 1k", |c| c.sessions.item_bytes_max = 1024);
-    changed("-I 1500", |c| c.sessions.item_bytes_max = 1500);
-    changed("-m 2048 -I 1024M", |c| {
+    assert_changes("-I 1k", |c| c.sessions.item_bytes_max = 1024);
+    assert_changes("-I 1500", |c| c.sessions.item_bytes_max = 1500);
+    assert_changes("-m 2048 -I 1024M", |c| {
         (c.memory.bytes, c.sessions.item_bytes_max) = (2 << 30, 1 << 30)
     });
-    changed("-R 7", |c| (c.reported.requests_per_turn, c.sessions.requests_limit) = (7, 7));
-    changed("-o relaxed_privileges", |c| c.debug_clock = Some(0));
-    changed("-b 0", |c| c.sockets.backlog = 0);
-    changed("--spin-us 0", |c| c.clients.spin_us = 0);
-    changed("--spin-us=10000", |c| c.clients.spin_us = 10_000);
-    changed("-C", |c| c.sessions.cas = false);
-    changed("-F", |c| c.sessions.flush_enabled = false);
-    changed("-X", |c| c.sessions.dump_enabled = false);
-    changed("-W", |c| c.sessions.watch_enabled = false);
-    changed("-A", |c| c.sessions.shutdown_enabled = true);
+    assert_changes("-R 7", |c| (c.reported.requests_per_turn, c.sessions.requests_limit) = (7, 7));
+    assert_changes("-o relaxed_privileges", |c| c.debug_clock = Some(0));
+    assert_changes("-b 0", |c| c.sockets.backlog = 0);
+    assert_changes("--spin-us 0", |c| c.clients.spin_us = 0);
+    assert_changes("--spin-us=10000", |c| c.clients.spin_us = 10_000);
+    assert_changes("-C", |c| c.sessions.cas = false);
+    assert_changes("-F", |c| c.sessions.flush_enabled = false);
+    assert_changes("-X", |c| c.sessions.dump_enabled = false);
+    assert_changes("-W", |c| c.sessions.watch_enabled = false);
+    assert_changes("-A", |c| c.sessions.shutdown_enabled = true);
 }
 
 #[test]
 fn every_flag_for_the_process_changes_its_field() {
-    changed("-d", |c| c.process.daemonize = true);
-    changed("-P /tmp/pid", |c| c.process.pid_file = Some("/tmp/pid".into()));
-    changed("-u root", |c| c.process.user = Some("root".into()));
-    changed("-u -v", |c| c.process.user = Some("-v".into()));
-    changed("-e /dev/shm/x", |c| c.memory.file = Some("/dev/shm/x".into()));
-    changed("--memory-file=x", |c| c.memory.file = Some("x".into()));
-    changed("-L", |c| c.memory.huge_pages = true);
-    changed("-k", |c| c.memory.is_locked = true);
-    changed("-r", |c| c.process.core_dumps = true);
-    changed("-v", |c| c.process.verbosity = 1);
-    changed("-vv -v", |c| c.process.verbosity = 3);
-    changed("-vvvvv", |c| c.process.verbosity = 3);
-    changed("-vdp11", |c| {
+    assert_changes("-d", |c| c.process.daemonize = true);
+    assert_changes("-P /tmp/pid", |c| c.process.pid_file = Some("/tmp/pid".into()));
+    assert_changes("-u root", |c| c.process.user = Some("root".into()));
+    assert_changes("-u -v", |c| c.process.user = Some("-v".into()));
+    assert_changes("-e /dev/shm/x", |c| c.memory.file = Some("/dev/shm/x".into()));
+    assert_changes("--memory-file=x", |c| c.memory.file = Some("x".into()));
+    assert_changes("-L", |c| c.memory.huge_pages = true);
+    assert_changes("-k", |c| c.memory.is_locked = true);
+    assert_changes("-r", |c| c.process.core_dumps = true);
+    assert_changes("-v", |c| c.process.verbosity = 1);
+    assert_changes("-vv -v", |c| c.process.verbosity = 3);
+    assert_changes("-vvvvv", |c| c.process.verbosity = 3);
+    assert_changes("-vdp11", |c| {
         (c.process.verbosity, c.process.daemonize, c.sockets.port) = (1, true, Some(11))
     });
-    changed("-D /x", |c| (c.sessions.prefix_delimiter, c.sessions.detail_enabled) = (b'/', true));
-    changed("-o watcher_logbuf_size=1,worker_logbuf_size=2", |c| {
+    assert_changes("-D /x", |c| {
+        (c.sessions.prefix_delimiter, c.sessions.detail_enabled) = (b'/', true)
+    });
+    assert_changes("-o watcher_logbuf_size=1,worker_logbuf_size=2", |c| {
         (c.sessions.watcher_log_bytes, c.sessions.worker_log_bytes) = (1024, 2048);
     });
-    changed("-B auto", |_| ());
-    changed("-B ascii", |c| c.sessions.binding = Binding::Ascii);
-    changed("-B binary", |c| c.sessions.binding = Binding::Binary);
-    changed("-Y /tmp/users", |c| {
+    assert_changes("-B auto", |_| ());
+    assert_changes("-B ascii", |c| c.sessions.binding = Binding::Ascii);
+    assert_changes("-B binary", |c| c.sessions.binding = Binding::Binary);
+    assert_changes("-Y /tmp/users", |c| {
         (c.auth_file, c.sessions.binding) = (Some("/tmp/users".into()), Binding::Ascii)
     });
-    changed("-U 0", |_| ());
-    changed("-U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(7)));
-    changed("-U 7 -p 8", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(8)));
-    changed("-p 0 -U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), None));
-    changed("-U -1", |c| (c.sockets.udp_port, c.sockets.port) = (Some(0), Some(0)));
-    changed("-U 7 -s /tmp/x", |c| {
+    assert_changes("-U 0", |_| ());
+    assert_changes("-U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(7)));
+    assert_changes("-U 7 -p 8", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(8)));
+    assert_changes("-p 0 -U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), None));
+    assert_changes("-U -1", |c| (c.sockets.udp_port, c.sockets.port) = (Some(0), Some(0)));
+    assert_changes("-U 7 -s /tmp/x", |c| {
         (c.sockets.socket_path, c.sockets.port) = (Some("/tmp/x".into()), None)
     });
-    changed("--udp-limit 0", |c| c.sockets.udp_bytes_per_second = 0);
-    changed("--udp-limit=64", |c| c.sockets.udp_bytes_per_second = 65_536);
-    changed("--disable-ev", |c| c.memory.evictions = false);
-    changed("-o idle_timeout=5,maxconns_fast", |c| c.clients.idle_timeout_seconds = 5);
-    changed("-o no_maxconns_fast -o idle_timeout=0", |c| c.clients.maxconns_fast = false);
-    changed("-o ''", |_| ());
+    assert_changes("--udp-limit 0", |c| c.sockets.udp_bytes_per_second = 0);
+    assert_changes("--udp-limit=64", |c| c.sockets.udp_bytes_per_second = 65_536);
+    assert_changes("--disable-ev", |c| c.memory.evictions = false);
+    assert_changes("-o idle_timeout=5,maxconns_fast", |c| c.clients.idle_timeout_seconds = 5);
+    assert_changes("-o no_maxconns_fast -o idle_timeout=0", |c| c.clients.maxconns_fast = false);
+    assert_changes("-o ''", |_| ());
 }
 
 #[test]
 fn every_flag_for_operators_changes_its_field() {
-    changed("--admin-socket off", |c| c.admin_socket = AdminSocket::Off);
-    changed("--admin-socket=/tmp/x", |c| c.admin_socket = AdminSocket::At("/tmp/x".into()));
-    changed("--restore a --restore=b", |c| c.restore.paths = vec!["a".into(), "b".into()]);
-    changed("--restore a --salvage", |c| {
+    assert_changes("--admin-socket off", |c| c.admin_socket = AdminSocket::Off);
+    assert_changes("--admin-socket=/tmp/x", |c| c.admin_socket = AdminSocket::At("/tmp/x".into()));
+    assert_changes("--restore a --restore=b", |c| c.restore.paths = vec!["a".into(), "b".into()]);
+    assert_changes("--restore a --salvage", |c| {
         (c.restore.paths, c.restore.salvage) = (vec!["a".into()], true)
     });
-    changed("--log-changes", |c| c.memory.log_changes = true);
+    assert_changes("--log-changes", |c| c.memory.log_changes = true);
 }
 
 #[test]
 fn every_option_of_tls_changes_its_field() {
-    let changed = |line: &str, change: fn(&mut TlsOptions)| {
+    let assert_changes = |line: &str, change: fn(&mut TlsOptions)| {
         let mut expected = Config::default();
         change(&mut expected.tls);
         assert_eq!(config(line), expected, "{line}");
     };
-    changed("-Z", |tls| tls.enabled = true);
-    changed("--enable-ssl", |tls| tls.enabled = true);
-    changed("-o ssl_chain_cert=a,ssl_key=b", |tls| {
+    assert_changes("-Z", |tls| tls.enabled = true);
+    assert_changes("--enable-ssl", |tls| tls.enabled = true);
+    assert_changes("-o ssl_chain_cert=a,ssl_key=b", |tls| {
         (tls.chain, tls.key) = (Some("a".into()), Some("b".into()))
     });
-    changed("-o ssl_keyformat=DER", |tls| tls.key_format = KeyFormat::Der);
-    changed("-o ssl_keyformat=1", |tls| tls.key_format = KeyFormat::Pem);
-    changed("-Z -o ssl_verify_mode=2", |tls| (tls.enabled, tls.verify) = (true, Verify::Require));
-    changed("-o ssl_verify_mode=1,ssl_ca_cert=c", |tls| {
-        (tls.verify, tls.authorities) = (Verify::Request, Some("c".into()));
+    assert_changes("-o ssl_keyformat=DER", |tls| tls.key_format = KeyFormat::Der);
+    assert_changes("-o ssl_keyformat=1", |tls| tls.key_format = KeyFormat::Pem);
+    assert_changes("-Z -o ssl_verify_mode=2", |tls| {
+        (tls.enabled, tls.verify) = (true, VerifyMode::Require)
     });
-    changed("-o ssl_verify_mode=3", |tls| tls.verify = Verify::Once);
-    changed("-o ssl_ciphers=ECDHE:!aRSA", |tls| tls.ciphers = Some("ECDHE:!aRSA".into()));
-    changed("-o ssl_min_version=3", |tls| tls.least_version = 3);
-    changed("-o ssl_session_cache", |tls| tls.session_cache = true);
-    changed("-o ssl_wbuf_size=64", |tls| tls.send_bytes = 64 * 1024);
-    changed("-o ssl_wbuf_size=4294967295", |tls| tls.send_bytes = 16 << 20);
+    assert_changes("-o ssl_verify_mode=1,ssl_ca_cert=c", |tls| {
+        (tls.verify, tls.authorities) = (VerifyMode::Request, Some("c".into()));
+    });
+    assert_changes("-o ssl_verify_mode=3", |tls| tls.verify = VerifyMode::Once);
+    assert_changes("-o ssl_ciphers=ECDHE:!aRSA", |tls| tls.ciphers = Some("ECDHE:!aRSA".into()));
+    assert_changes("-o ssl_min_version=3", |tls| tls.min_version = 3);
+    assert_changes("-o ssl_session_cache", |tls| tls.session_cache = true);
+    assert_changes("-o ssl_wbuf_size=64", |tls| tls.send_bytes = 64 * 1024);
+    assert_changes("-o ssl_wbuf_size=4294967295", |tls| tls.send_bytes = 16 << 20);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The suboptions of `-o` that set parts of memcached which Ringcache does not have; see
+//! The suboptions of `-o` that tune parts of memcached which Ringcache does not have; see
 //! [`Tuning`].
 
 use ringcache_protocol::tuning::Tuning;
@@ -18,14 +18,15 @@ pub(super) fn check(tuning: &Tuning) -> Result<(), ConfigError> {
     }
     let chunk = number("slab_chunk_max");
     if !PAGE_BYTES.is_multiple_of(chunk) {
-        let wrong = format!("slab_chunk_max (bytes: {chunk}) must divide evenly into {PAGE_BYTES}");
-        return Err(usage(wrong));
+        let message =
+            format!("slab_chunk_max (bytes: {chunk}) must divide evenly into {PAGE_BYTES}");
+        return Err(usage(message));
     }
     Ok(())
 }
 
 /// Applies a validated suboption of `-o`. Returns false if it is not one of these settings.
-pub(super) fn take_option(tuning: &mut Tuning, option: &str, value: Option<&str>) -> bool {
+pub(super) fn apply_option(tuning: &mut Tuning, option: &str, value: Option<&str>) -> bool {
     let text = value.unwrap_or_default();
     match option {
         "hashpower" => tuning.set("hashpower_init", text),
@@ -43,8 +44,8 @@ pub(super) fn take_option(tuning: &mut Tuning, option: &str, value: Option<&str>
         "no_lru_crawler" => tuning.switch("lru_crawler", false),
         "lru_crawler_sleep" => tuning.set("lru_crawler_sleep", text),
         "lru_crawler_tocrawl" => tuning.set("lru_crawler_tocrawl", text),
-        "lru_maintainer" => maintain(tuning, true),
-        "no_lru_maintainer" => maintain(tuning, false),
+        "lru_maintainer" => set_lru_maintainer(tuning, true),
+        "no_lru_maintainer" => set_lru_maintainer(tuning, false),
         "hot_lru_pct" => tuning.set("hot_lru_pct", text),
         "warm_lru_pct" => tuning.set("warm_lru_pct", text),
         "hot_max_factor" => set_fraction(tuning, "hot_max_factor", text, 2),
@@ -55,7 +56,7 @@ pub(super) fn take_option(tuning: &mut Tuning, option: &str, value: Option<&str>
         }
         "drop_privileges" => tuning.switch("drop_privileges", true),
         "no_drop_privileges" => tuning.switch("drop_privileges", false),
-        "no_modern" => forget_the_modern(tuning),
+        "no_modern" => disable_modern(tuning),
         _ => return false,
     }
     true
@@ -72,18 +73,18 @@ fn set_scaled(tuning: &mut Tuning, name: &'static str, text: &str, scale: u64) {
     tuning.set(name, number.saturating_mul(scale));
 }
 
-fn maintain(tuning: &mut Tuning, on: bool) {
+fn set_lru_maintainer(tuning: &mut Tuning, on: bool) {
     tuning.switch("lru_maintainer_thread", on);
     tuning.switch("lru_segmented", on);
 }
 
 /// Sets the defaults of memcached 1.4.
-fn forget_the_modern(tuning: &mut Tuning) {
+fn disable_modern(tuning: &mut Tuning) {
     if !tuning.is_set("slab_chunk_max") {
         tuning.set("slab_chunk_max", 1 << 20);
     }
     tuning.switch("slab_reassign", false);
     tuning.set("slab_automove", 0);
     tuning.switch("lru_crawler", false);
-    maintain(tuning, false);
+    set_lru_maintainer(tuning, false);
 }

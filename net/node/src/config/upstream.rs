@@ -10,8 +10,8 @@ use super::{Config, ConfigError, failure, number, usage};
 use crate::limits::WARM_TIMEOUT_MILLIS_MAX;
 
 impl Config {
-    /// Reads the flags. Call this after those for replication: nodes that do not decide alone which
-    /// records they hold cannot have an upstream.
+    /// Reads the flags. Call this after the flags for replication have been read: replicas and
+    /// peers cannot have an upstream.
     pub(super) fn read_upstream(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         let options = &mut self.upstream;
         options.address = flags.text("warm-from").map(str::to_owned);
@@ -19,9 +19,9 @@ impl Config {
             return Err(failure(format!("--warm-from takes HOST:PORT of a server, not {address}")));
         }
         if let Some(text) = flags.text("warm-timeout-ms") {
-            let wrong =
+            let message =
                 format!("--warm-timeout-ms takes 1 to {WARM_TIMEOUT_MILLIS_MAX} milliseconds");
-            let millis = number("--warm-timeout-ms", text, 1, WARM_TIMEOUT_MILLIS_MAX, &wrong)?;
+            let millis = number("--warm-timeout-ms", text, 1, WARM_TIMEOUT_MILLIS_MAX, &message)?;
             options.timeout = Duration::from_millis(millis);
             if options.address.is_none() {
                 return Err(usage("--warm-timeout-ms needs --warm-from"));

@@ -1,7 +1,8 @@
-//! Who may read the page and the metrics. `docs/security.md` has the rules as a table.
+//! Access control for the live page and the metrics. `docs/security.md` has the rules as a table.
 //!
-//! The metrics need what a client needs for `stats`. The page shows keys and other nodes, so it
-//! also asks for the credentials between nodes, unless it has a separate password.
+//! The metrics require the same credentials as a client's `stats` command. The page shows keys and
+//! other nodes, so it also requires the credentials between nodes, unless it has a separate
+//! password.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::config::HttpOptions;
 use crate::machine;
 use crate::peer::credentials::{Credentials, CredentialsError};
 
-/// What a request asks for.
+/// The kind of content that a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content {
     Metrics,
@@ -27,7 +28,7 @@ pub(super) enum Content {
 
 /// The rules for the port of `--http`.
 pub struct HttpAccess {
-    /// Those between nodes, or only the password of `--http-password`.
+    /// The credentials between nodes, or only the password of `--http-password`.
     credentials: Credentials,
     has_own_password: bool,
     /// The users of the cache.
@@ -45,13 +46,16 @@ impl HttpAccess {
     /// Errors: the file of `--http-password` cannot be read, or is empty.
     pub fn read(
         options: HttpOptions,
-        of_nodes: &Credentials,
+        node_credentials: &Credentials,
         auth: Arc<Auth>,
         client_tls: Arc<Tls>,
     ) -> Result<Self, CredentialsError> {
         let credentials = match &options.password_file {
             Some(path) => Credentials::read(Some(path), None)?,
-            None => Credentials { secret: of_nodes.secret.clone(), tls: of_nodes.tls.clone() },
+            None => Credentials {
+                secret: node_credentials.secret.clone(),
+                tls: node_credentials.tls.clone(),
+            },
         };
         Ok(Self {
             credentials,
@@ -73,7 +77,8 @@ impl HttpAccess {
         self.names.push(name.to_owned());
     }
 
-    /// The settings of HTTPS. Those that require a certificate of the browser come first.
+    /// Returns the TLS configuration for HTTPS. One that requires client certificates takes
+    /// precedence.
     pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         match (self.client_tls.mutual_encryption(), &self.credentials.tls) {
             (Some(encryption), _) => self.client_tls.config(encryption),
@@ -82,7 +87,7 @@ impl HttpAccess {
         }
     }
 
-    /// Errors: the response that refuses the request.
+    /// Checks whether a request may read `content`. The error is the response that refuses it.
     pub(super) fn check(
         &self,
         clock: &Clock,
@@ -106,7 +111,8 @@ impl HttpAccess {
                 "this node has certificates: use https:// with the same port",
             ));
         }
-        // A browser sends no password to a stranger's name, and accepts no certificate for it.
+        // Passwords and TLS both defeat DNS rebinding: for an attacker's host name, a browser
+        // neither sends the password nor accepts the certificate.
         match (needs_login, request.is_encrypted) {
             (true, _) => self.check_login(clock, request),
             (false, true) => Ok(()),
@@ -116,7 +122,7 @@ impl HttpAccess {
 
     fn check_login(&self, clock: &Clock, request: &HttpRequest) -> Result<(), HttpResponse> {
         if let Some((user, password)) = request.login() {
-            // Digests have equal lengths, so the time does not reveal that of the secret.
+            // Digests have equal lengths, so timing does not reveal the length of the secret.
             let is_secret = |secret| {
                 digest(&SHA256, secret).as_ref().ct_eq(digest(&SHA256, &password).as_ref()).into()
             };
@@ -125,7 +131,11 @@ impl HttpAccess {
                 return Ok(());
             }
             if let Some(unlogged) = self.failed_logins.admit(clock.now().seconds) {
-                tracing::warn!(from = %request.peer, unlogged, "authentication failed on the HTTP port");
+                tracing::warn!(
+                    from = %request.peer,
+                    unlogged,
+                    "authentication failed on the HTTP port"
+                );
             }
         }
         let hint = match (self.has_own_password, self.auth.has_file()) {
@@ -138,9 +148,9 @@ impl HttpAccess {
             .with_header(header::WWW_AUTHENTICATE, challenge))
     }
 
-    /// Refuses names that a stranger may have pointed at this node (DNS rebinding).
+    /// Refuses names that an attacker may have pointed at this node (DNS rebinding).
     fn check_name(&self, request: &HttpRequest, content: Content) -> Result<(), HttpResponse> {
-        // Prometheus knows its targets by names that they cannot guess.
+        // Prometheus may use host names that this node does not know.
         let is_remote_scrape = content == Content::Metrics
             && !request.peer.is_loopback()
             && !request.is_from_browser();

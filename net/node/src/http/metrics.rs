@@ -67,12 +67,12 @@ impl Exporter {
 
     fn add_derived(&self, sources: &mut MetricSources<'_>) {
         let stat = |name| sources.get(name).unwrap_or(0.0);
-        let compares = stat("cas_hits") + stat("cas_misses") + stat("cas_badval");
+        let cas_commands = stat("cas_hits") + stat("cas_misses") + stat("cas_badval");
         let unused = stat("total_malloced") - stat("bytes") - stat("ringcache_index_bytes");
         for (name, value) in [
             ("=up", 1.0),
             ("=ready", self.health.check_ready().is_ok().into()),
-            ("=sets", self.sets.update(stat("cmd_set"), compares)),
+            ("=sets", self.sets.update(stat("cmd_set"), cas_commands)),
             ("=cpu", stat("rusage_user") + stat("rusage_system")),
             ("=started", self.shared.started.0.into()),
             ("=reclaimable", unused.max(0.0)),
@@ -94,10 +94,10 @@ struct SetCounter {
 }
 
 impl SetCounter {
-    fn update(&self, stores: f64, compares: f64) -> f64 {
+    fn update(&self, stores: f64, cas_commands: f64) -> f64 {
         let (last_stores, last_sets) = self.last_stores.get();
         let was_reset = stores < last_stores;
-        let sets = (stores - compares).max(if was_reset { 0.0 } else { last_sets });
+        let sets = (stores - cas_commands).max(if was_reset { 0.0 } else { last_sets });
         self.last_stores.set((stores, sets));
         sets
     }
@@ -198,7 +198,7 @@ mod tests {
         let sets = SetCounter::default();
         let scrapes = [(10.0, 2.0), (10.0, 3.0), (12.0, 3.0), (1.0, 0.0)];
         assert_eq!(
-            scrapes.map(|(stores, compares)| sets.update(stores, compares)),
+            scrapes.map(|(stores, cas_commands)| sets.update(stores, cas_commands)),
             [8.0, 8.0, 9.0, 1.0]
         );
     }

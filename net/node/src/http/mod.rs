@@ -1,6 +1,7 @@
-//! What a node serves on the port of `--http`. Nothing here changes the node.
+//! The HTTP endpoints of `--http`: metrics, health probes and the live page. Nothing here changes
+//! the node.
 //!
-//! - `access`: who may read what.
+//! - `access`: access control.
 //! - `metrics`: the values of `/metrics`.
 
 mod access;
@@ -23,7 +24,7 @@ use access::Content;
 pub use access::HttpAccess;
 use metrics::Exporter;
 
-/// The paths of a node.
+/// Routes the HTTP requests of a node.
 pub struct NodeSite {
     shared: Arc<WorkerShared>,
     health: Arc<NodeHealth>,

@@ -1,5 +1,5 @@
-//! The files that a node reloads while it runs, at SIGHUP and by `refresh_certs`. One thread does
-//! this, so that no worker waits for a file system.
+//! The files that a node reloads while it runs, at SIGHUP and by `refresh_certs`. A dedicated
+//! thread does this, so that no worker waits for a file system.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -26,7 +26,7 @@ pub enum ReloadRequest {
     All,
     /// Load the certificates, then resume the session that waits for the reply.
     Certificates {
-        /// The reply of the session.
+        /// Receives the result.
         reply: DelayedReply,
         /// The worker of the session.
         worker: u16,
@@ -67,7 +67,7 @@ impl Reload {
         let _ = self.sender.send(request);
     }
 
-    /// Returns the requests, for the thread that executes them.
+    /// Returns the receiving end of the requests, for the reload thread.
     ///
     /// # Panics
     ///

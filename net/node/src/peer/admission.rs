@@ -8,7 +8,7 @@ use crate::limits::LINK_GREETINGS_MAX;
 
 /// Limits how many connections to the replication port are open, so that clients keep their file
 /// descriptors. At the limit it closes the oldest handshake of the network with the most
-/// handshakes. So a flood of connections only closes its own.
+/// handshakes. A flood from one network therefore only displaces its own connections.
 pub struct Admission {
     /// The number of file descriptors that all connections may use.
     descriptors_max: usize,
@@ -155,7 +155,7 @@ mod tests {
         }
 
         fn is_open(&mut self) -> bool {
-            matches!(self.client.read(&mut [0]), Err(error) if error.kind() == ErrorKind::WouldBlock)
+            self.client.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
         }
     }
 
@@ -168,9 +168,9 @@ mod tests {
         let mut known = open(1);
         known.admitted.finish_handshake();
         let mut node = open(2);
-        let mut strangers: Vec<Connection> = (0..3 * LINK_GREETINGS_MAX).map(|_| open(1)).collect();
+        let mut flood: Vec<Connection> = (0..3 * LINK_GREETINGS_MAX).map(|_| open(1)).collect();
         assert!(known.is_open() && node.is_open());
-        let still_open: Vec<bool> = strangers.iter_mut().map(Connection::is_open).collect();
+        let still_open: Vec<bool> = flood.iter_mut().map(Connection::is_open).collect();
         let closed = still_open.iter().take_while(|is_open| !**is_open).count();
         assert_eq!(
             closed,

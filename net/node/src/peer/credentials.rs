@@ -29,7 +29,7 @@ pub struct TlsFiles {
 /// Why credentials can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// The file with the secret.
+    /// The secret file cannot be used.
     #[error("secret file {}: {source}", path.display())]
     Secret {
         /// The file.
@@ -37,13 +37,13 @@ pub enum CredentialsError {
         /// The error of the file, or the format that a secret must have.
         source: io::Error,
     },
-    /// The certificate.
+    /// The certificate cannot be read.
     #[error("the certificate for other nodes: {0}")]
     Certificate(TlsFileError),
-    /// The private key.
+    /// The private key cannot be read.
     #[error("the key for other nodes: {0}")]
     Key(TlsFileError),
-    /// The CA certificates.
+    /// The CA certificates cannot be read.
     #[error("the CA of other nodes: {0}")]
     Authorities(TlsFileError),
     /// The key does not belong to the certificate, or has an unsupported type.
@@ -80,8 +80,8 @@ fn read_secret(path: &Path) -> Result<Vec<u8>, CredentialsError> {
         let secret = files::read(path, LINK_SECRET_BYTES_MAX as u64)?;
         let text = secret.trim_ascii();
         if text.is_empty() || text.len() > LINK_SECRET_BYTES_MAX {
-            let wrong = format!("a secret has 1 to {LINK_SECRET_BYTES_MAX} bytes");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, wrong));
+            let message = format!("a secret has 1 to {LINK_SECRET_BYTES_MAX} bytes");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         Ok(text.to_vec())
     };
@@ -116,10 +116,10 @@ impl Certificates {
     /// Reads the files again. Returns a message for the log. After an error the old certificates
     /// stay in use.
     pub fn reload(&self) -> Result<String, String> {
-        let ends = TlsConfigs::read(&self.files).map_err(|error| {
+        let configs = TlsConfigs::read(&self.files).map_err(|error| {
             format!("{error}; the previous certificates for other nodes stay in use")
         })?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = ends;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
         Ok("certificates for other nodes read".to_owned())
     }
 

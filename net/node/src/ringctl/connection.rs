@@ -8,12 +8,13 @@ use ringcache_monitor::admin::{AdminReply, AdminRequest};
 use ringcache_node::admin::socket_path;
 use serde_json::Value;
 
-use crate::printer::Show;
+use crate::printer::Printer;
 use crate::search::{self, Search};
 
 /// The error for a port whose process cannot be reached for commands.
-const HIDDEN: &str = "a process listens there, but its socket for operators cannot be reached: run ringctl as root or as \
-                      the node's user, or start the node with --admin-socket PATH and ringctl with --socket PATH";
+const UNREACHABLE_SOCKET: &str = "a process listens there, but its socket for operators cannot be \
+    reached: run ringctl as root or as the node's user, or start the node with --admin-socket PATH \
+    and ringctl with --socket PATH";
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +56,7 @@ pub enum RequestError {
     Broken(#[from] io::Error),
     /// The reply cannot be parsed, possibly because the node has another version.
     #[error("invalid reply from the node: {0}")]
-    Answer(#[from] serde_json::Error),
+    InvalidReply(#[from] serde_json::Error),
     /// The standard output cannot be written.
     #[error("cannot write the output: {0}")]
     Output(io::Error),
@@ -91,23 +92,28 @@ impl NodeConnection {
         let reason = match search::by_port(port) {
             Search::Found(path) => match connect(path) {
                 Some(stream) => return Ok(Self::over(stream)),
-                None => HIDDEN,
+                None => UNREACHABLE_SOCKET,
             },
             Search::Hidden => {
                 match socket_path::candidates_of_others(port).into_iter().find_map(connect) {
                     Some(stream) => return Ok(Self::over(stream)),
-                    None => HIDDEN,
+                    None => UNREACHABLE_SOCKET,
                 }
             }
             Search::NothingListens => {
-                "nothing listens there; set another port with -p, or the node's --admin-socket with --socket"
+                "nothing listens there; set another port with -p, or the node's --admin-socket \
+                 with --socket"
             }
         };
         Err(RequestError::NotFound { port, reason })
     }
 
     /// Sends a request, shows its progress and returns the result.
-    pub fn ask(&mut self, request: &AdminRequest, show: &Show) -> Result<Value, RequestError> {
+    pub fn execute(
+        &mut self,
+        request: &AdminRequest,
+        printer: &Printer,
+    ) -> Result<Value, RequestError> {
         let mut line = request.encode()?;
         self.0.get_mut().write_all(&line)?;
         loop {
@@ -116,9 +122,9 @@ impl NodeConnection {
                 return Err(RequestError::Ended);
             }
             match AdminReply::decode(&line)? {
-                AdminReply::Progress(progress) => show.progress(&progress),
-                AdminReply::Status { status } => show.status(&status),
-                AdminReply::Keys { keys } => show.keys(&keys).map_err(RequestError::Output)?,
+                AdminReply::Progress(progress) => printer.progress(&progress),
+                AdminReply::Status { status } => printer.status(&status),
+                AdminReply::Keys { keys } => printer.keys(&keys).map_err(RequestError::Output)?,
                 AdminReply::Done { result } => return Ok(result),
                 AdminReply::Failed { reason } => return Err(RequestError::Failed(reason)),
             }

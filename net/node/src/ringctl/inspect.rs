@@ -1,4 +1,4 @@
-//! The commands that look at keys, and their results as text: `hot`, `keys` and `explain-miss`.
+//! The commands that inspect keys, and their results as text: `hot`, `keys` and `explain-miss`.
 
 use std::num::NonZeroUsize;
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 /// The first line of a list of keys. The key comes last, because its width is unknown.
 pub const KEYS_HEADER: &str = "     BYTES       TTL      IDLE  KEY\n";
 
-/// A command that looks at keys.
+/// A command that inspects keys.
 #[derive(Subcommand)]
 pub enum InspectCommand {
     /// Show the node's busiest keys and prefixes of the last 5 seconds, estimated from samples
@@ -40,7 +40,7 @@ pub enum InspectCommand {
     },
 }
 
-/// What hot keys are ranked by.
+/// The measure by which hot keys are ranked.
 #[derive(Clone, Copy, ValueEnum)]
 pub enum Measure {
     Requests,

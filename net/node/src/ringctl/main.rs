@@ -26,7 +26,7 @@ use serde_json::Value;
 use cluster::ClusterCommand;
 use connection::{NodeConnection, RequestError};
 use inspect::InspectCommand;
-use printer::Show;
+use printer::Printer;
 use remote::Remote;
 
 /// Controls a running ringcached. Exit codes: 0 success, 1 failure, 2 invalid usage, 3 two nodes
@@ -149,17 +149,17 @@ impl Command {
             },
             Command::Cluster(command) => command.request(),
             Command::Watch { every } => {
-                let is_possible = (0.1..=86_400.0).contains(every);
+                let is_valid = (0.1..=86_400.0).contains(every);
                 let millis = (every * 1000.0) as u64;
-                let wrong = || {
+                let invalid = || {
                     RequestError::Usage(format!("--every takes 0.1 to 86400 seconds, not {every}"))
                 };
-                is_possible.then_some(AdminRequest::Watch { millis }).ok_or_else(wrong)?
+                is_valid.then_some(AdminRequest::Watch { millis }).ok_or_else(invalid)?
             }
         })
     }
 
-    /// Returns how long the node pauses between two lines by request.
+    /// Returns the interval between replies that the command requests. It extends the read timeout.
     fn pause(&self) -> Duration {
         match self {
             Command::Watch { every } => Duration::from_secs_f64(*every),
@@ -204,40 +204,40 @@ fn main() -> ExitCode {
         completions::print(shell, Cli::command());
         return ExitCode::SUCCESS;
     }
-    let show = Show::new(cli.json);
+    let printer = Printer::new(cli.json);
     if let Command::Top(top) = cli.command {
         let ended = top.run(cli.json, move || connect(&cli));
-        return ended.map_or_else(|trouble| fail(&trouble, &show), |()| ExitCode::SUCCESS);
+        return ended.map_or_else(|error| fail(&error, &printer), |()| ExitCode::SUCCESS);
     }
-    match ask(&cli, &show) {
+    match execute(&cli, &printer) {
         Ok(result) => {
             match &cli.command {
-                Command::Cluster(_) => show.cluster(&result),
-                Command::Inspect(command) => show.inspection(command, &result),
-                _ => show.result(&result),
+                Command::Cluster(_) => printer.cluster(&result),
+                Command::Inspect(command) => printer.inspection(command, &result),
+                _ => printer.result(&result),
             }
             if result["equal"] == false { ExitCode::from(EXIT_DIFFERS) } else { ExitCode::SUCCESS }
         }
-        // A reader such as `head` has all that it wants.
+        // A reader such as `head` may close the pipe early.
         Err(RequestError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
-        Err(trouble) => fail(&trouble, &show),
+        Err(error) => fail(&error, &printer),
     }
 }
 
-fn fail(trouble: &RequestError, show: &Show) -> ExitCode {
-    show.trouble(trouble);
-    ExitCode::from(if matches!(trouble, RequestError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILED })
+fn fail(error: &RequestError, printer: &Printer) -> ExitCode {
+    printer.error(error);
+    ExitCode::from(if matches!(error, RequestError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILED })
 }
 
-fn ask(cli: &Cli, show: &Show) -> Result<Value, RequestError> {
+fn execute(cli: &Cli, printer: &Printer) -> Result<Value, RequestError> {
     let request = cli.command.request()?;
-    connect(cli)?.ask(&request, show)
+    connect(cli)?.execute(&request, printer)
 }
 
 fn connect(cli: &Cli) -> Result<NodeConnection, RequestError> {
-    if cli.remote.is_named() && (cli.socket.is_some() || cli.port.is_some()) {
+    if cli.remote.has_host() && (cli.socket.is_some() || cli.port.is_some()) {
         return Err(RequestError::Usage(
             "--host cannot be combined with --socket or --port".to_owned(),
         ));

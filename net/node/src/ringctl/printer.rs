@@ -15,13 +15,13 @@ use crate::inspect::{InspectCommand, KEYS_HEADER, key_row};
 const REDRAWS_HZ: u8 = 10;
 
 /// Prints progress, results and errors.
-pub struct Show {
+pub struct Printer {
     json: bool,
     bar: OnceCell<ProgressBar>,
     has_keys_header: Cell<bool>,
 }
 
-impl Show {
+impl Printer {
     /// Creates an output in JSON or as text.
     pub fn new(json: bool) -> Self {
         Self { json, bar: OnceCell::new(), has_keys_header: Cell::new(false) }
@@ -58,10 +58,10 @@ impl Show {
         io::stdout().write_all(text.as_bytes())
     }
 
-    /// Prints the result of a command that looks at keys.
+    /// Prints the result of a command that inspects keys.
     pub fn inspection(&self, command: &InspectCommand, result: &Value) {
         match command.describe(result).filter(|_| !self.json) {
-            // Scripts must not take the remark after a list for a key.
+            // Scripts must not mistake the remark after a list for a key.
             Some(remark) if matches!(command, InspectCommand::Keys { .. }) => eprint!("{remark}"),
             Some(text) => drop(io::stdout().write_all(text.as_bytes())),
             None => self.result(result),
@@ -90,12 +90,12 @@ impl Show {
     }
 
     /// Prints an error: on stderr as text, or on stdout as JSON.
-    pub fn trouble(&self, trouble: &RequestError) {
+    pub fn error(&self, error: &RequestError) {
         self.clear();
         if self.json {
-            return self.print(&json!({ "error": trouble.to_string() }), "");
+            return self.print(&json!({ "error": error.to_string() }), "");
         }
-        eprintln!("ringctl: {trouble}");
+        eprintln!("ringctl: {error}");
     }
 
     fn clear(&self) {

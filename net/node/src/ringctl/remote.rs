@@ -39,12 +39,12 @@ pub struct Remote {
 
 impl Remote {
     /// Whether `--host` is given.
-    pub fn is_named(&self) -> bool {
+    pub fn has_host(&self) -> bool {
         self.host.is_some()
     }
 
-    /// Connects to the node of `--host`; returns `None` without that flag. `pause` is how long the
-    /// node pauses between two lines by request.
+    /// Connects to the node of `--host`; returns `None` without that flag. `pause` is the interval
+    /// between replies that the command requests.
     pub fn dial(&self, pause: Duration) -> Result<Option<PeerStream>, RequestError> {
         let usage = |text: &str| Err(RequestError::Usage(text.to_owned()));
         let tls = match [&self.tls_cert, &self.tls_key, &self.tls_ca].map(Option::clone) {

@@ -1,4 +1,4 @@
-//! Finds the operators' socket of the process that listens on a port, wherever that socket is.
+//! Finds the admin socket of the process that listens on a port, wherever that socket is.
 //!
 //! The default paths are not enough: a node may have a private `/tmp`, run as another user, or use
 //! `--admin-socket`. The kernel shows root and the node's own user which sockets a process has
@@ -18,7 +18,7 @@ const ACCEPTS_CONNECTIONS: u32 = 1 << 16;
 pub enum Search {
     /// No process in this network namespace listens on the port.
     NothingListens,
-    /// A process listens, but this user cannot see which one, or it has no socket for operators.
+    /// A process listens, but this user cannot see which one, or it has no admin socket.
     Hidden,
     /// The socket's path, which is also valid from other mount namespaces.
     Found(PathBuf),
@@ -90,10 +90,16 @@ mod tests {
 
     #[test]
     fn sockets_are_read_from_the_kernels_tables() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-            \x20  0: 0100007F:2BCB 00000000:0000 0A 00000000:00000000 00:00000000 00000000   112        0 801 1 0 100 0\n\
-            \x20  1: 0100007F:2BCB 0100007F:9C40 01 00000000:00000000 00:00000000 00000000   112        0 802 1 0 20 4\n\
-            \x20  2: 00000000:0016 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 803 1 0 100 0\n";
+        let table = concat!(
+            "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt",
+            "   uid  timeout inode\n",
+            "   0: 0100007F:2BCB 00000000:0000 0A 00000000:00000000 00:00000000 00000000",
+            "   112        0 801 1 0 100 0\n",
+            "   1: 0100007F:2BCB 0100007F:9C40 01 00000000:00000000 00:00000000 00000000",
+            "   112        0 802 1 0 20 4\n",
+            "   2: 00000000:0016 00000000:0000 0A 00000000:00000000 00:00000000 00000000",
+            "     0        0 803 1 0 100 0\n",
+        );
         assert_eq!(listeners(table, 11211), [801]);
         let table = "Num       RefCount Protocol Flags    Type St Inode Path\n\
             0000000000000000: 00000002 00000000 00010000 0001 01 900 /run/other\n\

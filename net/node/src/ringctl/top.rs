@@ -15,7 +15,7 @@ use ringcache_monitor::overview::{ChartQuery, Overview};
 use serde_json::Value;
 
 use crate::connection::{NodeConnection, RequestError};
-use crate::printer::Show;
+use crate::printer::Printer;
 
 const REFRESH_EVERY: Duration = Duration::from_millis(250);
 /// An older overview is marked as out of date.
@@ -53,10 +53,10 @@ impl Top {
         json: bool,
         connect: impl Fn() -> Result<NodeConnection, RequestError> + Send + 'static,
     ) -> Result<(), RequestError> {
-        let first = self.ask(&mut connect()?)?;
+        let first = self.fetch(&mut connect()?)?;
         if self.once || json || !io::stdin().is_terminal() || !io::stdout().is_terminal() {
             thread::sleep(COLLECT_TIME);
-            return print(self.ask(&mut connect()?)?, json);
+            return print(self.fetch(&mut connect()?)?, json);
         }
         let overview = Overview::decode(first)?;
         let screen = Screen {
@@ -89,8 +89,8 @@ impl Top {
         Ok(())
     }
 
-    fn ask(self, connection: &mut NodeConnection) -> Result<Value, RequestError> {
-        connection.ask(&self.request(), &Show::new(false))
+    fn fetch(self, connection: &mut NodeConnection) -> Result<Value, RequestError> {
+        connection.execute(&self.request(), &Printer::new(false))
     }
 }
 
@@ -105,12 +105,12 @@ fn print(overview: Value, json: bool) -> Result<(), RequestError> {
 }
 
 fn refresh(screen: &Mutex<Screen>, connect: &dyn Fn() -> Result<NodeConnection, RequestError>) {
-    let mut kept = None;
+    let mut cached = None;
     loop {
         let top = lock(screen).top;
-        let overview = kept.take().map_or_else(connect, Ok).and_then(|mut connection| {
-            let overview = Overview::decode(top.ask(&mut connection)?)?;
-            kept = Some(connection);
+        let overview = cached.take().map_or_else(connect, Ok).and_then(|mut connection| {
+            let overview = Overview::decode(top.fetch(&mut connection)?)?;
+            cached = Some(connection);
             Ok(overview)
         });
         lock(screen).update(overview);

@@ -10,38 +10,40 @@ use crate::config::Listen;
 use crate::retry;
 
 /// The socket addresses of one `-l` address, or of the default when `-l` is not given.
-pub(super) struct Group {
+pub(super) struct AddressGroup {
     /// At least one of them must be bound.
     addresses: Vec<SocketAddr>,
     /// Settings of all connections to these addresses.
     pub settings: ListenerSettings,
 }
 
-impl Group {
+impl AddressGroup {
     /// Resolves the addresses of the command line. `port` is used for those that have no port.
     ///
     /// Errors: a name cannot be resolved.
     pub(super) fn all(addresses: &[Listen], port: u16) -> Result<Vec<Self>, ServeError> {
         if addresses.is_empty() {
             return Ok(vec![Self {
-                addresses: every(port),
+                addresses: wildcard_addresses(port),
                 settings: ListenerSettings::default(),
             }]);
         }
         let groups = addresses.iter().map(|listen| {
             let port = listen.port.unwrap_or(port);
-            let addresses =
-                listen.host.as_ref().map_or_else(|| Ok(every(port)), |host| resolve(host, port))?;
+            let addresses = listen
+                .host
+                .as_ref()
+                .map_or_else(|| Ok(wildcard_addresses(port)), |host| resolve(host, port))?;
             Ok(Self { addresses, settings: listen.settings })
         });
         groups.collect()
     }
 
-    /// The addresses of a host. Those of `::` include IPv4.
+    /// Resolves a host. `::` means all addresses, including those of IPv4.
     ///
     /// Errors: the name cannot be resolved.
     pub(super) fn of_host(host: &str, port: u16) -> Result<Self, ServeError> {
-        let addresses = if host == "::" { every(port) } else { resolve(host, port)? };
+        let addresses = if host == "::" { wildcard_addresses(port) } else { resolve(host, port)? };
         Ok(Self { addresses, settings: ListenerSettings::default() })
     }
 
@@ -59,8 +61,8 @@ impl Group {
         self.addresses.iter().copied().find(|address| !address.ip().to_canonical().is_loopback())
     }
 
-    /// Opens a socket on each address whose family this machine supports, but at least one. Waits
-    /// up to a second for a port that a killed process still holds.
+    /// Opens a socket on each address whose family this machine supports. Fails if there is none.
+    /// Waits up to a second for a port that a killed process still holds.
     pub(super) fn open<T>(
         &self,
         kind: &str,
@@ -89,7 +91,7 @@ impl Group {
     }
 }
 
-fn every(port: u16) -> Vec<SocketAddr> {
+fn wildcard_addresses(port: u16) -> Vec<SocketAddr> {
     vec![
         SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
         SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)),

@@ -1,4 +1,4 @@
-//! Opens the operators' socket according to the command line.
+//! Opens the admin socket: the Unix socket that `ringctl` connects to (`--admin-socket`).
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -18,13 +18,13 @@ use crate::socket_file::{self, SocketFile};
 /// and root may.
 const MODE: u32 = 0o600;
 
-/// The bound socket before it accepts operators. Dropping this removes its file.
-pub(super) struct Entry {
+/// The admin socket, bound but not yet accepting connections. Dropping this removes its file.
+pub(super) struct AdminListener {
     listener: UnixListener,
     file: SocketFile,
 }
 
-/// Binds the operators' socket. Returns `None` with `--admin-socket off`, or if there is no port to
+/// Binds the admin socket. Returns `None` with `--admin-socket off`, or if there is no port to
 /// derive a path from. `unix_socket` is the path of `-s`, and `service_directory` the runtime
 /// directory from systemd. `unix_socket` is the path of `-s`, and `service_directory` the runtime
 /// directory from systemd.
@@ -36,8 +36,8 @@ pub(super) fn listen(
     sockets: &Sockets,
     unix_socket: Option<&Path>,
     service_directory: Option<&Path>,
-) -> Result<Option<Entry>, ServeError> {
-    let (path, is_asked_for) = match socket {
+) -> Result<Option<AdminListener>, ServeError> {
+    let (path, is_explicit) = match socket {
         AdminSocket::Off => return Ok(None),
         AdminSocket::At(path) => (Ok(path.clone()), true),
         AdminSocket::ByPort => match default_path(sockets, unix_socket, service_directory) {
@@ -48,12 +48,16 @@ pub(super) fn listen(
     let shown =
         path.as_ref().map_or_else(|_| "by default".to_owned(), |path| path.display().to_string());
     match path.and_then(|path| socket_file::listen(&path, MODE)) {
-        Ok((listener, file)) => Ok(Some(Entry { listener, file })),
-        Err(source) if is_asked_for => {
+        Ok((listener, file)) => Ok(Some(AdminListener { listener, file })),
+        Err(source) if is_explicit => {
             Err(ServeError::Listen { what: format!("the operators' socket {shown}"), source })
         }
         Err(error) => {
-            tracing::warn!(path = shown, %error, "cannot listen for ringctl: try another path with --admin-socket");
+            tracing::warn!(
+                path = shown,
+                %error,
+                "cannot listen for ringctl: try another path with --admin-socket"
+            );
             Ok(None)
         }
     }
@@ -73,9 +77,9 @@ fn default_path(
     Some(socket_path::default_for_port(address.port(), service_directory))
 }
 
-impl Entry {
+impl AdminListener {
     /// Starts accepting operators. Dropping the returned value removes the socket file.
-    pub(super) fn open(self, context: AdminContext) -> Result<SocketFile, ServeError> {
+    pub(super) fn start(self, context: AdminContext) -> Result<SocketFile, ServeError> {
         admin::start(self.listener, context)
             .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
         tracing::info!(socket = %self.file.path().display(), "listening for ringctl");

@@ -1,4 +1,4 @@
-//! Why a node did not start, and the exit code that follows.
+//! The errors that prevent a start or stop a node, and their exit codes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,8 +30,9 @@ pub enum ServeError {
     },
     /// The replication port would send all records without authentication.
     #[error(
-        "--replication-port would send every record to anyone who can connect to {address}: add --replication-secret FILE \
-         or --replication-tls-cert, -key and -ca, or listen on this machine only (-l 127.0.0.1)"
+        "--replication-port would send every record to anyone who can connect to {address}: add \
+         --replication-secret FILE or --replication-tls-cert, -key and -ca, or listen on this \
+         machine only (-l 127.0.0.1)"
     )]
     Unprotected {
         /// The address that other machines could reach.
@@ -39,7 +40,8 @@ pub enum ServeError {
     },
     /// `-c` needs more file descriptors than the process may open.
     #[error(
-        "failed to set the limit of open files to {needed} ({source}): try running as root, or ask for less with -c"
+        "failed to set the limit of open files to {needed} ({source}): try running as root, or ask \
+         for less with -c"
     )]
     OpenFiles {
         /// Descriptors needed for `-c` connections and the process itself.
@@ -119,7 +121,7 @@ impl ServeError {
     }
 }
 
-/// Starts a thread that the server cannot do without.
+/// Starts a thread that the server requires: a failure is a [`ServeError`].
 pub(super) fn start_thread(
     name: &str,
     run: impl FnOnce() + Send + 'static,

@@ -34,7 +34,7 @@ use crate::certificates::Tls;
 use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX};
 
 /// Poller key of the event that signals new sockets. All other keys belong to handshakes.
-const ARRIVALS: u64 = 0;
+const NEW_CLIENTS_KEY: u64 = 0;
 /// New handshakes that may start before those in progress get their next turn.
 const ADMITTED_PER_TURN: usize = 16;
 /// Nice value of the thread, so that workers run first.
@@ -46,18 +46,18 @@ pub struct Handshakes {
     shared: Arc<WorkerShared>,
     tls: Arc<Tls>,
     wakers: Arc<Wakers>,
-    arrivals: channel::Receiver<AdmittedClient>,
+    new_clients: channel::Receiver<AdmittedClient>,
     event: Arc<OwnedFd>,
     poller: Poller,
     accepted_queues: Vec<channel::Sender<TlsConnection>>,
     /// Ordered by start, and therefore by deadline.
     handshakes: BTreeMap<u64, PendingHandshake>,
-    last_name: u64,
+    last_key: u64,
     buffer: Vec<u8>,
 }
 
 struct PendingHandshake {
-    arrival: AdmittedClient,
+    client: AdmittedClient,
     handshake: Handshake,
     /// Bytes that the socket's buffer had no room for.
     unsent: Vec<u8>,
@@ -66,11 +66,11 @@ struct PendingHandshake {
 
 /// The result of one step of a handshake.
 enum HandshakeProgress {
-    Goes,
+    Pending,
     Done,
     Failed(HandshakeError),
     /// The client disconnected before it sent anything.
-    Gone,
+    Disconnected,
 }
 
 impl Handshakes {
@@ -85,8 +85,8 @@ impl Handshakes {
     ) -> io::Result<(Self, HandshakeQueue, Vec<AcceptedQueue>)> {
         let event = Arc::new(sys::event()?);
         let poller = Poller::new()?;
-        poller.watch_event(event.as_fd(), ARRIVALS)?;
-        let (sender, arrivals) = channel::unbounded();
+        poller.watch_event(event.as_fd(), NEW_CLIENTS_KEY)?;
+        let (sender, new_clients) = channel::unbounded();
         let (accepted_queues, ends): (Vec<_>, Vec<_>) =
             (0..shared.workers.len()).map(|_| channel::unbounded()).unzip();
         let handshake_queue = HandshakeQueue::new(sender, Arc::clone(&event));
@@ -95,12 +95,12 @@ impl Handshakes {
             shared,
             tls,
             wakers,
-            arrivals,
+            new_clients,
             event,
             poller,
             accepted_queues,
             handshakes: BTreeMap::new(),
-            last_name: ARRIVALS,
+            last_key: NEW_CLIENTS_KEY,
             buffer,
         };
         Ok((handshakes, handshake_queue, ends))
@@ -118,69 +118,71 @@ impl Handshakes {
     }
 
     fn turn(&mut self) {
-        let mut names = Vec::new();
+        let mut keys = Vec::new();
         let deadline = self.handshakes.first_key_value().map(|(_, handshake)| handshake.deadline);
         let time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        if let Err(error) = self.poller.wait(time, &mut names)
+        if let Err(error) = self.poller.wait(time, &mut keys)
             && error.kind() != io::ErrorKind::Interrupted
         {
             panic!("waiting for handshakes failed: {error}");
         }
-        for name in names {
-            if name == ARRIVALS {
+        for key in keys {
+            if key == NEW_CLIENTS_KEY {
                 sys::drain_event(self.event.as_fd());
-                self.admit_some();
+                self.admit_batch();
             } else {
-                self.resume(name);
+                self.resume(key);
             }
         }
-        self.close_slow(Instant::now());
+        self.close_expired(Instant::now());
         self.tls.handshakes.store(self.handshakes.len() as u64, Ordering::Relaxed);
     }
 
-    /// Starts up to [`ADMITTED_PER_TURN`] handshakes. The event is signalled again, so that the
-    /// rest follows after the handshakes in progress had their turn.
-    fn admit_some(&mut self) {
+    /// Starts up to [`ADMITTED_PER_TURN`] handshakes. If more may be queued, it signals the event
+    /// again, so that they start after the handshakes in progress have had their turn.
+    fn admit_batch(&mut self) {
         for _ in 0..ADMITTED_PER_TURN {
-            let Ok(arrival) = self.arrivals.try_recv() else { return };
-            self.admit(arrival);
+            let Ok(client) = self.new_clients.try_recv() else { return };
+            self.admit(client);
         }
         sys::signal_event(self.event.as_fd());
     }
 
-    fn admit(&mut self, arrival: AdmittedClient) {
-        let begun = self.tls.config(arrival.settings.encryption).map(Handshake::accept);
-        let Some(Ok(handshake)) = begun else {
-            return self.tell(&arrival, "no certificate is configured for this listener");
+    fn admit(&mut self, client: AdmittedClient) {
+        let started = self.tls.config(client.settings.encryption).map(Handshake::accept);
+        let Some(Ok(handshake)) = started else {
+            return self.record_failure(&client, "no certificate is configured for this listener");
         };
         if self.handshakes.len() >= HANDSHAKES_MAX {
             self.close_oldest("too many handshakes are in progress");
         }
-        self.last_name += 1;
-        if let Err(error) = self.poller.watch(arrival.socket.as_fd(), self.last_name) {
-            return self.tell(&arrival, error);
+        self.last_key += 1;
+        if let Err(error) = self.poller.watch(client.socket.as_fd(), self.last_key) {
+            return self.record_failure(&client, error);
         }
         self.handshakes
-            .insert(self.last_name, PendingHandshake::new(arrival, handshake, Instant::now()));
+            .insert(self.last_key, PendingHandshake::new(client, handshake, Instant::now()));
         // The first bytes may have arrived with the socket.
-        self.resume(self.last_name);
+        self.resume(self.last_key);
     }
 
     /// Continues a handshake as far as the received data allows.
-    fn resume(&mut self, name: u64) {
-        let Some(handshake) = self.handshakes.get_mut(&name) else { return };
-        let visit = handshake.resume(&mut self.buffer);
+    fn resume(&mut self, key: u64) {
+        let Some(handshake) = self.handshakes.get_mut(&key) else { return };
+        let progress = handshake.resume(&mut self.buffer);
         // Yield after each step: a worker on the same core then waits for one step, not for a whole
         // time slice.
         thread::yield_now();
-        if matches!(visit, HandshakeProgress::Goes) {
+        if matches!(progress, HandshakeProgress::Pending) {
             return;
         }
-        let handshake = self.handshakes.remove(&name).expect("found above");
-        match visit {
-            HandshakeProgress::Goes => unreachable!("returned above"),
-            HandshakeProgress::Gone => self.shared.clients.unassign(handshake.arrival.worker),
-            HandshakeProgress::Failed(failure) => self.tell(&handshake.arrival, failure),
+        let handshake = self.handshakes.remove(&key).expect("found above");
+        match progress {
+            HandshakeProgress::Pending => unreachable!("returned above"),
+            HandshakeProgress::Disconnected => {
+                self.shared.clients.unassign(handshake.client.worker)
+            }
+            HandshakeProgress::Failed(failure) => self.record_failure(&handshake.client, failure),
             HandshakeProgress::Done => self.deliver(handshake),
         }
     }
@@ -188,9 +190,7 @@ impl Handshakes {
     /// Hands a finished connection to its worker.
     fn deliver(&mut self, handshake: PendingHandshake) {
         let PendingHandshake {
-            arrival: AdmittedClient { socket, settings, worker },
-            handshake,
-            ..
+            client: AdmittedClient { socket, settings, worker }, handshake, ..
         } = handshake;
         if let Err(error) = self.poller.forget(socket.as_fd()) {
             tracing::debug!(%error, "cannot remove a socket from the poller");
@@ -204,7 +204,7 @@ impl Handshakes {
         }
         let socket = socket.into();
         let (channel, early) = handshake.finish();
-        self.tls.note_session(channel.is_new_session());
+        self.tls.count_session(channel.is_new_session());
         let connection = TlsConnection { socket, settings, channel: Box::new(channel), early };
         // Sending fails only if the worker has ended, and then the process ends too.
         if self.accepted_queues[usize::from(worker)].send(connection).is_ok() {
@@ -212,7 +212,7 @@ impl Handshakes {
         }
     }
 
-    fn close_slow(&mut self, now: Instant) {
+    fn close_expired(&mut self, now: Instant) {
         while self.handshakes.first_key_value().is_some_and(|(_, oldest)| oldest.deadline <= now) {
             self.close_oldest("timeout");
         }
@@ -221,61 +221,61 @@ impl Handshakes {
     /// Closes the oldest handshake, unless data that its client has sent in the meantime completes
     /// it.
     fn close_oldest(&mut self, reason: &str) {
-        let Some((&name, _)) = self.handshakes.first_key_value() else { return };
-        self.resume(name);
-        if let Some(oldest) = self.handshakes.remove(&name) {
-            self.tell(&oldest.arrival, reason);
+        let Some((&key, _)) = self.handshakes.first_key_value() else { return };
+        self.resume(key);
+        if let Some(oldest) = self.handshakes.remove(&key) {
+            self.record_failure(&oldest.client, reason);
         }
     }
 
     /// Counts a failed handshake and logs the reason, at most once per second. Watchers get every
     /// reason. The client gets only the alert that rustls has sent. The socket is closed when
-    /// `arrival` is dropped.
-    fn tell(&self, arrival: &AdmittedClient, reason: impl Display) {
+    /// `client` is dropped.
+    fn record_failure(&self, client: &AdmittedClient, reason: impl Display) {
         self.tls.handshake_errors.fetch_add(1, Ordering::Relaxed);
-        self.shared.clients.unassign(arrival.worker);
+        self.shared.clients.unassign(client.worker);
         let now = self.shared.clock.now();
         if self.shared.sessions.observers.wants(Streams::CONNEVENTS) {
-            let socket = arrival.socket.as_raw_fd();
+            let socket = client.socket.as_raw_fd();
             self.shared
                 .sessions
                 .observers
-                .note(arrival.worker, &WatchEvent::TlsError { socket, reason: &reason });
+                .note(client.worker, &WatchEvent::TlsError { socket, reason: &reason });
             // The worker may be asleep, so flush the event for it.
-            self.shared.sessions.observers.flush(arrival.worker, now);
+            self.shared.sessions.observers.flush(client.worker, now);
         }
-        if let Some(unlogged) = self.tls.failed.admit(now.seconds) {
-            let client = sys::socket_address(arrival.socket.as_raw_fd(), SocketEnd::Peer);
-            let client = client.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
-            tracing::warn!(client, unlogged, "TLS handshake failed: {reason}");
+        if let Some(unlogged) = self.tls.failure_warnings.admit(now.seconds) {
+            let peer = sys::socket_address(client.socket.as_raw_fd(), SocketEnd::Peer);
+            let peer = peer.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+            tracing::warn!(client = peer, unlogged, "TLS handshake failed: {reason}");
         }
     }
 }
 
 impl PendingHandshake {
-    fn new(arrival: AdmittedClient, handshake: Handshake, now: Instant) -> Self {
+    fn new(client: AdmittedClient, handshake: Handshake, now: Instant) -> Self {
         let deadline = now + Duration::from_secs(HANDSHAKE_SECONDS_MAX);
-        Self { arrival, handshake, unsent: Vec::new(), deadline }
+        Self { client, handshake, unsent: Vec::new(), deadline }
     }
 
     /// Receives and sends until either operation would block.
     fn resume(&mut self, buffer: &mut [u8]) -> HandshakeProgress {
         loop {
             if !self.send() {
-                return HandshakeProgress::Goes;
+                return HandshakeProgress::Pending;
             }
             if self.handshake.is_done() {
                 return HandshakeProgress::Done;
             }
-            let result = match sys::receive_now(self.arrival.socket.as_fd(), buffer) {
-                Ok(0) if !self.handshake.has_begun() => return HandshakeProgress::Gone,
+            let result = match sys::receive_now(self.client.socket.as_fd(), buffer) {
+                Ok(0) if !self.handshake.has_begun() => return HandshakeProgress::Disconnected,
                 Ok(0) => Err(HandshakeError::Closed),
                 Ok(count) => self.handshake.handle_bytes(&mut buffer[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return HandshakeProgress::Goes;
+                    return HandshakeProgress::Pending;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(_) if !self.handshake.has_begun() => return HandshakeProgress::Gone,
+                Err(_) if !self.handshake.has_begun() => return HandshakeProgress::Disconnected,
                 Err(_) => Err(HandshakeError::Closed),
             };
             if let Err(failure) = result {
@@ -292,7 +292,7 @@ impl PendingHandshake {
         if self.unsent.is_empty() {
             return true;
         }
-        match sys::send_now(self.arrival.socket.as_fd(), &self.unsent) {
+        match sys::send_now(self.client.socket.as_fd(), &self.unsent) {
             Ok(sent) => drop(self.unsent.drain(..sent)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => self.unsent.clear(),
@@ -338,25 +338,25 @@ mod tests {
         let (_ends, wakers) = mesh::mesh::<()>(1).unwrap();
         let (mut handshakes, _submitted, _accepted) =
             Handshakes::new(Arc::clone(&node.shared), Arc::clone(&node.tls), wakers).unwrap();
-        let (begun, limit) = (Instant::now(), Duration::from_secs(HANDSHAKE_SECONDS_MAX));
+        let (started, limit) = (Instant::now(), Duration::from_secs(HANDSHAKE_SECONDS_MAX));
         let seconds = Duration::from_secs;
-        let mut visit = |name: u64, since: Instant, says: &[u8]| {
-            let (socket, mut client) = UnixStream::pair().unwrap();
+        let mut connect = |key: u64, since: Instant, sent: &[u8]| {
+            let (socket, mut remote) = UnixStream::pair().unwrap();
             socket.set_nonblocking(true).unwrap();
-            client.set_nonblocking(true).unwrap();
-            client.write_all(says).unwrap();
-            let arrival = AdmittedClient {
+            remote.set_nonblocking(true).unwrap();
+            remote.write_all(sent).unwrap();
+            let client = AdmittedClient {
                 socket: socket.into(),
                 settings: ListenerSettings::default(),
                 worker: node.shared.clients.assign(),
             };
             let handshake = Handshake::accept(without_certificate()).unwrap();
-            handshakes.handshakes.insert(name, PendingHandshake::new(arrival, handshake, since));
-            client
+            handshakes.handshakes.insert(key, PendingHandshake::new(client, handshake, since));
+            remote
         };
-        let mut silent = visit(1, begun, b"");
-        let mut halting = visit(2, begun + seconds(1), b"\x16\x03\x01");
-        let mut later = visit(3, begun + seconds(2), b"");
+        let mut silent = connect(1, started, b"");
+        let mut stalled = connect(2, started + seconds(1), b"\x16\x03\x01");
+        let mut later = connect(3, started + seconds(2), b"");
         let is_open = |client: &mut UnixStream| match client.read(&mut [0; 100]) {
             Ok(0) => false,
             Err(error) => error.kind() == ErrorKind::WouldBlock,
@@ -368,8 +368,8 @@ mod tests {
             (limit + Duration::from_millis(999), [false, true, true]),
             (limit + seconds(1), [false, false, true]),
         ] {
-            handshakes.close_slow(begun + passed);
-            let now = [&mut silent, &mut halting, &mut later].map(is_open);
+            handshakes.close_expired(started + passed);
+            let now = [&mut silent, &mut stalled, &mut later].map(is_open);
             assert_eq!(now, open, "after {passed:?}");
         }
         assert_eq!(node.tls.handshake_errors.load(std::sync::atomic::Ordering::Relaxed), 2);

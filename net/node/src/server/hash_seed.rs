@@ -23,9 +23,9 @@ pub(super) fn of_sources(
     workers: u16,
     credentials: &Credentials,
 ) -> Option<HashSeed> {
-    let (sources, begun) = (options.sources(), Instant::now());
-    let mut in_time = sources.iter().take_while(|_| begun.elapsed() < LINK_GREETING_TIME);
-    in_time.find_map(|address| match ask(address, options, workers, credentials) {
+    let (sources, started) = (options.sources(), Instant::now());
+    let mut in_time = sources.iter().take_while(|_| started.elapsed() < LINK_GREETING_TIME);
+    in_time.find_map(|address| match request_seed(address, options, workers, credentials) {
         Ok(seed) => Some(seed),
         Err(error) => {
             tracing::info!(source = address, "cannot get the hash seed: {error}");
@@ -44,7 +44,7 @@ pub(super) fn of_cluster(credentials: &Credentials) -> HashSeed {
     HashSeed(u128::from_le_bytes(*seed))
 }
 
-fn ask(
+fn request_seed(
     address: &str,
     options: &ReplicationOptions,
     workers: u16,
@@ -67,9 +67,9 @@ fn ask(
 /// Sets the seed of this process: `given`, else the one stored in the `metadata` of the memory
 /// file, else a new random one.
 pub(super) fn set(given: Option<HashSeed>, metadata: Option<&[u8]>) {
-    let kept = || metadata.and_then(Engine::seed_in);
+    let saved = || metadata.and_then(Engine::seed_in);
     let new = || HashSeed(u128::from_le_bytes(random()));
-    given.or_else(kept).unwrap_or_else(new).set_own();
+    given.or_else(saved).unwrap_or_else(new).set_own();
 }
 
 fn random<const BYTES: usize>() -> [u8; BYTES] {

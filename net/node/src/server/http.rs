@@ -6,7 +6,7 @@ use ringcache_http::HttpServer;
 use ringcache_uring::sys;
 
 use super::ServeError;
-use super::addresses::Group;
+use super::addresses::AddressGroup;
 use crate::config::HttpOptions;
 use crate::http::NodeSite;
 use crate::threads;
@@ -22,8 +22,8 @@ pub(super) fn listen(
 ) -> Result<Vec<OwnedFd>, ServeError> {
     let Some(options) = options else { return Ok(Vec::new()) };
     let group = match &options.host {
-        Some(host) => Group::of_host(host, options.port)?,
-        None => Group::loopback(options.port),
+        Some(host) => AddressGroup::of_host(host, options.port)?,
+        None => AddressGroup::loopback(options.port),
     };
     group.open("HTTP", |address| sys::listen_tcp(address, backlog))
 }

@@ -53,54 +53,56 @@ pub enum MemoryFileError {
 
 /// Holds the lock on the memory file while the process runs, and writes the metadata at a graceful
 /// stop.
-pub(super) struct Keeper {
+pub(super) struct OpenMemoryFile {
     metadata: PathBuf,
     /// The open file, which holds the lock.
     file: File,
 }
 
-impl Drop for Keeper {
+impl Drop for OpenMemoryFile {
     /// Unlocks the file once the workers have ended, so that the next process can open it before
     /// this one has released all of its memory.
     fn drop(&mut self) {
         if let Err(error) = self.file.unlock() {
-            tracing::warn!(%error, "cannot unlock the memory file: it stays locked until this process ends");
+            tracing::warn!(
+                %error,
+                "cannot unlock the memory file: it stays locked until this process ends"
+            );
         }
     }
 }
 
 /// The state with which a node starts.
-pub(super) struct Begun {
+pub(super) struct InitialState {
     pub engine: Engine,
     pub shards: Vec<Shard>,
     /// The replication state that belongs to the loaded records; the default if there are none.
     pub replication_state: ReplicationState,
     /// The memory file of the records; `None` without `-e`.
-    pub keeper: Option<Keeper>,
+    pub memory_file: Option<OpenMemoryFile>,
 }
 
 /// A locked memory file whose contents have not been changed yet.
-pub(super) struct Claim {
+pub(super) struct LockedMemoryFile {
     /// The path as given on the command line.
     path: PathBuf,
     metadata: PathBuf,
     file: File,
 }
 
-impl Claim {
+impl LockedMemoryFile {
     /// Opens and locks the file at `path`.
     ///
     /// Errors: the path does not exist or is not a regular file; another process or user owns the
     /// file; the file system has less than `needed` bytes free.
-    pub(super) fn of(path: &Path, needed: u64) -> Result<Self, ServeError> {
-        let claim = || -> Result<Self, MemoryFileError> {
+    pub(super) fn lock(path: &Path, needed: u64) -> Result<Self, ServeError> {
+        let lock = || -> Result<Self, MemoryFileError> {
             // A daemon changes its working directory before it writes the metadata.
             let absolute = std::path::absolute(path)?;
             let file = open_locked(&absolute, needed)?;
             Ok(Self { path: path.to_owned(), metadata: with_suffix(&absolute, ".meta"), file })
         };
-        claim()
-            .map_err(|source| ServeError::MemoryFile { path: path.display().to_string(), source })
+        lock().map_err(|source| ServeError::MemoryFile { path: path.display().to_string(), source })
     }
 
     /// Opens an engine on the file and loads the records of an earlier process if possible. This
@@ -110,27 +112,32 @@ impl Claim {
         options: &EngineOptions,
         seed: Option<HashSeed>,
         clock: &Clock,
-    ) -> Result<Begun, ServeError> {
+    ) -> Result<InitialState, ServeError> {
         let Self { path, metadata, file } = self;
         let take = || -> Result<_, MemoryFileError> {
-            let left = take_metadata(&metadata, &file)?;
-            Ok((left, MemoryFile { file: file.try_clone()?.into(), identity: random_identity() }))
+            let saved = take_metadata(&metadata, &file)?;
+            Ok((saved, MemoryFile { file: file.try_clone()?.into(), identity: random_identity() }))
         };
         let failed = |source| ServeError::MemoryFile { path: path.display().to_string(), source };
-        let (left, memory) = take().map_err(failed)?;
-        let (replication_state, left) =
-            left.as_deref().map(|left| saved_state::split(clock.resume(left))).unzip();
-        hash_seed::set(seed, left);
+        let (saved, memory) = take().map_err(failed)?;
+        let (replication_state, saved) =
+            saved.as_deref().map(|saved| saved_state::split(clock.resume(saved))).unzip();
+        hash_seed::set(seed, saved);
         let (engine, shards, outcome) =
-            Engine::open_in_file(options, options.shards, memory, left, clock.now())?;
-        let is_adopted = matches!(outcome, StartOutcome::Adopted(_));
-        report(&path, outcome);
-        let replication_state = replication_state.filter(|_| is_adopted).unwrap_or_default();
-        Ok(Begun { engine, shards, replication_state, keeper: Some(Keeper { metadata, file }) })
+            Engine::open_in_file(options, options.shards, memory, saved, clock.now())?;
+        let is_loaded = matches!(outcome, StartOutcome::Adopted(_));
+        log_outcome(&path, outcome);
+        let replication_state = replication_state.filter(|_| is_loaded).unwrap_or_default();
+        Ok(InitialState {
+            engine,
+            shards,
+            replication_state,
+            memory_file: Some(OpenMemoryFile { metadata, file }),
+        })
     }
 }
 
-impl Keeper {
+impl OpenMemoryFile {
     /// Saves the records for the next start. On failure it logs an error, and the next start is
     /// empty.
     pub(super) fn save(&self, shared: &WorkerShared, shards: Vec<Shard>) {
@@ -140,28 +147,45 @@ impl Keeper {
             saved_state::to_bytes(saved_state::of(shared.replication.as_deref(), &shards)),
         ]
         .concat();
-        let kept = shared.engine.save(shards, now).map_err(io::Error::other);
-        match kept.and_then(|metadata| write_metadata(&self.metadata, &node_state, &metadata)) {
+        let saved = shared.engine.save(shards, now).map_err(io::Error::other);
+        match saved.and_then(|metadata| write_metadata(&self.metadata, &node_state, &metadata)) {
             Ok(()) => {
-                tracing::info!(metadata = %self.metadata.display(), "saved the records for the next start")
+                tracing::info!(
+                    metadata = %self.metadata.display(),
+                    "saved the records for the next start"
+                )
             }
             Err(error) => {
-                tracing::error!(metadata = %self.metadata.display(), %error, "cannot save the records: the next start will be empty")
+                tracing::error!(
+                    metadata = %self.metadata.display(),
+                    %error,
+                    "cannot save the records: the next start will be empty"
+                )
             }
         }
     }
 }
 
-fn report(path: &Path, outcome: StartOutcome) {
+fn log_outcome(path: &Path, outcome: StartOutcome) {
     let file = path.display();
     match outcome {
         StartOutcome::Empty => tracing::info!(%file, "no saved records: the cache starts empty"),
         StartOutcome::Refused(reason) => {
-            tracing::warn!(%file, %reason, "cannot use the records in the memory file: the cache starts empty");
+            tracing::warn!(
+                %file,
+                %reason,
+                "cannot use the records in the memory file: the cache starts empty"
+            );
         }
         StartOutcome::Adopted(adopted) => {
             let (records, bytes, expired) = (adopted.records, adopted.bytes, adopted.expired);
-            tracing::info!(%file, records, bytes, expired, "loaded the records of an earlier process");
+            tracing::info!(
+                %file,
+                records,
+                bytes,
+                expired,
+                "loaded the records of an earlier process"
+            );
         }
     }
 }
@@ -173,7 +197,10 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
         return Ok(file);
     }
     // A process that has opened the file keeps its access even if the mode changes.
-    tracing::warn!(file = %path.display(), "other users could open the memory file: replacing it with an empty one");
+    tracing::warn!(
+        file = %path.display(),
+        "other users could open the memory file: replacing it with an empty one"
+    );
     fs::remove_file(path)?;
     Ok(files::open_private(path)?)
 }
@@ -182,10 +209,10 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
 fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
     let file = open_private(path)?;
     files::lock(&file)?;
-    let taken = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
+    let allocated = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
     match sys::free_bytes(file.as_fd())? {
-        Some(free) if free + taken < needed => {
-            Err(MemoryFileError::Full { free: free + taken, needed })
+        Some(free) if free + allocated < needed => {
+            Err(MemoryFileError::Full { free: free + allocated, needed })
         }
         _ => Ok(file),
     }
@@ -195,7 +222,7 @@ fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
 fn take_metadata(path: &Path, file: &File) -> Result<Option<Vec<u8>>, MemoryFileError> {
     let read = read_metadata(path, file.metadata()?.len());
     let mut is_removed = false;
-    for name in [path.to_owned(), with_suffix(path, files::NEW)] {
+    for name in [path.to_owned(), with_suffix(path, files::NEW_SUFFIX)] {
         is_removed |= files::remove(&name)?;
     }
     if is_removed {
@@ -216,21 +243,21 @@ fn read_metadata(path: &Path, memory_bytes: u64) -> io::Result<Vec<u8>> {
     let flags = libc::O_NONBLOCK | libc::O_NOFOLLOW;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     let metadata = file.metadata()?;
-    let most = METADATA_BYTES_MIN.max(memory_bytes / 64);
-    if !metadata.is_file() || metadata.len() > most {
+    let bytes_max = METADATA_BYTES_MIN.max(memory_bytes / 64);
+    if !metadata.is_file() || metadata.len() > bytes_max {
         return Err(io::Error::other("not a regular file, or too large for this memory file"));
     }
     if metadata.uid() != sys::user_id() {
         return Err(io::Error::other("it belongs to another user"));
     }
     let mut metadata = Vec::with_capacity(metadata.len() as usize);
-    file.take(most).read_to_end(&mut metadata)?;
+    file.take(bytes_max).read_to_end(&mut metadata)?;
     Ok(metadata)
 }
 
 /// Writes the replication state and the metadata, which are then either complete or absent.
 fn write_metadata(path: &Path, node_state: &[u8], metadata: &[u8]) -> io::Result<()> {
-    let mut new = Replacement::create(path, files::NEW, PRIVATE_MODE)?;
+    let mut new = Replacement::create(path, files::NEW_SUFFIX, PRIVATE_MODE)?;
     new.file().write_all(node_state)?;
     new.file().write_all(metadata)?;
     new.commit()

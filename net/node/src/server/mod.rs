@@ -8,8 +8,8 @@
 //!   blocked workers, `http`.
 //! - Records at the start: `memory_file` (`-e`), `saved_state` (the replication state in it),
 //!   `restoring` (`--restore`), `hash_seed`.
-//! - Operation: `operators` (the socket for `ringctl`), `files` (PID and ports), `exposed`
-//!   (warnings about unprotected files).
+//! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
+//!   `permissions` (warnings about unprotected files).
 
 mod addresses;
 mod admin_socket;
@@ -53,21 +53,21 @@ use crate::admin::AdminContext;
 use crate::admin::local_node::LocalNode;
 use crate::admin::members::MemberDialler;
 use crate::admin::monitor::{Monitor, MonitorOptions};
-use crate::admin::replication::Operator;
+use crate::admin::replication::ReplicationCommands;
 use crate::config::Config;
 use crate::http::{HttpAccess, NodeSite};
 use crate::node::{Node, NodeParts};
 use crate::peer::credentials::Credentials;
 use crate::socket_file::SocketFile;
-use admin_socket::Entry;
+use admin_socket::AdminListener;
 pub use error::ServeError;
 use handshakes::Handshakes;
-use memory_file::{Begun, Claim, Keeper};
+use memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
 use open_files::DescriptorNeeds;
-use restoring::Backups;
+use restoring::VerifiedBackups;
 use sockets::Sockets;
 use start_report::StartReport;
-use worker_threads::{Running, WorkerThread};
+use worker_threads::{RunningWorker, WorkerThread};
 
 /// Runs a node until a signal or a command stops it. Errors in the configuration are reported
 /// before the process becomes a daemon.
@@ -89,9 +89,9 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let http_options = config.http.clone().unwrap_or_default();
     let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
     let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
-    let (sockets, entry) = open_sockets(&config)?;
-    // Ask before the replication port is open: two nodes that start at the same time must not wait
-    // for each other.
+    let (sockets, admin_listener) = open_sockets(&config)?;
+    // Request the seed before the replication port is open: two nodes that start at the same time
+    // must not wait for each other.
     let sources_seed = || match &config.cluster {
         Some(_) => Some(hash_seed::of_cluster(&credentials)),
         None => hash_seed::of_sources(&config.replication.links, config.workers, &credentials),
@@ -108,8 +108,8 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     )?;
     parts.auth.load()?;
     permissions::warn(&config.secret_files(), config.process.user.as_deref());
-    let backups = Backups::check(&config.restore)?;
-    let records = Records::claim(&config, &backups, &parts.clock)?;
+    let backups = VerifiedBackups::check(&config.restore)?;
+    let records = Records::prepare(&config, &backups, &parts.clock)?;
     // A core dump is written to the current directory, so a daemon with core dumps keeps it.
     let daemonize = || sys::daemonize(config.process.core_dumps, config.process.verbosity > 0);
     let daemon = config.process.daemonize.then(daemonize).transpose();
@@ -120,9 +120,9 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     {
         tracing::warn!(%error, "-k: cannot lock memory");
     }
-    let announcement = StartReport::of(&sockets, daemon);
-    let worker_parts = WorkerParts::make(&config, sockets, http_access)?;
-    let Begun { engine, shards, replication_state, keeper } =
+    let start_report = StartReport::of(&sockets, daemon);
+    let worker_parts = WorkerParts::new(&config, sockets, http_access)?;
+    let InitialState { engine, shards, replication_state, memory_file } =
         records.open(&config, &backups, &parts.clock)?;
     let started = parts.clock.now().seconds;
     parts.replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
@@ -133,11 +133,11 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     }
     let node = Arc::new(Node::from_parts(parts, config, engine, started));
     register_reloads(&node);
-    run(&node, shards, worker_parts, announcement, opened, entry, keeper)
+    run(&node, shards, worker_parts, start_report, opened, admin_listener, memory_file)
 }
 
 /// Opens the sockets for clients and operators, and switches to the user of `-u`.
-fn open_sockets(config: &Config) -> Result<(Sockets, Option<Entry>), ServeError> {
+fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), ServeError> {
     let Config { sockets: options, process, .. } = config;
     let sockets = Sockets::open_as_user(
         options,
@@ -146,13 +146,13 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<Entry>), ServeError>
         config.tls.enabled,
         process.user.as_deref(),
     )?;
-    let entry = admin_socket::listen(
+    let admin_listener = admin_socket::listen(
         &config.admin_socket,
         &sockets,
         options.socket_path.as_deref(),
         process.service.directory.as_deref(),
     )?;
-    Ok((sockets, entry))
+    Ok((sockets, admin_listener))
 }
 
 /// Registers the files of users and certificates, which SIGHUP reloads.
@@ -172,12 +172,17 @@ enum Records {
     /// In anonymous memory, which is lost when the process ends.
     Anonymous(Engine, Vec<Shard>),
     /// In the memory file of `-e`.
-    File(Claim),
+    File(LockedMemoryFile),
 }
 
 impl Records {
-    /// Checks everything that can fail while the process is still in the foreground.
-    fn claim(config: &Config, backups: &Backups, clock: &Clock) -> Result<Self, ServeError> {
+    /// Performs the steps that can fail, while the process is still in the foreground and can
+    /// report errors.
+    fn prepare(
+        config: &Config,
+        backups: &VerifiedBackups,
+        clock: &Clock,
+    ) -> Result<Self, ServeError> {
         let options = engine_options(config);
         let Some(path) = &config.memory.file else {
             hash_seed::set(config.replication.hash_seed, None);
@@ -185,24 +190,29 @@ impl Records {
             backups.install(&engine, &mut shards, clock)?;
             return Ok(Records::Anonymous(engine, shards));
         };
-        Ok(Records::File(Claim::of(path, options.memory_bytes)?))
+        Ok(Records::File(LockedMemoryFile::lock(path, options.memory_bytes)?))
     }
 
     /// Opens the engine. This consumes the records of an earlier process: if the start fails after
     /// this call, they are lost.
-    fn open(self, config: &Config, backups: &Backups, clock: &Clock) -> Result<Begun, ServeError> {
+    fn open(
+        self,
+        config: &Config,
+        backups: &VerifiedBackups,
+        clock: &Clock,
+    ) -> Result<InitialState, ServeError> {
         match self {
-            Records::Anonymous(engine, shards) => Ok(Begun {
+            Records::Anonymous(engine, shards) => Ok(InitialState {
                 engine,
                 shards,
                 replication_state: ReplicationState::default(),
-                keeper: None,
+                memory_file: None,
             }),
-            Records::File(claim) => {
-                let mut begun =
-                    claim.open(&engine_options(config), config.replication.hash_seed, clock)?;
-                backups.install(&begun.engine, &mut begun.shards, clock)?;
-                Ok(begun)
+            Records::File(file) => {
+                let mut state =
+                    file.open(&engine_options(config), config.replication.hash_seed, clock)?;
+                backups.install(&state.engine, &mut state.shards, clock)?;
+                Ok(state)
             }
         }
     }
@@ -214,10 +224,10 @@ fn run(
     node: &Arc<Node>,
     shards: Vec<Shard>,
     mut worker_parts: WorkerParts,
-    announcement: StartReport,
+    start_report: StartReport,
     opened: Option<replication::OpenedReplication>,
-    entry: Option<Entry>,
-    keeper: Option<Keeper>,
+    admin_listener: Option<AdminListener>,
+    memory_file: Option<OpenMemoryFile>,
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
@@ -229,7 +239,8 @@ fn run(
     for (worker, sockets) in (0..).zip(&worker_parts.datagram_sockets) {
         sockets.iter().for_each(|socket| node.shared.clients.add_udp_socket(worker, *socket));
     }
-    let Started { workers, wakers, tasks, requests } = start_workers(node, shards, worker_parts)?;
+    let RunningWorkers { workers, wakers, tasks, requests } =
+        start_workers(node, shards, worker_parts)?;
     let (shared, saves_memory) = (&node.shared, Arc::new(AtomicBool::new(false)));
     reload::start(Arc::clone(&node.reload), Arc::clone(&node.tls), requests.clone())?;
     signals::start(
@@ -240,14 +251,15 @@ fn run(
         Arc::clone(&wakers),
     );
     let admin = admin_context(node, &tasks, opened.as_ref());
-    let neighbours = opened.as_ref().map(|opened| opened.dialler(config.workers).for_comparisons());
+    let dial_sources =
+        opened.as_ref().map(|opened| opened.dialler(config.workers).for_comparisons());
     if let Some(opened) = opened {
         opened.start(&admin, &node.reload, requests.clone())?;
     }
     if let (Some(state), Some(address)) = (&shared.upstream, &config.upstream.address) {
         upstream::start(address.clone(), state, requests)?;
     }
-    scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, neighbours)?;
+    scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
     watchdog::start(Arc::clone(shared), Arc::clone(&node.health), wakers)?;
     Arc::clone(&admin.monitor)
         .start()
@@ -255,23 +267,23 @@ fn run(
     if let Some((sockets, access)) = http {
         http::start(sockets, http_site(node, access, Arc::clone(&admin.monitor)))?;
     }
-    let place = entry.map(|entry| entry.open(admin)).transpose()?;
-    let pid_file = announcement.make(&config.process)?;
+    let admin_socket_file = admin_listener.map(|listener| listener.start(admin)).transpose()?;
+    let pid_file = start_report.publish(&config.process)?;
     tracing::info!(workers = config.workers, "serving");
     let mut shards = Vec::new();
     for worker in workers {
         shards.extend(worker.join().map_err(|error| ServeError::Executor(error.to_string()))?);
     }
-    drop(place);
+    drop(admin_socket_file);
     drop(socket_file);
-    if let Some(keeper) = &keeper
+    if let Some(memory_file) = &memory_file
         && saves_memory.load(Ordering::SeqCst)
     {
-        keeper.save(shared, shards);
+        memory_file.save(shared, shards);
     }
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
-    drop(keeper);
+    drop(memory_file);
     drop(pid_file);
     let failure = node.cluster.as_ref().and_then(|cluster| cluster.take_failure());
     failure.map_or(Ok(()), |error| Err(error.into()))
@@ -284,12 +296,13 @@ fn admin_context(
     opened: Option<&replication::OpenedReplication>,
 ) -> AdminContext {
     let config = &node.config;
-    let (mut operator, mut members) = (None, MemberDialler::default());
+    let (mut replication_commands, mut members) = (None, MemberDialler::default());
     if let Some(opened) = opened {
         let replication = Arc::clone(&opened.replication);
         let here = LocalNode::new(Arc::clone(&node.shared), replication, tasks.clone());
         let (dialler, has_tls) = (opened.dialler(config.workers), config.replication.tls.is_some());
-        operator = Some(Operator::new(here, opened.port(), has_tls, dialler.for_comparisons()));
+        replication_commands =
+            Some(ReplicationCommands::new(here, opened.port(), has_tls, dialler.for_comparisons()));
         members = dialler.for_members();
     }
     let options = MonitorOptions {
@@ -305,7 +318,7 @@ fn admin_context(
         socket: config.admin_socket.clone(),
         logs_changes: config.logs_changes(),
         tasks: tasks.clone(),
-        operator: operator.map(Arc::new),
+        replication_commands: replication_commands.map(Arc::new),
         monitor: Arc::new(monitor),
         members,
     }
@@ -331,17 +344,13 @@ struct WorkerParts {
 }
 
 impl WorkerParts {
-    fn make(
-        config: &Config,
-        sockets: Sockets,
-        http_access: HttpAccess,
-    ) -> Result<Self, ServeError> {
+    fn new(config: &Config, sockets: Sockets, http_access: HttpAccess) -> Result<Self, ServeError> {
         let (ends, wakers) = mesh::mesh(config.workers)
-            .map_err(|source| ServeError::System { what: "cannot make events", source })?;
-        let names = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
-        let datagram_sockets = sockets.datagrams.iter().map(names).collect();
+            .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
+        let raw_fds = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
+        let datagram_sockets = sockets.datagrams.iter().map(raw_fds).collect();
         let worker_threads =
-            WorkerThread::make_all(sockets.datagrams, &wakers, config.process.pins_workers)?;
+            WorkerThread::spawn_all(sockets.datagrams, &wakers, config.process.pins_workers)?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
         Ok(Self {
             worker_threads,
@@ -356,8 +365,8 @@ impl WorkerParts {
 }
 
 /// The running workers, and the handles to wake them and to send them tasks.
-struct Started {
-    workers: Vec<Running>,
+struct RunningWorkers {
+    workers: Vec<RunningWorker>,
     wakers: Arc<Wakers>,
     tasks: TaskSender,
     requests: RequestSender,
@@ -368,7 +377,7 @@ fn start_workers(
     node: &Arc<Node>,
     shards: Vec<Shard>,
     worker_parts: WorkerParts,
-) -> Result<Started, ServeError> {
+) -> Result<RunningWorkers, ServeError> {
     let WorkerParts { worker_threads, ends, wakers, listeners, .. } = worker_parts;
     let (mut handshake_queue, mut accepted_queues) = start_handshakes(node, &wakers)?;
     let (tasks, task_queues) = tasks::queues(node.config.workers, Arc::clone(&wakers));
@@ -392,7 +401,7 @@ fn start_workers(
             queues: ThreadQueues { tasks, requests, tls_connections: accepted_queues.next() },
         })
     });
-    Ok(Started { workers: workers.collect(), wakers: Arc::clone(&wakers), tasks, requests })
+    Ok(RunningWorkers { workers: workers.collect(), wakers: Arc::clone(&wakers), tasks, requests })
 }
 
 /// Starts the handshake thread if TLS is enabled. Returns its input queue and one output queue per
@@ -407,7 +416,7 @@ fn start_handshakes(
     let (shared, tls) = (Arc::clone(&node.shared), Arc::clone(&node.tls));
     let (handshakes, handshake_queue, accepted_queues) =
         Handshakes::new(shared, tls, Arc::clone(wakers))
-            .map_err(|source| ServeError::System { what: "cannot make events", source })?;
+            .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
     handshakes.start()?;
     Ok((Some(handshake_queue), accepted_queues.into_iter()))
 }

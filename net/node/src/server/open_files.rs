@@ -1,4 +1,5 @@
-//! The limit of open files: first for clients, then for replication links.
+//! Raises the limit of open files. Clients have priority; replication links get the descriptors
+//! that remain.
 
 use std::io;
 
@@ -36,26 +37,27 @@ pub(super) struct DescriptorNeeds<'a> {
 ///
 /// Errors: the limit cannot be raised to what `-c` clients need.
 pub(super) fn raise_limit(needs: &DescriptorNeeds<'_>) -> Result<usize, ServeError> {
-    let of_clients = without_links(needs);
+    let for_clients = without_links(needs);
     let has_port = needs.has_replication_port;
-    let needed = of_clients + if has_port { LINK_DESCRIPTORS_MIN } else { 0 };
+    let needed = for_clients + if has_port { LINK_DESCRIPTORS_MIN } else { 0 };
     let failed = |source: io::Error| ServeError::OpenFiles { needed, source };
     sys::raise_limit(Resource::OpenFiles, needed).map_err(failed)?;
     sys::reserve_files(needed.min(RESERVED_FILES_MAX));
     if !has_port {
         return Ok(0);
     }
-    let of_members = if needs.is_in_cluster { members::CONNECTIONS_MAX as u64 } else { 0 };
-    let wanted = needed + of_members + u64::from(needs.workers) * REPLICAS_MAX as u64;
+    let for_members = if needs.is_in_cluster { members::CONNECTIONS_MAX as u64 } else { 0 };
+    let wanted = needed + for_members + u64::from(needs.workers) * REPLICAS_MAX as u64;
     if sys::raise_limit(Resource::OpenFiles, wanted).is_err() {
         // Only root can exceed the hard limit.
         let most = sys::limit(Resource::OpenFiles).map_err(failed)?.most;
         sys::raise_limit(Resource::OpenFiles, most.min(wanted)).map_err(failed)?;
     }
     let allowed = sys::limit(Resource::OpenFiles).map_err(failed)?.now;
-    Ok((allowed.min(wanted) - of_clients) as usize)
+    Ok((allowed.min(wanted) - for_clients) as usize)
 }
 
+/// Returns the descriptors that a node needs, apart from connections to its replication port.
 fn without_links(needs: &DescriptorNeeds<'_>) -> u64 {
     let workers = u64::from(needs.workers);
     let datagram_sockets = if needs.sockets.udp_port.is_some() {

@@ -1,7 +1,7 @@
 //! Warnings about files with passwords or keys that other users of the machine can read or change.
 //!
-//! The node starts nevertheless: memcached does, and mounted volumes often show every file with
-//! mode 777.
+//! These are not errors: memcached accepts such files, and mounted volumes often show every file
+//! with mode 777.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -28,11 +28,11 @@ pub(super) fn warn(files: &[(&str, &Path)], user: Option<&str>) {
 /// change the file.
 fn problem(metadata: &Metadata, path: &Path, trusted: &[u32]) -> Option<String> {
     let shown = path.display();
-    let correct = format!("run `chmod o-rwx {shown}`");
+    let advice = format!("run `chmod o-rwx {shown}`");
     match metadata.mode() {
         _ if !metadata.is_file() => None,
-        mode if mode & 0o002 != 0 => Some(format!("every user can change {shown}: {correct}")),
-        mode if mode & 0o004 != 0 => Some(format!("every user can read {shown}: {correct}")),
+        mode if mode & 0o002 != 0 => Some(format!("every user can change {shown}: {advice}")),
+        mode if mode & 0o004 != 0 => Some(format!("every user can read {shown}: {advice}")),
         _ if !trusted.contains(&metadata.uid()) => {
             Some(format!("{shown} belongs to user {}, who can read and change it", metadata.uid()))
         }

@@ -1,6 +1,6 @@
-//! The threads of replication: one decides when to create links, one per listener accepts
-//! connections, and short-lived ones perform handshakes. Workers never wait for a name lookup, a
-//! connection or a handshake.
+//! The threads of replication: one drives [`Roles`], which decides when to create links, one per
+//! listener accepts connections, and short-lived ones perform handshakes. Workers never wait for a
+//! name lookup, a connection or a handshake.
 
 use std::collections::HashMap;
 use std::fs;
@@ -33,7 +33,7 @@ use ringcache_worker::tasks::TaskSender;
 use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
 
 use super::ServeError;
-use super::addresses::Group;
+use super::addresses::AddressGroup;
 use super::error::start_thread;
 use crate::admin::AdminContext;
 use crate::cluster::{self, Cluster, ClusterOptions};
@@ -43,7 +43,7 @@ use crate::node::reload::Reload;
 use crate::peer::PeerStream;
 use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::credentials::Credentials;
-use accepting::Refusals;
+use accepting::RefusalLog;
 use dialling::Dialler;
 
 /// Nice value of these threads, so that workers run first.
@@ -65,7 +65,7 @@ pub struct OpenedReplication {
     cluster: Option<cluster::OpenedCluster>,
 }
 
-/// What the replication threads work with.
+/// The state that the replication threads share.
 #[derive(Clone)]
 struct ThreadContext {
     shared: Arc<WorkerShared>,
@@ -74,12 +74,12 @@ struct ThreadContext {
     tasks: TaskSender,
     /// Hands links to the workers.
     requests: RequestSender,
-    /// For operators on other machines.
+    /// Executes the commands of operators on other machines.
     admin: AdminContext,
     dialler: Dialler,
     /// Limits the accepted connections.
     admission: Arc<Admission>,
-    refusals: Arc<Refusals>,
+    refusal_log: Arc<RefusalLog>,
     /// Number of comparisons that other nodes are running with this one.
     comparisons: Arc<AtomicUsize>,
     /// Number of connected operators on other machines.
@@ -111,7 +111,7 @@ pub(super) fn open(
     descriptors_max: usize,
     client_port: u16,
 ) -> Result<Option<OpenedReplication>, ServeError> {
-    if !options.is_wanted() {
+    if !options.is_enabled() {
         return Ok(None);
     }
     let mut listeners = Vec::new();
@@ -123,12 +123,11 @@ pub(super) fn open(
         }
     }
     let (node, incarnation) = match &options.node_file {
-        Some(path) => {
-            identity(path).map_err(|source| ServeError::System { what: "the node file", source })?
-        }
+        Some(path) => update_node_file(path)
+            .map_err(|source| ServeError::System { what: "the node file", source })?,
         None => (random_u128(), 1),
     };
-    // Replicas are known to the cluster by the same ID.
+    // A cluster uses the same ID, and its IDs have 64 bits.
     let node = if cluster.is_some() { u128::from(node as u64) } else { node };
     let replication = Arc::new(Replication::new(
         options.links.clone(),
@@ -157,18 +156,26 @@ pub(super) fn open(
 ///
 /// Errors: a name cannot be resolved; other machines could reach an address without a secret or
 /// certificate.
-fn groups(listen: &[Listen], port: u16, asks_for_proof: bool) -> Result<Vec<Group>, ServeError> {
-    if listen.is_empty() && !asks_for_proof {
+fn groups(
+    listen: &[Listen],
+    port: u16,
+    requires_authentication: bool,
+) -> Result<Vec<AddressGroup>, ServeError> {
+    if listen.is_empty() && !requires_authentication {
         tracing::warn!(
-            "--replication-port listens on this machine only: to be reached from others, it needs --replication-secret or \
-             --replication-tls-cert"
+            "--replication-port listens on this machine only: to be reached from others, it needs \
+             --replication-secret or --replication-tls-cert"
         );
-        return Ok(vec![Group::loopback(port)]);
+        return Ok(vec![AddressGroup::loopback(port)]);
     }
     // The ports of `-l` are for clients.
     let hosts: Vec<_> = listen.iter().map(|one| Listen { port: None, ..one.clone() }).collect();
-    let groups = Group::all(&hosts, port)?;
-    match groups.iter().find_map(Group::reachable_address).filter(|_| !asks_for_proof) {
+    let groups = AddressGroup::all(&hosts, port)?;
+    match groups
+        .iter()
+        .find_map(AddressGroup::reachable_address)
+        .filter(|_| !requires_authentication)
+    {
         Some(address) => Err(ServeError::Unprotected { address }),
         None => Ok(groups),
     }
@@ -176,7 +183,7 @@ fn groups(listen: &[Listen], port: u16, asks_for_proof: bool) -> Result<Vec<Grou
 
 /// Reads the node's ID and the number of its starts from the node file, and replaces the file
 /// atomically with the next number.
-fn identity(path: &Path) -> io::Result<(u128, u64)> {
+fn update_node_file(path: &Path) -> io::Result<(u128, u64)> {
     let invalid = |_| {
         io::Error::new(io::ErrorKind::InvalidData, format!("{} is not a node file", path.display()))
     };
@@ -213,7 +220,7 @@ impl OpenedReplication {
         self.cluster.as_ref().map(|opened| Arc::clone(&opened.cluster))
     }
 
-    /// Connects to other nodes on behalf of this one, which has `workers` workers.
+    /// Creates a dialler for this node, which has `workers` workers.
     pub(super) fn dialler(&self, workers: u16) -> Dialler {
         let (replication, credentials) =
             (Arc::clone(&self.replication), Arc::clone(&self.credentials));
@@ -236,7 +243,7 @@ impl OpenedReplication {
             admin: admin.clone(),
             dialler: self.dialler(admin.tasks.workers()),
             admission: Arc::clone(&self.admission),
-            refusals: Arc::default(),
+            refusal_log: Arc::default(),
             comparisons: Arc::default(),
             operators: Arc::default(),
             members: Arc::default(),
@@ -277,7 +284,7 @@ impl ThreadContext {
         }
     }
 
-    /// Carries out the actions that [`Roles`] decides on and reports their results to it.
+    /// Executes the actions that [`Roles`] decides on and reports their results to it.
     fn coordinate(&self, received: &mpsc::Receiver<RoleRequest>) {
         let sources = self.replication.options.sources();
         let histories = self.replication.histories().clone();
@@ -293,11 +300,11 @@ impl ThreadContext {
         loop {
             self.watch_memory(&mut evictions);
             self.replication.update_exchanged(began.elapsed());
-            self.show_sources(&roles);
+            self.publish_sources(&roles);
             self.watch_peers(&mut unlisted_since);
             self.stop_if_failed();
             while let Some(action) = roles.poll(began.elapsed()) {
-                self.act(action, &mut commands);
+                self.execute(action, &mut commands);
             }
             let due = roles.next_timeout().map(|due| due.saturating_sub(began.elapsed()));
             match received.recv_timeout(due.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) {
@@ -318,7 +325,7 @@ impl ThreadContext {
     }
 
     /// Publishes for operators which nodes this one follows, and the state of each link.
-    fn show_sources(&self, roles: &Roles) {
+    fn publish_sources(&self, roles: &Roles) {
         let entries = self.replication.links.all();
         self.replication.sources.update(roles.sources(), |source| {
             let is_copying = |entry: &LinkInfo| {
@@ -338,7 +345,8 @@ impl ThreadContext {
         let (since, has_warned) = since.get_or_insert((Instant::now(), false));
         if !*has_warned && since.elapsed() > PEER_WARNING_DELAY {
             tracing::warn!(
-                "a peer follows this node, but this node does not follow it: add it with --peer, or check the network"
+                "a peer follows this node, but this node does not follow it: add it with --peer, \
+                 or check the network"
             );
             *has_warned = true;
         }
@@ -363,7 +371,7 @@ impl ThreadContext {
         }
     }
 
-    fn act(&self, action: RoleAction, commands: &mut PendingCommands) {
+    fn execute(&self, action: RoleAction, commands: &mut PendingCommands) {
         match action {
             RoleAction::SetRole(role) => {
                 let mode = self.replication.guarantee().ack_mode.to_string();
@@ -400,7 +408,7 @@ impl ThreadContext {
 
     fn start_dialling(&self, source: SourceId, address: String, shard: u16) {
         if self.shared.stopping.load(Ordering::Relaxed) {
-            let result = Err("the node stops".to_owned());
+            let result = Err("the node is stopping".to_owned());
             return self.replication.roles.notify(RoleEvent::Dialled { source, shard, result });
         }
         let context = self.clone();
@@ -427,7 +435,7 @@ impl ThreadContext {
     /// Checks whether this node can follow `peer`.
     fn check_source(&self, peer: &Hello) -> io::Result<()> {
         let number = self.replication.options.node_number;
-        let wrong = match self.replication.role() {
+        let reason = match self.replication.role() {
             _ if peer.node == self.replication.node => "this is the node itself".to_owned(),
             Role::Peer if peer.number == number => {
                 format!(
@@ -439,7 +447,7 @@ impl ThreadContext {
             }
             _ => return Ok(()),
         };
-        Err(io::Error::new(io::ErrorKind::InvalidInput, wrong))
+        Err(io::Error::new(io::ErrorKind::InvalidInput, reason))
     }
 
     /// Whether this replica may follow `peer`. In a cluster, a primary that was killed and started
@@ -475,7 +483,7 @@ impl ThreadContext {
         let (socket, channel, early) = stream.into_parts();
         let link = GreetedLink { peer, address, end, early };
         let admitted = admitted.map(|admitted| Box::new(admitted) as LinkPermit);
-        let joined = NewLink { socket: socket.into(), channel, admitted, link };
-        self.request(worker, WorkerRequest::OpenLink(Box::new(joined)));
+        let new_link = NewLink { socket: socket.into(), channel, admitted, link };
+        self.request(worker, WorkerRequest::OpenLink(Box::new(new_link)));
     }
 }

@@ -1,5 +1,5 @@
-//! Restores backups at the start (`--restore`). Until it has finished, new connections wait in the
-//! listeners' queues.
+//! Restores backups at the start (`--restore`). Until the restore has finished, new connections
+//! wait in the listeners' queues.
 
 use std::time::{Duration, Instant};
 
@@ -7,29 +7,29 @@ use ringcache_engine::{Engine, Shard};
 use ringcache_worker::clock::Clock;
 
 use crate::backup::BackupError;
-use crate::backup::file::{Checked, Mode};
-use crate::backup::restore::{Durations, check_all, into_shards, report};
+use crate::backup::file::{CheckMode, CheckedBackup};
+use crate::backup::restore::{RestoreDurations, check_all, into_shards, report};
 use crate::config::RestoreOptions;
 
 /// The backups of `--restore`, read completely and verified.
-pub(super) struct Backups {
-    files: Vec<Checked>,
+pub(super) struct VerifiedBackups {
+    files: Vec<CheckedBackup>,
     check: Duration,
 }
 
-impl Backups {
-    /// Verifies the backups. Call this before the memory file is opened. Opening it consumes its
-    /// records, so they would be lost if a damaged backup then prevented the start.
+impl VerifiedBackups {
+    /// Verifies the backups. Call this before the memory file is opened. Opening that file consumes
+    /// its records, so they would be lost if a damaged backup then prevented the start.
     ///
     /// Errors: a backup is damaged or cannot be read.
     pub fn check(options: &RestoreOptions) -> Result<Self, BackupError> {
-        let begun = Instant::now();
-        let mode = if options.salvage { Mode::Salvage } else { Mode::Strict };
+        let started = Instant::now();
+        let mode = if options.salvage { CheckMode::Salvage } else { CheckMode::Strict };
         let files = check_all(&options.paths, mode, |_, _| true)?;
         for lost in files.iter().flat_map(|file| &file.losses.shown) {
             tracing::warn!("--salvage: {lost}");
         }
-        Ok(Self { files, check: begun.elapsed() })
+        Ok(Self { files, check: started.elapsed() })
     }
 
     /// Installs the records of all backups.
@@ -44,11 +44,11 @@ impl Backups {
         if self.files.is_empty() {
             return Ok(());
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         engine.prepare_for_bulk(true);
         let counts = into_shards(&self.files, shards, clock)?;
         engine.prepare_for_bulk(false);
-        let took = Durations { check: self.check, install: begun.elapsed() };
+        let took = RestoreDurations { check: self.check, install: started.elapsed() };
         let result = report(&self.files, counts, took);
         tracing::info!(%result, "backup restored");
         Ok(())

@@ -1,6 +1,6 @@
-//! The replication state of a node when it ends. It is stored in front of the metadata of `-e`,
-//! because it describes the same records. With it, the next start resumes replication without a
-//! full copy.
+//! Saves and loads the replication state of a node across a warm restart. The state is stored
+//! before the metadata of `-e`, because it describes the same records. With it, the next start
+//! resumes replication without a full copy.
 //!
 //! ```text
 //! +------------+-------------------+----------------+---------------------
@@ -58,10 +58,10 @@ pub(super) fn split(bytes: &[u8]) -> (ReplicationState, &[u8]) {
 fn read(bytes: &[u8]) -> Option<(ReplicationState, &[u8])> {
     let length = u32::from_le_bytes(*bytes.first_chunk()?) as usize;
     let (head, rest) = bytes.split_at_checked(length.checked_add(4)?)?;
-    let (sum, metadata) = rest.split_first_chunk()?;
-    let is_whole = crc32c::crc32c(head) == u32::from_le_bytes(*sum);
+    let (checksum, metadata) = rest.split_first_chunk()?;
+    let is_intact = crc32c::crc32c(head) == u32::from_le_bytes(*checksum);
     let state = || FollowRequest::parse(&head[4..]).map(|follow| follow.state).unwrap_or_default();
-    is_whole.then(|| (state(), metadata))
+    is_intact.then(|| (state(), metadata))
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! The scrubber: a thread that continuously checks all memory for corrupted records, and repairs
-//! the losses.
+//! the lost records.
 //!
 //! ```text
-//! step    a worker verifies the checksums of 64 KiB; the pause between steps is chosen so that a
-//!         pass takes the configured time
-//! look    once a second: did a worker, the cleaner or a reader of the log find a corrupted record?
-//! repair  a primary deletes the lost keys, so that its replicas delete them too;
-//!         a replica requests the lost records from its primary until it receives an answer
+//! step     a worker verifies the checksums of 64 KiB; the pause between steps is chosen so that a
+//!          pass takes the configured time
+//! collect  once a second, gathers the corrupted records that workers have found
+//! repair   a primary deletes the lost keys, so that its replicas delete them too;
+//!          a replica requests the lost records from its primary until it receives an answer
 //! ```
 //!
 //! docs/decisions/0021-scrubber.md explains the design.
@@ -31,7 +31,7 @@ use super::ServeError;
 use super::error::start_thread;
 use crate::admin::replication::DialForVerify;
 use crate::limits::{
-    SCRUB_LINES_MAX, SCRUB_LOOK_EVERY, SCRUB_LOST_MAX, SCRUB_PAUSE_MAX, SCRUB_PAUSE_MIN,
+    SCRUB_COLLECT_INTERVAL, SCRUB_LINES_MAX, SCRUB_LOST_MAX, SCRUB_PAUSE_MAX, SCRUB_PAUSE_MIN,
     SCRUB_STEP_BYTES,
 };
 
@@ -51,9 +51,9 @@ pub(super) fn start(
         dial,
         shard: 0,
         cursor: ScrubCursor::default(),
-        seen: vec![0; usize::from(workers)],
+        damage_counts: vec![0; usize::from(workers)],
         lost: Vec::new(),
-        timeout: SCRUB_LOOK_EVERY,
+        backoff: SCRUB_COLLECT_INTERVAL,
     };
     let run = move || {
         sys::work_when_idle();
@@ -73,28 +73,28 @@ struct Scrubber {
     shard: u16,
     cursor: ScrubCursor,
     /// For each shard, the damage count when its findings were last collected.
-    seen: Vec<u64>,
+    damage_counts: Vec<u64>,
     /// Records that were removed and still have to be repaired.
     lost: Vec<LostRecord>,
     /// The pause before the next request to the nodes that this one follows. It doubles after each
     /// failure.
-    timeout: Duration,
+    backoff: Duration,
 }
 
 impl Scrubber {
     fn run(mut self) -> Result<std::convert::Infallible, Stopped> {
-        let (mut look_at, mut repair_at) = (Instant::now(), Instant::now());
+        let (mut collect_at, mut repair_at) = (Instant::now(), Instant::now());
         loop {
             if !self.pass.is_zero() {
                 self.step()?;
             }
-            if Instant::now() >= look_at {
-                look_at = Instant::now() + SCRUB_LOOK_EVERY;
-                self.look()?;
+            if Instant::now() >= collect_at {
+                collect_at = Instant::now() + SCRUB_COLLECT_INTERVAL;
+                self.collect()?;
             }
             if !self.lost.is_empty() && Instant::now() >= repair_at {
                 self.repair()?;
-                repair_at = Instant::now() + self.timeout;
+                repair_at = Instant::now() + self.backoff;
             }
             thread::sleep(pause(self.pass, self.shared.engine.memory_used()));
         }
@@ -116,22 +116,23 @@ impl Scrubber {
 
     /// Collects the findings of all workers. Only workers whose damage count has changed receive a
     /// task.
-    fn look(&mut self) -> Result<(), Stopped> {
+    fn collect(&mut self) -> Result<(), Stopped> {
         for shard in 0..self.tasks.workers() {
             let ShardStats { damaged, damaged_slabs, .. } =
                 self.shared.engine.stats(ShardId(shard));
-            let seen = &mut self.seen[usize::from(shard)];
-            if std::mem::replace(seen, damaged + damaged_slabs) == damaged + damaged_slabs {
+            let count = &mut self.damage_counts[usize::from(shard)];
+            if std::mem::replace(count, damaged + damaged_slabs) == damaged + damaged_slabs {
                 continue;
             }
             let found = self.tasks.run_on(shard, |context| context.shard.take_damaged())?;
-            report(shard, &found);
+            log_damage(shard, &found);
             self.lost.extend(found.into_iter().filter_map(|damaged| damaged.lost));
-            self.timeout = SCRUB_LOOK_EVERY;
+            self.backoff = SCRUB_COLLECT_INTERVAL;
         }
         if self.lost.len() > SCRUB_LOST_MAX {
             tracing::error!(
-                "too many corrupted records to repair: run `ringctl verify` to compare this node with the others"
+                "too many corrupted records to repair: run `ringctl verify` to compare this node \
+                 with the others"
             );
             self.lost.truncate(SCRUB_LOST_MAX);
         }
@@ -145,7 +146,7 @@ impl Scrubber {
             return self.delete(lost.into_iter().filter_map(|lost| lost.key));
         }
         let traces: Vec<KeyTrace> = self.lost.iter().map(|lost| lost.trace).collect();
-        match self.ask_for(&traces) {
+        match self.request_again(&traces) {
             Ok(()) => {
                 tracing::info!(records = traces.len(), "re-requested corrupted records");
                 self.lost.clear();
@@ -153,7 +154,7 @@ impl Scrubber {
             Err(VerifyError::Stopped) => return Err(Stopped),
             Err(error) => {
                 tracing::warn!("cannot re-request corrupted records yet: {error}");
-                self.timeout = (2 * self.timeout).min(60 * SCRUB_LOOK_EVERY);
+                self.backoff = (2 * self.backoff).min(60 * SCRUB_COLLECT_INTERVAL);
             }
         }
         Ok(())
@@ -177,7 +178,7 @@ impl Scrubber {
 
     /// Asks the nodes that this one follows to send the records of these keys again to all of their
     /// replicas.
-    fn ask_for(&self, traces: &[KeyTrace]) -> Result<(), VerifyError> {
+    fn request_again(&self, traces: &[KeyTrace]) -> Result<(), VerifyError> {
         let entries =
             self.shared.replication.iter().flat_map(|replication| replication.links.all());
         let sources: HashMap<u128, String> = entries
@@ -208,13 +209,18 @@ fn pause(pass: Duration, bytes: u64) -> Duration {
 
 /// Logs the offsets of corrupted memory. If the same offset appears repeatedly, a memory module is
 /// probably defective.
-fn report(shard: u16, found: &[Damaged]) {
+fn log_damage(shard: u16, found: &[Damaged]) {
     for Damaged { offset, lost } in found.iter().take(SCRUB_LINES_MAX) {
         let offset = format_args!("{offset:#x}");
         match lost {
             None => tracing::error!(shard, offset, "checksum mismatch: corrupted record in memory"),
             Some(LostRecord { key: Some(key), .. }) => {
-                tracing::error!(shard, offset, key = %key.escape_ascii(), "removed a corrupted record");
+                tracing::error!(
+                    shard,
+                    offset,
+                    key = %key.escape_ascii(),
+                    "removed a corrupted record"
+                );
             }
             Some(LostRecord { key: None, .. }) => {
                 tracing::error!(shard, offset, "removed a corrupted record whose key is unknown");
@@ -249,7 +255,7 @@ mod tests {
         assert_eq!(
             pause(Duration::from_secs(1), large),
             SCRUB_PAUSE_MIN,
-            "workers have other things to do"
+            "the minimum pause applies"
         );
         assert_eq!(pause(Duration::ZERO, large), SCRUB_PAUSE_MAX, "scrubbing is off");
     }

@@ -1,4 +1,5 @@
-//! Reacts to signals: reloads files, or stops the node.
+//! The thread that handles signals: SIGHUP reloads files; SIGTERM, SIGINT and SIGUSR1 stop the
+//! node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

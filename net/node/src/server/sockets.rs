@@ -11,7 +11,7 @@ use ringcache_worker::options::ListenerSettings;
 use ringcache_worker::worker::Listener;
 
 use super::ServeError;
-use super::addresses::Group;
+use super::addresses::AddressGroup;
 use crate::config::{HttpOptions, SocketOptions};
 use crate::socket_file::{self, SocketFile};
 
@@ -77,7 +77,7 @@ impl Sockets {
 fn listen_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
     let Some(port) = options.port else { return Ok(Vec::new()) };
     let mut listeners = Vec::new();
-    for group in Group::all(&options.listen, port)? {
+    for group in AddressGroup::all(&options.listen, port)? {
         let sockets = group.open("TCP", |address| sys::listen_tcp(address, options.backlog))?;
         listeners.extend(
             sockets.into_iter().map(|socket| Listener { socket, settings: group.settings }),
@@ -96,8 +96,9 @@ fn bind_udp(
     let mut by_worker: Vec<Vec<OwnedFd>> = (0..workers).map(|_| Vec::new()).collect();
     let Some(port) = options.udp_port else { return Ok(by_worker) };
     // UDP is never encrypted, so with -Z it is only available on addresses without encryption.
-    let takes = |group: &Group| !has_tls || group.settings.encryption == Encryption::Off;
-    for group in Group::all(&options.listen, port)?.into_iter().filter(takes) {
+    let allows_udp =
+        |group: &AddressGroup| !has_tls || group.settings.encryption == Encryption::Off;
+    for group in AddressGroup::all(&options.listen, port)?.into_iter().filter(allows_udp) {
         for sockets in group.open("UDP", |address| bind_for_each(workers, address))? {
             by_worker.iter_mut().zip(sockets).for_each(|(worker, socket)| worker.push(socket));
         }

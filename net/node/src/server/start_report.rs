@@ -1,5 +1,5 @@
-//! Files that publish the process ID (`-P`) and the ports (`MEMCACHED_PORT_FILENAME`). They are
-//! replaced atomically.
+//! Reports a successful start: writes the pid file (`-P`) and the port file
+//! (`MEMCACHED_PORT_FILENAME`) atomically, notifies systemd, and detaches a daemon.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -73,8 +73,8 @@ impl StartReport {
         Self { ports: lines, daemon }
     }
 
-    /// Writes the requested files and detaches a daemon.
-    pub(super) fn make(self, options: &ProcessOptions) -> Result<PidFile, ServeError> {
+    /// Writes the requested files, notifies the service manager, and detaches a daemon.
+    pub(super) fn publish(self, options: &ProcessOptions) -> Result<PidFile, ServeError> {
         let pid_file = PidFile::write(options);
         if let Some(path) = &options.port_file
             && let Err(error) = files::replace(path, &self.ports)

@@ -40,8 +40,8 @@ pub(super) fn start(
 fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &RequestSender) {
     let began = Instant::now();
     let mut redials = Redials::new(requests.workers());
-    let mut is_reached = true;
-    let mut spoken = None;
+    let mut is_reachable = true;
+    let mut last_dialect = None;
     loop {
         let pause = redials.next().map(|(_, due)| due.saturating_sub(began.elapsed()));
         match lost.recv_timeout(pause.unwrap_or(Duration::from_secs(60))) {
@@ -55,13 +55,13 @@ fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &Re
         let Some((worker, _)) = redials.next().filter(|(_, due)| *due <= began.elapsed()) else {
             continue;
         };
-        let was_reached = is_reached;
+        let was_reachable = is_reachable;
         match dial(upstream) {
             Ok(connected) => {
-                is_reached = true;
+                is_reachable = true;
                 let dialect = connected.dialect;
-                let was_spoken = spoken.replace(dialect) == Some(dialect);
-                if !(was_reached && was_spoken) {
+                let is_same_dialect = last_dialect.replace(dialect) == Some(dialect);
+                if !(was_reachable && is_same_dialect) {
                     tracing::info!(upstream, ?dialect, "connected to the upstream");
                 }
                 redials.connected(worker, began.elapsed());
@@ -70,9 +70,13 @@ fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &Re
                 }
             }
             Err(error) => {
-                is_reached = false;
-                if was_reached {
-                    tracing::warn!(upstream, %error, "cannot connect to the upstream: misses are not fetched until it answers");
+                is_reachable = false;
+                if was_reachable {
+                    tracing::warn!(
+                        upstream,
+                        %error,
+                        "cannot connect to the upstream: misses are not fetched until it answers"
+                    );
                 }
                 redials.failed(worker, began.elapsed());
             }
@@ -82,14 +86,14 @@ fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &Re
 
 /// Connects to the upstream and detects the protocol that it supports.
 fn dial(upstream: &str) -> io::Result<UpstreamConnection> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in upstream.to_socket_addrs()? {
         let connect = || -> io::Result<TcpStream> {
             let stream = TcpStream::connect_timeout(&address, WARM_DIAL_TIME)?;
             stream.set_nodelay(true)?;
             Ok(stream)
         };
-        let answer = connect().and_then(|stream| {
+        let reply = connect().and_then(|stream| {
             match probe(&stream, Dialect::Meta) {
                 Ok(()) => {
                     return Ok(UpstreamConnection {
@@ -97,7 +101,7 @@ fn dial(upstream: &str) -> io::Result<UpstreamConnection> {
                         dialect: Dialect::Meta,
                     });
                 }
-                Err(error) if !is_not_understood(&error) => return Err(error),
+                Err(error) if !is_unsupported(&error) => return Err(error),
                 Err(_) => {}
             }
             // Some servers close the connection when they receive an unknown command.
@@ -105,17 +109,17 @@ fn dial(upstream: &str) -> io::Result<UpstreamConnection> {
             probe(&stream, Dialect::Classic)?;
             Ok(UpstreamConnection { socket: stream.into(), dialect: Dialect::Classic })
         });
-        match answer {
+        match reply {
             Ok(connected) => return Ok(connected),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Whether the error shows that the upstream does not support the command: it sent an unexpected
 /// reply or disconnected. A timeout does not, because a slow server may support it.
-fn is_not_understood(error: &io::Error) -> bool {
+fn is_unsupported(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData, UnexpectedEof};
     matches!(error.kind(), InvalidData | UnexpectedEof | ConnectionReset | BrokenPipe)
 }
@@ -125,9 +129,9 @@ fn is_not_understood(error: &io::Error) -> bool {
 fn probe(mut stream: &TcpStream, dialect: Dialect) -> io::Result<()> {
     stream.set_read_timeout(Some(WARM_DIAL_TIME))?;
     stream.set_write_timeout(Some(WARM_DIAL_TIME))?;
-    let mut question = Vec::new();
-    dialect.encode_request(PROBE_KEY, &mut question);
-    stream.write_all(&question)?;
+    let mut request = Vec::new();
+    dialect.encode_request(PROBE_KEY, &mut request);
+    stream.write_all(&request)?;
     let mut reader = ReplyReader::new(dialect, WARM_LINE_BYTES_MAX as u32);
     let mut buffer = [0; 512];
     while reader
@@ -155,22 +159,22 @@ mod tests {
     use super::dial;
 
     /// Returns the dialect detected for a server that supports `get` and `mn` and replies to `mg`
-    /// with `answer_to_mg`. If that is empty, the server is slow.
-    fn found(answer_to_mg: &'static [u8]) -> Option<Dialect> {
+    /// with `reply_to_mg`. If that is empty, the server is slow.
+    fn detected_dialect(reply_to_mg: &'static [u8]) -> Option<Dialect> {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
         let address = listener.local_addr().expect("it is bound").to_string();
         thread::spawn(move || {
             let mut streams = Vec::new();
             for stream in listener.incoming() {
                 let mut stream = stream.expect("it listens");
-                let mut question = [0; 64];
-                let length = stream.read(&mut question).expect("the client sends a request");
-                let answer = match &question[..length.min(3)] {
+                let mut request = [0; 64];
+                let length = stream.read(&mut request).expect("the client sends a request");
+                let reply = match &request[..length.min(3)] {
                     b"mn\r" => b"MN\r\n",
-                    b"mg " => answer_to_mg,
+                    b"mg " => reply_to_mg,
                     _ => b"END\r\n",
                 };
-                stream.write_all(answer).expect("the client is connected");
+                stream.write_all(reply).expect("the client is connected");
                 streams.push(stream);
             }
         });
@@ -179,14 +183,14 @@ mod tests {
 
     #[test]
     fn a_slow_upstream_does_not_count_as_an_old_version() {
-        assert_eq!(found(b"EN\r\n"), Some(Dialect::Meta));
-        assert_eq!(found(b"ERROR\r\n"), Some(Dialect::Classic));
-        assert_eq!(found(b""), None);
+        assert_eq!(detected_dialect(b"EN\r\n"), Some(Dialect::Meta));
+        assert_eq!(detected_dialect(b"ERROR\r\n"), Some(Dialect::Classic));
+        assert_eq!(detected_dialect(b""), None);
     }
 
     /// Otherwise each request would end the connection, and the node would reconnect forever.
     #[test]
     fn classic_commands_are_used_if_the_upstream_lacks_a_meta_flag() {
-        assert_eq!(found(b"CLIENT_ERROR invalid flag\r\n"), Some(Dialect::Classic));
+        assert_eq!(detected_dialect(b"CLIENT_ERROR invalid flag\r\n"), Some(Dialect::Classic));
     }
 }

@@ -19,7 +19,7 @@ use super::error::start_thread;
 use crate::health::NodeHealth;
 
 /// Time between two checks.
-const PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A sleeping worker without a turn for this long has missed its timer and is woken.
 const SLEEP_TIME_MAX: Duration = Duration::from_secs(3);
 /// `/healthz` fails if a worker has had no turn for this long.
@@ -27,7 +27,7 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(10);
 
 /// The number of turns at the last check, and since when it has not changed.
 #[derive(Clone, Copy)]
-struct Seen {
+struct TurnCount {
     turns: u64,
     since: Instant,
 }
@@ -42,27 +42,30 @@ pub(super) fn start(
 }
 
 fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
-    let mut looked = Instant::now();
-    let mut seen = vec![Seen { turns: u64::MAX, since: looked }; shared.workers.len()];
+    let mut checked_at = Instant::now();
+    let mut counts = vec![TurnCount { turns: u64::MAX, since: checked_at }; shared.workers.len()];
     while !shared.stopping.load(Ordering::Relaxed) {
-        thread::sleep(PAUSE);
+        thread::sleep(CHECK_INTERVAL);
         let now = Instant::now();
-        let pause = now.duration_since(std::mem::replace(&mut looked, now));
-        let stood_still = pause > 3 * PAUSE;
-        if stood_still {
+        let pause = now.duration_since(std::mem::replace(&mut checked_at, now));
+        let was_paused = pause > 3 * CHECK_INTERVAL;
+        if was_paused {
             tracing::warn!(
                 millis = pause.as_millis(),
                 "the process was paused: it was stopped, or the machine is overloaded"
             );
         }
-        for (worker, seen) in seen.iter_mut().enumerate() {
+        for (worker, count) in counts.iter_mut().enumerate() {
             let turns = shared.workers[worker].turns.value();
-            if turns != seen.turns || stood_still {
-                *seen = Seen { turns, since: now };
+            if turns != count.turns || was_paused {
+                *count = TurnCount { turns, since: now };
             }
         }
-        let (worker, oldest) =
-            seen.iter().enumerate().min_by_key(|(_, seen)| seen.since).expect("a node has workers");
+        let (worker, oldest) = counts
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, count)| count.since)
+            .expect("a node has workers");
         let pause = now.duration_since(oldest.since);
         health.set_has_blocked_worker(pause >= BLOCKED_AFTER);
         report(worker as u16, pause, shared, wakers);
@@ -72,7 +75,7 @@ fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
 /// Logs the state of the worker whose last turn was longest ago, if it exceeds the limit.
 fn report(worker: u16, pause: Duration, shared: &WorkerShared, wakers: &Wakers) {
     let is_asleep = wakers.sleep_flag(worker).is_asleep();
-    if pause < if is_asleep { SLEEP_TIME_MAX } else { PAUSE }
+    if pause < if is_asleep { SLEEP_TIME_MAX } else { CHECK_INTERVAL }
         || shared.stopping.load(Ordering::Relaxed)
     {
         return;
@@ -95,19 +98,19 @@ fn report(worker: u16, pause: Duration, shared: &WorkerShared, wakers: &Wakers) 
 /// Returns the kernel's information about a thread of this process: its state (R: running or ready;
 /// S and D: waiting), its processor time in ticks, and the kernel function in which it waits.
 fn thread_state(name: &str) -> Option<String> {
-    let is_asked = |path: &PathBuf| {
+    let has_name = |path: &PathBuf| {
         // The executor appends a number to the name.
         let comm = fs::read_to_string(path.join("comm")).unwrap_or_default();
         comm.trim().strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
     };
     let threads =
         fs::read_dir("/proc/self/task").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    let path = threads.into_iter().find(is_asked)?;
+    let path = threads.into_iter().find(has_name)?;
     let stat = fs::read_to_string(path.join("stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let place = fs::read_to_string(path.join("wchan")).unwrap_or_default();
+    let wchan = fs::read_to_string(path.join("wchan")).unwrap_or_default();
     Some(format!(
-        "{} user={} system={} wchan={place}",
+        "{} user={} system={} wchan={wchan}",
         fields.first()?,
         fields.get(11)?,
         fields.get(12)?

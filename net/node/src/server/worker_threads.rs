@@ -25,11 +25,11 @@ use crate::limits::{
 /// instead, the thread ends.
 pub(super) struct WorkerThread {
     thread: ExecutorJoinHandle<Option<Shard>>,
-    seeds: channel::Sender<WorkerInit>,
+    init_sender: channel::Sender<WorkerInit>,
 }
 
 /// The thread of a running worker. It returns its shard after the node has stopped.
-pub(super) type Running = ExecutorJoinHandle<Option<Shard>>;
+pub(super) type RunningWorker = ExecutorJoinHandle<Option<Shard>>;
 
 /// Checks that the system allows all threads of a node. glommio starts a second thread for each
 /// worker and panics if it cannot.
@@ -55,7 +55,7 @@ impl WorkerThread {
     ///
     /// Errors: there are too few cores to pin the workers; the system refuses a thread, a ring or
     /// the memory for either.
-    pub(super) fn make_all(
+    pub(super) fn spawn_all(
         datagram_sockets: Vec<Vec<OwnedFd>>,
         wakers: &Arc<Wakers>,
         is_pinned: bool,
@@ -70,7 +70,7 @@ impl WorkerThread {
         for (number, sockets) in datagram_sockets.into_iter().enumerate() {
             let placement =
                 if is_pinned { Placement::Fixed(cores[number]) } else { Placement::Unbound };
-            worker_threads.push(WorkerThread::make(
+            worker_threads.push(WorkerThread::spawn(
                 number as u16,
                 placement,
                 sockets,
@@ -83,38 +83,41 @@ impl WorkerThread {
         Ok(worker_threads)
     }
 
-    fn make(
+    fn spawn(
         number: u16,
         placement: Placement,
         sockets: Vec<OwnedFd>,
         wakers: Arc<Wakers>,
         ready: channel::Sender<Result<(), UnsupportedMachine>>,
     ) -> Result<WorkerThread, ServeError> {
-        let (seeds, seed) = channel::unbounded();
+        let (init_sender, init) = channel::unbounded();
         let thread = LocalExecutorBuilder::new(placement)
             .name(&format!("worker-{number}"))
             .io_memory(EXECUTOR_BYTES)
             .ring_depth(EXECUTOR_RING_DEPTH)
             .preempt_timer(EXECUTOR_PREEMPT_TIME)
             .spawn(move || async move {
-                let made = Driver::new(wakers.event(number))
+                let created = Driver::new(wakers.event(number))
                     .and_then(|driver| Worker::prepare(driver, sockets));
-                let (prepared, result) = match made {
+                let (prepared, result) = match created {
                     Ok(prepared) => (Some(prepared), Ok(())),
                     Err(refusal) => (None, Err(refusal)),
                 };
                 // The receiver is gone if another thread was refused.
                 let _ = ready.send(result);
                 drop(ready);
-                Some(Worker::new(seed.recv().ok()?, prepared?).run())
+                Some(Worker::new(init.recv().ok()?, prepared?).run())
             })
             .map_err(|error| ServeError::Executor(error.to_string()))?;
-        Ok(WorkerThread { thread, seeds })
+        Ok(WorkerThread { thread, init_sender })
     }
 
     /// Starts serving with the given shard.
-    pub(super) fn launch(self, seed: WorkerInit) -> Running {
-        self.seeds.send(seed).map_err(|_| ()).expect("a thread that has its ring waits");
+    pub(super) fn launch(self, init: WorkerInit) -> RunningWorker {
+        self.init_sender
+            .send(init)
+            .map_err(|_| ())
+            .expect("a worker thread with a ring waits for its shard");
         self.thread
     }
 }

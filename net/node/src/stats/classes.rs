@@ -6,8 +6,8 @@
 use super::{Lines, Snapshot};
 
 /// Writes `stats items`. Writes no lines if there are no records.
-pub(super) fn write_items(now: &Snapshot, lines: &mut Lines) {
-    let records = &now.records;
+pub(super) fn write_items(snapshot: &Snapshot, lines: &mut Lines) {
+    let records = &snapshot.records;
     if records.items == 0 {
         return;
     }
@@ -38,7 +38,7 @@ pub(super) fn write_items(now: &Snapshot, lines: &mut Lines) {
         ("direct_reclaims", 0),
         ("hits_to_hot", 0),
         ("hits_to_warm", 0),
-        ("hits_to_cold", now.counters.commands.get_hits),
+        ("hits_to_cold", snapshot.counters.commands.get_hits),
         ("hits_to_temp", 0),
     ];
     for (name, value) in figures {
@@ -47,17 +47,17 @@ pub(super) fn write_items(now: &Snapshot, lines: &mut Lines) {
 }
 
 /// Writes `stats slabs`. Writes only the totals if there are no records.
-pub(super) fn write_slabs(now: &Snapshot, lines: &mut Lines) {
-    let records = &now.records;
+pub(super) fn write_slabs(snapshot: &Snapshot, lines: &mut Lines) {
+    let records = &snapshot.records;
     if records.items > 0 {
-        write_class(now, lines);
+        write_class(snapshot, lines);
     }
     lines.line("active_slabs", u8::from(records.items > 0));
     lines.line("total_malloced", records.committed_bytes);
 }
 
-fn write_class(now: &Snapshot, lines: &mut Lines) {
-    let (records, counters) = (&now.records, &now.counters);
+fn write_class(snapshot: &Snapshot, lines: &mut Lines) {
+    let (records, counters) = (&snapshot.records, &snapshot.counters);
     let chunk_bytes = records.bytes.div_ceil(records.items).max(1);
     let slab_bytes =
         records.committed_bytes.saturating_sub(records.index_bytes) / records.slabs_used.max(1);

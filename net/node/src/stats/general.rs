@@ -8,38 +8,38 @@ use ringcache_protocol::MEMCACHED_VERSION;
 use super::{Lines, Snapshot};
 use crate::limits::{DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED};
 
-pub(super) fn write(now: &Snapshot, lines: &mut Lines) {
-    write_process(now, lines);
-    write_connections(now, lines);
-    write_commands(now, lines);
-    write_listening(now, lines);
-    write_memory(now, lines);
-    write_records(now, lines);
-    write_own(now, lines);
+pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
+    write_process(snapshot, lines);
+    write_connections(snapshot, lines);
+    write_commands(snapshot, lines);
+    write_listening(snapshot, lines);
+    write_memory(snapshot, lines);
+    write_records(snapshot, lines);
+    write_extensions(snapshot, lines);
 }
 
-fn write_process(now: &Snapshot, lines: &mut Lines) {
+fn write_process(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("pid", std::process::id());
-    lines.line("uptime", now.uptime_seconds);
-    lines.line("time", now.unix_seconds);
+    lines.line("uptime", snapshot.uptime_seconds);
+    lines.line("time", snapshot.unix_seconds);
     lines.line("version", MEMCACHED_VERSION);
     lines.line("libevent", "none");
     lines.line("pointer_size", usize::BITS);
-    lines.line("rusage_user", Micros(now.cpu_user));
-    lines.line("rusage_system", Micros(now.cpu_system));
+    lines.line("rusage_user", Micros(snapshot.cpu_user));
+    lines.line("rusage_system", Micros(snapshot.cpu_system));
 }
 
-fn write_connections(now: &Snapshot, lines: &mut Lines) {
-    lines.line("max_connections", now.config.clients.connections_max);
-    lines.line("curr_connections", now.counters.curr_connections);
-    lines.line("total_connections", now.counters.total_connections);
-    if now.config.clients.maxconns_fast {
-        lines.line("rejected_connections", now.counters.rejected_connections);
+fn write_connections(snapshot: &Snapshot, lines: &mut Lines) {
+    lines.line("max_connections", snapshot.config.clients.connections_max);
+    lines.line("curr_connections", snapshot.counters.curr_connections);
+    lines.line("total_connections", snapshot.counters.total_connections);
+    if snapshot.config.clients.maxconns_fast {
+        lines.line("rejected_connections", snapshot.counters.rejected_connections);
     }
-    lines.line("connection_structures", now.counters.curr_connections);
+    lines.line("connection_structures", snapshot.counters.curr_connections);
     lines.zeros(&["response_obj_oom", "response_obj_count", "response_obj_bytes"]);
     lines.zeros(&["read_buf_count", "read_buf_bytes", "read_buf_bytes_free", "read_buf_oom"]);
-    lines.line("reserved_fds", reserved_descriptors(now.config.workers));
+    lines.line("reserved_fds", reserved_descriptors(snapshot.config.workers));
 }
 
 /// Returns the number of file descriptors that the process uses in addition to connections.
@@ -47,8 +47,8 @@ fn reserved_descriptors(workers: u16) -> u64 {
     DESCRIPTORS_RESERVED + u64::from(workers) * DESCRIPTORS_PER_WORKER
 }
 
-fn write_commands(now: &Snapshot, lines: &mut Lines) {
-    let counters = &now.counters;
+fn write_commands(snapshot: &Snapshot, lines: &mut Lines) {
+    let counters = &snapshot.counters;
     lines.line("cmd_get", counters.commands.cmd_get);
     lines.line("cmd_set", counters.commands.cmd_set);
     lines.line("cmd_flush", counters.commands.cmd_flush);
@@ -75,44 +75,44 @@ fn write_commands(now: &Snapshot, lines: &mut Lines) {
     lines.line("auth_errors", counters.commands.auth_errors);
 }
 
-fn write_listening(now: &Snapshot, lines: &mut Lines) {
-    let counters = &now.counters;
-    if now.config.clients.idle_timeout_seconds > 0 {
+fn write_listening(snapshot: &Snapshot, lines: &mut Lines) {
+    let counters = &snapshot.counters;
+    if snapshot.config.clients.idle_timeout_seconds > 0 {
         lines.line("idle_kicks", counters.idle_kicks);
     }
     lines.line("bytes_read", counters.bytes_read);
     lines.line("bytes_written", counters.bytes_written);
-    lines.line("limit_maxbytes", now.memory_limit);
+    lines.line("limit_maxbytes", snapshot.memory_limit);
     lines.line("accepting_conns", u8::from(counters.not_accepting == 0));
     lines.line("listen_disabled_num", counters.listen_disabled);
     lines.line("time_in_listen_disabled_us", counters.listen_disabled_micros);
-    lines.line("threads", now.config.workers);
+    lines.line("threads", snapshot.config.workers);
     lines.line("conn_yields", counters.commands.conn_yields);
 }
 
-fn write_memory(now: &Snapshot, lines: &mut Lines) {
-    lines.line("hash_power_level", now.records.index_buckets.max(1).ilog2());
-    lines.line("hash_bytes", now.records.index_bytes);
-    lines.line("hash_is_expanding", u8::from(now.records.index_growing > 0));
-    if now.tuning.is_on("slab_reassign") {
+fn write_memory(snapshot: &Snapshot, lines: &mut Lines) {
+    lines.line("hash_power_level", snapshot.records.index_buckets.max(1).ilog2());
+    lines.line("hash_bytes", snapshot.records.index_bytes);
+    lines.line("hash_is_expanding", u8::from(snapshot.records.index_growing > 0));
+    if snapshot.tuning.is_on("slab_reassign") {
         write_reassign(lines);
     }
     lines.line("slabs_moved", 0);
-    if now.tuning.is_on("lru_crawler") {
-        lines.line("lru_crawler_running", u8::from(now.crawl_running));
-        lines.line("lru_crawler_starts", now.crawl_starts);
+    if snapshot.tuning.is_on("lru_crawler") {
+        lines.line("lru_crawler_running", u8::from(snapshot.crawl_running));
+        lines.line("lru_crawler_starts", snapshot.crawl_starts);
     }
-    if now.tuning.is_on("lru_maintainer_thread") {
+    if snapshot.tuning.is_on("lru_maintainer_thread") {
         lines.line("lru_maintainer_juggles", 0);
     }
     lines.line("malloc_fails", 0);
-    lines.line("log_worker_dropped", now.watch.dropped);
-    lines.line("log_worker_written", now.watch.written);
-    lines.line("log_watcher_skipped", now.watch.skipped);
-    lines.line("log_watcher_sent", now.watch.sent);
-    lines.line("log_watchers", now.watch.watchers);
-    if now.config.tls.enabled {
-        write_encryption(now, lines);
+    lines.line("log_worker_dropped", snapshot.watch.dropped);
+    lines.line("log_worker_written", snapshot.watch.written);
+    lines.line("log_watcher_skipped", snapshot.watch.skipped);
+    lines.line("log_watcher_sent", snapshot.watch.sent);
+    lines.line("log_watchers", snapshot.watch.watchers);
+    if snapshot.config.tls.enabled {
+        write_encryption(snapshot, lines);
     }
     lines.zeros(&["unexpected_napi_ids", "round_robin_fallback"]);
 }
@@ -130,21 +130,21 @@ fn write_reassign(lines: &mut Lines) {
     lines.line("slab_reassign_running", 0);
 }
 
-fn write_records(now: &Snapshot, lines: &mut Lines) {
-    let records = &now.records;
+fn write_records(snapshot: &Snapshot, lines: &mut Lines) {
+    let records = &snapshot.records;
     lines.line("bytes", records.bytes);
     lines.line("curr_items", records.items);
     lines.line("total_items", records.total_items);
     lines.line("slab_global_page_pool", 0);
     lines.line("expired_unfetched", records.expired_unfetched);
     lines.line("evicted_unfetched", records.evicted_unfetched);
-    if now.tuning.is_on("lru_maintainer_thread") {
+    if snapshot.tuning.is_on("lru_maintainer_thread") {
         lines.line("evicted_active", 0);
     }
     lines.line("evictions", records.evictions);
     lines.line("reclaimed", records.reclaimed);
     lines.zeros(&["crawler_reclaimed", "crawler_items_checked", "lrutail_reflocked"]);
-    if now.tuning.is_on("lru_maintainer_thread") {
+    if snapshot.tuning.is_on("lru_maintainer_thread") {
         lines.zeros(&[
             "moves_to_cold",
             "moves_to_warm",
@@ -155,72 +155,75 @@ fn write_records(now: &Snapshot, lines: &mut Lines) {
     }
 }
 
-fn write_encryption(now: &Snapshot, lines: &mut Lines) {
-    if now.config.tls.session_cache {
-        lines.line("ssl_new_sessions", now.tls.new_sessions);
+fn write_encryption(snapshot: &Snapshot, lines: &mut Lines) {
+    if snapshot.config.tls.session_cache {
+        lines.line("ssl_new_sessions", snapshot.tls.new_sessions);
     }
-    lines.line("ssl_handshake_errors", now.tls.handshake_errors);
-    lines.line("ssl_proto_errors", now.counters.ssl_proto_errors);
-    lines.line("time_since_server_cert_refresh", now.tls.seconds_since_refresh);
+    lines.line("ssl_handshake_errors", snapshot.tls.handshake_errors);
+    lines.line("ssl_proto_errors", snapshot.counters.ssl_proto_errors);
+    lines.line("time_since_server_cert_refresh", snapshot.tls.seconds_since_refresh);
 }
 
 /// Writes the statistics that memcached does not have.
-fn write_own(now: &Snapshot, lines: &mut Lines) {
+fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_version", env!("CARGO_PKG_VERSION"));
-    lines.line("ringcache_turns", now.counters.turns);
-    lines.line("ringcache_sleeps", now.counters.sleeps);
-    lines.line("ringcache_spins", now.counters.spins);
-    lines.line("ringcache_spins_paid", now.counters.spins_paid);
-    lines.line("ringcache_mesh_writes", now.counters.mesh_writes);
-    lines.line("ringcache_mesh_batches", now.counters.mesh_batches);
-    lines.line("ringcache_silent_kicks", now.counters.silent_kicks);
-    lines.line("ringcache_held_buffer_bytes", now.counters.held_buffers);
-    lines.line("ringcache_held_value_bytes", now.counters.held_pins);
-    lines.line("ringcache_starving_connections", now.counters.starving);
+    lines.line("ringcache_turns", snapshot.counters.turns);
+    lines.line("ringcache_sleeps", snapshot.counters.sleeps);
+    lines.line("ringcache_spins", snapshot.counters.spins);
+    lines.line("ringcache_spins_paid", snapshot.counters.spins_paid);
+    lines.line("ringcache_mesh_writes", snapshot.counters.mesh_writes);
+    lines.line("ringcache_mesh_batches", snapshot.counters.mesh_batches);
+    lines.line("ringcache_silent_kicks", snapshot.counters.silent_kicks);
+    lines.line("ringcache_held_buffer_bytes", snapshot.counters.held_buffers);
+    lines.line("ringcache_held_value_bytes", snapshot.counters.held_pins);
+    lines.line("ringcache_starving_connections", snapshot.counters.starving);
     for (name, count) in [
-        ("ringcache_udp_requests", now.counters.udp_requests),
-        ("ringcache_udp_malformed", now.counters.udp_malformed),
-        ("ringcache_udp_parted", now.counters.udp_fragmented),
-        ("ringcache_udp_dropped", now.counters.udp_dropped),
-        ("ringcache_udp_limited", now.counters.udp_limited),
+        ("ringcache_udp_requests", snapshot.counters.udp_requests),
+        ("ringcache_udp_malformed", snapshot.counters.udp_malformed),
+        ("ringcache_udp_parted", snapshot.counters.udp_fragmented),
+        ("ringcache_udp_dropped", snapshot.counters.udp_dropped),
+        ("ringcache_udp_limited", snapshot.counters.udp_limited),
     ] {
         lines.line(name, count);
     }
-    if now.config.cluster.is_some() {
-        lines.line("ringcache_forwarded", now.counters.forwarded);
-        lines.line("ringcache_forward_retries", now.counters.forward_retries);
-        lines.line("ringcache_forward_errors", now.counters.forward_errors);
-        lines.line("ringcache_relayed", now.counters.relayed);
+    if snapshot.config.cluster.is_some() {
+        lines.line("ringcache_forwarded", snapshot.counters.forwarded);
+        lines.line("ringcache_forward_retries", snapshot.counters.forward_retries);
+        lines.line("ringcache_forward_errors", snapshot.counters.forward_errors);
+        lines.line("ringcache_relayed", snapshot.counters.relayed);
     }
-    if let Some(open) = now.warm_open {
-        write_upstream(open, now, lines);
+    if let Some(open) = snapshot.warm_open {
+        write_upstream(open, snapshot, lines);
     }
-    lines.line("ringcache_tls_handshakes", now.tls.handshakes);
-    lines.line("ringcache_slabs_used", now.records.slabs_used);
-    lines.line("ringcache_slabs_cleaned", now.records.slabs_cleaned);
-    lines.line("ringcache_records_moved", now.records.records_moved);
-    lines.line("ringcache_damaged_records", now.records.damaged);
-    lines.line("ringcache_damaged_slabs", now.records.damaged_slabs);
-    lines.line("ringcache_scrubbed_bytes", now.records.scrubbed_bytes);
+    lines.line("ringcache_tls_handshakes", snapshot.tls.handshakes);
+    lines.line("ringcache_slabs_used", snapshot.records.slabs_used);
+    lines.line("ringcache_slabs_cleaned", snapshot.records.slabs_cleaned);
+    lines.line("ringcache_records_moved", snapshot.records.records_moved);
+    lines.line("ringcache_damaged_records", snapshot.records.damaged);
+    lines.line("ringcache_damaged_slabs", snapshot.records.damaged_slabs);
+    lines.line("ringcache_scrubbed_bytes", snapshot.records.scrubbed_bytes);
     // The shards are scrubbed one after another, so each pass counts once per worker.
-    lines.line("ringcache_scrub_passes", now.records.scrub_passes / u64::from(now.config.workers));
-    lines.line("ringcache_committed_bytes", now.records.committed_bytes);
-    lines.line("ringcache_index_bytes", now.records.index_bytes);
-    lines.line("ringcache_index_crowded", now.records.crowded);
-    lines.line("ringcache_evicted_idle_seconds", now.records.evicted_idle_seconds);
+    lines.line(
+        "ringcache_scrub_passes",
+        snapshot.records.scrub_passes / u64::from(snapshot.config.workers),
+    );
+    lines.line("ringcache_committed_bytes", snapshot.records.committed_bytes);
+    lines.line("ringcache_index_bytes", snapshot.records.index_bytes);
+    lines.line("ringcache_index_crowded", snapshot.records.crowded);
+    lines.line("ringcache_evicted_idle_seconds", snapshot.records.evicted_idle_seconds);
 }
 
-fn write_upstream(open: usize, now: &Snapshot, lines: &mut Lines) {
+fn write_upstream(open: usize, snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_warm_open", open);
     for (name, count) in [
-        ("ringcache_warm_asked", now.counters.warm_asked),
-        ("ringcache_warm_hits", now.counters.warm_hits),
-        ("ringcache_warm_misses", now.counters.warm_misses),
-        ("ringcache_warm_coalesced", now.counters.warm_coalesced),
-        ("ringcache_warm_timeouts", now.counters.warm_timeouts),
-        ("ringcache_warm_errors", now.counters.warm_errors),
-        ("ringcache_warm_bytes", now.counters.warm_bytes),
-        ("ringcache_warm_too_large", now.counters.warm_too_large),
+        ("ringcache_warm_asked", snapshot.counters.warm_asked),
+        ("ringcache_warm_hits", snapshot.counters.warm_hits),
+        ("ringcache_warm_misses", snapshot.counters.warm_misses),
+        ("ringcache_warm_coalesced", snapshot.counters.warm_coalesced),
+        ("ringcache_warm_timeouts", snapshot.counters.warm_timeouts),
+        ("ringcache_warm_errors", snapshot.counters.warm_errors),
+        ("ringcache_warm_bytes", snapshot.counters.warm_bytes),
+        ("ringcache_warm_too_large", snapshot.counters.warm_too_large),
     ] {
         lines.line(name, count);
     }

@@ -29,7 +29,7 @@ pub(super) fn write(shared: &WorkerShared, lines: &mut Lines<'_>) {
     lines.line("writes_in_doubt", counters.writes_in_doubt);
 }
 
-/// The lag of the slowest link from or to this node, `at` this time since its start.
+/// Returns the lag of the slowest link from or to this node. `at` is the node's uptime.
 pub fn lag_millis(replication: &Replication, at: Duration) -> u64 {
     let of_replicas = replication.links.all().into_iter().filter_map(|entry| match entry {
         LinkInfo::Sender { counters, .. } => counters.lag_millis(at),

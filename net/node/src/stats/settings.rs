@@ -10,30 +10,30 @@ use ringcache_protocol::options::Binding;
 
 use super::{Lines, Snapshot, yes_no};
 
-pub(super) fn write(now: &Snapshot, lines: &mut Lines) {
-    write_addresses(now, lines);
-    write_limits(now, lines);
-    write_queues(now, lines);
-    write_storage(now, lines);
-    write_encryption(now, lines);
+pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
+    write_addresses(snapshot, lines);
+    write_limits(snapshot, lines);
+    write_queues(snapshot, lines);
+    write_storage(snapshot, lines);
+    write_encryption(snapshot, lines);
     lines.line("proxy_enabled", "no");
     lines.line("proxy_uring_enabled", "no");
-    lines.line("num_napi_ids", now.config.reported.napi_ids);
-    match &now.config.memory.file {
+    lines.line("num_napi_ids", snapshot.config.reported.napi_ids);
+    match &snapshot.config.memory.file {
         Some(path) => lines.line("memory_file", path.display()),
         None => lines.line("memory_file", "(null)"),
     }
     lines.line("client_flags_size", size_of::<u32>());
 }
 
-fn write_addresses(now: &Snapshot, lines: &mut Lines) {
-    let config = now.config;
-    lines.line("maxbytes", now.memory_limit);
+fn write_addresses(snapshot: &Snapshot, lines: &mut Lines) {
+    let config = snapshot.config;
+    lines.line("maxbytes", snapshot.memory_limit);
     lines.line("maxconns", config.clients.connections_max);
     lines.line("tcpport", config.sockets.port.unwrap_or(0));
     lines.line("udpport", config.sockets.udp_port.unwrap_or(0));
     lines.line("inter", config.sockets.listen_text.as_deref().unwrap_or("NULL"));
-    lines.line("verbosity", now.verbosity);
+    lines.line("verbosity", snapshot.verbosity);
     lines.line("oldest", 0);
     lines.line("evictions", if config.memory.evictions { "on" } else { "off" });
     match &config.sockets.socket_path {
@@ -44,14 +44,14 @@ fn write_addresses(now: &Snapshot, lines: &mut Lines) {
     lines.line("shutdown_command", yes_no(config.sessions.shutdown_enabled));
 }
 
-fn write_limits(now: &Snapshot, lines: &mut Lines) {
-    let config = now.config;
+fn write_limits(snapshot: &Snapshot, lines: &mut Lines) {
+    let config = snapshot.config;
     lines.line("growth_factor", format_args!("{:.2}", config.reported.growth_factor));
     lines.line("chunk_size", config.reported.chunk_bytes);
     lines.line("num_threads", config.workers);
     lines.line("num_threads_per_udp", config.workers);
     lines.line("stat_key_prefix", char::from(config.sessions.prefix_delimiter));
-    lines.line("detail_enabled", yes_no(now.counts_prefixes));
+    lines.line("detail_enabled", yes_no(snapshot.counts_prefixes));
     lines.line("reqs_per_event", config.reported.requests_per_turn);
     lines.line("cas_enabled", yes_no(config.sessions.cas));
     lines.line("tcp_backlog", config.sockets.backlog);
@@ -70,9 +70,10 @@ fn write_limits(now: &Snapshot, lines: &mut Lines) {
     lines.line("maxconns_fast", yes_no(config.clients.maxconns_fast));
 }
 
-fn write_queues(now: &Snapshot, lines: &mut Lines) {
-    let config = now.config;
-    let tuned = |name: &'static str, lines: &mut Lines| lines.line(name, now.tuning.shown(name));
+fn write_queues(snapshot: &Snapshot, lines: &mut Lines) {
+    let config = snapshot.config;
+    let tuned =
+        |name: &'static str, lines: &mut Lines| lines.line(name, snapshot.tuning.shown(name));
     for name in [
         "hashpower_init",
         "slab_reassign",
@@ -112,7 +113,7 @@ fn write_queues(now: &Snapshot, lines: &mut Lines) {
     tuned("drop_privileges", lines);
 }
 
-fn write_storage(now: &Snapshot, lines: &mut Lines) {
+fn write_storage(snapshot: &Snapshot, lines: &mut Lines) {
     for (name, value) in [
         ("ext_item_size", "512"),
         ("ext_item_age", "4294967295"),
@@ -123,15 +124,15 @@ fn write_storage(now: &Snapshot, lines: &mut Lines) {
         ("ext_drop_under", "0"),
         ("ext_max_sleep", "1000000"),
         ("ext_max_frag", "0.80"),
-        ("slab_automove_freeratio", now.tuning.shown("slab_automove_freeratio")),
+        ("slab_automove_freeratio", snapshot.tuning.shown("slab_automove_freeratio")),
         ("ext_drop_unread", "no"),
     ] {
         lines.line(name, value);
     }
 }
 
-fn write_encryption(now: &Snapshot, lines: &mut Lines) {
-    let tls = &now.config.tls;
+fn write_encryption(snapshot: &Snapshot, lines: &mut Lines) {
+    let tls = &snapshot.config.tls;
     let path = |path: &Option<PathBuf>, none: &str| {
         path.as_ref().map_or_else(|| none.to_owned(), |path| path.display().to_string())
     };
@@ -145,5 +146,5 @@ fn write_encryption(now: &Snapshot, lines: &mut Lines) {
     lines.line("ssl_wbuf_size", tls.send_bytes);
     lines.line("ssl_session_cache", yes_no(tls.session_cache));
     lines.line("ssl_kernel_tls", "no");
-    lines.line("ssl_min_version", tls.least_version_name());
+    lines.line("ssl_min_version", tls.min_version_name());
 }

@@ -10,7 +10,7 @@ use ringcache_worker::traffic::Traffic;
 use serde_json::{Value, json};
 
 use super::snapshot;
-use crate::admin::{Failure, KeyContext, hot};
+use crate::admin::{AdminError, KeyContext, hot};
 use crate::cluster::Cluster;
 
 /// Length of each list.
@@ -22,24 +22,24 @@ pub(in crate::admin) fn hot(
     cluster: &Cluster,
     context: KeyContext<'_>,
     traffic: &Traffic,
-) -> Result<Value, Failure> {
+) -> Result<Value, AdminError> {
     let (topology, _) = snapshot(cluster)?;
     let own = status::address(&topology, cluster.call(|node, _| node.id())?);
     let nodes =
         topology.groups.iter().filter_map(|group| status::address(&topology, group.primary));
     let report_of = move |node| match Some(node) == own {
         true => Ok(hot::report(traffic, context.tasks, LIMIT)?),
-        false => ask(context, node),
+        false => request_report(context, node),
     };
     let (mut reports, mut errors) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
         let start =
             |node| (node, thread::Builder::new().spawn_scoped(scope, move || report_of(node)));
-        for (node, asking) in nodes.map(start).collect::<Vec<_>>() {
-            let asking = asking.map_err(|error| Failure(error.to_string()));
-            match asking.and_then(|asking| asking.join().expect("a request does not panic")) {
+        for (node, thread) in nodes.map(start).collect::<Vec<_>>() {
+            let thread = thread.map_err(|error| AdminError(error.to_string()));
+            match thread.and_then(|thread| thread.join().expect("a request does not panic")) {
                 Ok(report) => reports.push((node, report)),
-                Err(Failure(why)) => errors.push(format!("{node}: {why}")),
+                Err(AdminError(reason)) => errors.push(format!("{node}: {reason}")),
             }
         }
     });
@@ -50,18 +50,18 @@ pub(in crate::admin) fn hot(
     }))
 }
 
-fn ask(context: KeyContext<'_>, node: &str) -> Result<HotReport, Failure> {
+fn request_report(context: KeyContext<'_>, node: &str) -> Result<HotReport, AdminError> {
     let mut connection = context.members.connect(node, REPLY_TIME_MAX)?;
-    let report = connection.ask(&AdminRequest::Hot { limit: LIMIT })?;
-    HotReport::from_json(report).map_err(|error| Failure(error.to_string()))
+    let report = connection.request(&AdminRequest::Hot { limit: LIMIT })?;
+    HotReport::from_json(report).map_err(|error| AdminError(error.to_string()))
 }
 
 fn rate(requests: f64, bytes: f64) -> RequestRate {
     RequestRate { requests: requests as u64, bytes: bytes as u64 }
 }
 
-/// The entries with the highest cost. One that exceeds the average of the nodes is too hot: any
-/// node that gets it is busier than the others.
+/// The entries with the highest cost. An entry is too hot if it alone exceeds the average load of a
+/// node, because no move can balance it.
 fn ranking(
     reports: &[(&str, HotReport)],
     list: fn(&HotReport) -> &HotRanking,
@@ -83,6 +83,8 @@ fn ranking(
     entries.sort_by_key(|(.., rate)| Reverse(rate.cost()));
     let describe = |(node, entry, rate): (&str, &HotEntry, RequestRate)| {
         let share = rate.cost() as f64 / total;
+        let is_too_hot =
+            rate.cost() >= RequestRate::BUSY_COST && share * reports.len() as f64 > 1.0;
         json!({
             name: entry.name,
             "node": node,
@@ -90,7 +92,7 @@ fn ranking(
             "bytes_per_second": rate.bytes,
             "memory_bytes": entry.memory_bytes,
             "percent": (1000.0 * share).round() / 10.0,
-            "is_too_hot": rate.cost() >= RequestRate::BUSY_COST && share * reports.len() as f64 > 1.0,
+            "is_too_hot": is_too_hot,
         })
     };
     entries.into_iter().take(LIMIT).map(describe).collect()

@@ -1,7 +1,7 @@
-//! The commands that decide where slots are: `move`, `drain`, `unpin` and `cancel`.
+//! The commands that control the placement of slots: `move`, `drain`, `unpin` and `cancel`.
 //!
-//! Each changes the placement in the topology, and the leader does the rest. So a move continues
-//! when the operator disconnects or this node fails.
+//! Each changes the placement in the topology, and the leader executes the moves. A move therefore
+//! continues when the operator disconnects or this node fails.
 
 use std::time::{Duration, Instant};
 
@@ -15,19 +15,21 @@ use ringcache_monitor::admin::{MoveOptions, ProgressLine};
 use serde_json::Value;
 
 use super::{ClusterContext, change, show, snapshot};
-use crate::admin::{Failure, ProgressSink};
+use crate::admin::{AdminError, ProgressSink};
 use crate::cluster::Cluster;
 
-/// How long a command waits for slots that do not move: a failed hand-over and its first retry.
+/// How long a command waits without progress of a move. It covers a failed hand-over and its first
+/// retry.
 const MOVE_PAUSE_MAX: Duration = Duration::from_secs(90);
-/// How long it waits for a node without slots to lose its roles: a replica may have to be copied.
+/// How long `drain` waits for a node without slots to lose its roles. A new replica may need a full
+/// copy first.
 const ROLE_PAUSE_MAX: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The slots that still have to move, with their owners. `None`: the command is complete.
 type Remaining = Option<Vec<(SlotRange, GroupId)>>;
 
-impl From<PlacementError> for Failure {
+impl From<PlacementError> for AdminError {
     fn from(error: PlacementError) -> Self {
         Self(error.to_string())
     }
@@ -40,7 +42,7 @@ pub fn move_slots(
     slots: &[(u16, u16)],
     node: &str,
     options: MoveOptions,
-) -> Result<Value, Failure> {
+) -> Result<Value, AdminError> {
     let (cluster, ranges) = (context.cluster, ranges(slots)?);
     let node = find_node(&snapshot(cluster)?.0, node)?;
     let commands: Vec<_> =
@@ -49,13 +51,14 @@ pub fn move_slots(
         return preview(cluster, &commands, options);
     }
     let group = commit(cluster, &commands, options)?.group_of(node).map(|group| group.id);
-    follow(cluster, sink, |topology| {
+    await_moves(cluster, sink, |topology| {
         let parts = ranges.iter().flat_map(|range| topology.slots.within(*range));
         let elsewhere: Vec<_> = parts.filter(|(_, owner)| *owner != group).collect();
         let pinned_to = |slot| topology.placement.pin_of(slot).map(|pin| pin.group);
         if elsewhere.iter().any(|(range, _)| pinned_to(range.first) != group) {
-            let why = "the move was cancelled, or its target was drained or lost: see `ringctl cluster status`";
-            return Err(Failure(why.to_owned()));
+            let reason = "the move was cancelled, or its target was drained or lost: see `ringctl \
+                cluster status`";
+            return Err(AdminError(reason.to_owned()));
         }
         let owned = elsewhere.iter().filter_map(|(range, owner)| Some((*range, (*owner)?)));
         Ok((!elsewhere.is_empty()).then(|| owned.collect()))
@@ -71,7 +74,7 @@ pub fn drain(
     node: Option<&str>,
     cancel: bool,
     options: MoveOptions,
-) -> Result<Value, Failure> {
+) -> Result<Value, AdminError> {
     let cluster = context.cluster;
     let node = match node {
         Some(name) => find_node(&snapshot(cluster)?.0, name)?,
@@ -86,19 +89,19 @@ pub fn drain(
         commit(cluster, &[command], MoveOptions { evict: options.evict || cancel, ..options })?
             .is_up(node);
     if !cancel {
-        follow(cluster, sink, |topology| left_on(node, was_up, topology))?;
+        await_moves(cluster, sink, |topology| remaining_on(node, was_up, topology))?;
     }
     show(context)
 }
 
-fn left_on(node: NodeId, was_up: bool, topology: &Topology) -> Result<Remaining, Failure> {
+fn remaining_on(node: NodeId, was_up: bool, topology: &Topology) -> Result<Remaining, AdminError> {
     if was_up && !topology.is_up(node) {
-        let why = "the node has failed before it was empty: see `ringctl cluster status`";
-        return Err(Failure(why.to_owned()));
+        let reason = "the node has failed before it was empty: see `ringctl cluster status`";
+        return Err(AdminError(reason.to_owned()));
     }
     let Some(member) = topology.node(node) else { return Ok(None) };
     if !topology.is_drained(node) {
-        return Err(Failure("another operator has cancelled this".to_owned()));
+        return Err(AdminError("another operator has cancelled this".to_owned()));
     }
     let Some(group) = topology.group_of(node) else {
         return Ok(topology
@@ -113,25 +116,27 @@ fn left_on(node: NodeId, was_up: bool, topology: &Topology) -> Result<Remaining,
 }
 
 /// Lets the leader move these slots again.
-pub fn unpin(context: ClusterContext<'_>, slots: &[(u16, u16)]) -> Result<Value, Failure> {
+pub fn unpin(context: ClusterContext<'_>, slots: &[(u16, u16)]) -> Result<Value, AdminError> {
     let commands: Vec<_> = ranges(slots)?.into_iter().map(PlacementCommand::Unpin).collect();
-    change(context.cluster, |wanted, seen| apply(&commands, None, wanted, seen))?;
+    change(context.cluster, |wanted, observations| apply(&commands, None, wanted, observations))?;
     show(context)
 }
 
 /// Stops all moves.
-pub fn cancel(context: ClusterContext<'_>) -> Result<Value, Failure> {
-    change(context.cluster, |wanted, seen| Ok(PlacementCommand::Cancel.apply(wanted, seen)?))?;
+pub fn cancel(context: ClusterContext<'_>) -> Result<Value, AdminError> {
+    change(context.cluster, |wanted, observations| {
+        Ok(PlacementCommand::Cancel.apply(wanted, observations)?)
+    })?;
     show(context)
 }
 
-/// Checks the ranges, sorts them, and joins those that touch each other.
-fn ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, Failure> {
+/// Checks the ranges, sorts them, and merges those that overlap or are adjacent.
+fn ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, AdminError> {
     let (mut sorted, mut ranges) = (slots.to_vec(), Vec::<SlotRange>::new());
     sorted.sort_unstable();
     for (first, last) in sorted {
         let range = SlotRange::between(first, last.saturating_add(1));
-        let range = range.ok_or_else(|| Failure(format!("slots are 0 to {}", SLOTS - 1)))?;
+        let range = range.ok_or_else(|| AdminError(format!("slots are 0 to {}", SLOTS - 1)))?;
         match ranges.last_mut() {
             Some(before) if first <= before.end() => {
                 before.count = before.count.max(range.end() - before.first)
@@ -143,7 +148,7 @@ fn ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, Failure> {
 }
 
 /// Finds a node by its host with either of its ports, or by its host alone if that is unique.
-fn find_node(topology: &Topology, name: &str) -> Result<NodeId, Failure> {
+fn find_node(topology: &Topology, name: &str) -> Result<NodeId, AdminError> {
     let is_named = |node: &&Member| {
         let host = host(&node.address);
         [&*node.address, host, &format!("{host}:{}", node.client_port)].contains(&name)
@@ -153,7 +158,7 @@ fn find_node(topology: &Topology, name: &str) -> Result<NodeId, Failure> {
     let unique = named.next().filter(|first| named.all(|other| other.address == first.address));
     unique.map(|node| node.id).ok_or_else(|| {
         let all: Vec<&str> = topology.nodes.iter().map(|node| &*node.address).collect();
-        Failure(format!("{name} does not name one node; the nodes are {}", all.join(", ")))
+        AdminError(format!("{name} does not name one node; the nodes are {}", all.join(", ")))
     })
 }
 
@@ -161,70 +166,79 @@ fn apply(
     commands: &[PlacementCommand],
     move_rate: Option<u64>,
     wanted: &mut Topology,
-    seen: &Observations,
-) -> Result<(), Failure> {
+    observations: &Observations,
+) -> Result<(), AdminError> {
     if let Some(rate) = move_rate {
-        settings::set(&mut wanted.settings, "move-rate", &rate.to_string()).map_err(Failure)?;
+        settings::set(&mut wanted.settings, "move-rate", &rate.to_string()).map_err(AdminError)?;
     }
-    Ok(commands.iter().try_for_each(|command| command.apply(wanted, seen))?)
+    Ok(commands.iter().try_for_each(|command| command.apply(wanted, observations))?)
 }
 
 fn preview(
     cluster: &Cluster,
     commands: &[PlacementCommand],
     options: MoveOptions,
-) -> Result<Value, Failure> {
-    let (mut wanted, seen) = snapshot(cluster)?;
-    apply(commands, options.move_rate, &mut wanted, &seen)?;
-    Ok(MovePlan::of(&wanted, &seen).describe())
+) -> Result<Value, AdminError> {
+    let (mut wanted, observations) = snapshot(cluster)?;
+    apply(commands, options.move_rate, &mut wanted, &observations)?;
+    Ok(MovePlan::of(&wanted, &observations).describe())
 }
 
 fn commit(
     cluster: &Cluster,
     commands: &[PlacementCommand],
     options: MoveOptions,
-) -> Result<Topology, Failure> {
-    change(cluster, |wanted, seen| {
+) -> Result<Topology, AdminError> {
+    change(cluster, |wanted, observations| {
         let before = wanted.placement.clone();
-        apply(commands, options.move_rate, wanted, seen)?;
+        apply(commands, options.move_rate, wanted, observations)?;
         if options.evict || wanted.placement == before {
             return Ok(());
         }
-        MovePlan::of(wanted, seen).shortage().map_or(Ok(()), |why| Err(Failure(why)))
+        MovePlan::of(wanted, observations)
+            .shortage()
+            .map_or(Ok(()), |reason| Err(AdminError(reason)))
     })
 }
 
 /// Reports progress until nothing remains.
-fn follow(
+fn await_moves(
     cluster: &Cluster,
     sink: &mut ProgressSink<'_>,
-    remaining: impl Fn(&Topology) -> Result<Remaining, Failure>,
-) -> Result<(), Failure> {
+    remaining: impl Fn(&Topology) -> Result<Remaining, AdminError>,
+) -> Result<(), AdminError> {
     let (mut version, mut total_bytes, mut done_bytes) = (0, 0, 0);
     let (mut last, mut moved_at) = (None, Instant::now());
     loop {
         version = cluster.routing.await_change(version, POLL_INTERVAL);
-        let (topology, seen) = snapshot(cluster)?;
+        let (topology, observations) = snapshot(cluster)?;
         let Some(ranges) = remaining(&topology)? else { return Ok(()) };
-        let bytes =
-            |(range, owner): &(SlotRange, GroupId)| bytes_of(&topology, &seen, *owner, range.count);
+        let bytes = |(range, owner): &(SlotRange, GroupId)| {
+            bytes_of(&topology, &observations, *owner, range.count)
+        };
         let left_bytes: u64 = ranges.iter().map(bytes).sum();
-        let received = received_bytes(&ranges, &topology, &seen);
+        let received = received_bytes(&ranges, &topology, &observations);
         total_bytes = left_bytes.max(total_bytes);
         done_bytes = (total_bytes - left_bytes.saturating_sub(received)).max(done_bytes);
-        sink.tell(|| ProgressLine { phase: "moving".into(), done_bytes, total_bytes, records: 0 })?;
+        sink.report(|| ProgressLine {
+            phase: "moving".into(),
+            done_bytes,
+            total_bytes,
+            records: 0,
+        })?;
         // These slots may also wait for other hand-overs of the same groups.
-        let copies = topology.groups.iter().filter_map(|group| seen.activity(group.primary).copy);
+        let copies =
+            topology.groups.iter().filter_map(|group| observations.activity(group.primary).copy);
         let state = (ranges.clone(), copies.map(|copy| copy.received_bytes).collect::<Vec<_>>());
         if last.as_ref() != Some(&state) {
             (last, moved_at) = (Some(state), Instant::now());
         }
-        let most = if ranges.is_empty() { ROLE_PAUSE_MAX } else { MOVE_PAUSE_MAX };
-        if moved_at.elapsed() >= most {
-            return Err(Failure(format!(
-                "no progress for {} s; the log of the target has the reason. The cluster keeps trying \
-                 until you run `ringctl cluster cancel`",
-                most.as_secs()
+        let timeout = if ranges.is_empty() { ROLE_PAUSE_MAX } else { MOVE_PAUSE_MAX };
+        if moved_at.elapsed() >= timeout {
+            return Err(AdminError(format!(
+                "no progress for {} s; the log of the target has the reason. The cluster keeps \
+                 trying until you run `ringctl cluster cancel`",
+                timeout.as_secs()
             )));
         }
     }
@@ -234,13 +248,13 @@ fn follow(
 fn received_bytes(
     ranges: &[(SlotRange, GroupId)],
     topology: &Topology,
-    seen: &Observations,
+    observations: &Observations,
 ) -> u64 {
     let copies = topology.handovers.iter().filter_map(|handover| match handover.transfer {
         Transfer::Slots { source, target, .. }
             if ranges.iter().any(|(_, owner)| source == Some(*owner)) =>
         {
-            seen.copy(topology.group(target)?.primary, handover.number)
+            observations.copy(topology.group(target)?.primary, handover.number)
         }
         _ => None,
     });

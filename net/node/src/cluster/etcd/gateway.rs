@@ -1,5 +1,4 @@
-//! Requests to etcd's JSON gateway: which member gets them, how long they may take, encryption and
-//! login.
+//! The HTTP client for etcd's JSON gateway: failover between members, timeouts, TLS and login.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -21,10 +20,10 @@ use crate::certificates::files::{TlsFileError, read_chain};
 use crate::files;
 use crate::limits::TLS_FILE_BYTES_MAX;
 
-/// Longest time of one request. A lease lasts for 500 ms, and another member of etcd must be able
-/// to renew it.
+/// Timeout of one request. A lease lasts for 500 ms, and another member of etcd must be able to
+/// renew it.
 const REQUEST_TIME_MAX: Duration = Duration::from_millis(200);
-/// Longest time of a login. etcd makes it slow on purpose, so that passwords cannot be guessed.
+/// Timeout of a login. etcd makes it slow on purpose, so that passwords cannot be guessed.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Addresses of one host name that are tried.
 const ADDRESSES_MAX: usize = 4;
@@ -84,10 +83,10 @@ pub enum GatewayError {
 /// Sends requests to one member of etcd, and after a failure to the next one.
 pub struct Gateway {
     options: EtcdOptions,
-    /// The place of the current member in the list.
+    /// The index of the current member in the list.
     current: usize,
     connection: Option<Connection>,
-    /// Proves to all members that this node has logged in.
+    /// The authentication token. All members accept it.
     token: Option<String>,
     /// The addresses of all members. They are looked up again when none of them answers.
     addresses: Vec<Vec<SocketAddr>>,
@@ -200,7 +199,7 @@ impl Connection {
             return parsed.map_err(|_| GatewayError::Reply);
         }
         let message = parsed.ok().and_then(|body| body["error"].as_str().map(str::to_owned));
-        // A certificate that the gateway refuses gets a text instead of JSON.
+        // If the gateway refuses a certificate, it replies with plain text instead of JSON.
         let message = message.unwrap_or_else(|| String::from_utf8_lossy(&bytes).trim().to_owned());
         Err(GatewayError::Refused(self.member.clone(), format!("{status}: {message}")))
     }

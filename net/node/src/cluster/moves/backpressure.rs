@@ -1,7 +1,7 @@
 //! Slows down clients that write to moving slots faster than the target can receive.
 //!
-//! The source pauses the slots again and again, each time for longer, until the target has caught
-//! up. A thread times the pauses, because the target's requests are late on a congested link.
+//! The source pauses the slots repeatedly, each time for longer, until the target has caught up. A
+//! thread times the pauses, because the target's requests are late on a congested link.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,19 +16,19 @@ use crate::threads;
 
 /// Pauses begin when the target has waited for this time.
 const BEGIN_AFTER: Duration = Duration::from_secs(1);
-/// They end when the target has been silent for this time.
+/// Pauses end when the target has been silent for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// A pause lasts this share of the time that the target has waited.
-const PAUSE_SHARE: u32 = 25;
-/// A request that waits for two pauses does not fail.
+/// A pause lasts as long as the target has waited, divided by this number.
+const PAUSE_DIVISOR: u32 = 25;
+/// Longest pause: short enough that a request can wait for two pauses without timing out.
 const PAUSE_MAX: Duration = FORWARD_TIME_MAX.checked_div(3).expect("not zero");
-/// Time between two pauses, in which other nodes repeat their commands.
+/// Time between two pauses, in which other nodes retry their commands.
 const SERVING_TIME: Duration = FORWARD_RETRY_PAUSE.saturating_mul(3);
 
 /// The pauses for one target. Dropping this ends them.
 pub(super) struct Backpressure {
     waits_since: Instant,
-    /// To the thread, if it was started.
+    /// Keeps the pausing thread running; `None` until it is started.
     renewals: Option<Sender<()>>,
 }
 
@@ -69,16 +69,16 @@ fn pause_repeatedly(
 ) -> Result<(), ClusterStopped> {
     let mut renewed = Instant::now();
     while renewed.elapsed() < SILENCE_MAX {
-        context.cluster.hold(Some(slots))?;
-        let end = Instant::now() + (since.elapsed() / PAUSE_SHARE).min(PAUSE_MAX);
+        context.cluster.pause_slots(Some(slots))?;
+        let end = Instant::now() + (since.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             match renewals.recv_timeout(left) {
                 Ok(()) => renewed = Instant::now(),
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return context.cluster.hold(None),
+                Err(RecvTimeoutError::Disconnected) => return context.cluster.pause_slots(None),
             }
         }
-        context.cluster.hold(None)?;
+        context.cluster.pause_slots(None)?;
         // On a busy machine, a worker could otherwise miss the time between two pauses.
         context.tasks.run_on_all(|_| ())?;
         thread::sleep(SERVING_TIME);

@@ -1,5 +1,5 @@
-//! The connections of a hand-over's target to its source. After an interruption they are opened
-//! again, and the copy resumes.
+//! The copy phase of a slot move, on the target: keeps the connections to the source open, reopens
+//! them after an interruption, and requests the fence when the copy has caught up.
 
 use std::io;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use super::protocol::{MoveReply, MoveRequest};
 use crate::peer::PeerStream;
 
 /// How often the target makes sure that the source still knows the hand-over.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Least time between two attempts to connect.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two attempts to connect.
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 /// A copy that has received this multiple of the expected bytes is slower than the writes of
 /// clients, so the source must slow them down.
-const OUTRUN_AT: u64 = 2;
-/// Bytes beyond this multiple are no progress, because they could arrive endlessly.
-const HOPELESS_AT: u64 = 4;
+const FALLING_BEHIND_FACTOR: u64 = 2;
+/// Bytes beyond this multiple do not count as progress, because they could arrive endlessly.
+const NO_PROGRESS_FACTOR: u64 = 4;
 /// The expected bytes are an estimate, which is poor for a few slots with large values.
 const ESTIMATE_SLACK_BYTES: u64 = 8 << 20;
 
@@ -42,11 +42,13 @@ pub(super) struct SlotCopy<'a> {
     /// The last flush of the source before the copy.
     flushed: Version,
     progress: CopyProgress,
-    asked_at: Instant,
+    requested_at: Instant,
     redial_at: Instant,
 }
 
 impl<'a> SlotCopy<'a> {
+    /// Asks the source to begin, and prepares the shards.
+    ///
     /// Errors: the source cannot be reached, or does not know the hand-over.
     pub fn begin(
         incoming: &'a IncomingMove,
@@ -71,13 +73,13 @@ impl<'a> SlotCopy<'a> {
                 received_bytes: 0,
                 expected_bytes: bytes,
             },
-            asked_at: Instant::now(),
+            requested_at: Instant::now(),
             redial_at: Instant::now(),
         })
     }
 
-    /// Returns when the source has stopped serving the slots: the attempt, and the end of the log
-    /// of each shard.
+    /// Copies until the source has stopped serving the slots. Returns the token of the attempt, and
+    /// the final log position of each of the source's shards.
     pub fn follow_until_fenced(&mut self) -> Result<(HandoverToken, Vec<Version>), MoveError> {
         loop {
             let token = self.incoming.token(self.context)?;
@@ -88,7 +90,7 @@ impl<'a> SlotCopy<'a> {
             }
             self.report()?;
             if let Some(request) = self.next_request(token)?
-                && let Some(positions) = self.ask(request)?
+                && let Some(positions) = self.send_request(request)?
             {
                 return Ok((token, positions));
             }
@@ -131,7 +133,7 @@ impl<'a> SlotCopy<'a> {
     }
 
     fn report(&mut self) -> Result<(), MoveError> {
-        if !self.import.is_following() && !self.has_received(HOPELESS_AT) {
+        if !self.import.is_following() && !self.has_received(NO_PROGRESS_FACTOR) {
             self.progress.received_bytes = self.import.received_bytes();
         }
         let progress = self.progress;
@@ -139,21 +141,22 @@ impl<'a> SlotCopy<'a> {
     }
 
     fn next_request(&self, token: HandoverToken) -> Result<Option<MoveRequest>, MoveError> {
-        // With a limit, the copy is slow on purpose, and clients must not pay for that.
+        // With a rate limit the copy is slow on purpose, which must not slow down clients.
         let is_limited = self.import.bytes_per_second() > 0;
-        let is_outrun = self.has_received(if is_limited { HOPELESS_AT } else { OUTRUN_AT });
-        if (self.import.is_following() || is_outrun) && self.context.has_near_replicas()? {
+        let is_falling_behind =
+            self.has_received(if is_limited { NO_PROGRESS_FACTOR } else { FALLING_BEHIND_FACTOR });
+        if (self.import.is_following() || is_falling_behind) && self.context.has_near_replicas()? {
             return Ok(Some(MoveRequest::Fence(token)));
         }
         // A request also wakes the links that wait because of the limit.
-        Ok((is_limited || self.asked_at.elapsed() >= ASK_EVERY)
+        Ok((is_limited || self.requested_at.elapsed() >= REQUEST_INTERVAL)
             .then_some(MoveRequest::Begin(token)))
     }
 
-    /// Returns the ends of the source's logs if it is fenced.
-    fn ask(&mut self, request: MoveRequest) -> Result<Option<Vec<Version>>, MoveError> {
+    /// Sends a request. Returns the source's final log positions if it is fenced.
+    fn send_request(&mut self, request: MoveRequest) -> Result<Option<Vec<Version>>, MoveError> {
         let Some(stream) = &mut self.stream else { return Ok(None) };
-        self.asked_at = Instant::now();
+        self.requested_at = Instant::now();
         match request.write(stream).and_then(|()| MoveReply::read(stream)) {
             // Records that were copied before the flush are still here.
             Ok(MoveReply::Serving { flushed, .. } | MoveReply::Fenced { flushed, .. })

@@ -1,4 +1,5 @@
-//! The source of a hand-over. It sends nothing itself: the target follows its shards over links.
+//! The source of a hand-over. It only answers the target's requests: the records travel over
+//! replication links.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
@@ -11,12 +12,12 @@ use super::protocol::{MoveReply, MoveRequest};
 use crate::cluster::ClusterStopped;
 
 /// The source stops serving the slots when the target is at most this far behind.
-const LAG_MAX: Duration = Duration::from_millis(2);
-/// On a busy machine the target may never be that close. So the limit grows by this share of the
-/// time that the target has waited.
-const LAG_SHARE: u32 = 50;
+const LAG_LIMIT_MIN: Duration = Duration::from_millis(2);
+/// On a busy machine the target may never be that close. The limit therefore grows to the time that
+/// the target has waited, divided by this number.
+const LAG_DIVISOR: u32 = 50;
 /// Highest limit: clients wait for about as long.
-const LAG_MOST: Duration = Duration::from_millis(50);
+const LAG_LIMIT_MAX: Duration = Duration::from_millis(50);
 
 /// Answers the requests of the primary `target` until it disconnects.
 pub fn export(
@@ -28,7 +29,7 @@ pub fn export(
     while let Some(request) = MoveRequest::read(stream)? {
         let reply = match request {
             MoveRequest::Begin(token) => context.begin(token),
-            MoveRequest::Fence(token) => context.fence_if_near(
+            MoveRequest::Fence(token) => context.fence_if_caught_up(
                 token,
                 target,
                 backpressure.get_or_insert_with(Backpressure::new),
@@ -54,7 +55,7 @@ impl MoveContext {
 
     /// `owned` is the number of slots that this node has.
     fn serving(&self, slots: SlotRange, owned: u16) -> Result<MoveReply, ClusterStopped> {
-        // Also wakes the workers: their links may wait because of the limit for the rate.
+        // Also wakes the workers: their links may wait because of the rate limit.
         let shards =
             self.tasks.run_on_all(|context| (context.shard.flushed(), context.shard.keys()))?;
         let flushed = shards.iter().map(|(flushed, _)| *flushed).max().unwrap_or_default();
@@ -64,7 +65,7 @@ impl MoveContext {
     }
 
     /// Stops serving the slots, unless the target is too far behind.
-    fn fence_if_near(
+    fn fence_if_caught_up(
         &self,
         token: HandoverToken,
         target: NodeId,
@@ -73,11 +74,11 @@ impl MoveContext {
         let Some((slots, owned)) = self.cluster.call(move |node, _| outgoing(node, token))? else {
             return Ok(MoveReply::Unknown);
         };
-        let most = LAG_MAX.max(backpressure.waited() / LAG_SHARE).min(LAG_MOST);
+        let lag_limit = LAG_LIMIT_MIN.max(backpressure.waited() / LAG_DIVISOR).min(LAG_LIMIT_MAX);
         let followers = self.followers();
         // A write waits for the acknowledgement of the previous batch, and then for its own.
         let unavoidable = (followers.round_trip(target) * 2).min(timing::FENCE_TIMEOUT / 2);
-        if !followers.is_near(target, self.tasks.workers(), most + unavoidable) {
+        if !followers.is_within_lag(target, self.tasks.workers(), lag_limit + unavoidable) {
             backpressure.renew(self, slots);
             return self.serving(slots, owned);
         }
@@ -88,7 +89,7 @@ impl MoveContext {
         self.end_of_log()
     }
 
-    /// Waits until all writes have been executed that were accepted before the fence.
+    /// Waits until all writes that were accepted before the fence have been executed.
     fn end_of_log(&self) -> Result<MoveReply, ClusterStopped> {
         if !self.host.finish_writes(timing::FENCE_TIMEOUT) {
             // The leader cancels the hand-over, because the fence has lasted for too long.

@@ -1,4 +1,5 @@
-//! The target of a hand-over of slots.
+//! The target of a slot move: clears the slots, copies their records, waits for its own replicas,
+//! and reports that it is ready.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -38,7 +39,7 @@ pub(super) enum MoveError {
     #[error("the other node was flushed")]
     Flushed,
     #[error("timed out waiting for the last records or for a replica")]
-    Late,
+    TimedOut,
     #[error("{0} records do not fit into the memory of this node (-m, -M)")]
     NoMemory(u64),
 }
@@ -80,8 +81,8 @@ impl IncomingMove {
         })
     }
 
-    /// Receives the slots, and returns when they belong to this group. After an error, everything
-    /// must begin again.
+    /// Receives the slots, and returns when they belong to this group. After an error, the copy
+    /// must restart from the beginning.
     pub fn receive(&self, context: &MoveContext) -> Result<(), MoveError> {
         let began = Instant::now();
         context.finish_installs()?;
@@ -99,7 +100,7 @@ impl IncomingMove {
         Ok(())
     }
 
-    /// The current attempt.
+    /// Returns the token of the current attempt.
     ///
     /// Errors: the hand-over has ended, or its source has another primary.
     pub fn token(&self, context: &MoveContext) -> Result<HandoverToken, MoveError> {
@@ -142,7 +143,7 @@ impl IncomingMove {
         };
         match self.source {
             Some(_) => await_fenced(is_replicated)?,
-            // Nobody is fenced, so nobody would begin again sooner.
+            // No source is fenced, so a timeout would gain nothing.
             None => self.await_while_current(token, is_replicated, context)?,
         }
         context.cluster.call(move |node, now| node.report_ready(token, now))?;
@@ -161,10 +162,10 @@ impl IncomingMove {
     fn await_while_current(
         &self,
         token: HandoverToken,
-        holds: impl Fn() -> Result<bool, MoveError>,
+        condition: impl Fn() -> Result<bool, MoveError>,
         context: &MoveContext,
     ) -> Result<(), MoveError> {
-        while !holds()? {
+        while !condition()? {
             if self.token(context)? != token {
                 return Err(MoveError::Changed);
             }
@@ -173,7 +174,7 @@ impl IncomingMove {
         Ok(())
     }
 
-    /// Errors: the hand-over was cancelled.
+    /// Checks that this node now owns the slots. Fails if the hand-over was cancelled.
     fn check_received(&self, context: &MoveContext) -> Result<(), MoveError> {
         let is_received = context.topology()?.is_some_and(|(me, topology)| {
             let owner = topology.owner(self.slots.first.0);
@@ -183,7 +184,7 @@ impl IncomingMove {
     }
 }
 
-/// Errors: this node has not received or not stored some records.
+/// Checks that this node has received and stored every record of the copy.
 pub(super) fn check_complete(import: &Import) -> Result<(), MoveError> {
     match import.lost_records() {
         _ if import.has_gap() => Err(MoveError::Gap),
@@ -192,12 +193,12 @@ pub(super) fn check_complete(import: &Import) -> Result<(), MoveError> {
     }
 }
 
-/// Waits for as long as the source may be fenced.
-fn await_fenced(mut holds: impl FnMut() -> Result<bool, MoveError>) -> Result<(), MoveError> {
+/// Waits for `condition`, at most for as long as the source may stay fenced.
+fn await_fenced(mut condition: impl FnMut() -> Result<bool, MoveError>) -> Result<(), MoveError> {
     let deadline = Instant::now() + timing::FENCE_TIMEOUT;
-    while !holds()? {
+    while !condition()? {
         if Instant::now() >= deadline {
-            return Err(MoveError::Late);
+            return Err(MoveError::TimedOut);
         }
         thread::sleep(FENCED_POLL_INTERVAL);
     }
@@ -205,8 +206,8 @@ fn await_fenced(mut holds: impl FnMut() -> Result<bool, MoveError>) -> Result<()
 }
 
 impl MoveContext {
-    /// Waits until the records of an earlier copy are installed that workers have sent to each
-    /// other. Otherwise they could be installed after the slots were cleared.
+    /// Waits until no record of an earlier copy is in flight between workers. Otherwise they could
+    /// be installed after the slots were cleared.
     fn finish_installs(&self) -> Result<(), MoveError> {
         while !self.host.finish_writes(timing::FENCE_TIMEOUT) {}
         while self.tasks.run_on_all(|context| context.has_installs)?.contains(&true) {
@@ -215,7 +216,8 @@ impl MoveContext {
         Ok(())
     }
 
-    /// The replicas of this node that are in sync or about to be, and how far all replicas are.
+    /// The replicas of this node that are in sync or about to be, and the progress of all
+    /// followers.
     fn replicas(&self) -> Result<(BTreeSet<NodeId>, Followers), MoveError> {
         let replicas = self.cluster.call(|node, _| node.counted_replicas())?;
         Ok((replicas, self.followers()))
@@ -223,7 +225,8 @@ impl MoveContext {
 
     pub(super) fn has_near_replicas(&self) -> Result<bool, MoveError> {
         let ((replicas, followers), shards) = (self.replicas()?, self.tasks.workers());
-        let is_near = |replica: &NodeId| followers.is_near(*replica, shards, REPLICA_LAG_MAX);
-        Ok(replicas.iter().all(is_near))
+        let is_within_lag =
+            |replica: &NodeId| followers.is_within_lag(*replica, shards, REPLICA_LAG_MAX);
+        Ok(replicas.iter().all(is_within_lag))
     }
 }

@@ -15,7 +15,7 @@ const HEADER_BYTES: usize = 8;
 /// A request of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveRequest {
-    /// Whether the source knows the hand-over, so that the copy can begin.
+    /// Asks whether the source knows the hand-over, so that the copy can begin.
     Begin(HandoverToken),
     /// Stop serving the slots as soon as the copy is nearly complete.
     Fence(HandoverToken),
@@ -24,7 +24,7 @@ pub enum MoveRequest {
 /// The reply of the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MoveReply {
-    /// The source does not know this attempt, or no longer. Nothing was done.
+    /// The source does not know this attempt, or it has ended. Nothing was done.
     Unknown,
     /// The source serves the slots.
     Serving {
@@ -32,14 +32,14 @@ pub enum MoveReply {
         flushed: Version,
         /// Approximate size of the records in the slots.
         bytes: u64,
-        /// Their approximate number.
+        /// Approximate number of these records.
         keys: u64,
     },
-    /// The source has stopped to serve the slots.
+    /// The source has stopped serving the slots.
     Fenced {
         /// All its records up to this version are flushed.
         flushed: Version,
-        /// By shard: a copy up to this version has everything.
+        /// The final log position of each shard. A copy that has reached it is complete.
         positions: Vec<Version>,
     },
 }

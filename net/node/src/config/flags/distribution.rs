@@ -6,33 +6,57 @@ use clap::{Arg, ArgAction, value_parser};
 
 use super::long_only;
 
-pub(super) fn replication_flags() -> [Arg; 18] {
-    let file = |name, help| long_only(name, "file", help).value_parser(value_parser!(PathBuf));
+pub(super) fn replication_flags() -> [Arg; 7] {
     [
         long_only(
             "replication-port",
             "num",
             "port that replicas connect to; -1 lets the kernel choose (default: none)",
         ),
-        long_only("replica-of", "addr", "HOST:PORT of the replication port of the primary to follow"),
+        long_only(
+            "replica-of",
+            "addr",
+            "HOST:PORT of the replication port of the primary to follow",
+        ),
         long_only(
             "peer",
             "addr",
-            "HOST:PORT of the replication port of another node that accepts writes; can be repeated",
+            "HOST:PORT of the replication port of another node that accepts writes; can be \
+             repeated",
         )
         .action(ArgAction::Append),
         long_only(
             "replication-mode",
             "mode",
-            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all (default: async)",
+            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all (default: \
+             async)",
         ),
         long_only("sync-timeout-ms", "num", "how long a write waits for replicas (default: 1000)"),
-        long_only("min-replicas", "num", "refuse writes with fewer connected replicas (default: 0)"),
+        long_only(
+            "min-replicas",
+            "num",
+            "refuse writes with fewer connected replicas (default: 0)",
+        ),
         long_only("max-lag-ms", "num", "replicas with a larger lag do not count (default: any)"),
-        long_only("replication-timeout-ms", "num", "close a silent link after this time (default: 5000)"),
+    ]
+}
+
+/// The flags of links between nodes, and of the identity of this node on them.
+pub(super) fn link_flags() -> [Arg; 11] {
+    let file = |name, help| long_only(name, "file", help).value_parser(value_parser!(PathBuf));
+    [
+        long_only(
+            "replication-timeout-ms",
+            "num",
+            "close a silent link after this time (default: 5000)",
+        ),
         long_only("replication-window", "MiB", "unacknowledged data on a link (default: 4)"),
-        long_only("link-via", "route", "NODE=TUNNEL: receive the records of a node through a tunnel; can be repeated")
-            .action(ArgAction::Append),
+        long_only(
+            "link-via",
+            "route",
+            "NODE=TUNNEL: receive the records of a node through a tunnel; can be repeated",
+        )
+        .action(ArgAction::Append),
         Arg::new("replication-compress")
             .long("replication-compress")
             .help("compress the data on links if that makes it smaller")
@@ -43,14 +67,22 @@ pub(super) fn replication_flags() -> [Arg; 18] {
             "encrypt links (TLS 1.3) and present this certificate to other nodes (PEM)",
         ),
         file("replication-tls-key", "its key (PEM)"),
-        file("replication-tls-ca", "the authorities that sign the certificates of other nodes (PEM)"),
+        file(
+            "replication-tls-ca",
+            "the authorities that sign the certificates of other nodes (PEM)",
+        ),
         long_only(
             "on-new-history",
             "what",
-            "if the primary has restarted empty: keep this node's records, or copy it (default: keep)",
+            "if the primary has restarted empty: keep this node's records, or copy it (default: \
+             keep)",
         ),
         file("node-file", "stores the node's ID between starts"),
-        long_only("node-number", "num", "unique number of this node among its peers, 0 to 63 (default: 0)"),
+        long_only(
+            "node-number",
+            "num",
+            "unique number of this node among its peers, 0 to 63 (default: 0)",
+        ),
     ]
 }
 
@@ -59,7 +91,8 @@ pub(super) fn cluster_flags() -> [Arg; 8] {
         long_only(
             "cluster",
             "addrs",
-            "replication ports of the nodes that form a cluster, HOST:PORT,..., or etcd://HOST:PORT,.../NAME",
+            "replication ports of the nodes that form a cluster, HOST:PORT,..., or \
+             etcd://HOST:PORT,.../NAME",
         ),
         long_only("replicas", "num", "replicas of each primary (default: 0)"),
         long_only(

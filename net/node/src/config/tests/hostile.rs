@@ -1,4 +1,4 @@
-//! Command lines that nobody would write on purpose.
+//! Tests with random and malformed command lines.
 
 use super::*;
 
@@ -49,13 +49,14 @@ fn no_command_line_panics() {
             Ok(StartMode::Serve(_))
         ));
     }
-    assert!(served > 100, "the pieces give {served} valid lines, too few to mean anything");
+    assert!(served > 100, "only {served} command lines are valid: the test covers too little");
 }
 
 #[test]
 fn arguments_must_be_utf8_except_for_paths() {
-    let wild = OsString::from_vec(vec![b'-', b'p', 0xff]);
-    let error = Config::from_args(["ringcached".into(), wild].into_iter(), &|_| None).unwrap_err();
+    let not_utf8 = OsString::from_vec(vec![b'-', b'p', 0xff]);
+    let error =
+        Config::from_args(["ringcached".into(), not_utf8].into_iter(), &|_| None).unwrap_err();
     assert_eq!((error.exit_code, error.text.as_str()), (64, "an argument is not valid UTF-8"));
     let path = OsString::from_vec(vec![b'/', 0xff]);
     let args = ["ringcached".into(), "-s".into(), path.clone()].into_iter();

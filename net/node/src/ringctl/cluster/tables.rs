@@ -158,7 +158,7 @@ fn hot(hot: &Value) -> Vec<String> {
     paragraphs
 }
 
-/// What is moving, and for slots with records how fast and how much longer.
+/// Describes a hand-over. If it copies records, this includes the rate and the remaining time.
 fn describe_handover(handover: &Value) -> String {
     let Some(slots) = handover["slots"].as_u64() else {
         return format!("Group {} gets another primary.", handover["role_of_group"]);
@@ -183,25 +183,27 @@ fn describe_handover(handover: &Value) -> String {
     text + "."
 }
 
-/// What is wrong, and what to do about it.
+/// Describes the problems of the cluster, each with advice.
 fn warnings(status: &Value) -> Vec<String> {
     let mut warnings = vec![];
     if status["etcd"] == "has lost the record" {
         warnings.push(
-            "etcd no longer has the newest record of this cluster, so nothing can change. Run `ringctl cluster \
-             recover` on one node."
+            "etcd no longer has the newest record of this cluster, so nothing can change. Run \
+             `ringctl cluster recover` on one node."
                 .to_owned(),
         );
     } else if status["etcd"] == "does not answer" {
         warnings.push(
-            "etcd does not answer this node, so nothing can change. The log of the node has the reason.".to_owned(),
+            "etcd does not answer this node, so nothing can change. The log of the node has the \
+             reason."
+                .to_owned(),
         );
     } else if let Some(reason) = status["rejected"].as_str() {
         warnings.push(format!("Not a member: {reason}."));
     } else if status["has_majority"] == false {
         warnings.push(
-            "Most voters do not answer this node, so nothing can change. Start them again, or, if they are lost for \
-             good, run `ringctl cluster recover`."
+            "Most voters do not answer this node, so nothing can change. Start them again, or, if \
+             they are lost for good, run `ringctl cluster recover`."
                 .to_owned(),
         );
     }
@@ -215,10 +217,12 @@ fn warnings(status: &Value) -> Vec<String> {
     for group in groups.filter(|group| group["is_degraded"] == true) {
         let what = match group["is_served"] == true {
             true => {
-                "has fewer replicas in sync than it should have: start another node, or wait until they have caught up"
+                "has fewer replicas in sync than it should have: start another node, or wait until \
+                 they have caught up"
             }
             false => {
-                "has lost its primary. Within some seconds a replica or another group takes over its slots"
+                "has lost its primary. Within seconds a replica or another group takes over its \
+                 slots"
             }
         };
         warnings.push(format!("Group {} {what}.", group["group"]));

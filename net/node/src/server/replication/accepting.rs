@@ -26,7 +26,7 @@ use crate::threads;
 
 /// Limits log lines about refused connections.
 #[derive(Default)]
-pub(super) struct Refusals {
+pub(super) struct RefusalLog {
     limit: OncePerSecond,
     last: Mutex<Option<String>>,
 }
@@ -48,7 +48,7 @@ impl ThreadContext {
                 stream.peer_addr().map_or_else(|_| "unknown".to_owned(), |peer| peer.to_string());
             let admitted = self.admission.admit(&stream).and_then(|admitted| {
                 let (context, address) = (self.clone(), address.clone());
-                threads::spawn("greeting", move || context.answer_peer(stream, admitted, address))
+                threads::spawn("greeting", move || context.serve_peer(stream, admitted, address))
             });
             if let Err(error) = admitted {
                 self.log_refusal(&address, &error);
@@ -57,12 +57,12 @@ impl ThreadContext {
     }
 
     /// Logs why a connection was refused, at most once per second. The line also names the last
-    /// connection that was left out, so that frequent refusals of one node do not hide those of
+    /// refusal that was not logged, so that frequent refusals of one node do not hide those of
     /// another.
     pub(super) fn log_refusal(&self, address: &str, reason: &dyn Display) {
         let now = self.shared.clock.now();
-        let mut last = self.refusals.last.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.refusals.limit.admit(now.seconds) {
+        let mut last = self.refusal_log.last.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.refusal_log.limit.admit(now.seconds) {
             Some(unlogged) => {
                 tracing::warn!(
                     replica = address,
@@ -75,8 +75,8 @@ impl ThreadContext {
         }
     }
 
-    /// Performs the handshake and serves what the other end asks for.
-    fn answer_peer(&self, stream: TcpStream, admitted: AdmittedNode, address: String) {
+    /// Performs the handshake and serves the connection according to its purpose.
+    fn serve_peer(&self, stream: TcpStream, admitted: AdmittedNode, address: String) {
         let (mut stream, peer) = match self.greet_peer(stream) {
             Ok(greeted) => greeted,
             Err(error) => return self.log_refusal(&address, &error),
@@ -89,10 +89,10 @@ impl ThreadContext {
         }
         admitted.finish_handshake();
         match peer.purpose {
-            Purpose::Comparison => self.be_compared(stream, &address),
-            Purpose::Administration => self.be_asked(stream, &address),
+            Purpose::Comparison => self.serve_comparison(stream, &address),
+            Purpose::Administration => self.serve_operator(stream, &address),
             Purpose::Monitoring => members::answer(stream, &self.admin, &self.members),
-            Purpose::Cluster => self.hear_member(stream, &address),
+            Purpose::Cluster => self.serve_member(stream, &address),
             Purpose::Forwarding => self.accept_forwarding(stream),
             Purpose::Moving => self.export_slots(stream, &peer, &address),
             Purpose::Link | Purpose::Subscription => {
@@ -102,16 +102,16 @@ impl ThreadContext {
     }
 
     /// Answers the requests of a node that compares its records with those of this one.
-    fn be_compared(&self, stream: PeerStream, address: &str) {
+    fn serve_comparison(&self, stream: PeerStream, address: &str) {
         sys::yield_processor(NICE);
         let (shared, replication) = (Arc::clone(&self.shared), Arc::clone(&self.replication));
-        let mut here = LocalNode::new(shared, replication, self.tasks.clone());
-        let is_welcome = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
-        let has_timeout = stream.set_timeout(Some(VERIFY_SILENCE));
-        let served = has_timeout.map_err(Into::into).and_then(|()| {
+        let mut local = LocalNode::new(shared, replication, self.tasks.clone());
+        let is_within_limit = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
+        let timeout_set = stream.set_timeout(Some(VERIFY_SILENCE));
+        let served = timeout_set.map_err(Into::into).and_then(|()| {
             let mut wire = RemoteNode::new(stream);
-            if is_welcome {
-                serve(&mut wire, &mut here)
+            if is_within_limit {
+                serve(&mut wire, &mut local)
             } else {
                 wire.refuse("too many comparisons")
             }
@@ -123,21 +123,21 @@ impl ThreadContext {
     }
 
     /// Answers the commands of an operator on another machine.
-    fn be_asked(&self, stream: PeerStream, address: &str) {
+    fn serve_operator(&self, stream: PeerStream, address: &str) {
         sys::yield_processor(NICE);
         tracing::info!(operator = address, "an operator has connected");
         remote::answer(stream, &self.admin, &self.operators);
     }
 
     /// Receives the messages of another node of the cluster.
-    fn hear_member(&self, stream: PeerStream, address: &str) {
+    fn serve_member(&self, stream: PeerStream, address: &str) {
         let Some(cluster) = &self.cluster else {
             return self
                 .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
         match cluster.receive(stream) {
             Ok(()) => {}
-            // Usually another version, which an operator must see.
+            // Usually the other node runs an incompatible version, which the operator must know.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.log_refusal(address, &error)
             }
@@ -149,7 +149,7 @@ impl ThreadContext {
 
     fn greet_peer(&self, stream: TcpStream) -> io::Result<(PeerStream, Hello)> {
         if self.shared.stopping.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the node stops"));
+            return Err(io::Error::other("the node is stopping"));
         }
         let (mut stream, peer) = PeerStream::accept(
             stream,
@@ -158,8 +158,8 @@ impl ThreadContext {
         )?;
         if peer.purpose == Purpose::Administration {
             // Refuse here, where the connection still counts towards the limit on handshakes.
-            let has_proven = self.dialler.credentials.requires_authentication();
-            remote::admit(&mut stream, has_proven, &self.admin.socket, &self.operators)?;
+            let is_authenticated = self.dialler.credentials.requires_authentication();
+            remote::admit(&mut stream, is_authenticated, &self.admin.socket, &self.operators)?;
         }
         Ok((stream, peer))
     }

@@ -23,7 +23,8 @@ pub(in crate::server) struct Dialler {
 }
 
 impl Dialler {
-    /// Introduces this node. `shard` is the requested one of the other node.
+    /// Returns this node's handshake message. `shard` is the shard that it requests from the other
+    /// node.
     pub fn hello(&self, shard: u16, purpose: Purpose) -> Hello {
         let mut nonce = [0; 32];
         SystemRandom::new().fill(&mut nonce).expect("the kernel provides random bytes");
@@ -46,7 +47,8 @@ impl Dialler {
         purpose: Purpose,
     ) -> io::Result<(PeerStream, Hello)> {
         let hello = self.hello(shard, purpose);
-        // Heartbeats and forwarded commands must not depend on another process.
+        // Only links use tunnels: heartbeats and forwarded commands must not depend on another
+        // process.
         match self.replication.options.tunnels.get(address).filter(|_| purpose == Purpose::Link) {
             Some(tunnel) => PeerStream::dial_via(tunnel, address, hello, &self.credentials)
                 .map_err(|error| io::Error::new(error.kind(), format!("via {tunnel}: {error}"))),

@@ -1,5 +1,5 @@
-//! Connects this node to another primary from which it receives slots, or to which it hands some
-//! over.
+//! The server's side of slot moves: implements [`MoveHost`], and serves primaries that take over
+//! slots from this node.
 
 use std::io;
 use std::sync::Arc;
@@ -38,13 +38,13 @@ impl MoveHost for ThreadContext {
         self.close_links(false, true);
     }
 
-    fn finish_writes(&self, most: Duration) -> bool {
+    fn finish_writes(&self, timeout: Duration) -> bool {
         let (done, finished) = channel::unbounded();
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::FinishWrites(done.clone()));
         }
         drop(done);
-        finished.recv_timeout(most) == Err(RecvTimeoutError::Disconnected)
+        finished.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected)
     }
 
     fn has_pending_reads(&self, slots: SlotSpan) -> bool {
@@ -82,15 +82,15 @@ impl ThreadContext {
                 .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
         let context = self.move_context(Arc::clone(cluster));
-        let has_timeout = stream.set_timeout(Some(MOVE_SILENCE_MAX));
+        let timeout_set = stream.set_timeout(Some(MOVE_SILENCE_MAX));
         let served =
-            has_timeout.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
+            timeout_set.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
         if let Err(error) = served {
             tracing::info!(node = address, "a hand-over of slots was interrupted: {error}");
         }
     }
 
-    /// What both ends of a hand-over need.
+    /// Returns the context for the source and the target of a hand-over.
     pub(super) fn move_context(&self, cluster: Arc<crate::cluster::Cluster>) -> MoveContext {
         MoveContext {
             cluster,
