@@ -1,4 +1,4 @@
-//! CRC32C, which covers every record that is written.
+//! Benchmarks CRC32C, the checksum of every record that is written.
 
 use std::hint::black_box;
 

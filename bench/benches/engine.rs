@@ -1,5 +1,4 @@
-//! The engine alone, without sockets: what one read and one write cost in cache misses and
-//! instructions.
+//! Benchmarks reads and writes of the engine, without sockets.
 //!
 //! A million records of 100 bytes exceed the CPU caches. So single reads show the cache misses of
 //! index and record, and batches of 16 show how many of them prefetching hides. All times are per

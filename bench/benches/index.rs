@@ -1,5 +1,5 @@
-//! The index alone, as far as the engine's public API allows. A lookup is one probe of the index,
-//! which does not read the record. An insertion also appends an empty record.
+//! Benchmarks the index alone, as far as the engine's public API allows. A lookup is one probe of
+//! the index, which does not read the record. An insertion also appends an empty record.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringcache_fixtures::{BATCH, FilledEngine};

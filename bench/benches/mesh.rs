@@ -1,5 +1,5 @@
-//! The queues between workers, with both ends in one thread. This measures the instructions, but
-//! not the transfer of cache lines between cores.
+//! Benchmarks the queues between workers, with both ends in one thread. This measures the
+//! instructions, but not the transfer of cache lines between cores.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Parsing a request line and encoding a reply, without session and engine.
+//! Benchmarks the parsing of request lines and the encoding of replies, without session and engine.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringcache_fixtures::{BATCH, LoneSession, protocol};

@@ -1,5 +1,5 @@
-//! The protocol without sockets: bytes in, bytes out. The shard has a thousand records, which fit
-//! the CPU caches, so that mostly parsing, hashing, lookup and encoding are measured.
+//! Benchmarks a session without sockets: bytes in, bytes out. The shard has a thousand records,
+//! which fit the CPU caches, so that mostly parsing, hashing, lookup and encoding are measured.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringcache_fixtures::{BATCH, LoneSession};

@@ -1,4 +1,4 @@
-//! Requests to a node's admin socket.
+//! A client for a node's admin socket. It sends the same JSON requests as `ringctl`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::ops::RangeInclusive;
@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 
 use crate::error::BenchError;
 
-/// The admin socket of a node.
+/// A client for the admin socket of one node. Each method opens a new connection.
 #[derive(Clone, Debug)]
 pub struct Admin {
     socket: PathBuf,
 }
 
 impl Admin {
-    /// Uses the socket at this path.
+    /// Creates a client for the socket at this path, without connecting.
     pub fn new(socket: PathBuf) -> Admin {
         Admin { socket }
     }
@@ -53,7 +53,7 @@ impl Admin {
         Ok(explained["node"].as_str().unwrap_or_default().to_string())
     }
 
-    /// The slots of some keys.
+    /// The slot of each key.
     pub fn slots(&self, keys: impl Iterator<Item = String>) -> Result<Vec<u16>, BenchError> {
         let mut connection = self.connect(ANSWER_TIME_MAX)?;
         let slots = keys.map(|key| {
@@ -68,7 +68,7 @@ impl Admin {
         self.connect(LONG_TIME_MAX)?.ask(&json!({ "command": "cluster_drain" })).map(drop)
     }
 
-    /// Lets a drained node have its share of the records again.
+    /// Cancels a drain, so that the node receives its share of the slots again.
     pub fn cancel_drain(&self) -> Result<(), BenchError> {
         self.ask(&json!({ "command": "cluster_drain", "cancel": true })).map(drop)
     }
@@ -86,7 +86,7 @@ impl Admin {
             .map(drop)
     }
 
-    /// Stops all moves.
+    /// Cancels all moves of slots.
     pub fn cancel_moves(&self) -> Result<(), BenchError> {
         self.ask(&json!({ "command": "cluster_cancel" })).map(drop)
     }
@@ -112,14 +112,14 @@ impl Admin {
         Ok(format!("127.0.0.1:{}", number(&self.status()?["replication"], "port")))
     }
 
-    /// The newest link, if there is one.
+    /// The status of the newest replication link, if there is one.
     pub fn link(&self) -> Result<Option<Value>, BenchError> {
         Ok(newest_link(&self.status()?))
     }
 
     /// Waits until a full copy to this node is complete. Returns the number of completed copies on
-    /// its link. Sends all requests over one connection, because a node admits only a few
-    /// operators, and a busy one is slow to notice closed connections.
+    /// its link. Sends all requests over one connection, because a node accepts only a few admin
+    /// connections, and a busy node is slow to notice closed connections.
     pub fn await_copy(&self, patience: Duration) -> Result<u64, BenchError> {
         let (start, mut line) = (Instant::now(), self.connect(ANSWER_TIME_MAX)?);
         loop {
@@ -130,7 +130,7 @@ impl Admin {
             }
             if start.elapsed() > patience {
                 return Err(BenchError::Violated(format!(
-                    "no full copy in {} s",
+                    "the full copy did not finish within {} s",
                     patience.as_secs()
                 )));
             }
@@ -154,7 +154,12 @@ impl AdminConnection {
             match reply["event"].as_str() {
                 Some("progress") if timeout.is_none_or(|timeout| began.elapsed() < timeout) => {}
                 Some("done") => return Ok(reply["result"].take()),
-                _ => return Err(BenchError::NotAReply { request: "an operator", reply: answer }),
+                _ => {
+                    return Err(BenchError::NotAReply {
+                        request: "an admin request",
+                        reply: answer,
+                    });
+                }
             }
         }
     }
@@ -164,7 +169,7 @@ fn newest_link(status: &Value) -> Option<Value> {
     status["replication"]["links"].as_array()?.last().cloned()
 }
 
-/// A number in a status; 0 if it is missing.
+/// The numeric field `name` of a status, or 0 if it is missing.
 pub fn number(value: &Value, name: &str) -> u64 {
     value[name].as_u64().unwrap_or(0)
 }
@@ -172,5 +177,6 @@ pub fn number(value: &Value, name: &str) -> u64 {
 /// Interval between two status requests; short compared with every copy that is timed.
 pub const LOOK_PAUSE: Duration = Duration::from_millis(3);
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
-/// For commands that report progress. A cancelled hand-over is tried again after 10 and 20 seconds.
+/// The timeout of commands that report progress. A cancelled hand-over is tried again after 10 and
+/// 20 seconds.
 const LONG_TIME_MAX: Duration = Duration::from_secs(120);

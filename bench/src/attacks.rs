@@ -2,9 +2,10 @@
 //! clients.
 //!
 //! ```text
-//! attacks -> rows: the attacks as data -> siege   servers, each attack at three sizes of `-m`
-//!                                          |-> attackers   many connections, one thread
-//!                                          '-> bystander   one honest client at a fixed rate
+//! rows           the attacks, as data
+//! measurement    runs one attack on both servers, at three sizes of `-m`
+//! attackers      the hostile connections, driven by one thread
+//! bystander      one well-behaved client at a fixed rate
 //! ```
 
 mod attackers;

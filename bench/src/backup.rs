@@ -1,8 +1,9 @@
-//! `ringbench backup`: how much backups slow down requests, and how fast a start restores a backup.
+//! `ringbench backup`: how much backups slow down requests, and how fast a node restores one at
+//! startup.
 //!
-//! Percentiles of gets come from runs of equal length before, during and after consecutive backups.
-//! The duration of a start is measured from the start of the process to its first reply, which it
-//! sends after everything is restored.
+//! The latency of gets is measured in three runs of equal duration: before, during and after
+//! consecutive backups. Startup time is measured from the start of the process to its first reply,
+//! which it sends after all records are restored.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -170,8 +171,12 @@ fn take(args: &BackupArgs, directory: &Directory) -> Result<Value, BenchError> {
         .output()
         .map_err(BenchError::machine("cannot start ringctl"))?;
     let said: Option<Value> = serde_json::from_slice(&output.stdout).ok();
-    let failed =
-        || BenchError::Violated(format!("no backup: {}", String::from_utf8_lossy(&output.stdout)));
+    let failed = || {
+        BenchError::Violated(format!(
+            "the backup failed: {}",
+            String::from_utf8_lossy(&output.stdout)
+        ))
+    };
     said.filter(|_| output.status.success()).ok_or_else(failed)
 }
 

@@ -1,9 +1,9 @@
-//! A server process for a measurement: pinned to its CPUs, and stopped however the measurement
-//! ends.
+//! Starts server processes. Each is pinned to its CPUs and is killed when the measurement ends,
+//! even if `ringbench` crashes.
 //!
 //! ```text
 //! ringbench compare --fork--> ringbench launch --exec--> the server     (one process, one pid)
-//!                             pins itself, asks to die with its parent
+//!                             sets its affinity and its parent-death signal
 //! ```
 //!
 //! `ringbench launch` exists because safe code can't change a child's settings between fork and
@@ -64,9 +64,9 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts `path` with `arguments` on `cpus` (empty: on any), and waits until it listens.
-    /// `{port}` in the arguments is replaced by a free port. Call this from the main thread,
-    /// because the kernel kills the server when the thread that started it ends.
+    /// Starts `path` with `arguments`, pinned to `cpus` unless that is empty, and waits until it
+    /// listens. `{port}` in the arguments is replaced by a free port. Call this from the main
+    /// thread, because the kernel kills the server when the thread that started it ends.
     pub fn start(path: &Path, arguments: &[&str], cpus: &[usize]) -> Result<Server, BenchError> {
         let port = free_ports(1)?[0];
         let target = Target::Tcp(([127, 0, 0, 1], port).into());
@@ -77,8 +77,8 @@ impl Server {
         Server::launch(target, path, &arguments, cpus, Stdio::piped())
     }
 
-    /// Starts `path` on `cpus` (empty: on any), and waits until it listens at `target`. Its stderr
-    /// goes to `log`. Call this from the main thread, like [`Server::start`].
+    /// Starts `path`, pinned to `cpus` unless that is empty, and waits until it listens at
+    /// `target`. Its stderr goes to `log`. Call this from the main thread, like [`Server::start`].
     pub fn start_at(
         target: Target,
         path: &Path,
@@ -121,7 +121,7 @@ impl Server {
         self.child.id()
     }
 
-    /// Sends a signal and waits until the process exits, which must be with success.
+    /// Sends a signal and waits until the process exits. Fails unless it exits successfully.
     pub fn stop_with(mut self, signal: Signal) -> Result<(), BenchError> {
         self.signal(signal)?;
         let status =
@@ -167,7 +167,7 @@ impl Server {
     fn error_output(&mut self) -> String {
         let mut output = String::new();
         if let Some(stderr) = self.child.stderr.take() {
-            // Without its output, the error still has the exit status.
+            // If the read fails, the error still has the exit status.
             let _ = stderr.take(2000).read_to_string(&mut output);
         }
         if output.is_empty() { output } else { format!(": {}", output.trim_end()) }
@@ -182,7 +182,7 @@ impl Drop for Server {
     }
 }
 
-/// Different ports that are free at the moment.
+/// Returns `count` distinct TCP ports that are currently free.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
     // All listeners exist at the same time, so the ports differ.
     let bound = (0..count).map(|_| TcpListener::bind("127.0.0.1:0"));

@@ -1,5 +1,5 @@
-//! One connection that sends some requests and then reads all of their replies. It is for
-//! measurements of a server's contents; `driver.rs` is the client for measurements of speed.
+//! A blocking client that sends a batch of requests and then reads all replies. It prepares and
+//! inspects a server's contents; `driver.rs` has the client that measures speed.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,7 +12,7 @@ use crate::error::BenchError;
 use crate::reply::{Malformed, Piece, ReplyReader};
 use crate::target::Target;
 
-/// A blocking connection.
+/// A blocking connection that uses memcached's text protocol.
 pub struct Client {
     stream: File,
     reader: ReplyReader,
@@ -20,7 +20,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects.
+    /// Connects to the server at `target`.
     pub fn connect(target: &Target) -> Result<Client, BenchError> {
         let socket = target.connect()?;
         sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(SILENCE_MAX))
@@ -32,7 +32,7 @@ impl Client {
         })
     }
 
-    /// Sends `requests`, and passes every piece of the replies to `take`, which returns true when a
+    /// Sends `requests`, and passes every part of the replies to `take`, which returns true when a
     /// reply is complete. Returns after `replies` replies. Requests with long replies must come
     /// last. Otherwise, both sides may wait for the other to read.
     pub fn exchange(
@@ -92,7 +92,7 @@ pub fn append_set(out: &mut Vec<u8>, key: &[u8], ttl_seconds: u32, value: &[u8])
     out.extend_from_slice(b"\r\n");
 }
 
-/// The error for a piece that does not belong to the reply.
+/// The error for a part that is not a valid reply to `request`.
 pub fn not_a_reply(request: &'static str, piece: Piece<'_>) -> BenchError {
     let reply = match piece {
         Piece::Line(line) => line.escape_ascii().to_string(),
@@ -127,7 +127,7 @@ impl From<Refused> for BenchError {
     }
 }
 
-/// Longest wait for a reply. A server that needs more has failed.
+/// A server that does not reply within this time has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const BUFFER_BYTES: usize = 256 << 10;
 

@@ -72,7 +72,7 @@ pub struct ClusterArgs {
     /// Duration of the row `false-failovers`, in minutes
     #[arg(long, default_value_t = 3.0)]
     minutes: f64,
-    /// Determines which nodes are disturbed, and for how long
+    /// Seed that determines which nodes are disturbed, and for how long
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Folder for the logs of nodes that have violated a guarantee or missed a goal
@@ -82,7 +82,7 @@ pub struct ClusterArgs {
     format: FormatArgs,
 }
 
-/// The environment of all rows.
+/// The settings that all cluster rows share.
 pub struct ClusterSetup {
     /// The ringcached to measure.
     ringcached: PathBuf,
@@ -93,7 +93,7 @@ pub struct ClusterSetup {
     /// Whether slots move during the disturbances.
     moves: bool,
     valkey: Option<PathBuf>,
-    /// Why other disturbances are missing.
+    /// A note for the report if this machine cannot run all disturbances.
     missing: Option<String>,
     /// Duration of the row `false-failovers`.
     saturated: Duration,
@@ -136,7 +136,7 @@ impl ClusterArgs {
         if disturbances.iter().any(|disturbance| disturbance.needs_network())
             && let Err(error) = Network::check()
         {
-            // A disturbance that was asked for must not be missing in the report.
+            // A disturbance that was requested explicitly must not be skipped.
             if !self.disturb.is_empty() {
                 return Err(error);
             }

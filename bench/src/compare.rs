@@ -4,8 +4,11 @@
 //! a file, also add a line to [`FAMILIES`].
 //!
 //! ```text
-//! compare -> rows (requests, ...) -> contest   starts servers, A B A B, medians
-//!              '-> row: Finding   -> report    text, JSON, Markdown
+//! requests, latency, ...    the tables of rows
+//! row, rows                 the types of a row and its result; selecting and running rows
+//! setup                     starts the servers
+//! rounds                    measures servers alternately, and computes medians
+//! report                    text, JSON and Markdown
 //! ```
 
 mod large;

@@ -1,4 +1,5 @@
-//! One load thread: its ring, its connections and their requests in flight.
+//! One thread of the load generator. It sends requests on its connections through an io_uring ring,
+//! and passes the replies to a [`Tally`].
 
 use std::io;
 use std::sync::Arc;
@@ -44,13 +45,13 @@ pub enum Until {
 pub enum Reading {
     /// Parses and checks every reply.
     Parsed,
-    /// Also compares every value with the expected one. Has the lengths of all values.
+    /// Also compares every value with the expected one. The field has the expected lengths.
     Verified(Sizes),
     /// Only counts bytes. This is the cheapest client, to saturate a server.
     Blind,
 }
 
-/// What a load thread does while it waits.
+/// How a load thread waits for replies and due times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Idle {
     /// Polls during short pauses, and sleeps during longer ones. For a thread with a dedicated CPU.
@@ -64,7 +65,7 @@ pub enum Idle {
 
 /// One load thread.
 pub struct Driver {
-    /// What the thread does while it waits.
+    /// How the thread waits.
     pub idle: Idle,
     /// The progress line, updated a few times per second.
     pub progress: Progress,
@@ -72,7 +73,7 @@ pub struct Driver {
     load: Load,
 }
 
-/// The progress that the driver has seen. Times are since the start of the run.
+/// The state of the stall detection and the progress line. Times count from the start of the run.
 #[derive(Default)]
 struct ObservedProgress {
     requests: u64,
@@ -346,8 +347,8 @@ impl Load {
         } else {
             self.tally.handle_replies(connection, bytes, now_ns)
         };
-        self.open -=
-            usize::try_from(self.tally.figures.requests - before).expect("fewer than are open");
+        self.open -= usize::try_from(self.tally.figures.requests - before)
+            .expect("at most the requests in flight");
         if let Err(failure) = taken {
             self.failure.get_or_insert(failure);
             self.left = 0;
@@ -381,7 +382,7 @@ impl StreamHandler for Load {
 
 /// How often a driver checks the clock and its progress while nothing arrives.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// A timeout of zero would not sleep at all.
+/// The shortest timeout of a turn, because zero would not sleep at all.
 const LOOK_INTERVAL_MIN: Duration = Duration::from_micros(1);
 /// A sleep shorter than this costs more than it saves.
 const SLEEP_MIN: Duration = Duration::from_micros(100);

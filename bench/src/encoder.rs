@@ -10,7 +10,7 @@ use crate::random::Random;
 use crate::values::fill_value;
 use crate::workload::Workload;
 
-/// What is needed to check the reply to a request.
+/// The properties of a request that are needed to check its reply.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedReply {
     /// Length of the reply if every key exists.
@@ -19,21 +19,21 @@ pub struct ExpectedReply {
     pub keys: u32,
     /// The operation.
     pub operation: Operation,
-    /// Whether the reply has exactly one piece for each key. Otherwise, a final line ends it.
+    /// Whether the reply has exactly one part for each key. Otherwise, a final line ends it.
     pub is_piece_per_key: bool,
 }
 
-/// Writes requests; one per load thread.
+/// Generates the requests of one load thread.
 #[derive(Debug)]
 pub struct Encoder {
     workload: Workload,
     chooser: KeyChooser,
     random: Random,
-    /// Store everything once instead of drawing from the mix.
+    /// Whether each key is stored once, instead of drawing operations from the mix.
     stores: bool,
     /// The version of the next verified value.
     version: u32,
-    /// The buffer from which values are cut.
+    /// Each value is a prefix of this buffer.
     value: Vec<u8>,
 }
 
@@ -60,7 +60,7 @@ impl Encoder {
     fn with_chooser(workload: &Workload, chooser: KeyChooser, seed: u64, stores: bool) -> Encoder {
         Encoder {
             chooser,
-            // Similar seeds start similar sequences, which one more round separates.
+            // Similar seeds start similar sequences, so the seed is mixed first.
             random: Random::new(Random::new(seed).bits()),
             stores,
             version: 1,
@@ -346,7 +346,8 @@ pub const KEY_BYTES: usize = 14;
 const VALUE_PREFIX: [u8; 4] = *b"key:";
 const COUNTER_PREFIX: [u8; 4] = *b"ctr:";
 const RESP_KEY_HEAD: &[u8] = b"$14\r\n";
-/// So far from the limits of a signed 64-bit integer that no run changes the number of digits.
+/// The initial value of counters. No run changes its number of digits or overflows a signed 64-bit
+/// integer.
 const COUNTER_START: &[u8] = b"5000000000000000000";
 
 #[cfg(test)]

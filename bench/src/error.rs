@@ -3,11 +3,10 @@
 use std::io;
 use std::path::PathBuf;
 
-/// The reason for a missing result. Ends the process with exit code 2, except for `Violated`, which
-/// is a result: exit code 1.
+/// The reason why a command failed. See [`BenchError::exit_code`].
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// The server does not answer at this address.
+    /// The connection to the server could not be established.
     #[error("cannot connect to {target}: {source}")]
     Unreachable {
         /// As given on the command line.
@@ -46,14 +45,14 @@ pub enum BenchError {
     Preload {
         /// Sets that failed.
         refused: u64,
-        /// Sets tried.
+        /// Sets that were sent.
         keys: u64,
         /// The server's reply to the first of them.
         reply: String,
     },
     /// An open-loop run did not reach its rate, so its latencies are those of a lower load.
     #[error(
-        "the rate of {asked:.0} requests/s was not reached: {reached:.0}/s were answered; ask for less or add threads"
+        "the rate of {asked:.0} requests/s was not reached: {reached:.0}/s were answered; lower the rate or add threads"
     )]
     Rate {
         /// Requested requests per second.
@@ -80,14 +79,14 @@ pub enum BenchError {
         /// The kernel's reason.
         source: io::Error,
     },
-    /// A server's program ended before it accepted connections.
+    /// A server exited before it accepted connections, or did not stop cleanly.
     #[error("{} ended before it accepted connections ({status}){output}", path.display())]
     Ended {
         /// The program.
         path: PathBuf,
         /// Its exit status.
         status: String,
-        /// What it wrote to stderr, or nothing.
+        /// The beginning of its stderr; may be empty.
         output: String,
     },
     /// The operating system refused something that the measurement needs.

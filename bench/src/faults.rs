@@ -1,12 +1,13 @@
-//! `ringbench faults`: kills, stops and disconnects real nodes that replicate each other, as a
-//! random seed determines, and compares their records with the acknowledged writes.
+//! `ringbench faults`: kills, stops and disconnects a primary and its replicas, and compares their
+//! records with the acknowledged writes. A seed determines the faults of each run.
 //!
 //! ```text
-//! faults -> plan        the nodes and faults of a seed
-//!   |-> scenario        one run: start, write, inject faults, repair, judge
-//!   |     |-> cluster -> nodes, network, interference     processes, networks, links
-//!   |     '-> writers -> ledger, records, talk            writes, replies, permitted values
-//!   '-> flips           a separate mode: flips single bits, which nodes must detect
+//! plan                       the nodes and faults that a seed determines
+//! scenario                   one run: start, write, inject faults, repair, check
+//! group, nodes, network      the node processes and the network between them
+//! writers, client            the clients that write during a run
+//! ledger, records            the values that a node may return
+//! flips                      a separate mode: flips single bits, which nodes must detect
 //! ```
 
 pub mod client;
@@ -186,5 +187,5 @@ fn table(lines: &BTreeMap<String, Line>) -> String {
         )
         .expect("writing to a String can't fail");
     }
-    text + "* with killed asynchronous primaries; `of ms`: the oldest was acknowledged this long before the kill"
+    text + "* writes lost with killed asynchronous primaries; `of ms`: the age of the oldest one at the kill"
 }

@@ -28,9 +28,9 @@ pub struct Figures {
     pub errors: u64,
     /// The first error reply.
     pub first_error: String,
-    /// Values that don't belong to their key (verify mode).
+    /// Values that differ from the expected one (`--verify`).
     pub wrong: u64,
-    /// The first of them.
+    /// A description of the first wrong value.
     pub first_wrong: String,
 }
 
@@ -83,7 +83,7 @@ impl Figures {
     }
 }
 
-/// A whole measured run.
+/// The results of one measured run.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// Counts of all threads.
@@ -197,7 +197,7 @@ fn cpu_json(each: &CpuShare) -> Value {
     json!({"total": each.total_us, "user": each.user_us, "system": each.system_us})
 }
 
-/// Denser towards the end, which matters most in a plot.
+/// The percentiles that plots show. They are denser in the tail.
 const PERCENTILES: [f64; 20] = [
     0.0, 10.0, 20.0, 30.0, 40.0, 50.0, 60.0, 70.0, 80.0, 90.0, 95.0, 98.0, 99.0, 99.5, 99.8, 99.9,
     99.95, 99.99, 99.999, 100.0,

@@ -1,5 +1,5 @@
-//! `ringbench fill`: how many records fit into a full cache. It stores different keys of one size,
-//! several times as many as fit, and counts those that remain.
+//! `ringbench fill`: how many records fit into a full cache. It stores about twice as many records
+//! of one size as fit, and counts those that remain.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -144,8 +144,8 @@ impl FillResult {
 
 /// Length of every key.
 pub const KEY_BYTES: usize = 20;
-/// How many times the memory would be filled if a record had an overhead of only
-/// [`OVERHEAD_BYTES_MIN`].
+/// The total size of all stored records as a multiple of `-m`, assuming an overhead of
+/// [`OVERHEAD_BYTES_MIN`] per record.
 const TIMES_OVER: u64 = 2;
 const OVERHEAD_BYTES_MIN: u64 = 40;
 const BATCH_SETS: u64 = 1024;

@@ -61,7 +61,7 @@ impl Floor {
         Floor { value, rests: HashMap::new() }
     }
 
-    /// Replies to all complete requests. Returns the length of these requests.
+    /// Replies to all complete requests. Returns the number of bytes consumed.
     fn answer(&self, bytes: &[u8], output: &mut Vec<u8>) -> usize {
         let mut taken = 0;
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {

@@ -17,12 +17,13 @@ impl Folder {
         Ok(Folder(path))
     }
 
-    /// Its path.
+    /// The path of the folder.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Copies the logs in the folder to `place`, and writes a file `wrong` with this text there.
+    /// Copies the logs in the folder to `place`, and writes `details` to a file named `wrong`
+    /// there.
     pub fn keep_logs(&self, place: &Path, wrong: &str) -> Result<(), BenchError> {
         let failed = || BenchError::machine("cannot save the logs of a run");
         fs::create_dir_all(place).map_err(failed())?;

@@ -5,7 +5,7 @@ use crate::mix::Operation;
 
 /// Bytes of every frame's header.
 pub const HEADER_BYTES: usize = 24;
-/// Flags of a value, in the extras of a reply to a get and to a touch.
+/// Length of a value's flags in the extras of a reply to a get and to a touch.
 pub const FLAGS_BYTES: usize = 4;
 
 // The opcodes.
@@ -22,7 +22,7 @@ pub const TOUCH: u8 = 0x1c;
 pub const REQUEST: u8 = 0x80;
 pub const REPLY: u8 = 0x81;
 
-/// An expiry that prevents the creation of a missing counter.
+/// The expiry that prevents the creation of a missing counter.
 const CREATE_NOTHING: [u8; 4] = [0xff; 4];
 
 /// Appends a get. Its reply is a value without its key, or a miss.

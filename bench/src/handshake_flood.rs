@@ -54,7 +54,8 @@ impl Flood {
         self.before = self.done.load(Ordering::Relaxed);
     }
 
-    /// Stops the threads. Returns the handshakes per second during the `seconds` since the mark.
+    /// Stops the threads. Returns the handshakes per second. `seconds` is the time since
+    /// [`Flood::mark`].
     pub fn end(self, seconds: f64) -> Result<f64, BenchError> {
         let done = self.done.load(Ordering::Relaxed) - self.before;
         self.is_over.store(true, Ordering::Relaxed);
@@ -65,7 +66,7 @@ impl Flood {
     }
 }
 
-/// Makes each handshake when it is due. Missed ones are not repeated later.
+/// Performs each handshake when it is due. Missed ones are not repeated later.
 fn shake(
     target: &Target,
     config: &Arc<ClientConfig>,
@@ -87,5 +88,5 @@ fn shake(
     Ok(())
 }
 
-/// Enough to keep the rate if one handshake takes several milliseconds.
+/// Enough threads to sustain the rate if one handshake takes several milliseconds.
 const THREADS: u32 = 8;

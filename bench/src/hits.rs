@@ -2,10 +2,9 @@
 //! `-m`, and compares miss ratios.
 //!
 //! ```text
-//! requests     a file, a cluster or a pattern -> a list of requests
-//! patterns     difficult access patterns: records that are read once or never
-//! server       replays the list against ringcached and memcached
-//! inside       replays it against the engine in this process, and against the caches of `ideal`
+//! server        replays a list of requests against ringcached and memcached
+//! in_process    replays it against the engine in this process, and against ideal caches
+//! ideal         simulated LRU and S3-FIFO caches
 //! ```
 
 mod ideal;
@@ -81,15 +80,15 @@ pub struct ReplayResult {
     pub gets: u64,
     /// Gets that found no value.
     pub misses: u64,
-    /// Gets whose record is not stored again after a miss.
+    /// Reads: gets whose record is not stored again after a miss.
     pub reads: u64,
     /// Reads that found no value.
     pub lost: u64,
-    /// Sets with any other reply than STORED.
+    /// Writes that the cache refused.
     pub refused: u64,
     /// Keys in the cache.
     pub records: u64,
-    /// Resident memory of the server's process; 0 inside this one.
+    /// Resident memory of the server's process; 0 with `--inside`.
     pub resident_bytes: u64,
 }
 
@@ -99,7 +98,7 @@ struct CacheResult {
     result: ReplayResult,
 }
 
-/// All caches on one replay at one size.
+/// The results of all caches for one replay and one memory size.
 struct Row {
     replay: String,
     memory_megabytes: u64,

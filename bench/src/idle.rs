@@ -45,7 +45,7 @@ pub fn run(args: &IdleArgs) -> Result<(), BenchError> {
     allow_open_files(u64::from(args.connections) + OTHER_FILES)?;
     let resident_before = args.pid.map(resident_bytes).transpose()?;
     let sockets = open(args)?;
-    // The server is still busy with accepting connections.
+    // The server may still be accepting connections.
     std::thread::sleep(QUIET_TIME);
     let before = args.pid.map(CpuTime::of).transpose()?;
     std::thread::sleep(held);

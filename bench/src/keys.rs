@@ -10,7 +10,7 @@ use crate::random::Random;
 pub enum Distribution {
     /// All keys are equally likely.
     Uniform,
-    /// Key number r (from 1) in proportion to `1 / r^exponent`.
+    /// The key with rank r (starting at 1) is drawn in proportion to `1 / r^exponent`.
     Zipf {
         /// Above 0; 1.0 is the usual model of cache traffic.
         exponent: f64,
@@ -33,7 +33,7 @@ impl FromStr for Distribution {
     }
 }
 
-/// Draws key numbers, from 0.
+/// Draws key numbers, which start at 0.
 #[derive(Clone, Debug)]
 pub enum KeyChooser {
     /// Uniform over all keys below the bound.
@@ -54,7 +54,7 @@ pub enum KeyChooser {
 }
 
 impl KeyChooser {
-    /// Draws from `keys` keys.
+    /// Creates a chooser for the key numbers below `keys`.
     pub fn new(distribution: Distribution, keys: u32) -> KeyChooser {
         match distribution {
             Distribution::Uniform => KeyChooser::Uniform(keys),
@@ -94,7 +94,7 @@ pub struct Zipf {
 }
 
 impl Zipf {
-    /// Ranks 1 to `ranks`, which is not zero.
+    /// Creates a distribution over the ranks 1 to `ranks`. Panics if `ranks` is zero.
     pub fn new(ranks: u32, exponent: f64) -> Zipf {
         assert!(ranks > 0, "the command line refuses zero keys");
         let mut zipf = Zipf {

@@ -1,4 +1,12 @@
 //! `ringbench load`: stores the keys, runs the load, and reports the results.
+//!
+//! Other commands use [`preload`] and [`measure`] for their loads.
+//!
+//! ```text
+//! load -> driver (one per thread) -> ClientRing (the sockets)
+//!           |-> encoder, mix, keys, values, schedule    the requests and their times
+//!           '-> reply_checker, reply                    the replies
+//! ```
 
 use std::path::PathBuf;
 use std::sync::{Arc, Barrier};
@@ -109,7 +117,7 @@ pub struct LoadArgs {
     plot: Option<PathBuf>,
 }
 
-/// A load whose options have been checked.
+/// The validated options of a load.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The requests.
@@ -122,13 +130,13 @@ pub struct Plan {
     pub depth: usize,
     /// Load threads.
     pub threads: usize,
-    /// CPUs of the threads; empty for any.
+    /// The CPUs that the threads are pinned to; empty if they are not pinned.
     pub pin: Vec<usize>,
     /// Duration of the measured run.
     pub length: Duration,
     /// Requests per second of an open loop.
     pub rate: Option<f64>,
-    /// What a thread does while it waits.
+    /// How a thread waits.
     pub idle: Idle,
     /// The TLS configuration; `None` without encryption.
     pub tls: Option<Arc<ClientConfig>>,
@@ -163,7 +171,7 @@ pub fn run(args: &LoadArgs) -> Result<(), BenchError> {
 }
 
 impl Default for Plan {
-    /// Fifty connections with one request in flight on each, from one thread, in a closed loop, for
+    /// 50 connections with one request in flight on each, from one thread, in a closed loop, for
     /// three seconds.
     fn default() -> Plan {
         Plan {
@@ -263,8 +271,8 @@ fn workload(args: &LoadArgs) -> Result<Workload, BenchError> {
     if trace.is_none() && args.value_bytes == ValueBytes::Trace {
         return Err(BenchError::Usage("--value-bytes trace needs a --trace".to_string()));
     }
-    // A verified value must have room for its key and version. A fixed length is not increased: if
-    // it is too short, it is refused.
+    // A verified value must have room for its key and version. Only random lengths are raised to
+    // that minimum; a fixed length that is too short is refused.
     let least = if args.verify { VERIFIED_BYTES_MIN } else { 0 };
     let (keys, of_trace) = match &trace {
         Some(trace) => trace.sizes_by_key()?,
@@ -284,7 +292,7 @@ fn workload(args: &LoadArgs) -> Result<Workload, BenchError> {
     })
 }
 
-/// Checks the duration of a run.
+/// Converts `seconds` to the duration of a run. Fails unless it is positive and at most a day.
 pub fn length(seconds: f64) -> Result<Duration, BenchError> {
     if seconds > 0.0 && seconds <= SECONDS_MAX {
         return Ok(Duration::from_secs_f64(seconds));
@@ -388,7 +396,7 @@ fn prepare(target: &Target, plan: &Plan, thread: usize) -> Result<Driver, BenchE
     Ok(driver)
 }
 
-/// The measured run of one thread, and the CPU time it took.
+/// Performs the measured run of one thread. Returns its counts and CPU time.
 fn run_once(
     driver: &mut Driver,
     plan: &Plan,

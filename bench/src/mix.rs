@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mixes_are_read_and_kept() {
+    fn operations_are_drawn_by_their_shares() {
         let mix: Mix = "get=80,mg=10,set=10".parse().unwrap();
         let mut random = Random::new(5);
         let drawn: Vec<Choice> = (0..100_000).map(|_| mix.choose(&mut random)).collect();

@@ -33,7 +33,7 @@ pub struct PairsArgs {
     json: bool,
 }
 
-/// Runs the command; exit code 1 if a read did not return what was written.
+/// Runs the command; exit code 1 if a read did not return the value just written.
 pub fn run(args: &PairsArgs) -> Result<(), BenchError> {
     let socket = args.server.connect()?;
     sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(SILENCE_MAX))
@@ -122,7 +122,7 @@ fn died(source: std::io::Error) -> BenchError {
     BenchError::Died { source: Some(source) }
 }
 
-/// Longest wait for a reply. A server that needs more has failed.
+/// A server that does not reply within this time has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const VECTOR: &str = "writing to a Vec can't fail";
 
@@ -130,7 +130,7 @@ const VECTOR: &str = "writing to a Vec can't fail";
 mod tests {
     use super::*;
 
-    /// Answers from a map, but the read of one pair is stale.
+    /// A fake server that returns a stale value for one pair.
     struct Stale {
         replies: Vec<u8>,
         stale: u64,

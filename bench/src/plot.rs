@@ -1,6 +1,6 @@
-//! Plots as SVG: latency by percentile, throughput by depth. A white background and strong colours
-//! keep them readable on light and dark pages. Every curve has its label at its end, and text is
-//! stored as text.
+//! Draws latency, throughput and hit ratio as SVG plots. A white background and strong colours keep
+//! them readable on light and dark pages. Every curve has its label at its end, and text is stored
+//! as text.
 
 use std::ops::Range;
 use std::path::Path;
@@ -26,7 +26,7 @@ pub struct Curve {
     pub points: Vec<(f64, f64)>,
 }
 
-/// The plots that curves belong to.
+/// The axes of a plot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plot {
     /// Latency in microseconds (y) at a percentile (x, 0 to 100).
@@ -188,7 +188,7 @@ fn colour(name: &str) -> RGBColor {
     known.map_or(INK, |(_, colour)| *colour)
 }
 
-/// An axis, with the positions and labels of its marks.
+/// An axis, with the positions and labels of its ticks.
 struct Axis {
     title: &'static str,
     from: f64,
@@ -216,7 +216,7 @@ impl Axis {
             }
             Plot::LatencyByTime | Plot::HitsByTime => ("seconds", whole_marks(0.0, to, "")),
         };
-        // The margin keeps a mark at the very end, despite rounding errors.
+        // The margin keeps a tick at the very end, despite rounding errors.
         Axis { title, from: 0.0, to: to + 1e-6, marks }.within()
     }
 
@@ -244,7 +244,7 @@ impl Axis {
         }
     }
 
-    /// Removes the marks that are out of range.
+    /// Removes the ticks that are out of range.
     fn within(mut self) -> Axis {
         self.marks.retain(|(place, _)| (self.from..=self.to).contains(place));
         self
@@ -276,7 +276,7 @@ impl ValueFormatter<f64> for Axis {
     }
 }
 
-/// Marks at whole numbers.
+/// Ticks at integers.
 fn whole_marks(from: f64, to: f64, unit: &str) -> Vec<(f64, String)> {
     let places =
         (from as u32..=to as u32).step_by(step_below(((to - from) / 5.0).max(1.0)) as usize);

@@ -1,4 +1,5 @@
-//! The CPU time and memory of a process, from /proc.
+//! Reads the CPU time and memory of processes from /proc, and sets the affinity, priority and
+//! limits of this one.
 
 use std::fs;
 use std::io;
@@ -20,7 +21,7 @@ pub struct CpuTime {
     pub system_ticks: u64,
 }
 
-/// CPU time for one of many requests, in microseconds.
+/// Mean CPU time per request or key, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CpuShare {
     /// User and system together.
@@ -32,26 +33,26 @@ pub struct CpuShare {
 }
 
 impl CpuTime {
-    /// Used by process `pid` so far.
+    /// The CPU time that process `pid` has used so far.
     pub fn of(pid: u32) -> Result<CpuTime, BenchError> {
         read_cpu_time(pid)
             .map_err(BenchError::machine("cannot read the server's CPU time from /proc"))
     }
 
-    /// Used by the calling thread so far.
+    /// The CPU time that the calling thread has used so far.
     pub fn of_thread() -> Result<CpuTime, BenchError> {
         read_task_time("/proc/thread-self")
             .map_err(BenchError::machine("cannot read this thread's CPU time from /proc"))
     }
 
-    /// Used by several threads together.
+    /// Adds the CPU time of another thread or process.
     pub fn add(&mut self, other: &CpuTime) {
         self.total_ns += other.total_ns;
         self.user_ticks += other.user_ticks;
         self.system_ticks += other.system_ticks;
     }
 
-    /// Used since `before`.
+    /// The CPU time used since the reading `before`.
     pub fn since(&self, before: &CpuTime) -> CpuTime {
         CpuTime {
             total_ns: self.total_ns.saturating_sub(before.total_ns),
@@ -115,7 +116,7 @@ pub struct MachineTime {
 }
 
 impl MachineTime {
-    /// The time until now.
+    /// Reads the current totals.
     pub fn now() -> Result<MachineTime, BenchError> {
         let text = fs::read_to_string("/proc/stat");
         let parsed =
@@ -137,8 +138,7 @@ fn parse_machine(text: &str) -> Option<MachineTime> {
     Some(MachineTime { idle: ticks.get(3)? + ticks.get(4)?, total: ticks.iter().sum() })
 }
 
-/// The number of CPUs, and how many programs have wanted to run on them in the last 1, 5 and 15
-/// minutes: what a reader must know about the machine to judge a time.
+/// A line with the number of CPUs and the load averages, which shows how busy the machine was.
 pub fn load_average() -> Result<String, BenchError> {
     let text = fs::read_to_string("/proc/loadavg")
         .map_err(BenchError::machine("cannot read the load average from /proc"))?;
@@ -203,8 +203,8 @@ pub fn lower_priority() -> Result<(), BenchError> {
     rustix::process::nice(19).map(drop).map_err(BenchError::machine("cannot lower the priority"))
 }
 
-/// Lets timers of the calling thread fire on time, so that an open loop sends requests when they
-/// are due.
+/// Sets the timer slack of the calling thread to 1 ns, so that an open loop sends requests when
+/// they are due.
 pub fn sharpen_timers() -> Result<(), BenchError> {
     rustix::thread::set_current_timer_slack(NonZeroU64::new(1))
         .map_err(BenchError::machine("cannot set the timer slack"))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Shows how many requests a run has answered, and how fast. Cheap to clone; load threads share it.
+/// Shows the number and rate of completed requests. Cheap to clone; load threads share it.
 #[derive(Clone, Debug)]
 pub struct Progress {
     bar: ProgressBar,
@@ -50,7 +50,7 @@ impl Progress {
     }
 }
 
-/// Prints a line above the progress line, if stderr is a terminal.
+/// Prints a status line, if stderr is a terminal.
 pub fn announce(text: &str) {
     if std::io::stderr().is_terminal() {
         eprintln!("{text}");

@@ -21,27 +21,28 @@ pub struct Proxy {
     state: Arc<ProxyState>,
 }
 
-/// How a piece of data can be disturbed. A piece is a whole frame, or the bytes of one read.
+/// A fault that the proxy injects into a chunk of data. A chunk is a whole frame, or the bytes of
+/// one read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Disturbance {
-    /// The piece is delayed by up to [`DELAY_MILLIS_MAX`].
+    /// The chunk is delayed by up to [`DELAY_MILLIS_MAX`].
     Delay,
-    /// The piece is sent after the next one.
+    /// The chunk is sent after the next one.
     Reorder,
-    /// The piece is sent twice.
+    /// The chunk is sent twice.
     Duplicate,
-    /// The end of the piece is missing, or all of it.
+    /// The end of the chunk is dropped, or all of it.
     Truncate,
-    /// One bit of the piece is flipped.
+    /// One bit of the chunk is flipped.
     Flip,
 }
 
 /// Handles the data of one direction of a connection.
 pub trait DataHandler: Send {
-    /// Whether pieces are whole frames instead of the bytes of one read.
+    /// Whether chunks are whole frames instead of the bytes of one read.
     fn is_framed(&self) -> bool;
 
-    /// Returns the bytes to send instead of `piece`.
+    /// Returns the bytes to send instead of `chunk`.
     fn handle(&mut self, piece: Piece) -> Vec<u8>;
 
     /// Returns the bytes to send after a pause in the input.
@@ -54,7 +55,7 @@ pub trait DataHandler: Send {
 /// Creates the handlers of a new connection: for data from the client, and for data to it.
 pub type HandlerFactory = dyn Fn() -> [Box<dyn DataHandler>; 2] + Send + Sync;
 
-/// A piece of a connection's data.
+/// A chunk of a connection's data.
 pub struct Piece {
     /// The data, which is never empty.
     pub bytes: Vec<u8>,
@@ -150,12 +151,13 @@ impl Proxy {
         self.state.is_cut.store(false, Ordering::SeqCst);
     }
 
-    /// Disturbs one of this many pieces, in both directions. `None` ends that.
+    /// With `Some((fault, n))`, injects the fault into one in `n` chunks, in both directions.
+    /// `None` stops the injection.
     pub fn disturb(&self, disturbance: Option<(Disturbance, u32)>) {
         *lock(&self.state.settings.current) = disturbance;
     }
 
-    /// Number of disturbed pieces so far.
+    /// Number of disturbed chunks so far.
     pub fn disturbed(&self) -> u64 {
         self.state.settings.done.load(Ordering::Relaxed)
     }
@@ -203,14 +205,14 @@ fn pass_on(mut handler: Box<dyn DataHandler>, mut from: TcpStream, mut to: TcpSt
         }
     }
     handler.end();
-    // The other direction ends with this one.
+    // Closing both sockets also ends the thread of the other direction.
     let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
 }
 
 /// The current disturbance.
 #[derive(Default)]
 struct DisturbanceSettings {
-    /// The disturbance, and how many pieces there are for each disturbed one.
+    /// The fault, and the `n` of "one in `n` chunks".
     current: Mutex<Option<(Disturbance, u32)>>,
     /// The seed for the next direction of a connection.
     seed: AtomicU64,
@@ -222,7 +224,7 @@ struct DisturbingHandler {
     settings: Arc<DisturbanceSettings>,
     random: Random,
     is_framed: bool,
-    /// A reordered piece, which is sent after the next one.
+    /// A reordered chunk, which is sent after the next one.
     held: Vec<u8>,
 }
 
@@ -265,16 +267,16 @@ impl DataHandler for DisturbingHandler {
         piece
     }
 
-    /// Sends a held piece, because no other one has followed.
+    /// Sends a held chunk, because no other chunk has followed.
     fn rest(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.held)
     }
 }
 
-/// Splits a stream into pieces, which are never empty.
+/// Splits a stream into chunks, which are never empty.
 struct Pieces {
     kept: Vec<u8>,
-    /// Whether pieces are frames.
+    /// Whether chunks are frames.
     is_framed: bool,
     greeting_left: usize,
 }
@@ -316,9 +318,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The longest delay of a piece.
+/// The longest delay of a chunk.
 pub const DELAY_MILLIS_MAX: u64 = 40;
-/// Maximum time for which a reordered piece waits for the next one.
+/// Maximum time for which a reordered chunk waits for the next one.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(30);
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::f64::consts::TAU;
 pub struct Random(u64);
 
 impl Random {
-    /// A sequence that is determined by the seed.
+    /// Creates the sequence that `seed` determines.
     pub fn new(seed: u64) -> Random {
         Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
@@ -22,7 +22,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is not zero.
+    /// A number below `bound`, which must not be zero.
     pub fn below(&mut self, bound: u32) -> u32 {
         (((self.bits() >> 32) * u64::from(bound)) >> 32) as u32
     }
@@ -35,7 +35,7 @@ impl Random {
 
 /// A number from the standard normal distribution, determined by `seed` (Box-Muller transform).
 pub fn standard_normal(seed: u64) -> f64 {
-    // Similar seeds start similar sequences, which one more round separates.
+    // Similar seeds start similar sequences, so the seed is mixed first.
     let mut random = Random::new(Random::new(seed).bits());
     let (radius, angle) = (1.0 - random.unit(), random.unit());
     (-2.0 * radius.ln()).sqrt() * (angle * TAU).cos()

@@ -1,6 +1,6 @@
 //! `ringbench regress`: checks whether this commit is slower than `bench/baseline.json` allows.
-//! Instruction counts under callgrind are the tight gate, because they are reproducible. Ratios of
-//! timed runs are the wide one.
+//! There are two gates. Instruction counts under callgrind are reproducible, so their tolerance is
+//! tight. Ratios of timed runs have a wide tolerance.
 
 mod baseline;
 mod instructions;
@@ -24,7 +24,7 @@ pub struct RegressArgs {
     /// Write the results to the file instead of comparing them; the tolerances stay
     #[arg(long)]
     record: bool,
-    /// Measure one kind of figures only
+    /// Run only one of the two gates
     #[arg(long, value_enum)]
     only: Option<Kind>,
     #[command(flatten)]
@@ -183,7 +183,7 @@ fn complaint(compared: &Comparison, row: &ComparedRow) -> String {
     )
 }
 
-/// Instructions are in the hundreds, ratios about one.
+/// Formats ratios with three decimals, and instruction counts with one.
 fn figure(figure: f64) -> String {
     if figure < 10.0 { format!("{figure:.3}") } else { format!("{figure:.1}") }
 }

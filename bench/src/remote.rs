@@ -130,8 +130,8 @@ pub fn measure(
 }
 
 /// Keeps `plan.depth` gets in flight on each connection, and measures the CPU time of the processes
-/// `servers` together. `choose` gets the client's address of each connection, and returns the
-/// requests for each of them: gets of keys that [`store`] has stored.
+/// `servers` together. `choose` receives the local address of each connection and returns its
+/// requests, which must be gets of keys that [`store`] has stored.
 pub fn measure_gets(
     target: &Target,
     servers: &[u32],
@@ -210,7 +210,8 @@ struct GetConnection {
 impl GetLoad {
     fn request(&mut self, number: usize, output: &mut Vec<u8>) {
         let gets = &self.connections[number].gets;
-        let chosen = self.random.below(u32::try_from(gets.len()).expect("as many as keys at most"));
+        let chosen =
+            self.random.below(u32::try_from(gets.len()).expect("there is at most one get per key"));
         output.extend_from_slice(gets[chosen as usize].as_bytes());
     }
 

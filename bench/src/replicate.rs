@@ -1,9 +1,9 @@
 //! `ringbench replicate`: the cost of replication for a primary, the speed of a full copy, and the
-//! amount of data. It runs real servers over loopback. As in `compare`, each row has a goal.
+//! amount of data sent. It runs real servers over loopback. As in `compare`, each row has a goal.
 //!
 //! ```text
-//! replicate -> rows: cost, copying, storm, resync, window -> nodes   servers and their statistics
-//!                '-> Finding                              -> compare/report
+//! cost, copying, storm, resync, window    the tables of rows
+//! nodes                                   starts primaries and replicas
 //! ```
 
 mod copying;

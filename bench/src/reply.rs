@@ -34,7 +34,7 @@ pub enum Syntax {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// The first piece of `bytes` and its length; `None` if it is incomplete. Allocates nothing, and
+/// The first part of `bytes` and its length; `None` if it is incomplete. Allocates nothing, and
 /// scans only the line, not the data.
 pub fn parse_piece(syntax: Syntax, bytes: &[u8]) -> Result<Option<(Piece<'_>, usize)>, Malformed> {
     if syntax == Syntax::Binary {
@@ -85,10 +85,10 @@ fn number(digits: &[u8]) -> Result<usize, Malformed> {
     })
 }
 
-/// Assembles pieces from fragments. An incomplete piece is kept until the next fragment arrives.
+/// Assembles parts from fragments. An incomplete part is kept until the next fragment arrives.
 #[derive(Debug, Default)]
 pub struct ReplyReader {
-    /// The beginning of an incomplete piece; empty most of the time.
+    /// The beginning of an incomplete part; empty most of the time.
     rest: Vec<u8>,
     syntax: Syntax,
 }
@@ -99,8 +99,7 @@ impl ReplyReader {
         ReplyReader { rest: Vec::new(), syntax }
     }
 
-    /// Passes every complete piece to `take`, in order. Copies only what was split between
-    /// fragments.
+    /// Passes every complete part to `take`, in order. Copies only parts that span fragments.
     pub fn handle_bytes<E: From<Malformed>>(
         &mut self,
         bytes: &[u8],
@@ -131,8 +130,7 @@ fn take_pieces<E: From<Malformed>>(
     Ok(taken)
 }
 
-/// Longer than any line of a server: a key has up to 250 bytes, and flags and error texts need less
-/// than the rest.
+/// Longer than any reply line, including a key of 250 bytes with flags, or an error text.
 const LINE_BYTES_MAX: usize = 2048;
 
 #[cfg(test)]
@@ -157,7 +155,7 @@ mod tests {
                 Ok::<(), Malformed>(())
             })?;
         }
-        assert!(reader.rest.is_empty(), "everything was whole");
+        assert!(reader.rest.is_empty(), "no incomplete part remains");
         Ok(seen)
     }
 

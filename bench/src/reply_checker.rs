@@ -1,5 +1,5 @@
-//! Checks replies: matches the data of a connection with its requests in flight, in order, and
-//! counts the results.
+//! Matches the replies on a connection with its requests in flight, checks them, and counts the
+//! results.
 
 use std::collections::VecDeque;
 
@@ -48,9 +48,9 @@ impl Pending {
     }
 }
 
-/// The counts of one load thread in one run.
+/// Checks the replies of one load thread, and counts the results.
 pub struct Tally {
-    /// What was counted.
+    /// The counts since the last [`Tally::take`].
     pub figures: Figures,
     /// The length of every key's value; `None` if values are not verified.
     verified: Option<Sizes>,
@@ -142,7 +142,7 @@ impl Tally {
         Ok(request.asked.is_piece_per_key && request.answered == request.asked.keys)
     }
 
-    /// Counts what a line says about a request. Returns true if it ends the reply.
+    /// Counts a reply line as a hit, miss or error. Returns true if it ends the reply.
     fn judge_line(
         &mut self,
         request: &mut Pending,
@@ -199,7 +199,7 @@ impl Tally {
         key: &[u8],
         data: &[u8],
     ) {
-        let sizes = self.verified.as_ref().expect("the caller has checked it");
+        let sizes = self.verified.as_ref().expect("values are verified");
         while request.unseen > 0 {
             request.unseen -= 1;
             let asked = asked_keys.pop_front().expect("unseen counts the keys of this request");
@@ -223,7 +223,7 @@ impl Tally {
     }
 
     fn complete(&mut self, pending: &mut VecDeque<Pending>, now_ns: u64) {
-        let done = pending.pop_front().expect("the caller has checked it");
+        let done = pending.pop_front().expect("a request is in flight");
         self.figures.requests += 1;
         self.figures.keys += u64::from(done.asked.keys);
         self.figures.latency_ns.saturating_record(now_ns.saturating_sub(done.since_ns).max(1));
@@ -271,7 +271,7 @@ fn not_a_reply(request: Option<&Pending>, bytes: &[u8]) -> BenchError {
     BenchError::NotAReply { request, reply: excerpt(bytes) }
 }
 
-/// The beginning of some bytes, printable.
+/// The first 60 bytes, escaped for printing.
 fn excerpt(bytes: &[u8]) -> String {
     const EXCERPT_BYTES_MAX: usize = 60;
     bytes[..bytes.len().min(EXCERPT_BYTES_MAX)].escape_ascii().to_string()
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_meet_their_requests_in_order() {
+    fn replies_are_matched_with_requests_in_order() {
         let requests =
             [(Operation::Get, 3), (Operation::Set, 1), (Operation::Delete, 1), (Operation::Set, 1)];
         let mut connection = connection(&requests);

@@ -16,7 +16,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// The share of thread `thread` of `threads` in `rate` requests per second, for `length`.
+    /// Creates the schedule of one of `threads` threads, which together send `rate` requests per
+    /// second for `length`.
     pub fn new(rate: f64, thread: usize, threads: usize, length: Duration) -> Schedule {
         let interval_ns = 1e9 / rate * threads as f64;
         Schedule {

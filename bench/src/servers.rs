@@ -1,4 +1,4 @@
-//! Starts the two servers of a measurement with equal memory.
+//! Starts ringcached or memcached with equal settings, for the commands `fill` and `hits`.
 
 use std::path::PathBuf;
 

@@ -15,12 +15,12 @@ use crate::error::BenchError;
 pub enum Target {
     /// The first address the name resolves to.
     Tcp(SocketAddr),
-    /// A socket in the file system.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
 impl Target {
-    /// Connects a socket. TCP sockets send small packets immediately.
+    /// Connects a socket. TCP sockets have `TCP_NODELAY` set.
     pub fn connect(&self) -> Result<OwnedFd, BenchError> {
         let connected = match self {
             Target::Tcp(address) => {

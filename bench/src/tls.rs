@@ -23,12 +23,12 @@ use crate::error::BenchError;
 /// The TLS state of one connection.
 pub struct TlsSession {
     connection: ClientConnection,
-    /// What was received, decrypted.
+    /// The buffer for decrypted data.
     plain: Vec<u8>,
 }
 
 impl TlsSession {
-    /// Makes a handshake on a connected socket, and returns the socket.
+    /// Performs a blocking handshake on a connected socket. Returns the socket and the session.
     pub fn handshake(
         socket: OwnedFd,
         config: &Arc<ClientConfig>,

@@ -1,4 +1,5 @@
-//! Reads a trace from a file, or generates the requests of a cluster, as a list in memory.
+//! Reads a trace from a file, or generates the requests of a Twitter cluster or an access pattern,
+//! as a list in memory.
 //!
 //! ```text
 //! *.u32.gz       one little-endian u32 per request: the key's number
@@ -23,19 +24,19 @@ use crate::random::standard_normal;
 use crate::twitter::{Cluster, ClusterOperation};
 use patterns::Pattern;
 
-/// The operation of a request. Traces have only gets. All writes of a cluster are replayed as sets.
-/// Only patterns have reads and touches.
+/// The operation of a request. Traces have only gets. All writes of a Twitter cluster are replayed
+/// as sets. Only patterns have reads and touches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// get, and a set after a miss.
+    /// A `get`, followed by a `set` if it misses.
     Get,
-    /// get of a record that is not stored again after a miss.
+    /// A `get` of a record that is not stored again after a miss.
     Read,
-    /// set
+    /// A `set`.
     Set,
-    /// touch
+    /// A `touch`.
     Touch,
-    /// delete
+    /// A `delete`.
     Delete,
 }
 
@@ -91,7 +92,7 @@ impl Replay {
         Ok(Replay { name, requests, rate: None, cluster: None })
     }
 
-    /// `count` generated requests of a cluster over `keys` keys.
+    /// Generates `count` requests of a Twitter cluster for `keys` keys.
     pub fn from_cluster(cluster: Cluster, keys: u32, count: usize) -> Replay {
         let requests = cluster.requests(keys, SEED).take(count).map(|(key, asked)| Request {
             key,
@@ -201,7 +202,7 @@ fn with_sizes_of_their_own(keys: &[u32], footprint_bytes: u64) -> Vec<Request> {
     keys.iter().map(|key| Request::get(*key, bytes(key))).collect()
 }
 
-/// Limit of a list with an entry for each key number; far above that of any trace in use.
+/// The highest number of keys for which sizes are listed; far above that of any trace in use.
 const KEYS_MAX: u32 = 100_000_000;
 const SIZE_MIN: f64 = 30.0;
 const SIZE_MAX: f64 = 500_000.0;
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_no_trace_are_refused() {
+    fn invalid_trace_files_are_refused() {
         let whole = packed(&[7; 4096]);
         assert!(read_words(&whole[..whole.len() - 4], 1, usize::MAX).is_err(), "cut off");
         assert!(read_words(&b"no gzip at all"[..], 1, 10).is_err());

@@ -16,21 +16,21 @@ use crate::random::{Random, standard_normal};
 /// The operation of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterOperation {
-    /// get
+    /// `get`.
     Get,
-    /// get with the CAS unique
+    /// `gets`, which also returns the CAS unique.
     Gets,
-    /// set
+    /// `set`.
     Set,
-    /// add
+    /// `add`.
     Add,
-    /// cas
+    /// `cas`.
     Cas,
-    /// prepend
+    /// `prepend`.
     Prepend,
-    /// incr
+    /// `incr`.
     Incr,
-    /// delete
+    /// `delete`.
     Delete,
 }
 
@@ -139,7 +139,7 @@ fn parse(line: &str) -> Option<Cluster> {
     fields.next().is_none().then_some(cluster)
 }
 
-/// `what:share,...`
+/// Parses a list of the form `item:share,item:share`.
 fn shares<T>(text: &str, read: impl Fn(&str) -> Option<T>) -> Option<Vec<(T, u32)>> {
     let mut shares = Vec::new();
     for part in text.split(',') {
@@ -169,9 +169,9 @@ const VALUE_BYTES_MAX: usize = 1_000_000;
 const SIZE_SEED: u64 = 0x51CE << 32;
 const TTL_SEED: u64 = 0x771 << 32;
 
-/// Number, bytes of a key, bytes of a value, requests per second, exponent of Zipf's law,
-/// operations in percent, times to live (seconds:percent). Clusters without an exponent are left
-/// out.
+/// One line per cluster: number, bytes of a key, bytes of a value, requests per second, exponent of
+/// Zipf's law, operations in percent, times to live (seconds:percent). Clusters without an exponent
+/// are left out.
 const TABLE: &str = "\
 1  80   267 11400 2.6774 get:99 240:100
 2  21    68 12150 1.4908 get:100 345600:59,172800:41

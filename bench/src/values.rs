@@ -1,4 +1,4 @@
-//! Values: their length by key, and contents that identify their key and version.
+//! Generates values: a fixed length for each key, and contents that identify the key and version.
 
 use std::io::Write;
 use std::str::FromStr;
@@ -66,7 +66,7 @@ fn log_normal(text: &str) -> Result<ValueBytes, String> {
 /// be computed. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Sizes {
-    /// Key `k` has the length at `k % len`.
+    /// The value of key `k` has the length at index `k % table.len()`.
     table: Arc<[u32]>,
     largest: usize,
 }
@@ -142,7 +142,8 @@ pub fn is_value_of(key: u32, data: &[u8], scratch: &mut Vec<u8>) -> bool {
 }
 
 /// Fills a verified value of at least [`VERIFIED_BYTES_MIN`]: key number and version in 8 hex
-/// digits each, then bytes that depend on both. Every byte value occurs, line ends too.
+/// digits each, then bytes that depend on both. These bytes are random, so they can include line
+/// terminators.
 pub fn fill_value(value: &mut [u8], key: u32, version: u32) {
     let (mut head, rest) = value.split_at_mut(VERIFIED_BYTES_MIN);
     write!(head, "{key:08x}{version:08x}").expect("the head has room for 16 digits");
@@ -213,7 +214,7 @@ mod tests {
         assert!(
             (0..1000).all(|key| sizes.of(key) == sizes.of(key) && sizes.of(key) <= sizes.largest())
         );
-        assert_eq!(Sizes::new(&ValueBytes::Trace, &[7, 90], 16).of(0), 16, "the least");
+        assert_eq!(Sizes::new(&ValueBytes::Trace, &[7, 90], 16).of(0), 16, "raised to the minimum");
         assert_eq!(Sizes::fixed(5).of(9), 5);
     }
 }

@@ -31,7 +31,7 @@ pub struct Workload {
 }
 
 impl Default for Workload {
-    /// Gets of a hundred thousand keys with values of 100 bytes.
+    /// Gets of 100,000 keys with values of 100 bytes.
     fn default() -> Workload {
         Workload {
             mix: Mix::only(Operation::Get),

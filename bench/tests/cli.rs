@@ -1,4 +1,5 @@
-//! Runs the program like a user: exit codes, messages, and no leftover servers.
+//! Runs `ringbench` as a process, and checks its exit codes and messages, and that it leaves no
+//! servers running.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -15,7 +16,7 @@ fn ringbench(arguments: &[&str]) -> Output {
         .expect("the program was just built")
 }
 
-/// Exit code 2, nothing on stdout, and the reason on stderr.
+/// Asserts exit code 2, nothing on stdout, and the reason on stderr.
 fn assert_no_result(arguments: &[&str], reason: &str) {
     let output = ringbench(arguments);
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -1,5 +1,5 @@
-//! Connections that send requests and never read replies. One thread serves all of them without
-//! blocking.
+//! The attacking connections, which send requests and never read replies. One thread drives all of
+//! them with non-blocking sockets.
 
 use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
@@ -10,22 +10,22 @@ use crate::error::BenchError;
 use crate::process::lower_priority;
 use crate::target::Target;
 
-/// An attack: how many connections, and what each of them sends.
+/// An attack: the number of connections, their requests and their pace.
 #[derive(Clone, Copy)]
 pub struct Attack {
-    /// Number of open connections. One that the server closes is reopened.
+    /// Number of open connections. If the server closes a connection, it is reopened.
     pub connections: usize,
-    /// What connection `number` sends.
+    /// Creates the request of connection `number`.
     pub request: fn(number: usize) -> Request,
     /// How fast the bytes are sent.
     pub pace: Pace,
 }
 
-/// What one connection sends: `head`, then `filler_bytes` letters.
+/// The bytes that one connection sends: `head`, then `filler_bytes` bytes of filler.
 pub struct Request {
     /// Commands.
     pub head: Vec<u8>,
-    /// Number of letters after the commands, such as a part of a value.
+    /// Number of filler bytes after the commands, such as a part of a value.
     pub filler_bytes: usize,
 }
 

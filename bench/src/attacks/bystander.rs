@@ -1,4 +1,5 @@
-//! An honest client during an attack: small writes and reads at a fixed rate.
+//! A well-behaved client that runs during an attack. It sends small writes and reads at a fixed
+//! rate, and measures their latency.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -63,7 +64,7 @@ fn store_and_read(client: &mut Client, key: &[u8]) -> Result<bool, BenchError> {
 }
 
 const PAIRS_PER_SECOND: u32 = 1000;
-/// Longer latencies are recorded as this: one minute.
+/// Recorded latencies are capped at one minute.
 const LATENCY_US_MAX: u64 = 60_000_000;
 const KEYS: u64 = 100;
 const VALUE_BYTES: usize = 100;

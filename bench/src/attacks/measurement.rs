@@ -1,4 +1,4 @@
-//! Runs one attack on both servers at three sizes of `-m`, and judges the results.
+//! Runs one attack on both servers at three sizes of `-m`, and compares the results with the goals.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -124,7 +124,7 @@ impl Round {
     }
 }
 
-/// Takes the median of each figure separately.
+/// Computes the median of each figure separately.
 fn median(rounds: &[Round]) -> Round {
     let of = |figure: fn(&Round) -> f64| {
         let mut values: Vec<f64> = rounds.iter().map(figure).collect();

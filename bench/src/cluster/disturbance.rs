@@ -1,4 +1,4 @@
-//! What can happen to the nodes of a cluster while clients use it.
+//! The faults that are injected into a cluster while clients use it.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use crate::faults::nodes::Node;
 use crate::random::Random;
 use crate::reply::Piece;
 
-/// A disturbance of one or two nodes, which ends before a group would be given up.
+/// A fault of one or two nodes. It ends before the cluster would abandon a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Disturbance {
     /// Kill a primary with SIGKILL, and start it again
     Kill,
-    /// The same with the node that leads the cluster, at the same time
+    /// Kill a primary and the cluster's leader at the same time, and start them again
     KillBoth,
     /// Kill a replica with SIGKILL, and start it again
     KillReplica,
-    /// Let all writes of the leader to its disk fail, and kill a primary meanwhile
+    /// Make all disk writes of the leader fail, and kill a primary meanwhile
     FullDisk,
     /// Set a primary's system clock a day forward or back, for up to 3 seconds
     ClockStep,
@@ -32,11 +32,12 @@ pub enum Disturbance {
     Suspend,
     /// Cut a primary off from all other nodes for up to 3 seconds (root only)
     Cut,
-    /// Lose everything that a primary sends to other nodes (root only)
+    /// Drop all packets that a primary sends to other nodes (root only)
     Mute,
-    /// Lose everything that other nodes send to a primary (root only)
+    /// Drop all packets that other nodes send to a primary (root only)
     Deafen,
-    /// Lose a third of what a primary sends to other nodes, in bursts of 30 ms (root only)
+    /// Drop a third of the packets that a primary sends to other nodes, in bursts of 30 ms (root
+    /// only)
     Lossy,
 }
 
@@ -54,13 +55,14 @@ impl Disturbance {
         )
     }
 
-    /// Whether a replaced primary may still reply to clients. With `--without-majority serve`, they
-    /// can then read old values.
+    /// Whether a replaced primary may still reply to clients. With `--without-majority serve`,
+    /// these clients can read stale values.
     pub fn leaves_old_primary(self) -> bool {
         self.needs_network() || self == Disturbance::Suspend
     }
 
-    /// Disturbs a random primary, and ends the disturbance. Call this only from the main thread.
+    /// Injects the fault into a random group, waits, and repairs it. Call this only from the main
+    /// thread.
     pub fn apply(self, nodes: &mut ClusterNodes, random: &mut Random) -> Result<(), BenchError> {
         let leader = nodes.leader()?;
         let groups = nodes.groups()?;
@@ -126,7 +128,7 @@ fn kill(nodes: &mut ClusterNodes, places: &[usize], time: Duration) -> Result<()
     start_again(nodes, places)
 }
 
-/// Starts nodes again that have been killed.
+/// Restarts the killed nodes with these indexes.
 pub fn start_again(nodes: &mut ClusterNodes, places: &[usize]) -> Result<(), BenchError> {
     for place in places {
         nodes.nodes[*place].kill();
@@ -135,7 +137,8 @@ pub fn start_again(nodes: &mut ClusterNodes, places: &[usize]) -> Result<(), Ben
     Ok(())
 }
 
-/// Writes beyond this size fail. A voter file does not grow, so this is harsher than a full disk.
+/// Makes the node's file writes fail beyond `bytes`; `None` removes the limit. A voter file does
+/// not grow, so this is harsher than a full disk.
 fn limit_file_size(node: &Node, bytes: Option<u64>) -> Result<(), BenchError> {
     let (pid, limit) =
         (Pid::from_raw(node.pid().cast_signed()), Rlimit { current: bytes, maximum: None });
@@ -153,7 +156,8 @@ fn step_clock(node: &Node, seconds: i32) -> Result<(), BenchError> {
     })
 }
 
-/// `set` breaks a link and repairs it.
+/// Breaks a link for `time`. `set` is called with false to break the link, and with true to repair
+/// it.
 fn break_link(
     nodes: &ClusterNodes,
     time: Duration,
@@ -165,7 +169,7 @@ fn break_link(
     set(network, true)
 }
 
-/// Some disturbances are too short to be noticed by the cluster, which takes 500 ms.
+/// The cluster needs 500 ms to detect a failure, so it does not notice the shortest disturbances.
 const SHORTEST_MILLIS: u32 = 100;
 const RANGE_MILLIS: u32 = 2_900;
 const BURST: Duration = Duration::from_millis(30);

@@ -15,7 +15,7 @@ use crate::faults::ledger::{ClientOperation, StoredValue};
 use crate::progress::announce;
 use crate::random::Random;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "failover",
     title: "6 nodes: time from the last reply of a primary that is killed to the first reply of its replica",
@@ -32,7 +32,7 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
         let plan = ClusterPlan::replicated(&format!("--without-majority {mode}"));
         let mut nodes = ClusterNodes::start(setup, plan)?;
         let mut random = Random::new(setup.seed);
-        // Without and with the leader.
+        // Index 1 has the runs in which the leader is killed too.
         let mut waits = [Vec::new(), Vec::new()];
         for run in 1..=setup.runs {
             let has_leader = run % 3 == 0;
@@ -64,9 +64,10 @@ fn figures(waits: Vec<f64>) -> Vec<f64> {
     vec![waits.len() as f64, shortest, median(waits), longest]
 }
 
-/// Kills a random primary, and with `also_leader` the leader as well, which is another node. A
-/// client at a third node reads and writes one key of this primary. Returns the time between its
-/// last reply before and the first one after the failover. Then the nodes are started again.
+/// Kills a random primary, and with `also_leader` also the leader, which is a different node. A
+/// client at a third node reads and writes one key of this primary. Returns the time between the
+/// client's last reply before the failover and its first reply afterwards. Restarts the killed
+/// nodes before it returns.
 fn kill_primary(
     nodes: &mut ClusterNodes,
     also_leader: bool,
@@ -79,7 +80,7 @@ fn kill_primary(
     let primary = others[random.below(others.len() as u32) as usize][0];
     let killed = if also_leader { vec![primary, leader] } else { vec![primary] };
     let survivor = (0..nodes.nodes.len()).find(|place| !killed.contains(place));
-    let survivor = survivor.expect("there are more nodes");
+    let survivor = survivor.expect("at least one node survives");
     let number = nodes.key_of(primary)?;
     let target = nodes.nodes[survivor].target();
     let mut client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;

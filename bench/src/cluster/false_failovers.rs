@@ -10,7 +10,7 @@ use crate::load::{Plan, measure as measure_load, preload};
 use crate::process::MachineTime;
 use crate::target::Target;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "false-failovers",
     title: "6 nodes, 300 connections that send without a pause: nodes that were replaced without a failure",
@@ -19,7 +19,7 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 
 fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     let nodes = ClusterNodes::start(setup, ClusterPlan::replicated(""))?;
-    // Each client thread has one node.
+    // Each node is loaded by its own client thread.
     let plan = Plan { depth: DEPTH, length: setup.saturated, ..Plan::default() };
     preload(&nodes.nodes[0].target(), &plan)?;
     let (before, began) = (nodes.topology()?, MachineTime::now()?);

@@ -15,14 +15,14 @@ use crate::remote::{RemotePlan, RemoteRun, measure_gets, store};
 use crate::reply::Piece;
 use crate::target::Target;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "forward",
     title: "GET 100 B over one of 2 nodes, 50 connections: CPU time of both nodes, other node's keys/own keys",
     measure,
 }];
 
-/// Requests in flight on each connection, and the highest ratio.
+/// Requests in flight on each connection, and the highest allowed ratio.
 const DEPTHS: [(u32, f64); 2] = [(1, 3.0), (16, 2.5)];
 
 /// Both nodes share a CPU and the client has another one, so the ratio does not depend on how the
@@ -36,11 +36,11 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     let nodes = ClusterNodes::start(setup, plan)?;
     let targets = nodes.targets();
     store(&targets[0])?;
-    // Own keys first.
+    // Index 0 has the keys of the node that the client connects to.
     let gets = [gets_of(&targets[0])?, gets_of(&targets[1])?];
     let servers: Vec<u32> = nodes.nodes.iter().map(|node| node.pid()).collect();
     let run = || measure_depths(&targets[0], &servers, gets);
-    // The thread that has started the nodes must keep its own CPUs.
+    // The thread that has started the nodes must not be pinned.
     std::thread::scope(|scope| {
         scope.spawn(run).join().expect("the client does not panic").map(Outcome::Found)
     })
@@ -89,7 +89,7 @@ fn figures(runs: &[RemoteRun]) -> Vec<f64> {
     ]
 }
 
-/// A `get` for each key that the node at `target` has.
+/// A `get` request for each key that the node at `target` stores.
 fn gets_of(target: &Target) -> Result<Vec<String>, BenchError> {
     let mut gets = Vec::new();
     Client::connect(target)?.exchange(b"lru_crawler mgdump hash\r\n", 1, |piece| {

@@ -1,5 +1,5 @@
 //! The row for a cluster that grows: latency and hit ratio over time, while a fourth node receives
-//! its share.
+//! its share of the slots.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::target::Target;
 use crate::values::Sizes;
 use crate::workload::Workload;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "growth",
     title: "3 nodes, 2 GiB, 5,000 GET/s: a fourth node gets its share, starting at second 3",
@@ -90,7 +90,8 @@ fn reader(target: &Target, seed: u64) -> Result<Probe<'static>, BenchError> {
     }))
 }
 
-/// The hit ratio, then the latencies. `samples` are in the order in which they were due.
+/// The curves of the hit ratio, the median latency and the p99. `samples` must be sorted by due
+/// time.
 fn curves(samples: &[ProbeSample], zero: Instant) -> Vec<Curve> {
     let curve = |plot, name: &str, figure: &dyn Fn(&[ProbeSample]) -> f64| {
         let point = |window: &[ProbeSample]| {
@@ -115,5 +116,5 @@ const READERS: u64 = 48;
 const RATE: f64 = 5_000.0;
 /// Requests for one point of a curve.
 const WINDOW: usize = 1000;
-/// Time that is shown before and after the move.
+/// Time that the plots show before and after the move.
 const MARGIN: Duration = Duration::from_secs(3);

@@ -1,4 +1,5 @@
-//! Disturbs a cluster repeatedly while clients use it, and counts what they saw and must not see.
+//! Disturbs a cluster repeatedly while clients use it, and counts the violations of its guarantees
+//! that these clients observe.
 
 use std::time::Duration;
 
@@ -12,25 +13,25 @@ use crate::error::BenchError;
 use crate::progress::announce;
 use crate::random::Random;
 
-/// Clients that use a cluster and know what it may reply.
+/// Clients that use a cluster and check its replies.
 pub trait CheckedClients: Sized {
     /// Names of the figures.
     const FIGURES: &'static [&'static str];
-    /// Those that must be zero.
+    /// Names of the figures that must be zero.
     const FORBIDDEN: &'static [&'static str];
 
     /// Starts the clients.
     fn start(nodes: &ClusterNodes, seed: u64) -> Result<Self, BenchError>;
 
-    /// Counts what has happened since the last call. The cluster is whole.
+    /// Checks the operations since the last call. Call this only while the cluster is healthy.
     fn check(&mut self, nodes: &ClusterNodes) -> Result<CheckResult, BenchError>;
 }
 
-/// What clients have seen during a disturbance.
+/// The results of the clients for one disturbance.
 pub struct CheckResult {
     /// The value of each figure.
     pub figures: Vec<f64>,
-    /// What the cluster should not have done, for people.
+    /// A description of each violation.
     pub wrong: Vec<String>,
 }
 
@@ -113,7 +114,10 @@ fn add(lines: &mut Vec<Line>, name: &str, figures: &[f64]) {
 
 fn finding<W: CheckedClients>(lines: &[Line], failed: f64, wrong: Vec<String>) -> Finding {
     let forbidden = W::FORBIDDEN.iter().map(|name| {
-        let column = W::FIGURES.iter().position(|figure| figure == name).expect("it is a figure");
+        let column = W::FIGURES
+            .iter()
+            .position(|figure| figure == name)
+            .expect("each forbidden name is one of the figures");
         let value = lines.iter().map(|line| line.figures[column + 1]).sum();
         Ratio { name: (*name).to_string(), value, goal: Some(Goal::AtMost(0.0)) }
     });
@@ -130,7 +134,7 @@ fn finding<W: CheckedClients>(lines: &[Line], failed: f64, wrong: Vec<String>) -
     }
 }
 
-/// The outcome of a row whose guarantees were checked with several clusters.
+/// Merges the results of several clusters into the outcome of one row.
 pub fn join(setup: &ClusterSetup, findings: Vec<Finding>) -> Outcome {
     let mut findings = findings.into_iter();
     let Some(mut all) = findings.next() else {

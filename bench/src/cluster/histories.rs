@@ -19,7 +19,7 @@ use crate::faults::records::{key, uncounted};
 use crate::random::Random;
 use crate::target::Target;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "histories",
     title: "6 nodes, a client at each, semi-sync, stop: the history of each key must be linearizable",
@@ -37,12 +37,12 @@ struct RegisterClients {
     is_over: Arc<AtomicBool>,
     /// The last value that was written.
     written: Arc<AtomicU64>,
-    /// The time of all histories counts from here.
+    /// The origin of all timestamps in the histories.
     began: Instant,
     seed: u64,
 }
 
-/// One client. It stays at its node, also while this node is cut off from the others.
+/// One client. It keeps using the same node, even while this node is cut off from the others.
 struct RegisterClient {
     target: Target,
     connection: Option<NodeConnection>,
@@ -112,7 +112,7 @@ impl RegisterClients {
         let mut clients: Vec<RegisterClient> = clients.collect();
         for place in 0..KEYS {
             if !(0..TRIES_MAX).any(|_| clients[0].write(uncounted(place))) {
-                return Err(BenchError::Violated("a whole cluster refuses writes".to_string()));
+                return Err(BenchError::Violated("a healthy cluster refuses writes".to_string()));
             }
         }
         let run = |mut client: RegisterClient| {
@@ -170,7 +170,7 @@ impl RegisterClient {
         };
         let value = match state {
             State::Holds { what: StoredValue::Value(value), .. } => value,
-            // Nobody deletes keys or writes this value.
+            // No client deletes keys or writes 0, so the checker reports this read.
             _ => 0,
         };
         let (action, replied) = (Action::Read, self.now());
@@ -196,11 +196,11 @@ impl RegisterClient {
     }
 }
 
-/// Few, so that clients often use the same one, and enough for keys in all groups.
+/// Few enough that clients often use the same key, and enough to cover all groups.
 const KEYS: u32 = 12;
 const TRIES_MAX: u32 = 10;
 /// Longer than the cluster needs to replace a node.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(2);
-/// Clients should not take the CPU time that the nodes need.
+/// The pause between two operations, which leaves CPU time to the nodes.
 const PAUSE: Duration = Duration::from_millis(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(5);

@@ -1,5 +1,5 @@
-//! The row for acknowledged writes: clients set, delete, increment and touch records all the time,
-//! and after each disturbance every record must be as its ledger says.
+//! The row for acknowledged writes: clients continuously set, delete, increment and touch records.
+//! After each disturbance, every record must match the clients' ledgers.
 
 use super::ClusterSetup;
 use super::disturbance::Disturbance;
@@ -9,21 +9,21 @@ use crate::compare::row::{Outcome, Row};
 use crate::error::BenchError;
 use crate::faults::writers::{Count, Writers};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "lost",
     title: "6 nodes, 4 clients that write, semi-sync: all records are compared with a ledger after each disturbance",
     measure,
 }];
 
-/// In `serve` mode, clients of a primary that was replaced can read old values while it is cut off.
-/// So the disturbances that leave such a primary are tested in `stop` mode.
+/// In `serve` mode, clients of a primary that was replaced can read stale values while it is cut
+/// off. So the disturbances that leave such a primary are tested in `stop` mode.
 fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     let (stopping, serving): (Vec<Disturbance>, Vec<Disturbance>) = setup
         .disturbances
         .iter()
         .copied()
-        // The ledger has absolute expiry times, which a node with a wrong clock must misread.
+        // The ledger has absolute expiry times, which a node with a wrong clock would misread.
         .filter(|disturbance| *disturbance != Disturbance::ClockStep)
         .partition(|disturbance| disturbance.leaves_old_primary());
     let mut findings = Vec::new();
@@ -59,5 +59,5 @@ impl CheckedClients for Writers {
 }
 
 const WRITERS: u32 = 4;
-/// Errors in a report.
+/// Maximum number of violations in a report.
 const TOLD_MAX: usize = 5;

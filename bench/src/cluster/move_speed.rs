@@ -1,5 +1,5 @@
-//! Rows for the speed of a move: compared with Valkey and with a plain TCP copy, and against
-//! clients that write as fast as they can.
+//! Rows for the speed of a slot move: compared with Valkey and with a plain TCP copy, and under
+//! writes at full speed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::replicate::tcp_copy;
 use crate::values::Sizes;
 use crate::workload::Workload;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[
     Row {
         name: "move100",
@@ -38,16 +38,16 @@ pub const ROWS: &[Row<ClusterSetup>] = &[
     },
 ];
 
-/// One system and its measurements.
+/// The measurements of one system: Ringcache or Valkey.
 struct Mover {
     name: &'static str,
     pair: Box<dyn SlotPair>,
     /// Durations of the moves without and with writers.
     seconds: [Vec<f64>; 2],
-    /// Of the writes during moves, in nanoseconds.
+    /// Latencies of the writes during moves, in nanoseconds.
     waits: Vec<u64>,
     errors: usize,
-    /// How much the source has grown during the first move.
+    /// Growth of the source's resident memory during the first move.
     extra_bytes: Option<u64>,
 }
 
@@ -84,7 +84,7 @@ impl Mover {
         Ok(())
     }
 
-    /// In the order of [`COLUMNS`].
+    /// The figures in the order of [`COLUMNS`].
     fn figures(&self, megabytes: f64) -> [f64; 5] {
         let [idle, loaded] = self.seconds.clone().map(|seconds| megabytes / median(seconds));
         let [p99, longest] = [99.0, 100.0].map(|of| percentile(&self.waits, of));
@@ -92,7 +92,8 @@ impl Mover {
     }
 }
 
-/// Speeds count keys and values only, from the command until the target serves the slots.
+/// Measures moves from the command until the target serves the slots. Only the bytes of keys and
+/// values count for the speed.
 fn speed(setup: &ClusterSetup, keys: u32, value_bytes: usize) -> Result<Outcome, BenchError> {
     let workload = Workload { keys, sizes: Sizes::fixed(value_bytes), ..Workload::default() };
     let mut movers =

@@ -20,7 +20,7 @@ use crate::progress::announce;
 use crate::values::Sizes;
 use crate::workload::Workload;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "moves",
     title: "3 nodes, 240 MB, 2,000 requests/s: a fourth node gets its share and is drained again",
@@ -30,22 +30,23 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 /// Slots that have moved to another node.
 struct SlotMove {
     received: ReceivedSlots,
-    /// Nanoseconds since the clients have started.
+    /// Start and end of the move, in nanoseconds since the clients started.
     time: Range<u64>,
-    /// Longest wait of a request to one of the slots.
+    /// Highest latency of a request to one of the slots.
     longest_ns: u64,
 }
 
-/// How long requests have taken, in nanoseconds.
+/// Sorted latencies in nanoseconds, by kind of request.
 #[derive(Default)]
 struct Waits {
-    /// Before the first slots have moved.
+    /// Requests before the first move.
     before: Vec<u64>,
-    /// To slots that were moving.
+    /// Requests to slots that were moving.
     moving: Vec<u64>,
-    /// To other slots.
+    /// Requests to other slots.
     other: Vec<u64>,
-    /// Windows of `WINDOW_NS` with a reply to another request than those in `moving`.
+    /// The time windows of `WINDOW_NS` in which a request to a slot that was not moving got its
+    /// reply.
     windows: BTreeSet<u64>,
 }
 
@@ -109,11 +110,12 @@ fn check_records(nodes: &ClusterNodes, results: &mut ClientResults) -> Result<()
     }
 }
 
-/// All hand-overs since the clients have started, at `began_at` (Unix milliseconds).
+/// The hand-overs in the logs of the nodes. `began_at` is the start of the clients, in Unix
+/// milliseconds.
 fn logged_moves(nodes: &ClusterNodes, began_at: u64) -> Vec<SlotMove> {
     let received = nodes.nodes.iter().flat_map(|node| node.log().received_slots());
     let moves = received.map(|received| {
-        // The log may be from before and after midnight.
+        // The run may span midnight.
         let ended = (received.ended - began_at as f64 / 1000.0).rem_euclid(DAY_SECONDS);
         let [start, end] = [ended - received.seconds, ended].map(|at| (at * 1e9) as u64);
         SlotMove { received, time: start..end, longest_ns: 0 }
@@ -121,7 +123,7 @@ fn logged_moves(nodes: &ClusterNodes, began_at: u64) -> Vec<SlotMove> {
     moves.collect()
 }
 
-/// The hand-overs with the longest waits, as the logs of the nodes show them.
+/// Describes the hand-overs with the highest latencies, with their times in the logs.
 fn slowest(moves: &[SlotMove]) -> Vec<String> {
     let mut slowest: Vec<&SlotMove> = moves.iter().collect();
     slowest.sort_by_key(|slot_move| Reverse(slot_move.longest_ns));
@@ -135,14 +137,13 @@ fn slowest(moves: &[SlotMove]) -> Vec<String> {
     told.collect()
 }
 
-/// Why nodes had to begin again to receive slots.
+/// One note for each cause that made a node restart a move.
 pub fn failed_attempts(nodes: &ClusterNodes) -> Vec<String> {
     let mut causes = BTreeMap::<String, u64>::new();
     for (cause, count) in nodes.nodes.iter().flat_map(|node| node.log().failed_receipts()) {
         *causes.entry(cause).or_default() += count;
     }
-    let told =
-        |(cause, count): (String, u64)| format!("moves that began again: {count}, because {cause}");
+    let told = |(cause, count): (String, u64)| format!("restarted moves: {count}, because {cause}");
     causes.into_iter().map(told).collect()
 }
 
@@ -156,7 +157,8 @@ impl SlotMove {
 }
 
 impl Waits {
-    /// Also notes the longest wait of each move. `slots` has the slots of all keys.
+    /// Classifies the requests, and stores the highest latency of each move in `moves`. `slots` has
+    /// the slot of each key.
     fn of(requests: &[TimedRequest], slots: &[u16], moves: &mut [SlotMove]) -> Waits {
         let mut waits = Waits::default();
         let first = moves.iter().map(|slot_move| slot_move.time.start).min().unwrap_or(u64::MAX);
@@ -235,16 +237,16 @@ pub fn percentile(sorted_ns: &[u64], percentile: f64) -> f64 {
     sorted_ns.get(rank.max(1) - 1).map_or(f64::NAN, |time| *time as f64 / 1e6)
 }
 
-/// Records that nobody changes during the measurement.
+/// Number of records that no client changes during the measurement.
 const UNCHANGED_KEYS: u32 = 240_000;
 const VALUE_BYTES: usize = 1000;
 const WINDOW_NS: u64 = 10_000_000;
-/// Other nodes may ask the old owner for this time after the hand-over.
+/// After a hand-over, other nodes may still forward requests to the old owner for this time.
 const LEARNING_NS: u64 = 20_000_000;
 const DAY_SECONDS: f64 = 86_400.0;
 const CLEAR_TIME_MAX: Duration = Duration::from_secs(10);
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// Errors and slow hand-overs in a report.
+/// Maximum number of violations, and of slow hand-overs, in a report.
 const TOLD_MAX: usize = 5;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The nodes of a cluster on this machine, by their place in the list of `--cluster`.
+//! Starts the nodes of a cluster on this machine, and queries their topology. A node is identified
+//! by its index in the list of `--cluster`.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,8 @@ use crate::faults::records::{self, Shown};
 use crate::folder::Folder;
 use crate::target::Target;
 
-/// The nodes. Call all methods that start a node only from the main thread.
+/// The node processes of one cluster. Methods that start a node must be called from the main
+/// thread.
 pub struct ClusterNodes {
     /// The nodes that were started.
     pub nodes: Vec<Node>,
@@ -33,11 +35,11 @@ pub struct ClusterPlan {
     pub count: usize,
     /// Flags of all nodes, separated by spaces.
     pub flags: String,
-    /// Whether they have a network whose links can be cut.
+    /// Whether the nodes have a virtual network whose links can be cut.
     pub has_network: bool,
     /// Whether clients connect over TCP instead of Unix sockets.
     pub has_ports: bool,
-    /// CPUs of the nodes; empty for any.
+    /// The CPUs that the nodes are pinned to; empty if they are not pinned.
     pub cpus: Vec<usize>,
 }
 
@@ -63,7 +65,7 @@ impl Default for ClusterPlan {
 }
 
 impl ClusterNodes {
-    /// Chooses the addresses, and starts none of the nodes.
+    /// Chooses the addresses, but does not start any node.
     pub fn new(plan: ClusterPlan) -> Result<ClusterNodes, BenchError> {
         let network = plan.has_network.then(|| Network::new(plan.count)).transpose()?;
         let addresses = match &network {
@@ -152,7 +154,7 @@ impl ClusterNodes {
         leader.ok_or_else(|| BenchError::Violated(format!("the cluster has no leader: {topology}")))
     }
 
-    /// A key that this node serves. It is no counter.
+    /// The number of a key that this node serves and that is not a counter.
     pub fn key_of(&self, place: usize) -> Result<u32, BenchError> {
         for number in (0..KEYS_TRIED).filter(|number| !records::is_counted(*number)) {
             if self.nodes[place].admin.owner(&records::key(number))? == self.addresses[place] {
@@ -184,7 +186,7 @@ impl ClusterNodes {
         })
     }
 
-    /// Waits until each node without replicas has its share of the slots.
+    /// Waits until the slots are evenly divided among the nodes. The cluster must have no replicas.
     pub fn await_shares(&self) -> Result<(), BenchError> {
         await_state(|| match self.nodes[0].admin.cluster() {
             Ok(topology) => uneven(&topology, self.nodes.len()),
@@ -192,14 +194,14 @@ impl ClusterNodes {
         })
     }
 
-    /// What the logs and counters show and must not: panics, processes that have ended, and evicted
-    /// records, which would look like lost ones.
+    /// Describes the failures of all nodes: panics, processes that have exited, and evictions,
+    /// which would look like lost records.
     pub fn failures(&mut self) -> Result<Vec<String>, BenchError> {
         let mut failures = Vec::new();
         for (place, node) in self.nodes.iter_mut().enumerate() {
             failures.extend(node.log().panic().map(|panic| format!("node{place}: {panic}")));
             if node.has_failed() {
-                failures.push(format!("node{place} has ended"));
+                failures.push(format!("node{place} has exited"));
                 continue;
             }
             let evictions =
@@ -221,14 +223,14 @@ impl ClusterNodes {
     }
 }
 
-/// Waits until `missing` returns nothing.
+/// Polls `pending_reason` until it returns `None`. After a timeout, the error has the last reason.
 pub fn await_state(missing: impl Fn() -> Option<String>) -> Result<(), BenchError> {
     let begun = Instant::now();
     while let Some(missing) = missing() {
         if begun.elapsed() > WHOLE_TIME_MAX {
             let seconds = WHOLE_TIME_MAX.as_secs();
             return Err(BenchError::Violated(format!(
-                "the cluster is not whole after {seconds} s: {missing}"
+                "the cluster is not healthy after {seconds} s: {missing}"
             )));
         }
         std::thread::sleep(LOOK_PAUSE);
@@ -249,7 +251,7 @@ fn uneven(topology: &Value, count: usize) -> Option<String> {
     (!is_even || is_moving).then(|| format!("the groups have {slots:?} slots"))
 }
 
-/// What a cluster of `count` nodes lacks according to one of them.
+/// Why a cluster of `count` nodes is not healthy according to `topology`; `None` if it is healthy.
 fn missing(topology: &Value, count: usize) -> Option<String> {
     let list = |name: &str| topology[name].as_array().cloned().unwrap_or_default();
     let (nodes, groups) = (list("nodes"), list("groups"));
@@ -267,13 +269,13 @@ fn missing(topology: &Value, count: usize) -> Option<String> {
     } else if degraded > 0 {
         Some(format!("{degraded} groups lack a replica in sync"))
     } else if !list("handovers").is_empty() {
-        Some("a hand-over".to_string())
+        Some("a hand-over is in progress".to_string())
     } else {
         None
     }
 }
 
-/// The replication port in a network, where each node has its own address.
+/// The replication port in a virtual network, where each node has its own address.
 const PORT: u16 = 12211;
 const KEYS_TRIED: u32 = 10_000;
 /// Longer than any node is suspended.
@@ -289,7 +291,7 @@ mod tests {
     use super::{missing, uneven};
 
     #[test]
-    fn a_whole_cluster_lacks_nothing() {
+    fn each_defect_makes_a_cluster_unhealthy() {
         let whole = json!({
             "cluster": "7", "has_majority": true, "slots_without_group": 0, "handovers": [],
             "nodes": [{ "is_up": true }], "groups": [{ "is_degraded": false }],

@@ -1,4 +1,4 @@
-//! Clients that send at a constant rate, whatever the protocol, and note when each reply arrives.
+//! Clients that send requests of any protocol at a constant rate, and record the latency of each.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ pub type Probe<'a> = Box<dyn FnMut() -> Result<bool, BenchError> + Send + 'a>;
 pub struct ProbeSample {
     /// From the time when it was due until its reply.
     pub time: Range<Instant>,
-    /// What the probe has returned.
+    /// Whether the request was a hit or was stored.
     pub is_success: bool,
 }
 
@@ -78,7 +78,7 @@ pub fn waits<'a>(samples: impl IntoIterator<Item = &'a ProbeSample>) -> Vec<u64>
 pub struct LineConnection(BufReader<TcpStream>);
 
 impl LineConnection {
-    /// Connects.
+    /// Connects to the server at `target`.
     pub fn open(target: &Target) -> Result<Self, BenchError> {
         let stream = TcpStream::from(target.connect()?);
         stream
@@ -87,7 +87,7 @@ impl LineConnection {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// Sends a request, and returns the reply. Neither has a line end.
+    /// Sends a request, and returns the reply. Neither includes the line terminator.
     pub fn ask(&mut self, request: &str) -> Result<String, BenchError> {
         let died = |source| BenchError::Died { source: Some(source) };
         self.0.get_mut().write_all(format!("{request}\r\n").as_bytes()).map_err(died)?;

@@ -1,5 +1,5 @@
-//! An operator who moves slots without a pause (`--moves`), so that disturbances hit every step of
-//! a hand-over.
+//! Simulates an operator who moves slots continuously (`--moves`), so that disturbances hit every
+//! step of a hand-over.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::random::Random;
 /// The operator cancels a move after one of these times: at once, or when it has outlasted a
 /// failover.
 const TIMEOUT_MILLIS: [u64; 4] = [5, 2000, 2000, 2000];
-/// Commands per disturbance. Later ones would only run after the failover.
+/// Maximum number of moves per disturbance. Later ones would only run after the failover.
 const MOVES_MAX: usize = 12;
 
 /// Moves random slots to random nodes while `disturb` runs.

@@ -3,8 +3,8 @@
 //!
 //! Every write has a unique value, so the search that a general checker needs is not necessary
 //! (Gibbons and Korach, "Testing shared memories", 1997). A write and the reads that returned its
-//! value must follow each other without another write between them. So for each two values, all
-//! operations of one value must be able to precede all operations of the other:
+//! value must follow each other without another write between them. So for every pair of values,
+//! all operations of one value must be able to precede all operations of the other:
 //!
 //! ```text
 //! time      ------------------------------->
@@ -37,8 +37,8 @@ pub struct RegisterOperation {
 pub enum Action {
     /// A write that was acknowledged.
     Write,
-    /// A write that may have been executed or not. A failover can undo it after it was read, so it
-    /// and its reads prove nothing.
+    /// A write that may or may not have been executed. A failover can undo it after it was read, so
+    /// the checker ignores it and its reads.
     WriteInDoubt,
     /// A read.
     Read,
@@ -48,7 +48,7 @@ pub enum Action {
 #[derive(Clone, Copy, Debug)]
 struct Block {
     written: Option<RegisterOperation>,
-    /// The end of the first operation, and the begin of the last one.
+    /// The earliest reply and the latest request of these operations.
     first_replied: u64,
     last_sent: u64,
     first_read_replied: u64,
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_in_doubt_prove_nothing_and_unknown_values_everything() {
+    fn writes_in_doubt_are_ignored_and_unknown_values_are_contradictions() {
         let operation =
             |action, value, sent| RegisterOperation { action, value, sent, replied: sent + 1 };
         let mut operations = vec![

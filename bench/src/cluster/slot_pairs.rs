@@ -18,13 +18,13 @@ use crate::workload::Workload;
 
 /// The slots that move. Both systems have 16,384.
 const MOVING: RangeInclusive<u16> = 0..=8191;
-/// Writers use those of the first keys that are in these slots.
+/// Writers use the keys below this number that belong to the moving slots.
 const WRITTEN_KEYS: u32 = 4000;
 const MOVE_TIME_MAX: Duration = Duration::from_secs(25);
 
 /// Two nodes. At first, node 0 has all slots and all records.
 pub trait SlotPair {
-    /// Returns when node 0 or 1 serves the moving slots.
+    /// Moves the slots to `node` (0 or 1), and waits until it serves them.
     fn move_to(&self, node: usize) -> Result<(), BenchError>;
 
     /// A client that writes `value` to keys in the moving slots, starting at key number `first`.
@@ -107,7 +107,9 @@ impl ValkeyPair {
         };
         let servers = bus_ports.iter().map(start).collect::<Result<_, _>>()?;
         let mut pair = Self { servers, keys: Vec::new(), _folder: folder };
-        let Target::Tcp(second) = pair.servers[1].target() else { unreachable!("it has a port") };
+        let Target::Tcp(second) = pair.servers[1].target() else {
+            unreachable!("Valkey listens on TCP")
+        };
         pair.command(0, "CLUSTER ADDSLOTSRANGE 0 16383")?;
         pair.command(0, &format!("CLUSTER MEET 127.0.0.1 {} {}", second.port(), bus_ports[1]))?;
         pair.await_reply(0, "EXISTS key", ":0")?;

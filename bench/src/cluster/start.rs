@@ -1,4 +1,4 @@
-//! The row for the start of a cluster: how soon three new nodes are one cache.
+//! The row for the start of a cluster: the time until three new nodes accept writes of all keys.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::faults::ledger::{ClientOperation, StoredValue};
 use crate::faults::records::is_counted;
 use crate::progress::announce;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "start",
     title: "3 new nodes: time from the start of the last process until each node accepts writes of all keys",
@@ -49,11 +49,13 @@ fn start_once(setup: &ClusterSetup) -> Result<Duration, BenchError> {
     nodes.start_next(setup)?;
     for target in nodes.targets() {
         let mut client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;
-        // Some of these keys belong to each node.
+        // Each node owns at least one of these keys.
         for number in (0..KEYS).filter(|number| !is_counted(*number)) {
             while !client.execute(number, &[ClientOperation::Set(StoredValue::Value(1), 0)])? {
                 if begun.elapsed() > START_TIME_MAX {
-                    return Err(BenchError::Violated("the nodes form no cluster".to_string()));
+                    return Err(BenchError::Violated(
+                        "the nodes did not form a cluster".to_string(),
+                    ));
                 }
                 std::thread::sleep(RETRY_PAUSE);
             }

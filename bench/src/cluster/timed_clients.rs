@@ -1,8 +1,8 @@
-//! Clients that send requests at a constant rate whatever the cluster does, and know what each key
-//! must return.
+//! Open-loop clients for slot moves. They record the latency of each request, and check each reply
+//! against the history of its key.
 //!
-//! Each client has its own connection and keys, and sends only every 96 ms. So a request that waits
-//! for less than this delays no other one.
+//! Each client has its own connection and keys, and sends only every 96 ms. So a request with a
+//! lower latency does not delay any other request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,10 +27,10 @@ pub struct TimedClients {
     pub began_at: u64,
 }
 
-/// A request with its times in nanoseconds since the clients have started.
+/// A request with its times in nanoseconds since the clients started.
 #[derive(Clone, Copy, Debug)]
 pub struct TimedRequest {
-    /// Place of its key in [`keys`].
+    /// Index of its key in [`keys`].
     pub key: u32,
     /// When it should have been sent.
     pub due_ns: u64,
@@ -38,7 +38,7 @@ pub struct TimedRequest {
     pub replied_ns: u64,
 }
 
-/// What the clients have seen.
+/// The latencies and violations that the clients have observed.
 #[derive(Default)]
 pub struct ClientResults {
     /// All requests. Those of each client are in order.
@@ -49,7 +49,7 @@ pub struct ClientResults {
     pub lost: u64,
     /// Deleted keys that existed again.
     pub returned: u64,
-    /// Descriptions of these replies.
+    /// A description of each lost value and resurrected key.
     pub wrong: Vec<String>,
     /// Keys that exist at the end.
     pub records: u64,
@@ -59,7 +59,7 @@ struct TimedClient {
     connection: NodeConnection,
     schedule: Schedule,
     random: Random,
-    /// Place of its first key in [`keys`].
+    /// Index of its first key in [`keys`].
     first_key: u32,
     histories: Vec<History>,
     /// Number of its last value.
@@ -88,7 +88,7 @@ impl TimedClients {
         Ok(TimedClients { threads, is_over, began_at })
     }
 
-    /// Ends the load, reads all keys again, and returns what all clients have seen.
+    /// Ends the load, reads all keys again, and returns the results of all clients.
     pub fn finish(mut self) -> Result<ClientResults, BenchError> {
         self.is_over.store(true, Ordering::Relaxed);
         let mut all = ClientResults::default();
@@ -148,7 +148,7 @@ impl TimedClient {
         Ok(self.results)
     }
 
-    /// Writes the next value.
+    /// A `set` of the next value.
     fn set(&mut self) -> ClientOperation {
         // Large values, which would delay other requests, have even numbers.
         self.written += 2;
@@ -199,7 +199,7 @@ impl ClientResults {
 
 /// Requests per second of all clients together.
 const RATE: f64 = 2_000.0;
-/// A node accepts 256 connections.
+/// Fewer than the 256 connections that a node accepts.
 const CLIENTS: u32 = 192;
 /// Keys of each client.
 const KEYS: u32 = 100;

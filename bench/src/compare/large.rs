@@ -9,7 +9,7 @@ use crate::error::BenchError;
 use crate::load::Plan;
 use crate::values::Sizes;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "large100k",
@@ -26,7 +26,8 @@ pub const ROWS: &[Row] = &[
 fn measure(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
     let mut plan = Plan { connections: 10, reading: Reading::Blind, ..gets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
-    plan.workload.keys = u32::try_from(ALL_VALUES_BYTES / value_bytes).expect("a small quotient");
+    plan.workload.keys =
+        u32::try_from(ALL_VALUES_BYTES / value_bytes).expect("the number of keys fits 32 bits");
     let mut launch = setup.launch();
     launch.value_bytes = value_bytes;
     let start = |program| Contender::start(setup, program, &launch, &plan);

@@ -8,7 +8,7 @@ use crate::driver::Idle;
 use crate::error::BenchError;
 use crate::load::Plan;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "tail",
@@ -47,8 +47,8 @@ fn tail(setup: &Setup) -> Result<Outcome, BenchError> {
     }))
 }
 
-/// Measures Ringcached twice: with the spinning that docs/operating.md recommends, and with the
-/// default, which does not spin.
+/// Measures Ringcached twice: with the busy polling (`--spin-us`) that docs/operating.md
+/// recommends, and with the default, which does not spin.
 fn latency(setup: &Setup) -> Result<Outcome, BenchError> {
     let plan = Plan { connections: 1, idle: Idle::Polls, ..gets(setup) };
     let mut launch = setup.launch();

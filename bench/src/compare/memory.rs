@@ -1,12 +1,12 @@
-//! The row for memory: bytes per record in addition to key and value in a full cache, and the
-//! memory of the process in addition to `-m`.
+//! The row for memory: the overhead per record in a full cache, and the memory that the process
+//! uses in addition to `-m`.
 
 use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
 use super::setup::{Program, Setup};
 use crate::error::BenchError;
 use crate::fill::{FillResult, fill};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "memory",
     title: "records of 20-byte keys and 10, 64, 200 and 1000 B that a full cache of -m 256 holds",

@@ -1,4 +1,4 @@
-//! The row for misses: traces and generated clusters, replayed at equal `-m`.
+//! The row for misses: traces and generated requests of Twitter's clusters, replayed at equal `-m`.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::process::pin_thread;
 use crate::trace::Replay;
 use crate::twitter::Cluster;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "misses",
     title: "cache-aside replay of traces and generated clusters at -m 64 and 128, -t 2: misses",
@@ -85,7 +85,7 @@ fn average(ratios: &[Ratio]) -> Ratio {
 }
 
 const TRACES: [&str; 3] = ["orm-busy.u32.gz", "oltp.u32.gz", "cloudphysics.u32size.gz"];
-/// Clusters whose data exceeds the caches, with times to live of minutes, days and hours.
+/// Twitter clusters whose data exceeds the caches, with times to live of minutes, days and hours.
 const CLUSTERS: [u32; 3] = [4, 53, 7];
 const CLUSTER_KEYS: u32 = 1_000_000;
 const REQUESTS: usize = 1_000_000;

@@ -15,7 +15,7 @@ use crate::child::free_ports;
 use crate::error::BenchError;
 use crate::load::measure;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "scrape",
@@ -75,7 +75,7 @@ fn cost(
     }))
 }
 
-/// Returns the number of responses.
+/// Requests `path` repeatedly until `is_done` is set. Returns the number of responses.
 fn request_until(is_done: &AtomicBool, port: u16, path: &str, pause: Duration) -> io::Result<u32> {
     let mut responses = 0;
     while !is_done.load(Ordering::Relaxed) {

@@ -9,7 +9,7 @@ use super::setup::{Program, Setup};
 use crate::error::BenchError;
 use crate::remote::{Owner, RemotePlan, RemoteRun, measure, store};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "remote",
     title: "GET 100 B, 50 connections, depth 16, -t 2 on both CPUs: keys of the other worker against own keys",

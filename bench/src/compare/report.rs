@@ -1,4 +1,4 @@
-//! Formats findings: text for a terminal, JSON for programs and plots, Markdown for
+//! Formats the results of rows: text for a terminal, JSON for programs and plots, Markdown for
 //! `docs/benchmarks.md`.
 
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::row::{Finding, Goal, MeasuredRow, Outcome, Ratio};
 use crate::error::BenchError;
 use crate::plot::{Curve, Plot};
 
-/// The whole comparison.
+/// The results of all rows of a command.
 pub struct Report {
     /// Name and version of each server.
     pub servers: Vec<String>,
@@ -32,7 +32,7 @@ impl Report {
         json!({"servers": self.servers, "rows": rows})
     }
 
-    /// One table with every judged ratio, then one table per row.
+    /// One table with all ratios and their goals, then one table per row.
     pub fn markdown(&self) -> String {
         let mut lines = vec![
             self.servers.join("; "),
@@ -63,7 +63,7 @@ impl Report {
         lines.join("\n")
     }
 
-    /// One file per row and plot: `depth1-latency.svg`.
+    /// Writes one SVG file per row and plot into `folder`, such as `depth1-latency.svg`.
     pub fn draw(&self, folder: &Path) -> Result<(), BenchError> {
         std::fs::create_dir_all(folder)
             .map_err(BenchError::machine("cannot create the folder for plots"))?;
@@ -221,7 +221,7 @@ fn verdict(met: bool) -> &'static str {
     if met { "met" } else { "LOST" }
 }
 
-/// Formats four significant digits.
+/// Formats a figure with fewer decimals the larger it is.
 fn figure_text(figure: f64) -> String {
     match figure.abs() {
         size if size >= 1000.0 || size == 0.0 => format!("{figure:.0}"),

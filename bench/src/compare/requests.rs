@@ -12,7 +12,7 @@ use crate::mix::{Mix, Operation};
 use crate::protocol::Protocol;
 use crate::workload::Workload;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "depth1",
@@ -59,7 +59,7 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-/// Single gets of a hundred thousand keys, with one request in flight on each of 50 connections.
+/// Single gets of 100,000 keys, with one request in flight on each of 50 connections.
 pub fn gets(setup: &Setup) -> Plan {
     Plan {
         workload: Workload { mix: Mix::only(Operation::Get), ..Workload::default() },
@@ -69,7 +69,7 @@ pub fn gets(setup: &Setup) -> Plan {
     }
 }
 
-/// As [`gets`], with sets.
+/// Like [`gets`], but with sets.
 pub fn sets(setup: &Setup) -> Plan {
     let mut plan = gets(setup);
     plan.workload.mix = Mix::only(Operation::Set);

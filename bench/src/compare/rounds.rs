@@ -1,5 +1,5 @@
-//! Measures servers alternately, A B C A B C ..., so that a disturbance of the machine affects all
-//! of them, and takes medians.
+//! Measures servers in alternating rounds (A B C A B C ...), so that noise on the machine affects
+//! all of them, and computes the medians.
 
 use super::row::{Goal, Ratio, Table};
 use super::setup::{Launch, Program, Setup};
@@ -13,7 +13,7 @@ use crate::plot::{Curve, Plot};
 pub struct Contender {
     /// Name in the report.
     pub name: String,
-    /// Stopped when dropped.
+    /// The process, which is killed when dropped.
     pub server: Server,
     /// The load.
     pub plan: Plan,

@@ -1,5 +1,5 @@
-//! A row and its result. A row is data plus one function, which measures and returns a [`Finding`].
-//! Only `compare/report.rs` formats findings.
+//! A row is one named benchmark: a title, and a function that measures and returns a [`Finding`].
+//! Only `compare/report.rs` formats results.
 
 use super::setup::Setup;
 use crate::error::BenchError;
@@ -22,7 +22,7 @@ pub struct MeasuredRow {
     pub name: &'static str,
     /// Description of the load in one line.
     pub title: &'static str,
-    /// Its figures.
+    /// The results, or the reason why the row was skipped.
     pub outcome: Outcome,
 }
 
@@ -57,13 +57,13 @@ pub struct Table {
     pub lines: Vec<(String, Vec<f64>)>,
 }
 
-/// A figure of one server divided by the same figure of another one, or another quotient with a
-/// goal.
+/// A number that is compared with a goal. Usually it is a figure of one server divided by the same
+/// figure of another one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ratio {
     /// A name that is the same in every run, such as `CPU per key, ringcached/memcached`.
     pub name: String,
-    /// The quotient of the medians.
+    /// The measured value, usually a quotient of medians.
     pub value: f64,
     /// The goal, if there is one.
     pub goal: Option<Goal>,

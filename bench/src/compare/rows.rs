@@ -26,7 +26,7 @@ pub struct RowsArgs {
     format: FormatArgs,
 }
 
-/// Options for the form of the report.
+/// Options for the format of the report.
 #[derive(Args, Debug)]
 pub struct FormatArgs {
     /// Report as JSON
@@ -38,7 +38,8 @@ pub struct FormatArgs {
 }
 
 impl RowsArgs {
-    /// The chosen rows of `families`. If a name is unknown, the error lists all names.
+    /// The rows of `families` that `--rows` selects. If a name is unknown, the error lists all
+    /// names.
     pub fn choose(
         &self,
         families: &'static [&'static [Row]],
@@ -51,7 +52,7 @@ impl RowsArgs {
         site.setup(length(self.seconds)?, self.rounds)
     }
 
-    /// Prints the report in the chosen form.
+    /// Prints the report in the chosen format.
     pub fn print(&self, report: &Report) -> Result<(), BenchError> {
         self.format.print(report)
     }
@@ -75,7 +76,7 @@ pub fn measure(rows: Vec<&'static Row>, setup: &Setup) -> Result<Report, BenchEr
     measure_in(setup, rows, setup.versions()?)
 }
 
-/// Like [`measure`], in any environment. `servers` describes it in the report.
+/// Like [`measure`], for any type of setup. `servers` is the first line of the report.
 pub fn measure_in<S: 'static>(
     setup: &S,
     rows: Vec<&'static Row<S>>,

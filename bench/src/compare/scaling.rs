@@ -9,7 +9,7 @@ use crate::error::BenchError;
 use crate::load::Plan;
 use crate::plot::{Curve, Plot};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "depths",

@@ -1,4 +1,4 @@
-//! The environment of every row: the servers, their CPUs, and the duration.
+//! The settings that all rows share (programs, CPUs and duration), and how each server is started.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -27,7 +27,7 @@ pub struct Site {
     client_cpu: usize,
 }
 
-/// Programs, CPUs and lengths of a comparison.
+/// Programs, CPUs and duration of a comparison.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// The ringcached to measure.
@@ -66,11 +66,11 @@ pub enum Program {
 /// How a server is started.
 #[derive(Clone, Debug)]
 pub struct Launch {
-    /// `-t`.
+    /// Number of threads (`-t`).
     pub threads: usize,
-    /// `-m`, in MiB.
+    /// Memory limit (`-m`) in MiB.
     pub memory_mib: usize,
-    /// CPUs of the server; empty for any.
+    /// The CPUs that the server is pinned to; empty if it is not pinned.
     pub cpus: Vec<usize>,
     /// Length of the values. The floor returns a value of this length, and the other servers get an
     /// item limit (`-I`) that is large enough.
@@ -115,8 +115,8 @@ impl Program {
 }
 
 impl Setup {
-    /// The usual launch: one thread on the servers' CPU, with enough memory for a million small
-    /// records, so that nothing is evicted.
+    /// The default launch options: one thread on the servers' CPU, with enough memory for a million
+    /// small records, so that nothing is evicted.
     pub fn launch(&self) -> Launch {
         Launch {
             threads: 1,
@@ -234,7 +234,7 @@ pub fn find_program(path: &Path) -> Option<PathBuf> {
     std::env::split_paths(&folders).map(|folder| folder.join(path)).find(|file| file.is_file())
 }
 
-/// Values of this length or more may exceed memcached's default limit of one mebibyte per item.
+/// Longer values may exceed memcached's default limit of one mebibyte per item.
 const LARGE_BYTES_MIN: usize = 500_000;
 /// Longest reply to `version` or `INFO server`.
 const ANSWER_BYTES_MAX: u64 = 4096;

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::error::BenchError;
 use crate::load::{Plan, measure};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "storm",
     title: "SET 100 B of new keys, 50 connections, depth 16, -m 512: empty, then full",
@@ -53,8 +53,8 @@ fn storm(setup: &Setup) -> Result<Outcome, BenchError> {
     }))
 }
 
-/// Sets random keys from such a large range that hardly any key repeats. The run is short enough to
-/// end before the cache is full.
+/// Sets random keys out of 2^32, so that hardly any key repeats. The run is short enough to end
+/// before the cache is full.
 fn sets(setup: &Setup) -> Plan {
     let length = setup.length.min(EMPTY_LENGTH_MAX);
     let mut plan = Plan { depth: 16, length, ..requests::sets(setup) };

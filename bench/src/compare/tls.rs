@@ -11,7 +11,7 @@ use crate::error::BenchError;
 use crate::load::{Plan, measure};
 use crate::tls::{Certificate, client_config};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row { name: "tls16", title: "GET 100 B over TLS, 50 connections, depth 16", measure: tls16 },
     Row {

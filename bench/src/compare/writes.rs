@@ -10,7 +10,7 @@ use crate::load::{Plan, measure};
 use crate::process::resident_bytes;
 use crate::values::Sizes;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "set100k",
@@ -37,7 +37,8 @@ pub const ROWS: &[Row] = &[
 fn large(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
     let mut plan = Plan { connections: 10, ..sets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
-    plan.workload.keys = u32::try_from(ALL_VALUES_BYTES / value_bytes).expect("a small quotient");
+    plan.workload.keys =
+        u32::try_from(ALL_VALUES_BYTES / value_bytes).expect("the number of keys fits 32 bits");
     let launch = Launch { value_bytes, ..setup.launch() };
     let start = |program| Contender::start(setup, program, &launch, &plan);
     let results = measure_alternately(

@@ -1,5 +1,5 @@
-//! A connection to a node that sends operations, reads their replies, and lists all records of the
-//! node.
+//! A blocking client that sends the operations of a ledger to a node, and converts the replies to
+//! outcomes. It can also list all records of the node.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +13,7 @@ use super::records::{Shown, key, recognize, render};
 use crate::error::BenchError;
 use crate::target::Target;
 
-/// A connection.
+/// A client connection to one node.
 pub struct NodeConnection {
     stream: BufReader<File>,
 }
@@ -62,7 +62,7 @@ impl NodeConnection {
                 "NOT_FOUND",
             ) => Ok(Reply::NotFound),
             (ClientOperation::Count(_), digits) if digits.parse::<u64>().is_ok() => {
-                Ok(Reply::Number(digits.parse().expect("checked before")))
+                Ok(Reply::Number(digits.parse().expect("the guard has parsed the digits")))
             }
             (ClientOperation::Read, _) => match self.shown(&line)? {
                 Ok(shown) => recognize(number, shown.as_ref()).map(Reply::Shown),
@@ -136,7 +136,7 @@ impl NodeConnection {
         }
     }
 
-    /// A number of `stats`.
+    /// The numeric statistic `name` from `stats`.
     pub fn stat(&mut self, name: &str) -> io::Result<u64> {
         self.send(b"stats\r\n")?;
         let mut number = None;
@@ -202,12 +202,13 @@ pub fn append(out: &mut Vec<u8>, number: u32, operation: ClientOperation) {
     written.expect("writing to a Vec can't fail");
 }
 
-/// The wall clock, from which nodes derive their versions.
+/// The wall clock in Unix milliseconds, from which nodes derive their versions.
 pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// How the errors begin that nodes return when others fail, and what became of the operation.
+/// The prefixes of the errors that a node returns when other nodes fail, and the outcome that each
+/// one implies.
 const ERRORS: [(&str, Outcome); 6] = [
     ("write in doubt: done here", Outcome::Doubt),
     ("write in doubt", Outcome::Unanswered),

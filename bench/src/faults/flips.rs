@@ -33,7 +33,7 @@ enum Direction {
     ToReplica,
 }
 
-/// What happened after the flips in one part and one direction.
+/// The outcomes of the flips in one part and one direction.
 #[derive(Debug, Default)]
 struct Count {
     flips: AtomicU64,
@@ -56,7 +56,7 @@ impl Tally {
         &self.counts[part as usize * 2 + way as usize]
     }
 
-    /// Counts one more flip, unless the goal is reached.
+    /// Counts one more flip and returns true, unless the goal is reached.
     fn begin(&self, place: (Part, Direction)) -> bool {
         let goal = self.goal.load(Ordering::Relaxed);
         let begun = self.flips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |flips| {
@@ -176,7 +176,7 @@ impl DataHandler for BitFlipper {
 }
 
 impl FlipState {
-    /// Whether a bit of this piece must be flipped.
+    /// Whether a bit of this chunk must be flipped.
     fn is_due(&mut self, piece: &Piece, way: Direction) -> bool {
         if !piece.is_frame {
             return self.random.below(GREETING_ONE_IN) == 0;
@@ -218,8 +218,8 @@ impl FlipState {
     }
 }
 
-/// Flips `goal` bits, half of them with compression, and prints what happened. Exit code 1 if a
-/// flip was not detected, or if records are wrong afterwards.
+/// Flips `goal` bits, half of them with compression, and prints the outcomes. Exit code 1 if a flip
+/// was not detected, or if records are wrong afterwards.
 pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Path) -> Result<(), BenchError> {
     let tally = Arc::new(Tally {
         goal: AtomicU64::new(0),
@@ -259,8 +259,8 @@ pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Path) -> Result<(),
     Err(BenchError::Violated(wrong.join("\n")))
 }
 
-/// Writes until all bits are flipped and both nodes have the same records. Returns the duration of
-/// the first part.
+/// Writes until all bits are flipped and both nodes have the same records. Returns the time until
+/// the last flip.
 fn flip_bits(
     tally: &Tally,
     plan: &Plan,

@@ -1,5 +1,5 @@
-//! The nodes of a run: which one is the primary, how far the others have followed it, and whether
-//! all have the same records.
+//! A primary and its replicas in a fault run. Tracks which node is the primary, how far the
+//! replicas have caught up, and whether all nodes have the same records.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::error::BenchError;
 use crate::proxy::Proxy;
 use crate::random::Random;
 
-/// The nodes.
+/// The node processes of one run.
 pub struct Cluster {
     /// All nodes, including killed ones.
     pub nodes: Vec<Node>,
@@ -103,8 +103,8 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.proxy.as_ref())
     }
 
-    /// Records what the primary reports about its replicas. Returns the number of links that follow
-    /// it.
+    /// Reads the primary's link status, and updates the counts of corrupted batches. Returns the
+    /// number of links that have caught up.
     pub fn look(&mut self) -> Result<usize, BenchError> {
         let replication = self.primary().replication()?;
         let links = replication["links"].as_array().cloned().unwrap_or_default();
@@ -133,8 +133,8 @@ impl Cluster {
     }
 
     /// The replica whose lowest position of all shards is highest. An operator chooses the same one
-    /// after the loss of the primary. If the lowest positions are equal, which is the case without
-    /// writes to a shard, the other shards count. Also returns the Unix time in milliseconds up to
+    /// after the loss of the primary. If the lowest positions are equal, as for a shard without
+    /// writes, the other shards break the tie. Also returns the Unix time in milliseconds up to
     /// which the replica claims to be complete.
     pub fn most_advanced(&self) -> Result<(usize, u64), BenchError> {
         let mut best = None;
@@ -161,8 +161,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits for this time. Meanwhile, reads samples from all nodes, which must have values that a
-    /// client wrote.
+    /// Waits for `time`, and meanwhile reads random keys from random nodes. Values that no client
+    /// wrote are added to `wrong`.
     pub fn linger(
         &mut self,
         time: Duration,
@@ -219,7 +219,8 @@ impl Cluster {
     pub fn verify(&mut self) -> Result<Option<String>, BenchError> {
         let address = self.primary().address()?;
         for place in self.replicas() {
-            // On a busy machine, a link may just have timed out. Then it connects again.
+            // On a busy machine, a link may just have timed out. It reconnects, so one retry is
+            // enough.
             let first = self.nodes[place].admin.verify(&address);
             let verdict = match first {
                 Ok(verdict) => verdict,

@@ -1,4 +1,5 @@
-//! The history of writes to a primary with their replies, and which values its nodes may return.
+//! A model of one key: the history of its writes and their replies, which determines the values
+//! that a node may return.
 //!
 //! ```text
 //! operations, in order:  set 1    set 2     delete    incr ..
@@ -34,17 +35,17 @@ pub enum State {
 /// An operation of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientOperation {
-    /// set
+    /// `set` of a value, with an expiry in Unix seconds (0 for never).
     Set(StoredValue, u64),
-    /// delete
+    /// `delete`.
     Delete,
-    /// touch
+    /// `touch` with an expiry in Unix seconds (0 for never).
     Touch(u64),
-    /// incr
+    /// `incr` by this amount.
     Count(u64),
-    /// `flush_all`
+    /// `flush_all`.
     Flush,
-    /// mg
+    /// `mg` of the value, flags and time to live.
     Read,
 }
 
@@ -57,7 +58,7 @@ pub enum Reply {
     NotFound,
     /// The new value of a counter.
     Number(u64),
-    /// The state of the key.
+    /// The state of the key that a read returned.
     Shown(State),
 }
 
@@ -70,11 +71,11 @@ pub enum Outcome {
     Doubt,
     /// Not executed.
     Refused,
-    /// There was no reply, so the operation may have been executed or not.
+    /// There was no reply, so the operation may or may not have been executed.
     Unanswered,
 }
 
-/// The possible states of one key since it was last read completely.
+/// The possible states of one key since the last check of all records.
 #[derive(Clone, Debug)]
 pub struct History {
     /// Possible states on the current primary.
@@ -89,7 +90,7 @@ struct Step {
     acked_at: Option<u64>,
 }
 
-/// How a value on a node fits the history of its key.
+/// The result of comparing a node's value with the history of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryMatch {
     /// No acknowledged operation is missing.
@@ -167,7 +168,7 @@ impl History {
         self.here == [State::Absent]
     }
 
-    /// Compares what a node returned at `now` with the history.
+    /// Compares the state that a node returned at `now` with the history.
     pub fn compare(&self, shown: State, now: u64) -> HistoryMatch {
         let is_shown = |step: &Step| step.possible.iter().any(|state| shows(*state, shown, now));
         let Some(place) = self.steps.iter().rposition(is_shown) else { return HistoryMatch::Never };

@@ -66,7 +66,7 @@ impl Network {
         format!("10.213.0.{}", place + 1)
     }
 
-    /// Plugs the cable of a node in or out.
+    /// Sets a node's port on the switch up or down, like plugging or pulling its cable.
     pub fn set_connected(&self, place: usize, is_connected: bool) -> Result<(), BenchError> {
         let state = if is_connected { "up" } else { "down" };
         ip(&["-n", &self.switch], &format!("link set port{place} {state}"))
@@ -78,14 +78,14 @@ impl Network {
         self.set_neighbours(place, others.map(|other| (other, is_sending)))
     }
 
-    /// Sets whether a node receives packets. Those that it sends arrive in any case.
+    /// Sets whether a node receives packets. The packets that it sends arrive in any case.
     pub fn set_receiving(&self, place: usize, is_receiving: bool) -> Result<(), BenchError> {
         let mut others = (0..self.count).filter(|other| *other != place);
         others.try_for_each(|other| self.set_neighbours(other, [(place, is_receiving)]))
     }
 
-    /// Sets the hardware addresses to which a node sends packets for others. Without
-    /// `is_reachable`, it is an address that no interface has.
+    /// Sets a node's ARP entries for other nodes. An unreachable node gets a MAC address that no
+    /// interface has.
     fn set_neighbours(
         &self,
         place: usize,
@@ -108,7 +108,7 @@ impl Drop for Network {
     }
 }
 
-/// The hardware address of a node's interface.
+/// The MAC address of a node's interface.
 fn mac(place: usize) -> String {
     format!("02:00:00:00:00:{place:02x}")
 }
@@ -149,7 +149,7 @@ fn ip(options: &[&str], lines: &str) -> Result<(), BenchError> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(failed())?;
-    let mut input = child.stdin.take().expect("it is a pipe");
+    let mut input = child.stdin.take().expect("stdin is a pipe");
     input.write_all(lines.as_bytes()).and_then(|()| input.write_all(b"\n")).map_err(failed())?;
     drop(input);
     let output = child.wait_with_output().map_err(failed())?;
@@ -160,11 +160,11 @@ fn ip(options: &[&str], lines: &str) -> Result<(), BenchError> {
     Err(BenchError::Usage(format!("`ip {}` failed: {said}", lines.trim().replace('\n', "; "))))
 }
 
-/// Begins the names of all namespaces.
+/// The prefix of the names of all namespaces.
 const PREFIX: &str = "ringbench";
 /// Where `ip` keeps the names of network namespaces.
 const NAMESPACES: &str = "/run/netns";
-/// A place that no node has.
+/// An index that no node has.
 const NOBODY: usize = 0xff;
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
         std::thread::spawn(open).join().unwrap()
     }
 
-    /// Whether a packet arrives. One that is lost is only known to be late.
+    /// Whether a packet arrives. A loss can only be inferred from a timeout.
     fn arrives(from: &UdpSocket, to: &UdpSocket, expected: bool) -> bool {
         let patience = Duration::from_millis(if expected { 10_000 } else { 50 });
         to.set_read_timeout(Some(patience)).unwrap();
@@ -223,6 +223,6 @@ mod tests {
         expect(true, true);
         let name = network.name(2);
         drop(network);
-        assert!(!namespaces().any(|other| other == name), "it is removed");
+        assert!(!namespaces().any(|other| other == name), "the namespace is removed");
     }
 }

@@ -1,5 +1,5 @@
-//! Nodes that are killed, stopped and restarted. Outside of a cluster, each has its own proxy to
-//! the node that it follows.
+//! A `ringcached` process that can be killed, stopped and restarted, and a parser for its log.
+//! Outside of a cluster, each replica connects to its primary through its own proxy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -26,19 +26,19 @@ pub struct Start<'a> {
     pub folder: &'a Path,
     /// Name of the node, used for its files.
     pub name: String,
-    /// `-t`
+    /// Number of workers (`-t`).
     pub workers: u32,
     /// Additional flags.
     pub flags: Vec<String>,
-    /// `-p`. Without it, clients connect over a Unix socket.
+    /// The TCP port for clients (`-p`). Without it, clients connect over a Unix socket.
     pub port: Option<u16>,
-    /// CPUs of the node; empty for any.
+    /// The CPUs that the node is pinned to; empty if it is not pinned.
     pub cpus: &'a [usize],
-    /// The network of the nodes, if they have one, and the place of this node in it.
+    /// The network of the nodes, if they have one, and the index of this node in it.
     pub network: Option<(&'a Network, usize)>,
 }
 
-/// A node.
+/// A `ringcached` process with its arguments, so that it can be restarted.
 pub struct Node {
     program: PathBuf,
     arguments: Vec<String>,
@@ -145,19 +145,19 @@ impl Node {
         self.is_stopped = false;
     }
 
-    /// SIGSTOP.
+    /// Suspends the process with SIGSTOP.
     pub fn stop(&mut self) -> Result<(), BenchError> {
         self.is_stopped = true;
         self.signal(Signal::STOP)
     }
 
-    /// SIGCONT.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&mut self) -> Result<(), BenchError> {
         self.is_stopped = false;
         self.signal(Signal::CONT)
     }
 
-    /// Stops the process in order with SIGTERM, and waits for its end.
+    /// Shuts the process down gracefully with SIGTERM, and waits until it exits.
     pub fn terminate(&mut self) -> Result<(), BenchError> {
         self.server.take().map_or(Ok(()), |server| server.stop_with(Signal::TERM))
     }
@@ -167,7 +167,7 @@ impl Node {
         self.server.as_ref().map_or(Ok(()), |server| server.signal(signal))
     }
 
-    /// Whether the node can reply.
+    /// Whether the process is neither killed nor suspended.
     pub fn is_awake(&self) -> bool {
         self.server.is_some() && !self.is_stopped
     }
@@ -264,7 +264,7 @@ impl NodeLog {
         parsed.collect()
     }
 
-    /// Attempts to receive slots that had to begin again, by cause.
+    /// Attempts to receive slots that had to be restarted, by cause.
     pub fn failed_receipts(&self) -> BTreeMap<String, u64> {
         let mut causes = BTreeMap::new();
         for line in self.0.lines() {
@@ -282,7 +282,7 @@ impl NodeLog {
     }
 }
 
-/// A value in a line of the log.
+/// The value of the field `name=value` in a log line.
 fn field<T: FromStr>(line: &str, name: &str) -> Option<T> {
     line.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
@@ -294,7 +294,7 @@ fn time_of_day(line: &str) -> Option<f64> {
 }
 
 const START_TIME_MAX: Duration = Duration::from_secs(5);
-/// Enough to evict nothing.
+/// Large enough that no record is evicted.
 const MEMORY_MIB: u32 = 192;
 
 #[cfg(test)]

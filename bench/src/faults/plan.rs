@@ -79,7 +79,7 @@ impl Mode {
     }
 }
 
-/// One run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The fault to inject.
@@ -120,9 +120,9 @@ impl Plan {
         }
     }
 
-    /// Whether a stopped primary can be replaced without losing writes, because it acknowledges
-    /// nothing when it continues. That is not the case in asynchronous mode, or while enough other
-    /// replicas still follow it.
+    /// Whether a stopped primary can be replaced without losing writes. That requires that it
+    /// cannot acknowledge writes after it resumes. That is not the case in asynchronous mode, or
+    /// while enough other replicas still follow it.
     pub fn may_depose(&self) -> bool {
         match self.mode {
             Mode::Async => false,

@@ -25,7 +25,7 @@ pub fn is_counted(number: u32) -> bool {
     number.is_multiple_of(COUNTED_ONE_IN)
 }
 
-/// The number of a key that is no counter. Each `place` has another one.
+/// Maps each `place` to the number of a different key that is not a counter.
 pub fn uncounted(place: u32) -> u32 {
     1 + place * COUNTED_ONE_IN
 }
@@ -78,16 +78,16 @@ fn counted(value: &[u8]) -> Option<StoredValue> {
     std::str::from_utf8(value).ok()?.trim_end().parse().ok().map(StoredValue::Count)
 }
 
-/// The number between the first two bars.
+/// Parses the number between the first two `|` of a value.
 fn written(value: &[u8]) -> Option<StoredValue> {
     let number = value.split(|byte| *byte == b'|').nth(1)?;
     std::str::from_utf8(number).ok()?.parse().ok().map(StoredValue::Value)
 }
 
-/// One of this many keys is a counter.
+/// One in this many keys is a counter.
 const COUNTED_ONE_IN: u32 = 8;
 const COUNT_FLAGS: u32 = 7;
-/// One of this many values is large. It has its own memory run and its own batch.
+/// One in this many values is large enough to need its own run of memory and its own batch.
 const LARGE_ONE_IN: u64 = 600;
 const LARGE_BYTES_MIN: u32 = 70_000;
 const LARGE_BYTES_MAX: u32 = 400_000;
@@ -108,7 +108,7 @@ mod tests {
             let good = Shown { value, flags, expires: 5 };
             assert_eq!(recognize(number, Some(&good)), Ok(State::Holds { what, expires: 5 }));
             let other = if is_counted(number) { number + 1 } else { number + 8 };
-            assert!(recognize(other, Some(&good)).is_err(), "another key's");
+            assert!(recognize(other, Some(&good)).is_err(), "the value of another key");
             assert!(recognize(number, Some(&Shown { flags: flags ^ 1, ..good.clone() })).is_err());
             let mut damaged = good.clone();
             *damaged.value.last_mut().unwrap() ^= 0x80;

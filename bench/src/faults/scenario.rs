@@ -1,4 +1,4 @@
-//! One run: starts nodes, writes to them, injects faults, repairs them, and judges the result.
+//! One run: starts nodes, writes to them, injects faults, repairs them, and checks their records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub struct Findings {
     pub lost_millis: u64,
     /// The highest lag that the promoted replica reported, in milliseconds.
     pub lag_millis: u64,
-    /// What went wrong.
+    /// A description of each violation or error.
     pub wrong: Vec<String>,
     /// 1 if the nodes did not become equal, else 0.
     pub unequal: u64,
@@ -34,7 +34,7 @@ pub struct Findings {
     pub resumes: u64,
     /// Corrupted batches that the replicas have reported.
     pub nacks: u64,
-    /// Pieces of data that the proxies disturbed.
+    /// Chunks of data that the proxies disturbed.
     pub disturbed: u64,
     /// Number of injected faults.
     pub faults: u64,
@@ -171,7 +171,7 @@ impl<'r> Scenario<'r> {
         self.cluster.nodes[former].restart(Some(&address))
     }
 
-    /// Checks the records of the promoted node at `best`, directs the clients to it, and lets the
+    /// Checks the records of the promoted node at `best`, directs the clients to it, and makes the
     /// others replicate it. `lag` is the time up to which an asynchronous primary guarantees its
     /// writes. In the other modes, all acknowledged writes are guaranteed.
     fn take_over(&mut self, best: usize, lag: Option<u64>) -> Result<(), BenchError> {

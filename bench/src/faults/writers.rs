@@ -60,7 +60,7 @@ pub struct Count {
 pub struct Judgement {
     /// When the missing operations were acknowledged, in Unix milliseconds.
     pub lost: Vec<u64>,
-    /// The histories of their keys.
+    /// The histories of the keys with lost operations, as text.
     pub stories: Vec<String>,
     /// Keys with values that they never had.
     pub wrong: Vec<String>,
@@ -151,7 +151,8 @@ impl Paused<'_> {
         }
     }
 
-    /// Checks the values that a node returned. They are the new state of the keys.
+    /// Compares the values that a node returned with the histories, and restarts each history at
+    /// its value.
     pub fn judge(&mut self, shown: &[(u32, Option<Shown>)]) -> Judgement {
         let now = unix_millis() / 1000;
         let mut judgement = Judgement::default();
@@ -188,7 +189,7 @@ impl Paused<'_> {
         judgement
     }
 
-    /// The operations since the last call by outcome, and the unexpected replies.
+    /// Returns and resets the counts of operations and the unexpected replies.
     pub fn take(&mut self) -> (Count, Vec<String>) {
         let mut sum = Count::default();
         let mut wrong = Vec::new();
@@ -351,7 +352,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Keys per writer; few, so that each is overwritten often.
+/// Keys per writer: few enough that each is overwritten often.
 const KEYS: u32 = 1_200;
 /// Maximum number of operations in flight.
 const BATCH_MAX: u32 = 40;
@@ -360,6 +361,6 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
 /// A pause between two batches, because the nodes need most of the CPU time.
 const BATCH_PAUSE: Duration = Duration::from_micros(200);
 const PAUSE: Duration = Duration::from_millis(1);
-/// Enough for a node to execute what it has already received from another one.
+/// Long enough for a node to execute the operations that were already forwarded to it.
 const FORWARDED_TIME_MAX: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_millis(5);

@@ -19,7 +19,8 @@ pub trait Ideal {
 struct Kept {
     bytes: u64,
     end: u32,
-    /// Number of its entry in the queue. Older entries of the same key are stale.
+    /// The sequence number of the key's newest queue entry. Older entries of the same key are
+    /// stale.
     ticket: u64,
     frequency: u8,
     is_main: bool,
@@ -60,7 +61,7 @@ impl Ideal for Lru {
         self.queue.push_back((key, self.tickets));
         self.bytes += bytes;
         while self.bytes > self.bytes_max {
-            let (oldest, ticket) = self.queue.pop_front().expect("bytes are of keys in the queue");
+            let (oldest, ticket) = self.queue.pop_front().expect("every stored key is queued");
             if self.kept.get(&oldest).is_some_and(|kept| kept.ticket == ticket) {
                 self.delete(oldest);
             }
@@ -116,7 +117,7 @@ impl S3Fifo {
             self.ghost_order.push_back(key);
         }
         while self.ghost_order.len() > self.kept.len() {
-            let oldest = self.ghost_order.pop_front().expect("it is not empty");
+            let oldest = self.ghost_order.pop_front().expect("the ghost queue is not empty");
             self.ghosts.remove(&oldest);
         }
     }
@@ -125,7 +126,7 @@ impl S3Fifo {
         let is_main = self.bytes[0] * 10 <= self.bytes_max;
         let Some((key, ticket)) = self.queues[usize::from(is_main)].pop_front() else {
             let (key, _) =
-                self.queues[usize::from(!is_main)].pop_front().expect("bytes are of queued keys");
+                self.queues[usize::from(!is_main)].pop_front().expect("every stored key is queued");
             return self.delete(key);
         };
         let Some(kept) = self.kept.get(&key).copied().filter(|kept| kept.ticket == ticket) else {

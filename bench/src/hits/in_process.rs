@@ -1,6 +1,6 @@
 //! Replays requests within this process: against the engine alone, or against an ideal cache with a
-//! fixed number of additional bytes per record. This takes seconds instead of minutes, and uses the
-//! trace's timestamps.
+//! fixed overhead per record. This takes seconds instead of minutes, and uses the trace's
+//! timestamps.
 
 use ringcache_engine::{
     Delete, Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Seconds, Shard,
@@ -20,7 +20,7 @@ pub fn replay_engine(
 ) -> Result<ReplayResult, BenchError> {
     let options = EngineOptions { memory_bytes, shards, ..EngineOptions::default() };
     let (engine, shards) = Engine::open(&options, 1)
-        .map_err(|error| BenchError::Usage(format!("the engine: {error}")))?;
+        .map_err(|error| BenchError::Usage(format!("cannot open the engine: {error}")))?;
     let mut node = Node { reader: engine.reader(), shards, key: Vec::new() };
     let mut result = ReplayResult::default();
     for (at, request) in replay.requests.iter().enumerate() {

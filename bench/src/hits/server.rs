@@ -44,12 +44,12 @@ struct Batches<'r> {
     speed: f64,
 }
 
-/// What is sent in one message.
+/// The requests that are sent in one message.
 #[derive(Default)]
 struct Batch {
     keys: HashSet<u32>,
-    /// Sets and deletes. They are sent first, so that long replies only arrive after everything is
-    /// sent.
+    /// Sets, touches and deletes. They are sent first, so that long replies only arrive after
+    /// everything is sent.
     writes: Vec<Request>,
     gets: Vec<Request>,
     message: Vec<u8>,
@@ -173,7 +173,7 @@ const RELATIVE_SECONDS_MAX: u32 = 30 * 86_400;
 /// Minimum share of the requested speed. In a slower replay, more records would expire than in the
 /// trace.
 const SPEED_REACHED_MIN: f64 = 0.95;
-/// The buffer from which all values are cut.
+/// Each value is a prefix of this buffer.
 static VALUE: [u8; 1 << 20] = [b'v'; 1 << 20];
 
 #[cfg(test)]
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn scaled_times_to_live_are_at_least_one_second() {
+    fn scaled_times_to_live_stay_within_their_limits() {
         assert_eq!([0, 60, 600, 30].map(|ttl| faster(ttl, 20.0)), [0, 3, 30, 3]);
         assert_eq!(faster(93 * 86_400, 1.0), RELATIVE_SECONDS_MAX);
     }

@@ -23,7 +23,7 @@ pub struct Baseline {
     pub memcached: Section,
 }
 
-/// One kind of figures.
+/// The baseline of one kind of measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Section {
@@ -42,7 +42,7 @@ pub struct Section {
 /// New results, in the order of the report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Measurement {
-    /// As [`Section::made_with`].
+    /// The versions that the figures depend on; see [`Section::made_with`].
     pub made_with: BTreeMap<String, String>,
     /// Rows and figures.
     pub rows: Vec<(String, f64)>,
@@ -51,8 +51,8 @@ pub struct Measurement {
 /// A measurement, compared with its baseline.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Comparison {
-    /// Differences between the versions of both, such as `rustc: 1.95.0 in the baseline, 1.96.0
-    /// here`.
+    /// Versions that differ between the baseline and the measurement, such as `rustc: 1.95.0 in the
+    /// baseline, 1.96.0 here`.
     pub differences: Vec<String>,
     /// The tolerance; `None` if nothing can be compared.
     pub tolerance: Option<f64>,
@@ -63,7 +63,7 @@ pub struct Comparison {
 /// A figure and its baseline.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ComparedRow {
-    /// Its name.
+    /// The name of the row.
     pub name: String,
     /// The new figure.
     pub measured: f64,

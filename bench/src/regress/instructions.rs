@@ -48,9 +48,8 @@ fn parse_collected(report: &str) -> Option<u64> {
     number.trim().parse().ok()
 }
 
-/// The versions that the count depends on: the compiler, valgrind, and the C library, which comes
-/// with the distribution. Also the widest vector instructions, because memchr and the C library
-/// choose their code by them.
+/// The versions that the count depends on: the compiler and valgrind. Also the widest vector
+/// instructions, because memchr and the C library select their code by them.
 fn made_with(valgrind: &Path) -> Result<BTreeMap<String, String>, BenchError> {
     let version = run(Command::new(valgrind).arg("--version"), valgrind)?.stdout;
     let entries = [
@@ -71,7 +70,7 @@ fn vectors() -> &'static str {
     "default vectors"
 }
 
-/// The output of a program that succeeds.
+/// Runs a program and returns its output. Fails unless it exits successfully.
 fn run(command: &mut Command, program: &Path) -> Result<Output, BenchError> {
     let start = |source: io::Error| BenchError::Start { path: program.to_path_buf(), source };
     let output = command.output().map_err(start)?;

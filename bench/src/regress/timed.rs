@@ -1,7 +1,7 @@
 //! Ratios of ringcached to the floor and to memcached in a few short rows of `ringbench compare`.
 //!
 //! If a row is worse than its baseline allows, it is measured again, and the better result counts.
-//! A disturbance disappears, a slower server does not.
+//! Noise rarely repeats, but a real regression does.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::error::BenchError;
 
 /// The figures of both sections.
 pub struct Ratios {
-    /// To the floor.
+    /// Ratios of ringcached to the floor.
     pub floor: Measurement,
-    /// To memcached.
+    /// Ratios of ringcached to memcached.
     pub memcached: Measurement,
 }
 
-/// The short rounds of this gate.
+/// The setup for this gate, with its short rounds.
 pub fn setup(site: &Site) -> Result<Setup, BenchError> {
     site.setup(ROUND_TIME, ROUNDS)
 }
@@ -65,8 +65,8 @@ fn measure_row(row: &Row, setup: &Setup) -> Result<Vec<Figure>, BenchError> {
     }
 }
 
-/// The ratios that are compared: CPU time, which a busy machine affects least, and the median
-/// latency.
+/// Parses a ratio's name. Returns `None` unless the gate compares it. The gate compares CPU time,
+/// which a busy machine affects least, and the median latency.
 fn figure(row: &str, ratio: &str, value: f64) -> Option<Figure> {
     let (name, servers) = ratio.split_once(", ")?;
     if !COMPARED.contains(&name) {
@@ -122,8 +122,8 @@ fn processor() -> String {
     model.map_or("unknown", |(_, model)| model).to_string()
 }
 
-/// All with 50 connections and 100-byte values, except `latency`: one connection and a client that
-/// polls.
+/// The rows of this gate. All have 50 connections and 100-byte values, except `latency`: one
+/// connection and a client that polls.
 const ROWS: [&str; 5] = ["depth1", "depth16", "multiget50", "set16", "latency"];
 const COMPARED: [&str; 2] = ["CPU per key", "p50"];
 /// Three servers in five rows: about a minute and a half in all.
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_read_from_the_greeting() {
+    fn the_version_of_a_program_is_found() {
         let versions =
             ["ringcached 1.6.45".to_string(), "memcached 1.6.18".to_string(), "floor".to_string()];
         assert_eq!(version(&versions, Program::Memcached), "1.6.18");

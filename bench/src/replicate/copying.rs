@@ -19,7 +19,7 @@ use crate::mix::{Mix, Operation};
 use crate::process::{pin_thread, prefault_memory};
 use crate::values::Sizes;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "copy1000",
@@ -45,8 +45,8 @@ fn copy(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
     let primary = Node::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
     let mut plan = Plan { rate: Some(RATE), idle: Idle::Sleeps, ..sets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
-    plan.workload.keys =
-        u32::try_from(COPY_BYTES / (value_bytes + OVERHEAD_BYTES)).expect("some millions");
+    plan.workload.keys = u32::try_from(COPY_BYTES / (value_bytes + OVERHEAD_BYTES))
+        .expect("the number of keys fits 32 bits");
     primary.fill(&plan)?;
     plan.workload.mix = Mix::only(Operation::Get);
     let living_bytes = number(&primary.admin.status()?, "record_bytes") as f64;
@@ -146,9 +146,9 @@ fn loaded_copy(
     })
 }
 
-/// Sends `bytes` over one TCP connection, from a thread on the servers' CPU to one on the client's.
-/// Returns the seconds. The receiver reuses one buffer, or, with `keeps`, stores all bytes in new
-/// memory.
+/// Sends `bytes` over one TCP connection, from a thread on `sender_cpu` to one on `receiver_cpu`.
+/// Returns the duration in seconds. The receiver reuses one buffer, or, with `keeps`, stores all
+/// bytes in new memory.
 pub fn tcp_copy(
     [sender_cpu, receiver_cpu]: [usize; 2],
     bytes: usize,

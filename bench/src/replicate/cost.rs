@@ -13,7 +13,7 @@ use crate::error::BenchError;
 use crate::folder::Folder;
 use crate::load::{Plan, measure, preload};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
         name: "async",
@@ -113,7 +113,7 @@ fn ratio(results: &[ContenderResult], figure: Figure, other: usize, goal: Option
     }
 }
 
-/// Enough to evict nothing.
+/// Large enough that no record is evicted.
 const MEMORY_MIB: usize = 256;
 /// A virtual machine needs tens of microseconds to wake up for a request. At 20,000/s, this
 /// saturates the CPU that client and replica share, and replies have to wait for time slices.

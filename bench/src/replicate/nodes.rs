@@ -1,4 +1,4 @@
-//! Starts nodes that replicate each other.
+//! Starts primaries and replicas with one worker each, pinned to a CPU.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub struct Start<'a> {
     pub name: &'a str,
     /// CPU of the node.
     pub cpu: usize,
-    /// `-m`.
+    /// Memory limit (`-m`) in MiB.
     pub memory_mib: usize,
     /// Whether it runs at the lowest priority.
     pub is_low_priority: bool,
@@ -27,7 +27,7 @@ pub struct Start<'a> {
 
 /// A running node with one worker.
 pub struct Node {
-    /// Stopped when dropped.
+    /// The process, which is killed when dropped.
     pub server: Server,
     /// The node's admin socket.
     pub admin: Admin,

@@ -15,7 +15,7 @@ use crate::folder::Folder;
 use crate::proxy::Proxy;
 use crate::reply::Piece;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "resync",
     title: "a link cut for 1 s, while 20,000 of 500,000 records of 100 B are written twice",

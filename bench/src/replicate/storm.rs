@@ -13,7 +13,7 @@ use crate::error::BenchError;
 use crate::folder::Folder;
 use crate::load::{Plan, measure};
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "storm",
     title: "full copy of 1,000,000 records of 100 B under SETs of them, 50 connections, depth 64, blind client",
@@ -60,8 +60,8 @@ fn load_until(is_over: &AtomicBool, primary: &Node, plan: &Plan) -> Result<f64, 
     Ok(lowest)
 }
 
-/// Seconds from the start of a replica to the end of its full copy, how many copies it took, and
-/// the bytes sent.
+/// Starts a replica and waits for its full copy. Returns the seconds, the number of copies, and the
+/// bytes sent.
 fn copy(
     setup: &Setup,
     folder: &Folder,

@@ -15,7 +15,7 @@ use crate::folder::Folder;
 use crate::load::{Plan, measure};
 use crate::process::resident_bytes;
 
-/// The rows of this family.
+/// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "window",
     title: "SET 100 B at full rate into a full cache of 64 MiB while the replica is stopped: memory of its link",
@@ -64,7 +64,7 @@ fn window(setup: &Setup) -> Result<Outcome, BenchError> {
         goal: Some(Goal::AtMost(1.01)),
     }];
     let notes = vec![
-        "growth of the resident memory while the replica is stopped, and what waits in the sockets of the link on both sides"
+        "growth of the resident memory while the replica is stopped, plus the bytes in the socket buffers at both ends of the link"
             .to_string(),
         format!("evictions: {}", number(&primary.admin.status()?, "evictions")),
     ];
@@ -78,7 +78,10 @@ fn window(setup: &Setup) -> Result<Outcome, BenchError> {
 }
 
 fn signal(node: &Node, signal: Signal) -> Result<(), BenchError> {
-    let pid = i32::try_from(node.server.pid()).ok().and_then(Pid::from_raw).expect("it is running");
+    let pid = i32::try_from(node.server.pid())
+        .ok()
+        .and_then(Pid::from_raw)
+        .expect("a process id is positive");
     kill_process(pid, signal).map_err(BenchError::machine("cannot signal a replica"))
 }
 
@@ -87,8 +90,10 @@ fn signal(node: &Node, signal: Signal) -> Result<(), BenchError> {
 fn queued_bytes(address: &str) -> Result<u64, BenchError> {
     let sockets = fs::read_to_string("/proc/net/tcp")
         .map_err(BenchError::machine("cannot read the state of sockets from /proc"))?;
-    let port =
-        address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("it has a port");
+    let port = address
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok())
+        .expect("an address has a port");
     Ok(sockets.lines().filter_map(|line| queued(line, port)).sum())
 }
 

@@ -1,8 +1,8 @@
 //! Access patterns that are difficult for eviction: records that are read once, some time after
 //! they were stored, or never.
 //!
-//! Distances are in percent of a turnover, the number of records that fill the cache. Except for
-//! the hot set, a record of a pattern is not stored again after a miss.
+//! A turnover is the number of records that fill the cache. Lengths and delays are in percent of
+//! it. Except for the hot set, a record of a pattern is not stored again after a miss.
 
 use crate::random::{Random, standard_normal};
 use crate::trace::{Action, Request};
@@ -12,7 +12,7 @@ use crate::trace::{Action, Request};
 pub struct Pattern {
     /// Name on the command line and in reports.
     pub name: &'static str,
-    /// In the order in which they are replayed.
+    /// The phases in the order in which they are replayed.
     phases: &'static [Phase],
 }
 
@@ -29,11 +29,12 @@ struct Phase {
     hot: u32,
     /// Gets of the hot set for each new record; a miss stores the key again.
     hot_gets: u32,
-    /// New records per store that replaces a record of the hot set, one after another; 0: never.
+    /// After this many new records, the next key of the hot set is overwritten; 0: never.
     rewrite_every: u32,
     /// Records get times to live from minutes to a day.
     has_ttls: bool,
-    /// New records are stored after a get that missed them, and again when their read misses.
+    /// Cache-aside: new records are stored after a get that missed them, and again when their read
+    /// misses.
     is_aside: bool,
     /// Value lengths are log-normal instead of equal.
     is_mixed: bool,
@@ -115,7 +116,7 @@ impl Pattern {
         PATTERNS.iter().copied().find(|pattern| pattern.name == name)
     }
 
-    /// Its requests for a cache of `memory_bytes` and values of `value_bytes` on average.
+    /// The pattern's requests for a cache of `memory_bytes` and values of `value_bytes` on average.
     pub fn requests(&self, memory_bytes: u64, value_bytes: u32) -> Vec<Request> {
         let turnover = (memory_bytes / u64::from(value_bytes + RECORD_OVERHEAD_BYTES)) as u32;
         let mut sequence = Sequence {
