@@ -111,6 +111,8 @@ pub fn run(args: &BackupArgs) -> Result<(), BenchError> {
     let [before, during, after] =
         [before, during, after].map(|run| [50.0, 99.0, 99.9].map(|p| run.percentile_us(p)));
     let bytes = backups[0]["record_bytes"].as_u64().unwrap_or(0);
+    let backup_seconds: Vec<f64> =
+        backups.iter().filter_map(|backup| backup["seconds"].as_f64()).collect();
     let result = json!({
         "value_bytes": args.value_bytes,
         "threads": args.threads,
@@ -119,7 +121,7 @@ pub fn run(args: &BackupArgs) -> Result<(), BenchError> {
         "us_p50_p99_p999_during": during,
         "us_p50_p99_p999_after": after,
         "p99_ratio": during[1] / before[1],
-        "backup_seconds": backups.iter().filter_map(|backup| backup["seconds"].as_f64()).collect::<Vec<_>>(),
+        "backup_seconds": backup_seconds,
         "start_seconds": plain,
         "start_seconds_with_restore": restored,
         "restore_gb_per_second": bytes as f64 / 1e9 / (restored - plain),

@@ -52,7 +52,8 @@ pub enum BenchError {
     },
     /// An open-loop run did not reach its rate, so its latencies are those of a lower load.
     #[error(
-        "the rate of {asked:.0} requests/s was not reached: {reached:.0}/s were answered; lower the rate or add threads"
+        "the rate of {asked:.0} requests/s was not reached: {reached:.0}/s were answered; \
+         lower the rate or add threads"
     )]
     Rate {
         /// Requested requests per second.
@@ -98,7 +99,10 @@ pub enum BenchError {
         source: io::Error,
     },
     /// A baseline can't be read, or is from another version of this program.
-    #[error("cannot compare with {}: {reason}; `ringbench regress --record` writes a new one", path.display())]
+    #[error(
+        "cannot compare with {}: {reason}; `ringbench regress --record` writes a new one",
+        path.display()
+    )]
     Baseline {
         /// The file.
         path: PathBuf,

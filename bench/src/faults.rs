@@ -51,7 +51,11 @@ pub struct FaultsArgs {
     kind: Vec<Kind>,
     /// Instead of runs, flip this number of bits in the data between two nodes, half of them with
     /// compression
-    #[arg(long, conflicts_with_all = ["runs", "kind"], value_parser = clap::value_parser!(u64).range(2..))]
+    #[arg(
+        long,
+        conflicts_with_all = ["runs", "kind"],
+        value_parser = clap::value_parser!(u64).range(2..)
+    )]
     flips: Option<u64>,
     /// Folder for the logs of failed runs
     #[arg(long, default_value = "fault-logs")]
@@ -170,7 +174,8 @@ fn table(lines: &BTreeMap<String, Line>) -> String {
         let copies = line.full_copies.iter().map(|(cause, count)| format!("{cause} {count}"));
         writeln!(
             text,
-            "{kind:<13} {:>5} {:>6} {:>6} {:>9} {:>8} {:>8} {:>7} {:>7} {:>7} {:>7} {:>7} {:>6}  {}",
+            "{kind:<13} {:>5} {:>6} {:>6} {:>9} {:>8} {:>8} {:>7} {:>7} {:>7} {:>7} {:>7} {:>6}  \
+             {}",
             line.runs,
             line.failed,
             line.faults,
@@ -187,5 +192,6 @@ fn table(lines: &BTreeMap<String, Line>) -> String {
         )
         .expect("writing to a String can't fail");
     }
-    text + "* writes lost with killed asynchronous primaries; `of ms`: the age of the oldest one at the kill"
+    text + "* writes lost with killed asynchronous primaries; `of ms`: \
+            the age of the oldest one at the kill"
 }

@@ -18,7 +18,12 @@ pub struct FillArgs {
     #[command(flatten)]
     servers: ServersArgs,
     /// Lengths of the values in bytes; each is measured separately
-    #[arg(long, value_delimiter = ',', default_value = "10,64,200,1000", value_parser = clap::value_parser!(u32).range(0..=100_000))]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "10,64,200,1000",
+        value_parser = clap::value_parser!(u32).range(0..=100_000)
+    )]
     values: Vec<u32>,
     /// Memory of the caches in megabytes (-m)
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]

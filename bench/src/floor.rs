@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn replies_do_not_depend_on_fragments() {
-        let input = b"get key:0000000001\r\nset key:0000000001 0 0 5\r\na\r\nbc\r\nget key:0000000001 key:0000000002\r\nx\r\n";
+        let input = b"get key:0000000001\r\nset key:0000000001 0 0 5\r\na\r\nbc\r\n\
+                      get key:0000000001 key:0000000002\r\nx\r\n";
         let value = "VALUE key:0000000000 0 3\r\nvvv\r\n";
         let expected = format!("{value}END\r\nSTORED\r\n{value}{value}END\r\nERROR\r\n");
         for fragment in 1..=input.len() {

@@ -50,7 +50,12 @@ pub struct HitsArgs {
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     footprint: u64,
     /// Memory of the caches in megabytes (-m)
-    #[arg(long, value_delimiter = ',', default_value = "64,128", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "64,128",
+        value_parser = clap::value_parser!(u64).range(1..=1 << 20)
+    )]
     memory: Vec<u64>,
     /// Threads of the servers (-t), or shards inside this process
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=256))]

@@ -19,7 +19,11 @@ pub struct IdleArgs {
     #[arg(long)]
     server: Target,
     /// Number of connections
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(
+        long,
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000)
+    )]
     connections: u32,
     /// How long the connections are held, in seconds
     #[arg(long, default_value_t = 5.0)]

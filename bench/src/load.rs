@@ -59,7 +59,11 @@ pub struct LoadArgs {
     #[arg(long, default_value = "100")]
     value_bytes: ValueBytes,
     /// Number of different keys
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
+    #[arg(
+        long,
+        default_value_t = 100_000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000_000)
+    )]
     keys: u32,
     /// uniform or zipf:EXPONENT
     #[arg(long, default_value = "uniform")]

@@ -137,8 +137,8 @@ const LINE_BYTES_MAX: usize = 2048;
 mod tests {
     use super::*;
 
-    const TRANSCRIPT: &[u8] =
-        b"VALUE a 0 3\r\nx\r\n\r\nEND\r\nSTORED\r\nVALUE bb 5 0 77\r\n\r\nVALUE c 0 2\r\n\r\n\r\nEND\r\n\
+    const TRANSCRIPT: &[u8] = b"VALUE a 0 3\r\nx\r\n\r\nEND\r\nSTORED\r\n\
+        VALUE bb 5 0 77\r\n\r\nVALUE c 0 2\r\n\r\n\r\nEND\r\n\
         VA 4 kkey t-1\r\nVA 2\r\nVA 1\r\nz\r\nHD\r\nEN\r\nSERVER_ERROR out of memory\r\n";
 
     fn pieces(syntax: Syntax, bytes: &[u8], fragment: usize) -> Result<Vec<String>, Malformed> {

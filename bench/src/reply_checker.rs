@@ -308,8 +308,8 @@ mod tests {
             [(Operation::Get, 3), (Operation::Set, 1), (Operation::Delete, 1), (Operation::Set, 1)];
         let mut connection = connection(&requests);
         let mut tally = Tally::new(None);
-        let replies =
-            b"VALUE a 0 1\r\nx\r\nVALUE b 0 1\r\ny\r\nEND\r\nSTORED\r\nNOT_FOUND\r\nSERVER_ERROR full\r\n";
+        let replies = b"VALUE a 0 1\r\nx\r\nVALUE b 0 1\r\ny\r\nEND\r\n\
+                        STORED\r\nNOT_FOUND\r\nSERVER_ERROR full\r\n";
         tally.handle_replies(&mut connection, replies, 5).unwrap();
         assert_eq!(counts(&tally), [4, 2, 2, 1, 0]);
         assert_eq!(tally.figures.first_error, "SERVER_ERROR full");

@@ -106,7 +106,11 @@ fn sum_up(args: &WarmArgs, cycles: &[Cycle]) -> Result<(), BenchError> {
     if args.json {
         let (median, longest) = (median.as_secs_f64(), longest.as_secs_f64());
         let report = json!({
-            "cycles": cycles.len(), "median_start_s": median, "longest_start_s": longest, "lost": lost, "wrong": wrong,
+            "cycles": cycles.len(),
+            "median_start_s": median,
+            "longest_start_s": longest,
+            "lost": lost,
+            "wrong": wrong,
         });
         report::print(&format!("{report:#}"))?;
     } else {
@@ -126,7 +130,8 @@ fn sum_up(args: &WarmArgs, cycles: &[Cycle]) -> Result<(), BenchError> {
 impl Cycle {
     fn text(&self, number: u32) -> String {
         format!(
-            "{:>4}: {:>10} records, stop {:.3} s, start {:.3} s, lost {}, wrong {}, resident {:.0} MiB",
+            "{:>4}: {:>10} records, stop {:.3} s, start {:.3} s, lost {}, wrong {}, \
+             resident {:.0} MiB",
             number + 1,
             self.records,
             self.stop.as_secs_f64(),

@@ -7,7 +7,10 @@ use crate::compare::row::Row;
 /// Creates a row from a name, a title, the number of connections, their pace, the records stored
 /// before the attack, and the request of each connection.
 macro_rules! attack {
-    ($name:literal, $title:literal, $connections:literal, $pace:ident, $stored:literal x $bytes:literal, $request:expr) => {
+    (
+        $name:literal, $title:literal,
+        $connections:literal, $pace:ident, $stored:literal x $bytes:literal, $request:expr
+    ) => {
         Row {
             name: $name,
             title: $title,
@@ -22,44 +25,80 @@ macro_rules! attack {
 
 /// All attacks.
 pub const ROWS: &[Row] = &[
-    attack!("set1m", "1,000 unfinished SETs of 1 MB", 1000, Once, 0 x 0, |number| {
-        unfinished_set(number, 1_000_000)
-    }),
-    attack!("set100k", "2,000 unfinished SETs of 100 KB", 2000, Once, 0 x 0, |number| {
-        unfinished_set(number, 100_000)
-    }),
-    attack!("set5k", "4,000 unfinished SETs of 5 KB", 4000, Once, 0 x 0, |number| {
-        unfinished_set(number, 5_000)
-    }),
-    attack!("set1m-drip", "1,000 SETs of 1 MB that arrive byte by byte", 1000, Drip, 0 x 0, |number| {
-        unfinished_set(number, 1_000_000)
-    }),
-    attack!("line", "2,000 endless lines of keys", 2000, Once, 0 x 0, |_| {
-        Request { head: [b"get ".to_vec(), b"key ".repeat(16_000)].concat(), filler_bytes: 0 }
-    }),
-    attack!("unread-mg", "2,000 clients ask for 3 MB of small values and read nothing", 2000, Once, 1 x 15_000, |_| {
-        repeated(b"mg value0 v\r\n", 200)
-    }),
-    attack!("unread-get", "2,000 clients ask for 50 values at a time and read nothing", 2000, Repeated, 50 x 1000, |_| {
-        let keys: Vec<String> = (0..50).map(|key| format!(" value{key}")).collect();
-        repeated(format!("get{}\r\n", keys.concat()).as_bytes(), 20)
-    }),
-    attack!("unread-1m", "500 clients ask for values of 1 MB and read nothing", 500, Once, 40 x 1_000_000, |number| {
-        repeated(format!("get value{}\r\n", number % 40).as_bytes(), 3)
-    }),
-    attack!("unread-stats", "500 clients ask for statistics and read nothing", 500, Repeated, 0 x 0, |_| {
-        repeated(b"stats\r\n", 100)
-    }),
-    attack!("collisions", "SETs of keys whose XXH3 hashes are equal", 1, Repeated, 0 x 0, |_| {
-        let head = (0..100_000).flat_map(|number| colliding_set(number % 10_000)).collect();
-        Request { head, filler_bytes: 0 }
-    }),
-    attack!("idle", "5,000 idle connections", 5000, Once, 0 x 0, |_| {
-        Request { head: Vec::new(), filler_bytes: 0 }
-    }),
-    attack!("garbage", "200 clients send garbage", 200, Repeated, 0 x 0, |_| {
-        repeated(b"\x80\x00\xff nonsense\r\n\r\n\x81", 100)
-    }),
+    attack!(
+        "set1m", "1,000 unfinished SETs of 1 MB",
+        1000, Once, 0 x 0, |number| {
+            unfinished_set(number, 1_000_000)
+        }
+    ),
+    attack!(
+        "set100k", "2,000 unfinished SETs of 100 KB",
+        2000, Once, 0 x 0, |number| {
+            unfinished_set(number, 100_000)
+        }
+    ),
+    attack!(
+        "set5k", "4,000 unfinished SETs of 5 KB",
+        4000, Once, 0 x 0, |number| {
+            unfinished_set(number, 5_000)
+        }
+    ),
+    attack!(
+        "set1m-drip", "1,000 SETs of 1 MB that arrive byte by byte",
+        1000, Drip, 0 x 0, |number| {
+            unfinished_set(number, 1_000_000)
+        }
+    ),
+    attack!(
+        "line", "2,000 endless lines of keys",
+        2000, Once, 0 x 0, |_| {
+            Request { head: [b"get ".to_vec(), b"key ".repeat(16_000)].concat(), filler_bytes: 0 }
+        }
+    ),
+    attack!(
+        "unread-mg", "2,000 clients ask for 3 MB of small values and read nothing",
+        2000, Once, 1 x 15_000, |_| {
+            repeated(b"mg value0 v\r\n", 200)
+        }
+    ),
+    attack!(
+        "unread-get", "2,000 clients ask for 50 values at a time and read nothing",
+        2000, Repeated, 50 x 1000, |_| {
+            let keys: Vec<String> = (0..50).map(|key| format!(" value{key}")).collect();
+            repeated(format!("get{}\r\n", keys.concat()).as_bytes(), 20)
+        }
+    ),
+    attack!(
+        "unread-1m", "500 clients ask for values of 1 MB and read nothing",
+        500, Once, 40 x 1_000_000, |number| {
+            repeated(format!("get value{}\r\n", number % 40).as_bytes(), 3)
+        }
+    ),
+    attack!(
+        "unread-stats", "500 clients ask for statistics and read nothing",
+        500, Repeated, 0 x 0, |_| {
+            repeated(b"stats\r\n", 100)
+        }
+    ),
+    attack!(
+        "collisions", "SETs of keys whose XXH3 hashes are equal",
+        1, Repeated, 0 x 0, |_| {
+            let head = (0..100_000).flat_map(|number| colliding_set(number % 10_000)).collect();
+            Request { head, filler_bytes: 0 }
+        }
+    ),
+    attack!(
+        "idle", "5,000 idle connections",
+        5000, Once, 0 x 0, |_| {
+            Request { head: Vec::new(), filler_bytes: 0 }
+        }
+    ),
+    attack!(
+        "garbage", "200 clients send garbage",
+        200, Repeated, 0 x 0, |_| {
+            repeated(b"\x80\x00\xff nonsense\r\n\r\n\x81", 100)
+        }
+    ),
 ];
 
 /// A `set` without the last byte of its value.

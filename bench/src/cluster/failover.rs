@@ -18,7 +18,8 @@ use crate::random::Random;
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "failover",
-    title: "6 nodes: time from the last reply of a primary that is killed to the first reply of its replica",
+    title: "6 nodes: time from the last reply of a primary that is killed to the first reply of \
+            its replica",
     measure,
 }];
 

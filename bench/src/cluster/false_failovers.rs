@@ -13,7 +13,8 @@ use crate::target::Target;
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "false-failovers",
-    title: "6 nodes, 300 connections that send without a pause: nodes that were replaced without a failure",
+    title: "6 nodes, 300 connections that send without a pause: \
+            nodes that were replaced without a failure",
     measure,
 }];
 

@@ -18,7 +18,8 @@ use crate::target::Target;
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "forward",
-    title: "GET 100 B over one of 2 nodes, 50 connections: CPU time of both nodes, other node's keys/own keys",
+    title: "GET 100 B over one of 2 nodes, 50 connections: CPU time of both nodes, \
+            other node's keys/own keys",
     measure,
 }];
 

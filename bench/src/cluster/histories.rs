@@ -22,7 +22,8 @@ use crate::target::Target;
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "histories",
-    title: "6 nodes, a client at each, semi-sync, stop: the history of each key must be linearizable",
+    title: "6 nodes, a client at each, semi-sync, stop: \
+            the history of each key must be linearizable",
     measure,
 }];
 

@@ -12,7 +12,8 @@ use crate::faults::writers::{Count, Writers};
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "lost",
-    title: "6 nodes, 4 clients that write, semi-sync: all records are compared with a ledger after each disturbance",
+    title: "6 nodes, 4 clients that write, semi-sync: \
+            all records are compared with a ledger after each disturbance",
     measure,
 }];
 

@@ -23,17 +23,20 @@ use crate::workload::Workload;
 pub const ROWS: &[Row<ClusterSetup>] = &[
     Row {
         name: "move100",
-        title: "2 nodes, 2,000,000 values of 100 B: half of the slots move, without and with 2,000 writes/s to them",
+        title: "2 nodes, 2,000,000 values of 100 B: half of the slots move, \
+                without and with 2,000 writes/s to them",
         measure: |setup| speed(setup, 2_000_000, 100),
     },
     Row {
         name: "move1000",
-        title: "2 nodes, 500,000 values of 1000 B: half of the slots move, without and with 2,000 writes/s to them",
+        title: "2 nodes, 500,000 values of 1000 B: half of the slots move, \
+                without and with 2,000 writes/s to them",
         measure: |setup| speed(setup, 500_000, 1000),
     },
     Row {
         name: "move-storm",
-        title: "2 nodes, 200,000 values of 100 B: half of the slots move under SETs at full speed, 50 connections, depth 16",
+        title: "2 nodes, 200,000 values of 100 B: half of the slots move under SETs at full speed, \
+                50 connections, depth 16",
         measure: storm,
     },
 ];

@@ -132,7 +132,8 @@ fn slowest(moves: &[SlotMove]) -> Vec<String> {
         let (wait, minutes) = (slot_move.longest_ns as f64 / 1e6, *ended as u64 / 60);
         let (hours, minutes, seconds) = (minutes / 60, minutes % 60, ended % 60.0);
         let (first, last) = (slots.start(), slots.end());
-        format!("{wait:.1} ms: slots {first} to {last}, received at {hours:02}:{minutes:02}:{seconds:06.3}")
+        let time = format!("{hours:02}:{minutes:02}:{seconds:06.3}");
+        format!("{wait:.1} ms: slots {first} to {last}, received at {time}")
     });
     told.collect()
 }

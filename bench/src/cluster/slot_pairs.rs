@@ -98,8 +98,9 @@ impl ValkeyPair {
         let (folder, bus_ports) = (Folder::new("valkey")?, free_ports(2)?);
         let start = |bus_port| {
             let flags = format!(
-                "--port {{port}} --bind 127.0.0.1 --dir {} --cluster-enabled yes --cluster-port {bus_port} \
-                 --cluster-config-file {bus_port}.conf --cluster-allow-replica-migration no --save ",
+                "--port {{port}} --bind 127.0.0.1 --dir {} --cluster-enabled yes \
+                 --cluster-port {bus_port} --cluster-config-file {bus_port}.conf \
+                 --cluster-allow-replica-migration no --save ",
                 folder.path().display()
             );
             // The last argument is empty: no snapshots.

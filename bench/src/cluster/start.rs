@@ -15,7 +15,8 @@ use crate::progress::announce;
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     name: "start",
-    title: "3 new nodes: time from the start of the last process until each node accepts writes of all keys",
+    title: "3 new nodes: \
+            time from the start of the last process until each node accepts writes of all keys",
     measure,
 }];
 

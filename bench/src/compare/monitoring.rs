@@ -19,7 +19,8 @@ use crate::load::measure;
 pub const ROWS: &[Row] = &[
     Row {
         name: "scrape",
-        title: "GET 100 B, 50 connections, depth 1: with and without a scrape of /metrics every second",
+        title: "GET 100 B, 50 connections, depth 1: \
+                with and without a scrape of /metrics every second",
         measure: |setup| cost(setup, "/metrics", Duration::from_secs(1), Some(Goal::AtMost(1.05))),
     },
     Row {

@@ -12,7 +12,8 @@ use crate::remote::{Owner, RemotePlan, RemoteRun, measure, store};
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "remote",
-    title: "GET 100 B, 50 connections, depth 16, -t 2 on both CPUs: keys of the other worker against own keys",
+    title: "GET 100 B, 50 connections, depth 16, -t 2 on both CPUs: \
+            keys of the other worker against own keys",
     measure: remote,
 }];
 

@@ -54,7 +54,8 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "shared",
-        title: "90/10 GET/SET 100 B, Zipf 1.0 of 1 M keys, 50 connections, depth 8, -t 2, two CPUs shared with a blind client",
+        title: "90/10 GET/SET 100 B, Zipf 1.0 of 1 M keys, 50 connections, depth 8, -t 2, \
+                two CPUs shared with a blind client",
         measure: shared,
     },
 ];

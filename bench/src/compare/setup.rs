@@ -172,8 +172,8 @@ impl Launch {
             }
             Program::Floor => format!("floor --port {{port}} --value-bytes {value_bytes}"),
             Program::Redis => format!(
-                "--bind 127.0.0.1 --port {{port}} --io-threads {threads} --maxmemory {memory_mib}mb \
-                --maxmemory-policy allkeys-lru --appendonly no --save"
+                "--bind 127.0.0.1 --port {{port}} --io-threads {threads} \
+                 --maxmemory {memory_mib}mb --maxmemory-policy allkeys-lru --appendonly no --save"
             ),
         };
         let mut arguments: Vec<String> = line.split(' ').map(str::to_string).collect();

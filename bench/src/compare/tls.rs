@@ -16,7 +16,8 @@ pub const ROWS: &[Row] = &[
     Row { name: "tls16", title: "GET 100 B over TLS, 50 connections, depth 16", measure: tls16 },
     Row {
         name: "handshakes",
-        title: "GET 100 B over TLS, 50 connections, depth 1, 20,000 requests/s: alone, then with 500 handshakes/s",
+        title: "GET 100 B over TLS, 50 connections, depth 1, 20,000 requests/s: alone, \
+                then with 500 handshakes/s",
         measure: handshakes,
     },
 ];

@@ -24,7 +24,8 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "overwrite",
-        title: "SET 100 B of 10,000 keys, 50 connections, depth 16, -m 256: CPU and resident memory",
+        title: "SET 100 B of 10,000 keys, 50 connections, depth 16, -m 256: \
+                CPU and resident memory",
         measure: overwrite,
     },
     Row {

@@ -46,7 +46,8 @@ impl Cluster {
             _ => None,
         };
         let flags_of_all = format!(
-            "--replication-port -1 --replication-mode {} --sync-timeout-ms {SYNC_MILLIS} --replication-timeout-ms {}{}",
+            "--replication-port -1 --replication-mode {} --sync-timeout-ms {SYNC_MILLIS} \
+             --replication-timeout-ms {}{}",
             plan.mode.name(),
             PATIENCE.as_millis(),
             if plan.compress { " --replication-compress" } else { "" }
@@ -252,7 +253,8 @@ impl Cluster {
             .collect();
         if let Some(key) = names.first() {
             return Ok(Some(format!(
-                "node{place} and the primary differ in {} keys: {key} is {:?} there and {:?} on the primary",
+                "node{place} and the primary differ in {} keys: \
+                 {key} is {:?} there and {:?} on the primary",
                 names.len(),
                 there.get(*key),
                 here.get(*key)

@@ -76,7 +76,8 @@ impl Node {
         let secret = folder.join("secret");
         fs::write(&secret, "campaign").map_err(BenchError::machine("cannot write a secret"))?;
         let flags_of_all = format!(
-            "{listen} -l {host} -t {workers} -m {MEMORY_MIB} -c 256 -v --admin-socket {} --replication-secret {}",
+            "{listen} -l {host} -t {workers} -m {MEMORY_MIB} -c 256 -v --admin-socket {} \
+             --replication-secret {}",
             admin.display(),
             secret.display()
         );
@@ -305,7 +306,8 @@ mod tests {
     fn events_are_found_in_the_log() {
         let log = NodeLog(
             "INFO replica connected: Copy(New) shard=0\nINFO starting a full copy cause=\"new\"\n\
-             INFO replica connected: After(Version(7)) shard=1\nINFO starting a full copy cause=\"new\"\n"
+             INFO replica connected: After(Version(7)) shard=1\n\
+             INFO starting a full copy cause=\"new\"\n"
                 .to_string(),
         );
         assert_eq!((log.full_copies()["new"], log.resumes(), log.panic()), (2, 1, None));
@@ -315,7 +317,8 @@ mod tests {
         );
         assert_eq!(log.nodes_down(), BTreeMap::from([(3, 1)]));
         let log = NodeLog(
-            "2026-12-31T01:02:03.500000Z  INFO moves: slots received first=7 last=9 bytes=80 seconds=0.25\n\
+            "2026-12-31T01:02:03.500000Z  INFO moves: slots received \
+             first=7 last=9 bytes=80 seconds=0.25\n\
              2026-12-31T01:02:04.500000Z  INFO moves: cannot receive slots yet: too slow\n"
                 .to_string(),
         );

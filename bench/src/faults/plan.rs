@@ -142,7 +142,8 @@ impl fmt::Display for Plan {
         let Plan { kind, seed, mode, workers, compress, writers, faults } = self;
         write!(
             f,
-            "{} seed {seed}: {}, workers {workers:?}, compress {compress}, {writers} writers, {faults} faults",
+            "{} seed {seed}: {}, workers {workers:?}, compress {compress}, {writers} writers, \
+             {faults} faults",
             kind.name(),
             mode.name()
         )

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn the_count_is_found_in_the_report() {
-        let report = "==7== Events    : Ir\n==7== Collected : 2080520\n==7==\n==7== I   refs:      2,080,520\n";
+        let report = "==7== Events    : Ir\n==7== Collected : 2080520\n==7==\n\
+                      ==7== I   refs:      2,080,520\n";
         assert_eq!(parse_collected(report), Some(2_080_520));
         assert_eq!(parse_collected("==7== Collected : \n"), None);
         assert_eq!(parse_collected("nothing"), None);

@@ -23,7 +23,8 @@ use crate::values::Sizes;
 pub const ROWS: &[Row] = &[
     Row {
         name: "copy1000",
-        title: "full copy of 1 GiB, 1000 B values, and GET 10,000/s on the primary at the same time",
+        title: "full copy of 1 GiB, 1000 B values, \
+                and GET 10,000/s on the primary at the same time",
         measure: |setup| copy(setup, 1000),
     },
     Row {

@@ -17,7 +17,8 @@ use crate::load::{Plan, measure, preload};
 pub const ROWS: &[Row] = &[
     Row {
         name: "async",
-        title: "SET 100 B, 50 connections, depth 16: CPU of the primary alone, with and without an async replica",
+        title: "SET 100 B, 50 connections, depth 16: CPU of the primary alone, \
+                with and without an async replica",
         measure: cpu,
     },
     Row {

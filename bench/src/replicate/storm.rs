@@ -16,7 +16,8 @@ use crate::load::{Plan, measure};
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "storm",
-    title: "full copy of 1,000,000 records of 100 B under SETs of them, 50 connections, depth 64, blind client",
+    title: "full copy of 1,000,000 records of 100 B under SETs of them, 50 connections, depth 64, \
+            blind client",
     measure: storm,
 }];
 

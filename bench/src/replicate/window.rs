@@ -18,7 +18,8 @@ use crate::process::resident_bytes;
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
     name: "window",
-    title: "SET 100 B at full rate into a full cache of 64 MiB while the replica is stopped: memory of its link",
+    title: "SET 100 B at full rate into a full cache of 64 MiB while the replica is stopped: \
+            memory of its link",
     measure: window,
 }];
 
@@ -64,7 +65,8 @@ fn window(setup: &Setup) -> Result<Outcome, BenchError> {
         goal: Some(Goal::AtMost(1.01)),
     }];
     let notes = vec![
-        "growth of the resident memory while the replica is stopped, plus the bytes in the socket buffers at both ends of the link"
+        "growth of the resident memory while the replica is stopped, \
+         plus the bytes in the socket buffers at both ends of the link"
             .to_string(),
         format!("evictions: {}", number(&primary.admin.status()?, "evictions")),
     ];
