@@ -1,7 +1,7 @@
 //! Benchmarks the parsing of request lines and the encoding of replies, without session and engine.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use ringcache_fixtures::{BATCH, LoneSession, protocol};
+use ringcache_fixtures::{BATCH, FilledSession, protocol};
 
 fn parsing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("parse");
@@ -10,7 +10,7 @@ fn parsing(criterion: &mut Criterion) {
         bencher.iter(protocol::parse_meta_flags)
     });
     for keys in [1, 50] {
-        let line = LoneSession::multiget(keys);
+        let line = FilledSession::multiget(keys);
         let line = line[b"get ".len()..].trim_ascii_end();
         group.throughput(Throughput::Elements(keys as u64));
         group.bench_function(format!("line of {keys} keys"), |bencher| {
@@ -21,14 +21,14 @@ fn parsing(criterion: &mut Criterion) {
 }
 
 fn encoding(criterion: &mut Criterion) {
-    let mut lone = LoneSession::new();
+    let mut fixture = FilledSession::new();
     let mut output = Vec::with_capacity(64);
     let mut group = criterion.benchmark_group("encode");
     group.bench_function("number of ten digits", |bencher| {
         bencher.iter(|| protocol::encode_number(&mut output));
     });
     group.throughput(Throughput::Elements(BATCH as u64));
-    group.bench_function("16 values of 100 B", |bencher| bencher.iter(|| lone.encode()));
+    group.bench_function("16 values of 100 B", |bencher| bencher.iter(|| fixture.encode()));
     group.finish();
 }
 

@@ -24,40 +24,41 @@ impl Admin {
 
     /// The node's status, as `ringctl --json status` prints it.
     pub fn status(&self) -> Result<Value, BenchError> {
-        self.ask(&json!({ "command": "status" }))
+        self.call(&json!({ "command": "status" }))
     }
 
     /// Tells the node to replicate the primary at `address`.
     pub fn replicate(&self, address: &str) -> Result<(), BenchError> {
-        self.ask(&json!({ "command": "replicate", "of": address })).map(drop)
+        self.call(&json!({ "command": "replicate", "of": address })).map(drop)
     }
 
     /// Promotes a replica to a primary.
     pub fn promote(&self) -> Result<(), BenchError> {
-        self.ask(&json!({ "command": "promote" })).map(drop)
+        self.call(&json!({ "command": "promote" })).map(drop)
     }
 
     /// Compares the node's records with those of the node at `address`.
     pub fn verify(&self, address: &str) -> Result<Value, BenchError> {
-        self.connect(LONG_TIME_MAX)?.ask(&json!({ "command": "verify", "with": address }))
+        self.connect(LONG_TIME_MAX)?.call(&json!({ "command": "verify", "with": address }))
     }
 
     /// The cluster as the node sees it, as `ringctl --json cluster status` prints it.
     pub fn cluster(&self) -> Result<Value, BenchError> {
-        self.ask(&json!({ "command": "cluster_status" }))
+        self.call(&json!({ "command": "cluster_status" }))
     }
 
     /// The replication address of the node that serves a key.
     pub fn owner(&self, key: &str) -> Result<String, BenchError> {
-        let explained = self.ask(&json!({ "command": "cluster_explain", "key": key }))?;
+        let explained = self.call(&json!({ "command": "cluster_explain", "key": key }))?;
         Ok(explained["node"].as_str().unwrap_or_default().to_string())
     }
 
     /// The slot of each key.
     pub fn slots(&self, keys: impl Iterator<Item = String>) -> Result<Vec<u16>, BenchError> {
-        let mut connection = self.connect(ANSWER_TIME_MAX)?;
+        let mut connection = self.connect(REPLY_TIME_MAX)?;
         let slots = keys.map(|key| {
-            let explained = connection.ask(&json!({ "command": "cluster_explain", "key": key }))?;
+            let explained =
+                connection.call(&json!({ "command": "cluster_explain", "key": key }))?;
             Ok(number(&explained, "slot") as u16)
         });
         slots.collect()
@@ -65,12 +66,12 @@ impl Admin {
 
     /// Moves the records of the node to others, and waits until it has none.
     pub fn drain(&self) -> Result<(), BenchError> {
-        self.connect(LONG_TIME_MAX)?.ask(&json!({ "command": "cluster_drain" })).map(drop)
+        self.connect(LONG_TIME_MAX)?.call(&json!({ "command": "cluster_drain" })).map(drop)
     }
 
     /// Cancels a drain, so that the node receives its share of the slots again.
     pub fn cancel_drain(&self) -> Result<(), BenchError> {
-        self.ask(&json!({ "command": "cluster_drain", "cancel": true })).map(drop)
+        self.call(&json!({ "command": "cluster_drain", "cancel": true })).map(drop)
     }
 
     /// Moves slots to the node with this replication address, and waits until it has them. After
@@ -82,28 +83,30 @@ impl Admin {
         timeout: Duration,
     ) -> Result<(), BenchError> {
         self.connect(timeout)?
-            .ask(&json!({ "command": "cluster_move", "slots": [slots.into_inner()], "node": node }))
+            .call(
+                &json!({ "command": "cluster_move", "slots": [slots.into_inner()], "node": node }),
+            )
             .map(drop)
     }
 
     /// Cancels all moves of slots.
     pub fn cancel_moves(&self) -> Result<(), BenchError> {
-        self.ask(&json!({ "command": "cluster_cancel" })).map(drop)
+        self.call(&json!({ "command": "cluster_cancel" })).map(drop)
     }
 
     /// Releases all pinned slots.
     pub fn unpin(&self) -> Result<(), BenchError> {
-        self.ask(&json!({ "command": "cluster_unpin", "slots": [[0, 16383]] })).map(drop)
+        self.call(&json!({ "command": "cluster_unpin", "slots": [[0, 16383]] })).map(drop)
     }
 
-    fn ask(&self, request: &Value) -> Result<Value, BenchError> {
-        self.connect(ANSWER_TIME_MAX)?.ask(request)
+    fn call(&self, request: &Value) -> Result<Value, BenchError> {
+        self.connect(REPLY_TIME_MAX)?.call(request)
     }
 
-    fn connect(&self, patience: Duration) -> Result<AdminConnection, BenchError> {
-        let died = |source| BenchError::Died { source: Some(source) };
-        let stream = UnixStream::connect(&self.socket).map_err(died)?;
-        stream.set_read_timeout(Some(patience)).map_err(died)?;
+    fn connect(&self, timeout: Duration) -> Result<AdminConnection, BenchError> {
+        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+        let stream = UnixStream::connect(&self.socket).map_err(disconnected)?;
+        stream.set_read_timeout(Some(timeout)).map_err(disconnected)?;
         Ok(AdminConnection(BufReader::new(stream)))
     }
 
@@ -120,21 +123,21 @@ impl Admin {
     /// Waits until a full copy to this node is complete. Returns the number of completed copies on
     /// its link. Sends all requests over one connection, because a node accepts only a few admin
     /// connections, and a busy node is slow to notice closed connections.
-    pub fn await_copy(&self, patience: Duration) -> Result<u64, BenchError> {
-        let (start, mut line) = (Instant::now(), self.connect(ANSWER_TIME_MAX)?);
+    pub fn await_copy(&self, timeout: Duration) -> Result<u64, BenchError> {
+        let (start, mut connection) = (Instant::now(), self.connect(REPLY_TIME_MAX)?);
         loop {
-            let status = line.ask(&json!({ "command": "status" }))?;
+            let status = connection.call(&json!({ "command": "status" }))?;
             let copies = newest_link(&status).map_or(0, |link| number(&link, "copies"));
             if copies > 0 {
                 return Ok(copies);
             }
-            if start.elapsed() > patience {
-                return Err(BenchError::Violated(format!(
+            if start.elapsed() > timeout {
+                return Err(BenchError::Violation(format!(
                     "the full copy did not finish within {} s",
-                    patience.as_secs()
+                    timeout.as_secs()
                 )));
             }
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -143,21 +146,22 @@ impl Admin {
 struct AdminConnection(BufReader<UnixStream>);
 
 impl AdminConnection {
-    fn ask(&mut self, request: &Value) -> Result<Value, BenchError> {
-        let died = |source| BenchError::Died { source: Some(source) };
-        self.0.get_mut().write_all(format!("{request}\n").as_bytes()).map_err(died)?;
-        let (began, timeout) = (Instant::now(), self.0.get_ref().read_timeout().map_err(died)?);
+    fn call(&mut self, request: &Value) -> Result<Value, BenchError> {
+        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+        self.0.get_mut().write_all(format!("{request}\n").as_bytes()).map_err(disconnected)?;
+        let (started, timeout) =
+            (Instant::now(), self.0.get_ref().read_timeout().map_err(disconnected)?);
         loop {
-            let mut answer = String::new();
-            self.0.read_line(&mut answer).map_err(died)?;
-            let mut reply: Value = serde_json::from_str(&answer).unwrap_or_default();
+            let mut line = String::new();
+            self.0.read_line(&mut line).map_err(disconnected)?;
+            let mut reply: Value = serde_json::from_str(&line).unwrap_or_default();
             match reply["event"].as_str() {
-                Some("progress") if timeout.is_none_or(|timeout| began.elapsed() < timeout) => {}
+                Some("progress") if timeout.is_none_or(|timeout| started.elapsed() < timeout) => {}
                 Some("done") => return Ok(reply["result"].take()),
                 _ => {
-                    return Err(BenchError::NotAReply {
+                    return Err(BenchError::UnexpectedReply {
                         request: "an admin request",
-                        reply: answer,
+                        reply: line,
                     });
                 }
             }
@@ -175,8 +179,8 @@ pub fn number(value: &Value, name: &str) -> u64 {
 }
 
 /// Interval between two status requests; short compared with every copy that is timed.
-pub const LOOK_PAUSE: Duration = Duration::from_millis(3);
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(3);
+const REPLY_TIME_MAX: Duration = Duration::from_secs(15);
 /// The timeout of commands that report progress. A cancelled hand-over is tried again after 10 and
 /// 20 seconds.
 const LONG_TIME_MAX: Duration = Duration::from_secs(120);

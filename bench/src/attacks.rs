@@ -17,31 +17,31 @@ use clap::Args;
 
 use crate::compare::row::Row;
 use crate::compare::rows::{RowsArgs, measure};
-use crate::compare::setup::Site;
+use crate::compare::setup::ProgramArgs;
 use crate::error::BenchError;
 
 /// Options of `ringbench attacks`.
 #[derive(Args, Debug)]
 pub struct AttacksArgs {
     #[command(flatten)]
-    site: Site,
+    programs: ProgramArgs,
     #[command(flatten)]
     rows: RowsArgs,
 }
 
 /// Runs the command. Each attack lasts `--seconds` per server, size and round.
 pub fn run(args: &AttacksArgs) -> Result<(), BenchError> {
-    let rows = args.rows.choose(FAMILIES)?;
-    let report = measure(rows, &args.rows.setup(&args.site)?)?;
+    let rows = args.rows.choose(ROW_TABLES)?;
+    let report = measure(rows, &args.rows.setup(&args.programs)?)?;
     args.rows.print(&report)
 }
 
-const FAMILIES: &[&[Row]] = &[rows::ROWS];
+const ROW_TABLES: &[&[Row]] = &[rows::ROWS];
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn every_attack_is_found_by_its_name() {
-        crate::compare::rows::assert_names(super::FAMILIES);
+        crate::compare::rows::assert_names(super::ROW_TABLES);
     }
 }

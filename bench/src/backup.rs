@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::child::Server;
-use crate::client::Client;
+use crate::child::ServerProcess;
+use crate::client::BlockingClient;
 use crate::error::BenchError;
-use crate::load::{Plan, length, measure, preload};
+use crate::load::{LoadPlan, checked_duration, measure, preload};
 use crate::process::{allow_open_files, pin_thread, prefault_memory};
-use crate::reply::Piece;
+use crate::reply::ReplyPart;
 use crate::report;
 use crate::values::Sizes;
 use crate::workload::Workload;
@@ -87,15 +87,15 @@ pub fn run(args: &BackupArgs) -> Result<(), BenchError> {
     let directory =
         Directory(args.directory.join(format!("ringbench-backup-{}", std::process::id())));
     std::fs::create_dir_all(&directory.0)
-        .map_err(BenchError::machine("cannot create a directory"))?;
+        .map_err(BenchError::os_error("cannot create a directory"))?;
     let workload =
         Workload { keys, sizes: Sizes::fixed(args.value_bytes as usize), ..Workload::default() };
-    let plan = Plan {
+    let plan = LoadPlan {
         workload,
-        length: length(args.seconds)?,
+        duration: checked_duration(args.seconds)?,
         rate: args.rate,
         pin: vec![args.client_cpu],
-        ..Plan::default()
+        ..LoadPlan::default()
     };
     allow_open_files(200)?;
     pin_thread(&[args.client_cpu])?;
@@ -105,9 +105,9 @@ pub fn run(args: &BackupArgs) -> Result<(), BenchError> {
     let (during, backups) = measure_during_backups(args, &directory, &server, &plan)?;
     let after = measure(server.target(), &plan, Some(server.pid()))?;
     drop(server);
-    let plain = first_answers(args, &directory, &[])?;
+    let plain = median_start_seconds(args, &directory, &[])?;
     let file = directory.backup().display().to_string();
-    let restored = first_answers(args, &directory, &["--restore", &file])?;
+    let restored = median_start_seconds(args, &directory, &["--restore", &file])?;
     let [before, during, after] =
         [before, during, after].map(|run| [50.0, 99.0, 99.9].map(|p| run.percentile_us(p)));
     let bytes = backups[0]["record_bytes"].as_u64().unwrap_or(0);
@@ -140,30 +140,30 @@ fn lines(result: &Value) -> String {
 fn measure_during_backups(
     args: &BackupArgs,
     directory: &Directory,
-    server: &Server,
-    plan: &Plan,
-) -> Result<(crate::figures::Measured, Vec<Value>), BenchError> {
-    let is_over = AtomicBool::new(false);
+    server: &ServerProcess,
+    plan: &LoadPlan,
+) -> Result<(crate::figures::LoadResult, Vec<Value>), BenchError> {
+    let should_stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let taking = scope.spawn(|| {
+        let backup_thread = scope.spawn(|| {
             let mut backups = Vec::new();
-            while backups.is_empty() || !is_over.load(Ordering::Relaxed) {
-                backups.push(take(args, directory)?);
+            while backups.is_empty() || !should_stop.load(Ordering::Relaxed) {
+                backups.push(take_backup(args, directory)?);
             }
             Ok(backups)
         });
         // Gives the first backup time to start.
         thread::sleep(Duration::from_millis(50));
         let measured = measure(server.target(), plan, Some(server.pid()));
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         let backups: Result<Vec<Value>, BenchError> =
-            taking.join().expect("the thread does not panic");
+            backup_thread.join().expect("the thread does not panic");
         Ok((measured?, backups?))
     })
 }
 
 /// Takes one backup with `ringctl`, which may run on any CPU.
-fn take(args: &BackupArgs, directory: &Directory) -> Result<Value, BenchError> {
+fn take_backup(args: &BackupArgs, directory: &Directory) -> Result<Value, BenchError> {
     let output = Command::new(program_path(args, "ringctl")?)
         .arg("--socket")
         .arg(directory.socket())
@@ -171,40 +171,44 @@ fn take(args: &BackupArgs, directory: &Directory) -> Result<Value, BenchError> {
         .arg(directory.backup())
         .stderr(Stdio::null())
         .output()
-        .map_err(BenchError::machine("cannot start ringctl"))?;
-    let said: Option<Value> = serde_json::from_slice(&output.stdout).ok();
+        .map_err(BenchError::os_error("cannot start ringctl"))?;
+    let parsed: Option<Value> = serde_json::from_slice(&output.stdout).ok();
     let failed = || {
-        BenchError::Violated(format!(
+        BenchError::Violation(format!(
             "the backup failed: {}",
             String::from_utf8_lossy(&output.stdout)
         ))
     };
-    said.filter(|_| output.status.success()).ok_or_else(failed)
+    parsed.filter(|_| output.status.success()).ok_or_else(failed)
 }
 
 /// The median time from the start of a process to its first reply, in seconds. The file is in the
 /// page cache.
-fn first_answers(
+fn median_start_seconds(
     args: &BackupArgs,
     directory: &Directory,
     flags: &[&str],
 ) -> Result<f64, BenchError> {
     let mut times = Vec::new();
     for _ in 0..args.starts {
-        prefault_memory((args.gib * ROOM * f64::from(1 << 30)) as usize)?;
-        let begun = Instant::now();
+        prefault_memory((args.gib * MEMORY_HEADROOM * f64::from(1 << 30)) as usize)?;
+        let started = Instant::now();
         let server = start(args, directory, flags)?;
-        let mut client = Client::connect(server.target())?;
-        client.exchange(b"mn\r\n", 1, |piece| Ok(piece == Piece::Line(b"MN")))?;
-        times.push(begun.elapsed().as_secs_f64());
+        let mut client = BlockingClient::connect(server.target())?;
+        client.exchange(b"mn\r\n", 1, |part| Ok(part == ReplyPart::Line(b"MN")))?;
+        times.push(started.elapsed().as_secs_f64());
     }
     times.sort_by(f64::total_cmp);
     Ok(times[times.len() / 2])
 }
 
-fn start(args: &BackupArgs, directory: &Directory, flags: &[&str]) -> Result<Server, BenchError> {
+fn start(
+    args: &BackupArgs,
+    directory: &Directory,
+    flags: &[&str],
+) -> Result<ServerProcess, BenchError> {
     let path = args.ringcached.clone().map_or_else(|| program_path(args, "ringcached"), Ok)?;
-    let megabytes = ((args.gib * ROOM * 1024.0).ceil() as u64).max(64).to_string();
+    let megabytes = ((args.gib * MEMORY_HEADROOM * 1024.0).ceil() as u64).max(64).to_string();
     let (threads, socket) = (args.threads.to_string(), directory.socket().display().to_string());
     let own = [
         "-l",
@@ -218,12 +222,12 @@ fn start(args: &BackupArgs, directory: &Directory, flags: &[&str]) -> Result<Ser
         "--admin-socket",
         &socket,
     ];
-    Server::start(&path, &[&own[..], flags].concat(), &[])
+    ServerProcess::start(&path, &[&own[..], flags].concat(), &[])
 }
 
 /// The path of the program `name` in the folder of the measured ringcached.
 fn program_path(args: &BackupArgs, name: &str) -> Result<PathBuf, BenchError> {
-    let own = std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+    let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     let server = args.ringcached.as_deref().unwrap_or(&own);
     Ok(Path::new(server).with_file_name(name))
 }
@@ -231,4 +235,4 @@ fn program_path(args: &BackupArgs, name: &str) -> Result<PathBuf, BenchError> {
 /// Length of a record's header and key.
 const RECORD_BYTES: f64 = 28.0 + 8.0;
 /// Ratio of `-m` to the size of the records: room for the index and for open slabs.
-const ROOM: f64 = 1.6;
+const MEMORY_HEADROOM: f64 = 1.6;

@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_dea
 
 use crate::error::BenchError;
 use crate::process::pin_thread;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// Options of `ringbench launch`, the step between fork and exec.
 #[derive(Args, Debug)]
@@ -46,7 +46,7 @@ pub fn launch(args: &LaunchArgs) -> Result<(), BenchError> {
         pin_thread(&args.cpus)?;
     }
     set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(BenchError::machine("cannot set the parent death signal"))?;
+        .map_err(BenchError::os_error("cannot set the parent death signal"))?;
     // The parent may have ended before the signal was set.
     if getppid().map(|pid| pid.as_raw_nonzero().get()) != Some(args.parent) {
         return Err(BenchError::Usage("the parent process has ended".to_string()));
@@ -57,47 +57,52 @@ pub fn launch(args: &LaunchArgs) -> Result<(), BenchError> {
 }
 
 /// A running server; killed when dropped, and by the kernel if this process dies first.
-pub struct Server {
+pub struct ServerProcess {
     child: Child,
     path: PathBuf,
-    target: Target,
+    target: ServerAddress,
 }
 
-impl Server {
+impl ServerProcess {
     /// Starts `path` with `arguments`, pinned to `cpus` unless that is empty, and waits until it
     /// listens. `{port}` in the arguments is replaced by a free port. Call this from the main
     /// thread, because the kernel kills the server when the thread that started it ends.
-    pub fn start(path: &Path, arguments: &[&str], cpus: &[usize]) -> Result<Server, BenchError> {
+    pub fn start(
+        path: &Path,
+        arguments: &[&str],
+        cpus: &[usize],
+    ) -> Result<ServerProcess, BenchError> {
         let port = free_ports(1)?[0];
-        let target = Target::Tcp(([127, 0, 0, 1], port).into());
+        let target = ServerAddress::Tcp(([127, 0, 0, 1], port).into());
         let arguments: Vec<String> = arguments
             .iter()
             .map(|argument| argument.replace("{port}", &port.to_string()))
             .collect();
-        Server::launch(target, path, &arguments, cpus, Stdio::piped())
+        ServerProcess::launch(target, path, &arguments, cpus, Stdio::piped())
     }
 
     /// Starts `path`, pinned to `cpus` unless that is empty, and waits until it listens at
-    /// `target`. Its stderr goes to `log`. Call this from the main thread, like [`Server::start`].
+    /// `target`. Its stderr goes to `log`. Call this from the main thread, like
+    /// [`ServerProcess::start`].
     pub fn start_at(
-        target: Target,
+        target: ServerAddress,
         path: &Path,
         arguments: &[String],
         cpus: &[usize],
         log: File,
-    ) -> Result<Server, BenchError> {
-        Server::launch(target, path, arguments, cpus, Stdio::from(log))
+    ) -> Result<ServerProcess, BenchError> {
+        ServerProcess::launch(target, path, arguments, cpus, Stdio::from(log))
     }
 
     fn launch(
-        target: Target,
+        target: ServerAddress,
         path: &Path,
         arguments: &[String],
         cpus: &[usize],
         errors: Stdio,
-    ) -> Result<Server, BenchError> {
+    ) -> Result<ServerProcess, BenchError> {
         let launcher =
-            std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+            std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
         let mut command = Command::new(launcher);
         command.args(["launch", "--parent", &std::process::id().to_string()]);
         command.args(cpus.iter().map(|cpu| format!("--cpus={cpu}")));
@@ -105,14 +110,14 @@ impl Server {
         command.arg(path);
         command.args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
-        let child = command.spawn().map_err(BenchError::machine("cannot start a process"))?;
-        let mut server = Server { child, path: path.to_path_buf(), target };
+        let child = command.spawn().map_err(BenchError::os_error("cannot start a process"))?;
+        let mut server = ServerProcess { child, path: path.to_path_buf(), target };
         server.wait_until_it_listens()?;
         Ok(server)
     }
 
     /// The address at which the server listens.
-    pub fn target(&self) -> &Target {
+    pub fn target(&self) -> &ServerAddress {
         &self.target
     }
 
@@ -125,18 +130,18 @@ impl Server {
     pub fn stop_with(mut self, signal: Signal) -> Result<(), BenchError> {
         self.signal(signal)?;
         let status =
-            self.child.wait().map_err(BenchError::machine("cannot wait for the server"))?;
+            self.child.wait().map_err(BenchError::os_error("cannot wait for the server"))?;
         if status.success() {
             return Ok(());
         }
         let (path, output) = (self.path.clone(), self.error_output());
-        Err(BenchError::Ended { path, status: status.to_string(), output })
+        Err(BenchError::Exited { path, status: status.to_string(), output })
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> Result<(), BenchError> {
         kill_process(Pid::from_child(&self.child), signal)
-            .map_err(BenchError::machine("cannot signal the server"))
+            .map_err(BenchError::os_error("cannot signal the server"))
     }
 
     /// Whether the process is still running.
@@ -148,10 +153,12 @@ impl Server {
         let start = Instant::now();
         loop {
             let Err(error) = self.target.connect() else { return Ok(()) };
-            let ended =
-                self.child.try_wait().map_err(BenchError::machine("cannot wait for the server"))?;
+            let ended = self
+                .child
+                .try_wait()
+                .map_err(BenchError::os_error("cannot wait for the server"))?;
             if let Some(status) = ended {
-                return Err(BenchError::Ended {
+                return Err(BenchError::Exited {
                     path: self.path.clone(),
                     status: status.to_string(),
                     output: self.error_output(),
@@ -174,7 +181,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         // Fails only if the process has already ended.
         let _ = self.child.kill();
@@ -187,9 +194,9 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
     // All listeners exist at the same time, so the ports differ.
     let bound = (0..count).map(|_| TcpListener::bind("127.0.0.1:0"));
     let bound =
-        bound.collect::<io::Result<Vec<_>>>().map_err(BenchError::machine("no free port"))?;
+        bound.collect::<io::Result<Vec<_>>>().map_err(BenchError::os_error("no free port"))?;
     let ports = bound.iter().map(|listener| Ok(listener.local_addr()?.port()));
-    ports.collect::<io::Result<_>>().map_err(BenchError::machine("no free port"))
+    ports.collect::<io::Result<_>>().map_err(BenchError::os_error("no free port"))
 }
 
 const START_TIME_MAX: Duration = Duration::from_secs(10);

@@ -9,49 +9,50 @@ use std::time::Duration;
 use rustix::net::sockopt;
 
 use crate::error::BenchError;
-use crate::reply::{Malformed, Piece, ReplyReader};
-use crate::target::Target;
+use crate::reply::{MalformedReply, ReplyAssembler, ReplyPart};
+use crate::target::ServerAddress;
 
 /// A blocking connection that uses memcached's text protocol.
-pub struct Client {
+pub struct BlockingClient {
     stream: File,
-    reader: ReplyReader,
+    reader: ReplyAssembler,
     buffer: Vec<u8>,
 }
 
-impl Client {
+impl BlockingClient {
     /// Connects to the server at `target`.
-    pub fn connect(target: &Target) -> Result<Client, BenchError> {
+    pub fn connect(target: &ServerAddress) -> Result<BlockingClient, BenchError> {
         let socket = target.connect()?;
-        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(SILENCE_MAX))
-            .map_err(BenchError::machine("cannot set the timeout of a socket"))?;
-        Ok(Client {
+        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(REPLY_TIME_MAX))
+            .map_err(BenchError::os_error("cannot set the timeout of a socket"))?;
+        Ok(BlockingClient {
             stream: File::from(socket),
-            reader: ReplyReader::default(),
+            reader: ReplyAssembler::default(),
             buffer: vec![0; BUFFER_BYTES],
         })
     }
 
-    /// Sends `requests`, and passes every part of the replies to `take`, which returns true when a
-    /// reply is complete. Returns after `replies` replies. Requests with long replies must come
+    /// Sends `requests`, and passes every part of the replies to `handle`, which returns true when
+    /// a reply is complete. Returns after `replies` replies. Requests with long replies must come
     /// last. Otherwise, both sides may wait for the other to read.
     pub fn exchange(
         &mut self,
         requests: &[u8],
         mut replies: usize,
-        mut take: impl FnMut(Piece<'_>) -> Result<bool, BenchError>,
+        mut handle: impl FnMut(ReplyPart<'_>) -> Result<bool, BenchError>,
     ) -> Result<(), BenchError> {
-        let died = |source| BenchError::Died { source: Some(source) };
-        self.stream.write_all(requests).map_err(died)?;
+        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+        self.stream.write_all(requests).map_err(disconnected)?;
         while replies > 0 {
-            let received = self.stream.read(&mut self.buffer).map_err(died)?;
+            let received = self.stream.read(&mut self.buffer).map_err(disconnected)?;
             if received == 0 {
-                return Err(BenchError::Died { source: None });
+                return Err(BenchError::Disconnected { source: None });
             }
-            self.reader.handle_bytes(&self.buffer[..received], |piece| {
-                let is_complete = take(piece).map_err(Refused::Reply)?;
-                replies = replies.checked_sub(usize::from(is_complete)).ok_or(Refused::Surplus)?;
-                Ok::<(), Refused>(())
+            self.reader.handle_bytes(&self.buffer[..received], |part| {
+                let is_complete = handle(part).map_err(ExchangeError::Reply)?;
+                replies =
+                    replies.checked_sub(usize::from(is_complete)).ok_or(ExchangeError::Surplus)?;
+                Ok::<(), ExchangeError>(())
             })?;
         }
         Ok(())
@@ -60,8 +61,8 @@ impl Client {
     /// The server's `stats`.
     pub fn stats(&mut self) -> Result<HashMap<String, String>, BenchError> {
         let mut stats = HashMap::new();
-        self.exchange(b"stats\r\n", 1, |piece| {
-            let Piece::Line(line) = piece else { return Err(not_a_reply("stats", piece)) };
+        self.exchange(b"stats\r\n", 1, |part| {
+            let ReplyPart::Line(line) = part else { return Err(unexpected_reply("stats", part)) };
             let line = String::from_utf8_lossy(line);
             if let Some((name, value)) =
                 line.strip_prefix("STAT ").and_then(|rest| rest.split_once(' '))
@@ -76,7 +77,7 @@ impl Client {
     /// One number of the server's `stats`.
     pub fn stat(&mut self, name: &'static str) -> Result<u64, BenchError> {
         let text = self.stats()?.remove(name).unwrap_or_default();
-        text.parse().map_err(|_| BenchError::NotAReply {
+        text.parse().map_err(|_| BenchError::UnexpectedReply {
             request: "stats",
             reply: format!("{name} is {text:?}"),
         })
@@ -93,42 +94,42 @@ pub fn append_set(out: &mut Vec<u8>, key: &[u8], ttl_seconds: u32, value: &[u8])
 }
 
 /// The error for a part that is not a valid reply to `request`.
-pub fn not_a_reply(request: &'static str, piece: Piece<'_>) -> BenchError {
-    let reply = match piece {
-        Piece::Line(line) => line.escape_ascii().to_string(),
-        Piece::Value { key, data } => {
+pub fn unexpected_reply(request: &'static str, part: ReplyPart<'_>) -> BenchError {
+    let reply = match part {
+        ReplyPart::Line(line) => line.escape_ascii().to_string(),
+        ReplyPart::Value { key, data } => {
             format!("value of {}, {} bytes", key.escape_ascii(), data.len())
         }
     };
-    BenchError::NotAReply { request, reply }
+    BenchError::UnexpectedReply { request, reply }
 }
 
 /// Why an exchange was aborted.
-enum Refused {
-    Malformed,
+enum ExchangeError {
+    MalformedReply,
     Surplus,
     Reply(BenchError),
 }
 
-impl From<Malformed> for Refused {
-    fn from(_: Malformed) -> Refused {
-        Refused::Malformed
+impl From<MalformedReply> for ExchangeError {
+    fn from(_: MalformedReply) -> ExchangeError {
+        ExchangeError::MalformedReply
     }
 }
 
-impl From<Refused> for BenchError {
-    fn from(refused: Refused) -> BenchError {
-        let reply = match refused {
-            Refused::Reply(error) => return error,
-            Refused::Malformed => "bytes that are not a reply",
-            Refused::Surplus => "more replies than requests",
+impl From<ExchangeError> for BenchError {
+    fn from(error: ExchangeError) -> BenchError {
+        let reply = match error {
+            ExchangeError::Reply(error) => return error,
+            ExchangeError::MalformedReply => "bytes that are not a reply",
+            ExchangeError::Surplus => "more replies than requests",
         };
-        BenchError::NotAReply { request: "a batch", reply: reply.to_string() }
+        BenchError::UnexpectedReply { request: "a batch", reply: reply.to_string() }
     }
 }
 
 /// A server that does not reply within this time has failed.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
@@ -138,20 +139,20 @@ mod tests {
     use super::*;
 
     /// A server that sends `reply` to any request, and then closes the connection.
-    fn answering(reply: &'static [u8]) -> Client {
+    fn client_of_fake_server(reply: &'static [u8]) -> BlockingClient {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let target = Target::Tcp(listener.local_addr().unwrap());
+        let target = ServerAddress::Tcp(listener.local_addr().unwrap());
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let _ = stream.read(&mut [0; 100]);
             stream.write_all(reply).unwrap();
         });
-        Client::connect(&target).unwrap()
+        BlockingClient::connect(&target).unwrap()
     }
 
     #[test]
     fn stats_are_read() {
-        let mut client = answering(b"STAT pid 7\r\nSTAT version 1.6.45 x\r\nEND\r\n");
+        let mut client = client_of_fake_server(b"STAT pid 7\r\nSTAT version 1.6.45 x\r\nEND\r\n");
         let stats = client.stats().unwrap();
         assert_eq!((stats["pid"].as_str(), stats["version"].as_str()), ("7", "1.6.45 x"));
     }
@@ -159,12 +160,16 @@ mod tests {
     #[test]
     fn unexpected_replies_are_errors() {
         let exchange = |reply| {
-            answering(reply).exchange(b"get a\r\n", 1, |piece| Ok(piece == Piece::Line(b"END")))
+            client_of_fake_server(reply)
+                .exchange(b"get a\r\n", 1, |part| Ok(part == ReplyPart::Line(b"END")))
         };
         assert!(exchange(b"END\r\n").is_ok());
-        assert!(matches!(exchange(b"EN"), Err(BenchError::Died { .. })));
-        assert!(matches!(exchange(b"END\r\nEND\r\n"), Err(BenchError::NotAReply { .. })));
-        assert!(matches!(exchange(b"\n"), Err(BenchError::NotAReply { .. })));
-        assert!(matches!(answering(b"END\r\n").stat("pid"), Err(BenchError::NotAReply { .. })));
+        assert!(matches!(exchange(b"EN"), Err(BenchError::Disconnected { .. })));
+        assert!(matches!(exchange(b"END\r\nEND\r\n"), Err(BenchError::UnexpectedReply { .. })));
+        assert!(matches!(exchange(b"\n"), Err(BenchError::UnexpectedReply { .. })));
+        assert!(matches!(
+            client_of_fake_server(b"END\r\n").stat("pid"),
+            Err(BenchError::UnexpectedReply { .. })
+        ));
     }
 }

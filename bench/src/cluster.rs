@@ -35,12 +35,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::compare::row::{Goal, Outcome, Row};
+use crate::compare::row::{Goal, Row, RowOutcome};
 use crate::compare::rows::{FormatArgs, choose, measure_in};
 use crate::compare::setup::{find_program, program};
 use crate::error::BenchError;
-use crate::faults::network::Network;
-use crate::load::length;
+use crate::faults::network::VirtualNetwork;
+use crate::load::checked_duration;
 use crate::process::load_average;
 use disturbance::Disturbance;
 
@@ -94,47 +94,51 @@ pub struct ClusterSetup {
     moves: bool,
     valkey: Option<PathBuf>,
     /// A note for the report if this machine cannot run all disturbances.
-    missing: Option<String>,
+    untested_note: Option<String>,
     /// Duration of the row `false-failovers`.
-    saturated: Duration,
+    saturation_time: Duration,
     seed: u64,
     /// Folder for logs.
-    keep: PathBuf,
+    log_folder: PathBuf,
 }
 
 /// Runs the command; exit code 1 if the cluster has violated a guarantee.
 pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
-    let families =
-        if args.moves && args.rows.is_empty() { &[lost::ROWS, histories::ROWS] } else { FAMILIES };
-    let rows = choose(families, &args.rows)?;
+    let tables = if args.moves && args.rows.is_empty() {
+        &[lost::ROWS, histories::ROWS]
+    } else {
+        ROW_TABLES
+    };
+    let rows = choose(tables, &args.rows)?;
     let setup = args.setup()?;
     let report = measure_in(&setup, rows, vec![version(&setup)?, load_average()?])?;
     args.format.print(&report)?;
     args.plots.iter().try_for_each(|folder| report.draw(folder))?;
     let guarantees = report.rows.iter().filter_map(|row| match &row.outcome {
-        Outcome::Found(finding) => Some((row.name, finding)),
-        Outcome::Skipped(_) => None,
+        RowOutcome::Measured(row_result) => Some((row.name, row_result)),
+        RowOutcome::Skipped(_) => None,
     });
-    let violated = guarantees.flat_map(|(row, finding)| {
-        let lost = finding.lost().filter(|ratio| ratio.goal == Some(Goal::AtMost(0.0)));
-        lost.map(move |ratio| format!("{row}: {} {}", ratio.value, ratio.name))
+    let violated = guarantees.flat_map(|(row, row_result)| {
+        let missed =
+            row_result.missed_goals().filter(|ratio| ratio.goal == Some(Goal::AtMost(0.0)));
+        missed.map(move |ratio| format!("{row}: {} {}", ratio.value, ratio.name))
     });
     let violated: Vec<String> = violated.collect();
-    if violated.is_empty() { Ok(()) } else { Err(BenchError::Violated(violated.join("; "))) }
+    if violated.is_empty() { Ok(()) } else { Err(BenchError::Violation(violated.join("; "))) }
 }
 
 impl ClusterArgs {
     fn setup(&self) -> Result<ClusterSetup, BenchError> {
         let own =
-            std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+            std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
         let ringcached =
             self.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
-        let (mut disturbances, mut missing) = (self.disturb.clone(), None);
+        let (mut disturbances, mut untested_note) = (self.disturb.clone(), None);
         if disturbances.is_empty() {
             disturbances = Disturbance::value_variants().to_vec();
         }
         if disturbances.iter().any(|disturbance| disturbance.needs_network())
-            && let Err(error) = Network::check()
+            && let Err(error) = VirtualNetwork::check()
         {
             // A disturbance that was requested explicitly must not be skipped.
             if !self.disturb.is_empty() {
@@ -142,19 +146,19 @@ impl ClusterArgs {
             }
             let text = format!("NOT TESTED: cut links and lost packets, because {error}");
             eprintln!("ringbench: {text}");
-            missing = Some(text);
+            untested_note = Some(text);
             disturbances.retain(|disturbance| !disturbance.needs_network());
         }
         Ok(ClusterSetup {
             ringcached: program(&ringcached)?,
             runs: self.runs,
             disturbances,
-            missing,
+            untested_note,
             moves: self.moves,
             valkey: find_program(&self.valkey),
-            saturated: length(self.minutes * 60.0)?,
+            saturation_time: checked_duration(self.minutes * 60.0)?,
             seed: self.seed,
-            keep: self.keep.clone(),
+            log_folder: self.keep.clone(),
         })
     }
 }
@@ -167,7 +171,7 @@ fn version(setup: &ClusterSetup) -> Result<String, BenchError> {
     Ok(String::from_utf8_lossy(&output.stdout).lines().nth(1).unwrap_or_default().to_string())
 }
 
-const FAMILIES: &[&[Row<ClusterSetup>]] = &[
+const ROW_TABLES: &[&[Row<ClusterSetup>]] = &[
     failover::ROWS,
     lost::ROWS,
     histories::ROWS,
@@ -183,6 +187,6 @@ const FAMILIES: &[&[Row<ClusterSetup>]] = &[
 mod tests {
     #[test]
     fn every_row_is_found_by_its_name() {
-        crate::compare::rows::assert_names(super::FAMILIES);
+        crate::compare::rows::assert_names(super::ROW_TABLES);
     }
 }

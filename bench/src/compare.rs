@@ -1,7 +1,7 @@
 //! `ringbench compare`: compares ringcached with memcached, the floor and Redis.
 //!
 //! Each file in `compare/` has a table of related rows. To add a row, add a line to a table. To add
-//! a file, also add a line to [`FAMILIES`].
+//! a file, also add a line to [`ROW_TABLES`].
 //!
 //! ```text
 //! requests, latency, ...    the tables of rows
@@ -35,13 +35,13 @@ use clap::Args;
 use crate::error::BenchError;
 use row::Row;
 use rows::{RowsArgs, choose, measure};
-use setup::{Setup, Site, find_program, program};
+use setup::{ProgramArgs, Setup, find_program, program};
 
 /// Options of `ringbench compare`.
 #[derive(Args, Debug)]
 pub struct CompareArgs {
     #[command(flatten)]
-    site: Site,
+    programs: ProgramArgs,
     /// The redis-server to measure against; by default the installed one, if any
     #[arg(long)]
     redis: Option<PathBuf>,
@@ -58,13 +58,13 @@ pub struct CompareArgs {
 /// Runs the command. The report is printed after all rows are measured, so a comparison that fails
 /// reports nothing.
 pub fn run(args: &CompareArgs) -> Result<(), BenchError> {
-    let rows = args.rows.choose(FAMILIES)?;
+    let rows = args.rows.choose(ROW_TABLES)?;
     let redis = match &args.redis {
         Some(path) => Some(program(path)?),
         None => find_program(Path::new("redis-server")),
     };
     let traces = args.traces.as_deref().map(folder).transpose()?;
-    let setup = Setup { redis, traces, ..args.rows.setup(&args.site)? };
+    let setup = Setup { redis, traces, ..args.rows.setup(&args.programs)? };
     let report = measure(rows, &setup)?;
     if let Some(folder) = &args.plots {
         report.draw(folder)?;
@@ -77,7 +77,7 @@ fn folder(path: &Path) -> Result<PathBuf, BenchError> {
     path.is_dir().then(|| path.to_path_buf()).ok_or_else(missing)
 }
 
-const FAMILIES: &[&[Row]] = &[
+const ROW_TABLES: &[&[Row]] = &[
     requests::ROWS,
     large::ROWS,
     latency::ROWS,
@@ -93,13 +93,13 @@ const FAMILIES: &[&[Row]] = &[
 
 /// The rows with these names; without names, all rows.
 pub fn chosen(names: &[String]) -> Result<Vec<&'static Row>, BenchError> {
-    choose(FAMILIES, names)
+    choose(ROW_TABLES, names)
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn every_row_is_found_by_its_name() {
-        super::rows::assert_names(super::FAMILIES);
+        super::rows::assert_names(super::ROW_TABLES);
     }
 }

@@ -1,5 +1,5 @@
 //! One thread of the load generator. It sends requests on its connections through an io_uring ring,
-//! and passes the replies to a [`Tally`].
+//! and passes the replies to a [`ReplyChecker`].
 
 use std::io;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use rustls::ClientConfig;
 use crate::encoder::Encoder;
 use crate::error::BenchError;
 use crate::figures::Figures;
-use crate::progress::Progress;
+use crate::progress::LoadProgress;
 use crate::reply::Syntax;
-use crate::reply_checker::{Connection, Pending, Tally};
+use crate::reply_checker::{LoadConnection, PendingRequest, ReplyChecker};
 use crate::schedule::Schedule;
-use crate::target::Target;
+use crate::target::ServerAddress;
 use crate::tls::TlsSession;
 use crate::values::Sizes;
 
 /// When the next request is sent.
 #[derive(Clone, Debug)]
-pub enum Pace {
+pub enum LoopMode {
     /// Closed loop: as soon as a connection has fewer than `depth` requests in flight.
     Closed,
     /// Open loop: when the request is due. If every connection has `depth` requests in flight, it
@@ -33,7 +33,7 @@ pub enum Pace {
 /// also sends the requests that were due before the end. Without them, the longest latencies would
 /// be missing.
 #[derive(Clone, Copy, Debug)]
-pub enum Until {
+pub enum StopAfter {
     /// After this time.
     Elapsed(Duration),
     /// After this number of requests.
@@ -42,7 +42,7 @@ pub enum Until {
 
 /// How replies are read.
 #[derive(Clone, Debug)]
-pub enum Reading {
+pub enum ReplyMode {
     /// Parses and checks every reply.
     Parsed,
     /// Also compares every value with the expected one. The field has the expected lengths.
@@ -53,49 +53,49 @@ pub enum Reading {
 
 /// How a load thread waits for replies and due times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Idle {
+pub enum IdleStrategy {
     /// Polls during short pauses, and sleeps during longer ones. For a thread with a dedicated CPU.
-    Usual,
+    Adaptive,
     /// Never sleeps, so that latencies do not include the client's wake-up time.
-    Polls,
+    Poll,
     /// Always sleeps, because a server shares the CPU. If the client polled, the server would wait
     /// for the rest of a time slice, which would look like latency of the server.
-    Sleeps,
+    Sleep,
 }
 
 /// One load thread.
-pub struct Driver {
+pub struct LoadDriver {
     /// How the thread waits.
-    pub idle: Idle,
+    pub idle: IdleStrategy,
     /// The progress line, updated a few times per second.
-    pub progress: Progress,
+    pub progress: LoadProgress,
     ring: ClientRing,
-    load: Load,
+    load: LoadState,
 }
 
 /// The state of the stall detection and the progress line. Times count from the start of the run.
 #[derive(Default)]
 struct ObservedProgress {
     requests: u64,
-    moved_at: Duration,
+    last_reply_at: Duration,
     shown: u64,
     shown_at: Duration,
 }
 
 /// The part of a driver that handles the events of the ring.
-struct Load {
-    connections: Vec<Connection>,
+struct LoadState {
+    connections: Vec<LoadConnection>,
     encoder: Encoder,
     is_blind: bool,
     depth: usize,
-    tally: Tally,
+    checker: ReplyChecker,
     start: Instant,
     /// Whether each reply triggers the next request, as in a closed loop.
     refill: bool,
     /// Requests that may still be sent.
-    left: u64,
+    remaining: u64,
     /// Requests in flight.
-    open: usize,
+    in_flight: usize,
     failure: Option<BenchError>,
     /// The TLS state of each connection; empty without TLS.
     tls_sessions: Vec<TlsSession>,
@@ -103,96 +103,107 @@ struct Load {
     plain: Vec<u8>,
 }
 
-impl Driver {
+impl LoadDriver {
     /// Connects to the server. Fails if the server or io_uring is not available.
     pub fn connect(
-        target: &Target,
+        target: &ServerAddress,
         connections: usize,
         depth: usize,
         syntax: Syntax,
-        reading: &Reading,
+        reply_mode: &ReplyMode,
         encoder: Encoder,
         tls: Option<&Arc<ClientConfig>>,
-    ) -> Result<Driver, BenchError> {
+    ) -> Result<LoadDriver, BenchError> {
         let mut ring =
-            ClientRing::new(connections).map_err(BenchError::machine("cannot set up io_uring"))?;
+            ClientRing::new(connections).map_err(BenchError::os_error("cannot set up io_uring"))?;
         let mut tls_sessions = Vec::new();
         for _ in 0..connections {
             let mut socket = target.connect()?;
             if let Some(config) = tls {
                 let handshake = TlsSession::handshake(socket, config);
-                let (back, session) =
-                    handshake.map_err(|source| BenchError::Died { source: Some(source) })?;
+                let (back, session) = handshake
+                    .map_err(|source| BenchError::Disconnected { source: Some(source) })?;
                 socket = back;
                 tls_sessions.push(session);
             }
-            ring.add(socket).map_err(BenchError::machine("cannot receive"))?;
+            ring.add(socket).map_err(BenchError::os_error("cannot receive"))?;
         }
-        let verified = match reading {
-            Reading::Verified(sizes) => Some(sizes.clone()),
-            Reading::Parsed | Reading::Blind => None,
+        let verified = match reply_mode {
+            ReplyMode::Verified(sizes) => Some(sizes.clone()),
+            ReplyMode::Parsed | ReplyMode::Blind => None,
         };
-        let load = Load {
-            connections: std::iter::repeat_with(|| Connection::new(syntax))
+        let load = LoadState {
+            connections: std::iter::repeat_with(|| LoadConnection::new(syntax))
                 .take(connections)
                 .collect(),
             encoder,
-            is_blind: matches!(reading, Reading::Blind),
+            is_blind: matches!(reply_mode, ReplyMode::Blind),
             depth,
-            tally: Tally::new(verified),
+            checker: ReplyChecker::new(verified),
             start: Instant::now(),
             refill: false,
-            left: 0,
-            open: 0,
+            remaining: 0,
+            in_flight: 0,
             failure: None,
             tls_sessions,
             plain: Vec::new(),
         };
-        Ok(Driver { idle: Idle::Usual, progress: Progress::hidden(), ring, load })
+        Ok(LoadDriver {
+            idle: IdleStrategy::Adaptive,
+            progress: LoadProgress::hidden(),
+            ring,
+            load,
+        })
     }
 
     /// Sends requests until the end of the run, waits for all replies, and returns the figures.
-    pub fn run(&mut self, mut pace: Pace, until: Until) -> Result<Figures, BenchError> {
+    pub fn run(
+        &mut self,
+        mut loop_mode: LoopMode,
+        until: StopAfter,
+    ) -> Result<Figures, BenchError> {
         let (limit, requests) = match until {
-            Until::Elapsed(limit) => (limit, u64::MAX),
-            Until::Requests(requests) => (Duration::MAX, requests),
+            StopAfter::Elapsed(limit) => (limit, u64::MAX),
+            StopAfter::Requests(requests) => (Duration::MAX, requests),
         };
-        self.load.begin(requests, matches!(pace, Pace::Closed));
+        self.load.begin(requests, matches!(loop_mode, LoopMode::Closed));
         if self.load.refill {
             self.prime();
         }
-        let mut seen = ObservedProgress::default();
-        let mut turn_of = 0;
+        let mut observed = ObservedProgress::default();
+        let mut next_connection = 0;
         loop {
             let elapsed = self.load.start.elapsed();
             if elapsed >= limit {
-                self.load.end(&pace, elapsed - limit);
+                self.load.end(&loop_mode, elapsed - limit);
             }
-            if self.load.left == 0 && self.load.open == 0 {
-                return Ok(self.finish(&pace, &seen));
+            if self.load.remaining == 0 && self.load.in_flight == 0 {
+                return Ok(self.finish(&loop_mode, &observed));
             }
             let mut wait = TurnWait::AtMost(
-                LOOK_INTERVAL.min(limit.saturating_sub(elapsed)).max(LOOK_INTERVAL_MIN),
+                POLL_INTERVAL.min(limit.saturating_sub(elapsed)).max(POLL_INTERVAL_MIN),
             );
-            if let Pace::Open(schedule) = &mut pace {
-                self.send_due(schedule, &mut turn_of);
+            if let LoopMode::Open(schedule) = &mut loop_mode {
+                self.send_due(schedule, &mut next_connection);
                 wait = self.wait_for(schedule);
             }
-            if self.idle == Idle::Polls {
+            if self.idle == IdleStrategy::Poll {
                 wait = TurnWait::Poll;
             }
-            self.ring.turn(wait, &mut self.load).map_err(BenchError::machine("the ring failed"))?;
+            self.ring
+                .turn(wait, &mut self.load)
+                .map_err(BenchError::os_error("the ring failed"))?;
             if let Some(failure) = self.load.failure.take() {
                 return Err(failure);
             }
-            self.check_progress(&mut seen, elapsed)?;
+            self.check_progress(&mut observed, elapsed)?;
         }
     }
 
-    fn finish(&mut self, pace: &Pace, seen: &ObservedProgress) -> Figures {
-        let mut figures = self.load.tally.take();
-        self.progress.add(figures.requests - seen.shown);
-        if let Pace::Open(schedule) = pace {
+    fn finish(&mut self, loop_mode: &LoopMode, observed: &ObservedProgress) -> Figures {
+        let mut figures = self.load.checker.take();
+        self.progress.add(figures.requests - observed.shown);
+        if let LoopMode::Open(schedule) = loop_mode {
             figures.unsent = schedule.untaken();
         }
         figures
@@ -210,16 +221,16 @@ impl Driver {
     }
 
     /// Sends the requests that are due. Uses the connections in turn, except full ones.
-    fn send_due(&mut self, schedule: &mut Schedule, turn_of: &mut usize) {
+    fn send_due(&mut self, schedule: &mut Schedule, next_connection: &mut usize) {
         let now_ns = self.load.now_ns();
         let connections = self.load.connections.len();
-        while self.load.left > 0 && !self.is_full() {
+        while self.load.remaining > 0 && !self.is_full() {
             let free = (0..connections)
-                .map(|step| (*turn_of + step) % connections)
+                .map(|step| (*next_connection + step) % connections)
                 .find(|number| self.load.connections[*number].pending.len() < self.load.depth);
             let number = free.expect("not every connection is full");
             let Some(due_ns) = schedule.take(now_ns) else { return };
-            *turn_of = (number + 1) % connections;
+            *next_connection = (number + 1) % connections;
             let load = &mut self.load;
             self.ring.output(number, |output| {
                 load.write(number, output, |l, plain| l.send(number, due_ns, plain))
@@ -229,40 +240,40 @@ impl Driver {
 
     /// Whether every connection has `depth` requests in flight.
     fn is_full(&self) -> bool {
-        self.load.open >= self.load.depth * self.load.connections.len()
+        self.load.in_flight >= self.load.depth * self.load.connections.len()
     }
 
     /// Polls during short pauses, because a sleep would end after the next request is due.
     fn wait_for(&self, schedule: &Schedule) -> TurnWait {
         let now_ns = self.load.now_ns();
         let pause = schedule.pause(now_ns);
-        if self.load.left == 0 || self.is_full() {
-            TurnWait::AtMost(LOOK_INTERVAL)
-        } else if self.idle == Idle::Sleeps && !pause.is_zero() {
-            TurnWait::AtMost(pause.min(LOOK_INTERVAL))
+        if self.load.remaining == 0 || self.is_full() {
+            TurnWait::AtMost(POLL_INTERVAL)
+        } else if self.idle == IdleStrategy::Sleep && !pause.is_zero() {
+            TurnWait::AtMost(pause.min(POLL_INTERVAL))
         } else if pause < SLEEP_MIN {
             TurnWait::Poll
         } else {
-            TurnWait::AtMost((pause - SLEEP_MIN / 2).min(LOOK_INTERVAL))
+            TurnWait::AtMost((pause - SLEEP_MIN / 2).min(POLL_INTERVAL))
         }
     }
 
     /// Updates the progress line. Fails if there was no reply for [`STALL_MAX`].
     fn check_progress(
         &self,
-        seen: &mut ObservedProgress,
+        observed: &mut ObservedProgress,
         elapsed: Duration,
     ) -> Result<(), BenchError> {
-        let requests = self.load.tally.figures.requests;
-        if elapsed - seen.shown_at >= LOOK_INTERVAL {
-            self.progress.add(requests - seen.shown);
-            (seen.shown, seen.shown_at) = (requests, elapsed);
+        let requests = self.load.checker.figures.requests;
+        if elapsed - observed.shown_at >= POLL_INTERVAL {
+            self.progress.add(requests - observed.shown);
+            (observed.shown, observed.shown_at) = (requests, elapsed);
         }
-        if requests != seen.requests || self.load.open == 0 {
-            (seen.requests, seen.moved_at) = (requests, elapsed);
+        if requests != observed.requests || self.load.in_flight == 0 {
+            (observed.requests, observed.last_reply_at) = (requests, elapsed);
             return Ok(());
         }
-        if elapsed - seen.moved_at < STALL_MAX {
+        if elapsed - observed.last_reply_at < STALL_MAX {
             return Ok(());
         }
         let hint = if self.load.is_blind {
@@ -270,27 +281,31 @@ impl Driver {
         } else {
             ""
         };
-        Err(BenchError::Stalled { open: self.load.open, seconds: STALL_MAX.as_secs(), hint })
+        Err(BenchError::Stalled {
+            in_flight: self.load.in_flight,
+            seconds: STALL_MAX.as_secs(),
+            hint,
+        })
     }
 }
 
-impl Load {
+impl LoadState {
     fn begin(&mut self, requests: u64, refill: bool) {
         self.start = Instant::now();
-        self.tally.take();
-        self.left = requests;
+        self.checker.take();
+        self.remaining = requests;
         self.refill = refill;
     }
 
     /// Stops sending, except for requests that were due before the end. `overtime` is the time
     /// since the end.
-    fn end(&mut self, pace: &Pace, overtime: Duration) {
-        let is_done = match pace {
-            Pace::Closed => true,
-            Pace::Open(schedule) => schedule.is_over() || overtime >= OVERTIME_MAX,
+    fn end(&mut self, loop_mode: &LoopMode, overtime: Duration) {
+        let is_done = match loop_mode {
+            LoopMode::Closed => true,
+            LoopMode::Open(schedule) => schedule.is_finished() || overtime >= OVERTIME_MAX,
         };
         if is_done {
-            self.left = 0;
+            self.remaining = 0;
         }
     }
 
@@ -299,34 +314,34 @@ impl Load {
     }
 
     fn fill(&mut self, number: usize, now_ns: u64, output: &mut Vec<u8>) {
-        while self.left > 0 && self.connections[number].pending.len() < self.depth {
+        while self.remaining > 0 && self.connections[number].pending.len() < self.depth {
             self.send(number, now_ns, output);
         }
     }
 
     fn send(&mut self, number: usize, since_ns: u64, output: &mut Vec<u8>) {
         let connection = &mut self.connections[number];
-        let asked = self.encoder.encode(output, &mut connection.asked_keys);
-        connection.pending.push_back(Pending::new(asked, since_ns));
-        self.left -= 1;
-        self.open += 1;
+        let expected = self.encoder.encode(output, &mut connection.requested_keys);
+        connection.pending.push_back(PendingRequest::new(expected, since_ns));
+        self.remaining -= 1;
+        self.in_flight += 1;
     }
 }
 
-impl Load {
+impl LoadState {
     /// Calls `encode` to append requests to `output`, and encrypts them if the connection uses TLS.
     fn write(
         &mut self,
         number: usize,
         output: &mut Vec<u8>,
-        encode: impl FnOnce(&mut Load, &mut Vec<u8>),
+        encode: impl FnOnce(&mut LoadState, &mut Vec<u8>),
     ) {
         if self.tls_sessions.is_empty() {
             return encode(self, output);
         }
         let mut plain = std::mem::take(&mut self.plain);
         encode(self, &mut plain);
-        if let Err(source) = self.tls_sessions[number].seal(&plain, output) {
+        if let Err(source) = self.tls_sessions[number].encrypt(&plain, output) {
             self.fail(source);
         }
         plain.clear();
@@ -334,40 +349,40 @@ impl Load {
     }
 
     fn fail(&mut self, source: io::Error) {
-        self.failure.get_or_insert(BenchError::Died { source: Some(source) });
-        self.left = 0;
+        self.failure.get_or_insert(BenchError::Disconnected { source: Some(source) });
+        self.remaining = 0;
     }
 
-    fn take_replies(&mut self, number: usize, bytes: &[u8], output: &mut Vec<u8>) {
+    fn handle_replies(&mut self, number: usize, bytes: &[u8], output: &mut Vec<u8>) {
         let now_ns = self.now_ns();
-        let before = self.tally.figures.requests;
+        let before = self.checker.figures.requests;
         let connection = &mut self.connections[number];
-        let taken = if self.is_blind {
-            self.tally.handle_blind(connection, bytes, now_ns)
+        let checked = if self.is_blind {
+            self.checker.handle_blind(connection, bytes, now_ns)
         } else {
-            self.tally.handle_replies(connection, bytes, now_ns)
+            self.checker.handle_replies(connection, bytes, now_ns)
         };
-        self.open -= usize::try_from(self.tally.figures.requests - before)
+        self.in_flight -= usize::try_from(self.checker.figures.requests - before)
             .expect("at most the requests in flight");
-        if let Err(failure) = taken {
+        if let Err(failure) = checked {
             self.failure.get_or_insert(failure);
-            self.left = 0;
+            self.remaining = 0;
         } else if self.refill {
             self.fill(number, now_ns, output);
         }
     }
 }
 
-impl StreamHandler for Load {
+impl StreamHandler for LoadState {
     fn handle_bytes(&mut self, number: usize, bytes: &[u8], output: &mut Vec<u8>) {
         if self.tls_sessions.is_empty() {
-            return self.take_replies(number, bytes, output);
+            return self.handle_replies(number, bytes, output);
         }
         let mut tls_sessions = std::mem::take(&mut self.tls_sessions);
-        let opened = tls_sessions[number].open(bytes);
+        let decrypted = tls_sessions[number].decrypt(bytes);
         let mut plain = std::mem::take(&mut self.plain);
-        let sealed = opened.map(|bytes| self.take_replies(number, bytes, &mut plain));
-        if let Err(source) = sealed.and_then(|()| tls_sessions[number].seal(&plain, output)) {
+        let handled = decrypted.map(|bytes| self.handle_replies(number, bytes, &mut plain));
+        if let Err(source) = handled.and_then(|()| tls_sessions[number].encrypt(&plain, output)) {
             self.fail(source);
         }
         plain.clear();
@@ -375,15 +390,15 @@ impl StreamHandler for Load {
     }
 
     fn handle_close(&mut self, _number: usize, source: Option<io::Error>) {
-        self.failure.get_or_insert(BenchError::Died { source });
-        self.left = 0;
+        self.failure.get_or_insert(BenchError::Disconnected { source });
+        self.remaining = 0;
     }
 }
 
 /// How often a driver checks the clock and its progress while nothing arrives.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest timeout of a turn, because zero would not sleep at all.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_micros(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_micros(1);
 /// A sleep shorter than this costs more than it saves.
 const SLEEP_MIN: Duration = Duration::from_micros(100);
 /// How long an open loop may still send due requests after its end.

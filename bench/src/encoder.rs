@@ -20,7 +20,7 @@ pub struct ExpectedReply {
     /// The operation.
     pub operation: Operation,
     /// Whether the reply has exactly one part for each key. Otherwise, a final line ends it.
-    pub is_piece_per_key: bool,
+    pub has_part_per_key: bool,
 }
 
 /// Generates the requests of one load thread.
@@ -30,7 +30,7 @@ pub struct Encoder {
     chooser: KeyChooser,
     random: Random,
     /// Whether each key is stored once, instead of drawing operations from the mix.
-    stores: bool,
+    is_preload: bool,
     /// The version of the next verified value.
     version: u32,
     /// Each value is a prefix of this buffer.
@@ -57,12 +57,17 @@ impl Encoder {
         Encoder::with_chooser(workload, KeyChooser::InOrder(0), 0, true)
     }
 
-    fn with_chooser(workload: &Workload, chooser: KeyChooser, seed: u64, stores: bool) -> Encoder {
+    fn with_chooser(
+        workload: &Workload,
+        chooser: KeyChooser,
+        seed: u64,
+        is_preload: bool,
+    ) -> Encoder {
         Encoder {
             chooser,
             // Similar seeds start similar sequences, so the seed is mixed first.
             random: Random::new(Random::new(seed).bits()),
-            stores,
+            is_preload,
             version: 1,
             value: vec![b'v'; workload.sizes.largest()],
             workload: workload.clone(),
@@ -70,22 +75,22 @@ impl Encoder {
     }
 
     /// Appends the next request to `output`. If values are verified, its key numbers are appended
-    /// to `asked_keys`. Allocates only if a buffer grows.
+    /// to `requested_keys`. Allocates only if a buffer grows.
     pub fn encode(
         &mut self,
         output: &mut Vec<u8>,
-        asked_keys: &mut VecDeque<u32>,
+        requested_keys: &mut VecDeque<u32>,
     ) -> ExpectedReply {
-        if self.stores {
+        if self.is_preload {
             return self.encode_store(output);
         }
         let Choice { operation, protocol } = self.workload.mix.choose(&mut self.random);
         let protocol = protocol.unwrap_or(self.workload.protocol);
         match (operation, protocol) {
-            (Operation::Get, Protocol::Text) => self.encode_get(output, asked_keys),
-            (Operation::Get, Protocol::Meta) => self.encode_meta_get(output, asked_keys),
-            (Operation::Get, Protocol::Binary) => self.encode_binary_get(output, asked_keys),
-            (Operation::Get, Protocol::Resp) => self.encode_resp_get(output, asked_keys),
+            (Operation::Get, Protocol::Text) => self.encode_get(output, requested_keys),
+            (Operation::Get, Protocol::Meta) => self.encode_meta_get(output, requested_keys),
+            (Operation::Get, Protocol::Binary) => self.encode_binary_get(output, requested_keys),
+            (Operation::Get, Protocol::Resp) => self.encode_resp_get(output, requested_keys),
             (Operation::Set, _) => {
                 let key = self.chooser.next(&mut self.random);
                 self.encode_set(protocol, key, output)
@@ -107,13 +112,13 @@ impl Encoder {
     fn encode_get(
         &mut self,
         output: &mut Vec<u8>,
-        asked_keys: &mut VecDeque<u32>,
+        requested_keys: &mut VecDeque<u32>,
     ) -> ExpectedReply {
         output.extend_from_slice(b"get");
         let mut reply_bytes = "END\r\n".len();
         for _ in 0..self.workload.multiget {
             output.push(b' ');
-            let value_bytes = self.append_asked_key(output, asked_keys);
+            let value_bytes = self.append_next_key(output, requested_keys);
             reply_bytes += "VALUE ".len()
                 + KEY_BYTES
                 + " 0 \r\n\r\n".len()
@@ -121,14 +126,14 @@ impl Encoder {
                 + value_bytes;
         }
         output.extend_from_slice(b"\r\n");
-        self.asked_for_all(reply_bytes, false)
+        self.expected_get_reply(reply_bytes, false)
     }
 
     /// One `mg`, or `multiget` quiet ones followed by `mn`.
     fn encode_meta_get(
         &mut self,
         output: &mut Vec<u8>,
-        asked_keys: &mut VecDeque<u32>,
+        requested_keys: &mut VecDeque<u32>,
     ) -> ExpectedReply {
         let is_single = self.workload.multiget == 1;
         let (flags, key_flag_bytes): (&[u8], usize) = match (self.workload.verify, is_single) {
@@ -140,21 +145,21 @@ impl Encoder {
         let mut reply_bytes = if is_single { 0 } else { "MN\r\n".len() };
         for _ in 0..self.workload.multiget {
             output.extend_from_slice(b"mg ");
-            let value_bytes = self.append_asked_key(output, asked_keys);
+            let value_bytes = self.append_next_key(output, requested_keys);
             output.extend_from_slice(flags);
             reply_bytes += "VA \r\n\r\n".len() + digits(value_bytes) + key_flag_bytes + value_bytes;
         }
         if !is_single {
             output.extend_from_slice(b"mn\r\n");
         }
-        self.asked_for_all(reply_bytes, is_single)
+        self.expected_get_reply(reply_bytes, is_single)
     }
 
     /// One `GET`, or an `MGET`.
     fn encode_resp_get(
         &mut self,
         output: &mut Vec<u8>,
-        asked_keys: &mut VecDeque<u32>,
+        requested_keys: &mut VecDeque<u32>,
     ) -> ExpectedReply {
         let keys = self.workload.multiget;
         let mut reply_bytes = 0;
@@ -168,23 +173,23 @@ impl Encoder {
         }
         for _ in 0..keys {
             output.extend_from_slice(RESP_KEY_HEAD);
-            let value_bytes = self.append_asked_key(output, asked_keys);
+            let value_bytes = self.append_next_key(output, requested_keys);
             output.extend_from_slice(b"\r\n");
             reply_bytes += "$\r\n\r\n".len() + digits(value_bytes) + value_bytes;
         }
-        self.asked_for_all(reply_bytes, true)
+        self.expected_get_reply(reply_bytes, true)
     }
 
     /// One get, or `multiget` quiet ones followed by a no-op.
     fn encode_binary_get(
         &mut self,
         output: &mut Vec<u8>,
-        asked_keys: &mut VecDeque<u32>,
+        requested_keys: &mut VecDeque<u32>,
     ) -> ExpectedReply {
         let is_single = self.workload.multiget == 1;
         let mut reply_bytes = 0;
         for _ in 0..self.workload.multiget {
-            let (key, value_bytes) = self.asked_key(asked_keys);
+            let (key, value_bytes) = self.draw_key(requested_keys);
             reply_bytes += frames::HEADER_BYTES + frames::FLAGS_BYTES + value_bytes;
             if is_single {
                 frames::append_get(&key, output);
@@ -196,31 +201,35 @@ impl Encoder {
         if !is_single {
             reply_bytes += frames::append_end(output);
         }
-        self.asked_for_all(reply_bytes, is_single)
+        self.expected_get_reply(reply_bytes, is_single)
     }
 
     /// Draws a key and appends it; returns the length of its value.
-    fn append_asked_key(&mut self, output: &mut Vec<u8>, asked_keys: &mut VecDeque<u32>) -> usize {
-        let (key, value_bytes) = self.asked_key(asked_keys);
+    fn append_next_key(
+        &mut self,
+        output: &mut Vec<u8>,
+        requested_keys: &mut VecDeque<u32>,
+    ) -> usize {
+        let (key, value_bytes) = self.draw_key(requested_keys);
         output.extend_from_slice(&key);
         value_bytes
     }
 
     /// Draws a key; returns its text and the length of its value.
-    fn asked_key(&mut self, asked_keys: &mut VecDeque<u32>) -> ([u8; KEY_BYTES], usize) {
+    fn draw_key(&mut self, requested_keys: &mut VecDeque<u32>) -> ([u8; KEY_BYTES], usize) {
         let key = self.chooser.next(&mut self.random);
         if self.workload.verify {
-            asked_keys.push_back(key);
+            requested_keys.push_back(key);
         }
         (key_text(VALUE_PREFIX, key), self.workload.sizes.of(key))
     }
 
-    fn asked_for_all(&self, reply_bytes: usize, is_piece_per_key: bool) -> ExpectedReply {
+    fn expected_get_reply(&self, reply_bytes: usize, has_part_per_key: bool) -> ExpectedReply {
         ExpectedReply {
             reply_bytes: reply_bytes as u64,
             keys: self.workload.multiget,
             operation: Operation::Get,
-            is_piece_per_key,
+            has_part_per_key,
         }
     }
 
@@ -240,14 +249,14 @@ fn append_set(
     value: &[u8],
     output: &mut Vec<u8>,
 ) -> ExpectedReply {
-    let asked = |reply_bytes| ExpectedReply {
+    let expected_reply = |reply_bytes| ExpectedReply {
         reply_bytes,
         keys: 1,
         operation: Operation::Set,
-        is_piece_per_key: protocol == Protocol::Resp,
+        has_part_per_key: protocol == Protocol::Resp,
     };
     let (head, middle, reply_bytes): (&[u8], &[u8], usize) = match protocol {
-        Protocol::Binary => return asked(frames::append_set(key, value, output) as u64),
+        Protocol::Binary => return expected_reply(frames::append_set(key, value, output) as u64),
         Protocol::Text => (b"set ", b" 0 0 ", "STORED\r\n".len()),
         Protocol::Meta => (b"ms ", b" ", "HD\r\n".len()),
         Protocol::Resp => (b"*3\r\n$3\r\nSET\r\n$14\r\n", b"\r\n$", "+OK\r\n".len()),
@@ -259,7 +268,7 @@ fn append_set(
     output.extend_from_slice(b"\r\n");
     output.extend_from_slice(value);
     output.extend_from_slice(b"\r\n");
-    asked(reply_bytes as u64)
+    expected_reply(reply_bytes as u64)
 }
 
 /// Encodes a request without a value, which is one line in memcached's text protocols.
@@ -271,11 +280,11 @@ fn encode_line(
 ) -> ExpectedReply {
     use Operation::{Decr, Delete, Get, Incr, Set, Touch};
     let key = key_text(if operation.counts() { COUNTER_PREFIX } else { VALUE_PREFIX }, key);
-    let asked = |reply_bytes: usize| ExpectedReply {
+    let expected_reply = |reply_bytes: usize| ExpectedReply {
         reply_bytes: reply_bytes as u64,
         keys: 1,
         operation,
-        is_piece_per_key: protocol == Protocol::Resp,
+        has_part_per_key: protocol == Protocol::Resp,
     };
     let (head, tail, reply_bytes): (&[u8], &[u8], usize) = match (operation, protocol) {
         (Delete, Protocol::Text) => (b"delete ", b"\r\n", "DELETED\r\n".len()),
@@ -295,14 +304,14 @@ fn encode_line(
         (Touch, Protocol::Meta) => (b"mg ", b" T0\r\n", "HD\r\n".len()),
         (Touch, Protocol::Resp) => (b"*2\r\n$5\r\nTOUCH\r\n$14\r\n", b"\r\n", ":1\r\n".len()),
         (Delete | Incr | Decr | Touch, Protocol::Binary) => {
-            return asked(frames::append_plain(operation, &key, output));
+            return expected_reply(frames::append_plain(operation, &key, output));
         }
         (Get | Set, _) => unreachable!("gets and sets have separate functions"),
     };
     output.extend_from_slice(head);
     output.extend_from_slice(&key);
     output.extend_from_slice(tail);
-    asked(reply_bytes)
+    expected_reply(reply_bytes)
 }
 
 /// The text of a value's key.

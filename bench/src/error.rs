@@ -16,15 +16,15 @@ pub enum BenchError {
     },
     /// A connection ended while requests were in flight.
     #[error("the server closed a connection during the run{}", reason(.source))]
-    Died {
+    Disconnected {
         /// `None` if the server closed it normally.
         source: Option<io::Error>,
     },
     /// Requests are in flight, but no replies arrive.
-    #[error("the server has not answered {open} requests for {seconds} s{hint}")]
+    #[error("the server has not answered {in_flight} requests for {seconds} s{hint}")]
     Stalled {
         /// Number of requests without a reply.
-        open: usize,
+        in_flight: usize,
         /// Seconds since the last reply.
         seconds: u64,
         /// A possible explanation, or an empty string.
@@ -32,7 +32,7 @@ pub enum BenchError {
     },
     /// The server's reply does not match the request.
     #[error("unexpected reply to {request}: {reply:?}")]
-    NotAReply {
+    UnexpectedReply {
         /// The request.
         request: &'static str,
         /// The beginning of the reply.
@@ -52,12 +52,12 @@ pub enum BenchError {
     },
     /// An open-loop run did not reach its rate, so its latencies are those of a lower load.
     #[error(
-        "the rate of {asked:.0} requests/s was not reached: {reached:.0}/s were answered; \
+        "the rate of {requested:.0} requests/s was not reached: {reached:.0}/s were answered; \
          lower the rate or add threads"
     )]
-    Rate {
+    RateNotReached {
         /// Requested requests per second.
-        asked: f64,
+        requested: f64,
         /// Requests per second that were answered.
         reached: f64,
     },
@@ -82,7 +82,7 @@ pub enum BenchError {
     },
     /// A server exited before it accepted connections, or did not stop cleanly.
     #[error("{} ended before it accepted connections ({status}){output}", path.display())]
-    Ended {
+    Exited {
         /// The program.
         path: PathBuf,
         /// Its exit status.
@@ -92,7 +92,7 @@ pub enum BenchError {
     },
     /// The operating system refused something that the measurement needs.
     #[error("{what}: {source}")]
-    Machine {
+    Os {
         /// The operation that failed.
         what: &'static str,
         /// The kernel's reason.
@@ -119,19 +119,19 @@ pub enum BenchError {
     },
     /// The server violated a guarantee, or is slower than allowed. The text has the details.
     #[error("{0}")]
-    Violated(String),
+    Violation(String),
 }
 
 impl BenchError {
     /// For `map_err`: adds the failed operation to an error of the operating system.
-    pub fn machine<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> BenchError {
-        move |source| BenchError::Machine { what, source: source.into() }
+    pub fn os_error<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> BenchError {
+        move |source| BenchError::Os { what, source: source.into() }
     }
 
     /// The exit code of the process: 1 for a wrong or slow server, 2 for no result.
     pub fn exit_code(&self) -> u8 {
         match self {
-            BenchError::Violated(_) => 1,
+            BenchError::Violation(_) => 1,
             _ => 2,
         }
     }

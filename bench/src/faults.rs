@@ -27,11 +27,11 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-use self::network::Network;
-use self::plan::{Kind, Plan};
-use self::scenario::Findings;
+use self::network::VirtualNetwork;
+use self::plan::{FaultKind, FaultPlan};
+use self::scenario::ScenarioResult;
 use crate::error::BenchError;
-use crate::folder::Folder;
+use crate::folder::TempFolder;
 use crate::report;
 
 /// Options of `ringbench faults`.
@@ -48,7 +48,7 @@ pub struct FaultsArgs {
     seed: u64,
     /// Faults to inject, in turn; by default, all that this machine allows
     #[arg(long, value_delimiter = ',')]
-    kind: Vec<Kind>,
+    kind: Vec<FaultKind>,
     /// Instead of runs, flip this number of bits in the data between two nodes, half of them with
     /// compression
     #[arg(
@@ -64,47 +64,51 @@ pub struct FaultsArgs {
 
 /// Runs the command; exit code 1 if records were lost or wrong.
 pub fn run(args: &FaultsArgs) -> Result<(), BenchError> {
-    let own = std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+    let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     let ringcached = args.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
     if let Some(flips) = args.flips {
-        return flips::run(flips, args.seed, &ringcached, Folder::new("flips")?.path());
+        return flips::run(flips, args.seed, &ringcached, TempFolder::new("flips")?.path());
     }
-    let kinds = if args.kind.is_empty() { allowed() } else { args.kind.clone() };
-    let mut lines = BTreeMap::<String, Line>::new();
+    let kinds = if args.kind.is_empty() { available_kinds() } else { args.kind.clone() };
+    let mut lines = BTreeMap::<String, KindSummary>::new();
     for (kind, seed) in kinds.iter().cycle().zip(args.seed..).take(args.runs as usize) {
-        let plan = Plan::new(*kind, seed);
-        let folder = Folder::new(&seed.to_string())?;
-        let found = scenario::run(&plan, &ringcached, folder.path());
-        tell(&plan, &found)?;
-        if !found.wrong.is_empty() {
-            let wrong =
-                format!("{plan}\n{}\n{}\n", found.wrong.join("\n"), found.statuses.join("\n"));
-            folder.keep_logs(&args.keep.join(format!("{}-{seed}", kind.name())), &wrong)?;
+        let plan = FaultPlan::new(*kind, seed);
+        let folder = TempFolder::new(&seed.to_string())?;
+        let result = scenario::run(&plan, &ringcached, folder.path());
+        print_run(&plan, &result)?;
+        if !result.violations.is_empty() {
+            let details = format!(
+                "{plan}\n{}\n{}\n",
+                result.violations.join("\n"),
+                result.statuses.join("\n")
+            );
+            folder.save_logs(&args.keep.join(format!("{}-{seed}", kind.name())), &details)?;
         }
-        lines.entry(kind.name()).or_default().add(&found);
+        lines.entry(kind.name()).or_default().add(&result);
     }
     let failed: u64 = lines.values().map(|line| line.failed).sum();
     report::print(&table(&lines))?;
     if failed > 0 {
-        return Err(BenchError::Violated(format!("{failed} of {} runs failed", args.runs)));
+        return Err(BenchError::Violation(format!("{failed} of {} runs failed", args.runs)));
     }
     Ok(())
 }
 
 /// All faults that this process may inject. One of them requires root.
-fn allowed() -> Vec<Kind> {
-    let kinds = Kind::value_variants().iter().copied();
-    kinds.filter(|kind| *kind != Kind::Namespace || Network::check().is_ok()).collect()
+fn available_kinds() -> Vec<FaultKind> {
+    let kinds = FaultKind::value_variants().iter().copied();
+    kinds.filter(|kind| *kind != FaultKind::Namespace || VirtualNetwork::check().is_ok()).collect()
 }
 
 /// Prints the result of a run and, if it failed, the command that repeats it.
-fn tell(plan: &Plan, found: &Findings) -> Result<(), BenchError> {
-    let Findings { count, lost, .. } = found;
-    let mut text = format!("{plan}: {} acked, {} in doubt, {lost} lost", count.acked, count.doubt);
-    for wrong in &found.wrong {
-        write!(text, "\n    WRONG: {wrong}").expect("writing to a String can't fail");
+fn print_run(plan: &FaultPlan, result: &ScenarioResult) -> Result<(), BenchError> {
+    let ScenarioResult { count, lost, .. } = result;
+    let mut text =
+        format!("{plan}: {} acked, {} in doubt, {lost} lost", count.acked, count.in_doubt);
+    for violation in &result.violations {
+        write!(text, "\n    WRONG: {violation}").expect("writing to a String can't fail");
     }
-    if !found.wrong.is_empty() {
+    if !result.violations.is_empty() {
         let again =
             format!("ringbench faults --runs 1 --kind {} --seed {}", plan.kind.name(), plan.seed);
         write!(text, "\n    repeat: {again}").expect("writing to a String can't fail");
@@ -114,12 +118,12 @@ fn tell(plan: &Plan, found: &Findings) -> Result<(), BenchError> {
 
 /// The results of all runs with the same kind of fault.
 #[derive(Default)]
-struct Line {
+struct KindSummary {
     runs: u64,
     failed: u64,
     faults: u64,
     acked: u64,
-    doubt: u64,
+    in_doubt: u64,
     refused: u64,
     lost: u64,
     lost_millis: u64,
@@ -131,28 +135,28 @@ struct Line {
     full_copies: BTreeMap<String, u64>,
 }
 
-impl Line {
-    fn add(&mut self, found: &Findings) {
+impl KindSummary {
+    fn add(&mut self, result: &ScenarioResult) {
         self.runs += 1;
-        self.failed += u64::from(!found.wrong.is_empty());
-        self.faults += found.faults;
-        self.acked += found.count.acked;
-        self.doubt += found.count.doubt;
-        self.refused += found.count.refused + found.count.unanswered;
-        self.lost += found.lost;
-        self.lost_millis = self.lost_millis.max(found.lost_millis);
-        self.lag_millis = self.lag_millis.max(found.lag_millis);
-        self.unequal += found.unequal;
-        self.disturbed += found.disturbed;
-        self.resumes += found.resumes;
-        self.nacks += found.nacks;
-        for (cause, count) in &found.full_copies {
+        self.failed += u64::from(!result.violations.is_empty());
+        self.faults += result.faults;
+        self.acked += result.count.acked;
+        self.in_doubt += result.count.in_doubt;
+        self.refused += result.count.refused + result.count.unanswered;
+        self.lost += result.lost;
+        self.lost_millis = self.lost_millis.max(result.lost_millis);
+        self.lag_millis = self.lag_millis.max(result.lag_millis);
+        self.unequal += result.unequal;
+        self.disturbed += result.disturbed;
+        self.resumes += result.resumes;
+        self.nacks += result.nacks;
+        for (cause, count) in &result.full_copies {
             *self.full_copies.entry(cause.clone()).or_default() += count;
         }
     }
 }
 
-fn table(lines: &BTreeMap<String, Line>) -> String {
+fn table(lines: &BTreeMap<String, KindSummary>) -> String {
     let mut text = format!(
         "{:<13} {:>5} {:>6} {:>6} {:>9} {:>8} {:>8} {:>7} {:>7} {:>7} {:>7} {:>7} {:>6}  {}\n",
         "kind",
@@ -180,7 +184,7 @@ fn table(lines: &BTreeMap<String, Line>) -> String {
             line.failed,
             line.faults,
             line.acked,
-            line.doubt,
+            line.in_doubt,
             line.refused,
             line.lost,
             line.lost_millis,

@@ -85,7 +85,7 @@ impl Figures {
 
 /// The results of one measured run.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct LoadResult {
     /// Counts of all threads.
     pub figures: Figures,
     /// From the first request to the last reply.
@@ -98,7 +98,7 @@ pub struct Measured {
     pub handshakes: f64,
 }
 
-impl Measured {
+impl LoadResult {
     /// Requests per second.
     pub fn rate(&self) -> f64 {
         self.figures.requests as f64 / self.seconds
@@ -119,7 +119,7 @@ impl Measured {
             return Ok(());
         }
         let Figures { wrong, first_wrong, .. } = &self.figures;
-        Err(BenchError::Violated(format!(
+        Err(BenchError::Violation(format!(
             "{wrong} values do not belong to their key; the first: {first_wrong}"
         )))
     }

@@ -4,13 +4,13 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::child::Server;
-use crate::client::{Client, append_set, not_a_reply};
+use crate::child::ServerProcess;
+use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::process::{pin_thread, resident_bytes};
-use crate::reply::Piece;
+use crate::reply::ReplyPart;
 use crate::report;
-use crate::servers::{Kind, ServersArgs};
+use crate::servers::{ServerKind, ServersArgs};
 
 /// Options of `ringbench fill`.
 #[derive(Args, Debug)]
@@ -67,7 +67,7 @@ pub fn run(args: &FillArgs) -> Result<(), BenchError> {
         ))?;
     }
     for value_bytes in &args.values {
-        for kind in Kind::BOTH {
+        for kind in ServerKind::BOTH {
             let server = args.servers.start(kind, args.threads, args.memory)?;
             let full = fill(&server, args.memory << 20, *value_bytes as usize)?;
             if args.json {
@@ -85,14 +85,14 @@ pub fn run(args: &FillArgs) -> Result<(), BenchError> {
 
 /// Fills a server that was started with `memory_bytes`, and counts its records.
 pub fn fill(
-    server: &Server,
+    server: &ServerProcess,
     memory_bytes: u64,
     value_bytes: usize,
 ) -> Result<FillResult, BenchError> {
-    let mut client = Client::connect(server.target())?;
+    let mut client = BlockingClient::connect(server.target())?;
     let value = vec![b'v'; value_bytes];
     let data_bytes = (KEY_BYTES + value_bytes) as u64;
-    let keys = memory_bytes * TIMES_OVER / (data_bytes + OVERHEAD_BYTES_MIN);
+    let keys = memory_bytes * FILL_FACTOR / (data_bytes + OVERHEAD_BYTES_MIN);
     let (mut batch, mut next, mut refused) = (Vec::new(), 0, 0);
     while next < keys {
         batch.clear();
@@ -100,14 +100,14 @@ pub fn fill(
         for number in next..end {
             append_set(&mut batch, format!("{number:0KEY_BYTES$}").as_bytes(), 0, &value);
         }
-        client.exchange(&batch, (end - next) as usize, |piece| match piece {
-            Piece::Line(b"STORED") => Ok(true),
+        client.exchange(&batch, (end - next) as usize, |part| match part {
+            ReplyPart::Line(b"STORED") => Ok(true),
             // memcached returns this if its eviction does not keep up with pipelined sets.
-            Piece::Line(line) if line.starts_with(OUT_OF_MEMORY) => {
+            ReplyPart::Line(line) if line.starts_with(OUT_OF_MEMORY) => {
                 refused += 1;
                 Ok(true)
             }
-            other => Err(not_a_reply("set", other)),
+            other => Err(unexpected_reply("set", other)),
         })?;
         next = end;
     }
@@ -115,17 +115,17 @@ pub fn fill(
     if records == keys {
         return Err(BenchError::Usage(format!("{keys} records did not fill the server")));
     }
-    let bytes_over_the_data = memory_bytes as f64 / records as f64 - data_bytes as f64;
+    let overhead_bytes = memory_bytes as f64 / records as f64 - data_bytes as f64;
     Ok(FillResult {
         records,
         refused,
-        overhead_bytes: bytes_over_the_data,
+        overhead_bytes,
         resident_bytes: resident_bytes(server.pid())?,
     })
 }
 
 impl FillResult {
-    fn text(&self, kind: Kind, value_bytes: u32) -> String {
+    fn text(&self, kind: ServerKind, value_bytes: u32) -> String {
         format!(
             "{value_bytes:>5} {:<12}{:>12}{:>22.1}{:>10.1} MiB",
             kind.name(),
@@ -135,7 +135,7 @@ impl FillResult {
         )
     }
 
-    fn json(&self, kind: Kind, value_bytes: u32) -> Value {
+    fn json(&self, kind: ServerKind, value_bytes: u32) -> Value {
         json!({
             "server": kind.name(),
             "value_bytes": value_bytes,
@@ -151,7 +151,7 @@ impl FillResult {
 pub const KEY_BYTES: usize = 20;
 /// The total size of all stored records as a multiple of `-m`, assuming an overhead of
 /// [`OVERHEAD_BYTES_MIN`] per record.
-const TIMES_OVER: u64 = 2;
+const FILL_FACTOR: u64 = 2;
 const OVERHEAD_BYTES_MIN: u64 = 40;
 const BATCH_SETS: u64 = 1024;
 const OUT_OF_MEMORY: &[u8] = b"SERVER_ERROR out of memory";

@@ -27,20 +27,20 @@ pub struct FloorArgs {
 /// Serves until killed.
 pub fn run(args: &FloorArgs) -> Result<(), BenchError> {
     let listener = TcpListener::bind(("127.0.0.1", args.port))
-        .map_err(BenchError::machine("cannot listen"))?;
-    let address = listener.local_addr().map_err(BenchError::machine("cannot listen"))?;
+        .map_err(BenchError::os_error("cannot listen"))?;
+    let address = listener.local_addr().map_err(BenchError::os_error("cannot listen"))?;
     report::print(&format!("floor on {address}"))?;
     serve(listener, args.value_bytes as usize)
 }
 
 /// Serves all connections of `listener`. Returns only if the ring fails.
 pub fn serve(listener: TcpListener, value_bytes: usize) -> Result<(), BenchError> {
-    let mut ring = ClientRing::new(64).map_err(BenchError::machine("cannot set up io_uring"))?;
-    ring.listen(listener.into()).map_err(BenchError::machine("cannot accept"))?;
+    let mut ring = ClientRing::new(64).map_err(BenchError::os_error("cannot set up io_uring"))?;
+    ring.listen(listener.into()).map_err(BenchError::os_error("cannot accept"))?;
     let mut floor = Floor::new(value_bytes);
     loop {
         ring.turn(TurnWait::AtMost(Duration::from_secs(3600)), &mut floor)
-            .map_err(BenchError::machine("the ring failed"))?;
+            .map_err(BenchError::os_error("the ring failed"))?;
     }
 }
 
@@ -48,7 +48,7 @@ struct Floor {
     /// The part of a reply for one key.
     value: Vec<u8>,
     /// Incomplete requests by connection. Most connections have none.
-    rests: HashMap<usize, Vec<u8>>,
+    partial_requests: HashMap<usize, Vec<u8>>,
 }
 
 impl Floor {
@@ -58,15 +58,15 @@ impl Floor {
             .expect("writing to a Vec can't fail");
         value.resize(value.len() + value_bytes, b'v');
         value.extend_from_slice(b"\r\n");
-        Floor { value, rests: HashMap::new() }
+        Floor { value, partial_requests: HashMap::new() }
     }
 
     /// Replies to all complete requests. Returns the number of bytes consumed.
-    fn answer(&self, bytes: &[u8], output: &mut Vec<u8>) -> usize {
-        let mut taken = 0;
-        while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
-            let line = &bytes[taken..taken + end];
-            let mut next = taken + end + 1;
+    fn reply_to_all(&self, bytes: &[u8], output: &mut Vec<u8>) -> usize {
+        let mut consumed = 0;
+        while let Some(end) = memchr::memchr(b'\n', &bytes[consumed..]) {
+            let line = &bytes[consumed..consumed + end];
+            let mut next = consumed + end + 1;
             if let Some(keys) = line.strip_prefix(b"get") {
                 // Fast path for gets of a single key, which are the most common.
                 let count =
@@ -78,38 +78,38 @@ impl Floor {
             } else if line.starts_with(b"set ") {
                 next += data_bytes(line) + 2;
                 if next > bytes.len() {
-                    return taken;
+                    return consumed;
                 }
                 output.extend_from_slice(b"STORED\r\n");
             } else {
                 output.extend_from_slice(b"ERROR\r\n");
             }
-            taken = next;
+            consumed = next;
         }
-        taken
+        consumed
     }
 }
 
 impl StreamHandler for Floor {
     fn handle_bytes(&mut self, connection: usize, bytes: &[u8], output: &mut Vec<u8>) {
-        let kept = self.rests.remove(&connection);
-        let Some(mut rest) = kept else {
-            let taken = self.answer(bytes, output);
-            if taken < bytes.len() {
-                self.rests.insert(connection, bytes[taken..].to_vec());
+        let partial = self.partial_requests.remove(&connection);
+        let Some(mut rest) = partial else {
+            let consumed = self.reply_to_all(bytes, output);
+            if consumed < bytes.len() {
+                self.partial_requests.insert(connection, bytes[consumed..].to_vec());
             }
             return;
         };
         rest.extend_from_slice(bytes);
-        let taken = self.answer(&rest, output);
-        rest.drain(..taken);
+        let consumed = self.reply_to_all(&rest, output);
+        rest.drain(..consumed);
         if !rest.is_empty() {
-            self.rests.insert(connection, rest);
+            self.partial_requests.insert(connection, rest);
         }
     }
 
     fn handle_close(&mut self, connection: usize, _error: Option<io::Error>) {
-        self.rests.remove(&connection);
+        self.partial_requests.remove(&connection);
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
                 floor.handle_bytes(0, part, &mut output);
             }
             assert_eq!(String::from_utf8(output).unwrap(), expected, "fragments of {fragment}");
-            assert!(floor.rests.is_empty());
+            assert!(floor.partial_requests.is_empty());
         }
     }
 }

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use crate::error::BenchError;
 
 /// A folder that is removed when dropped.
-pub struct Folder(PathBuf);
+pub struct TempFolder(PathBuf);
 
-impl Folder {
+impl TempFolder {
     /// Creates a folder. `name` must be unique among the folders of this process.
-    pub fn new(name: &str) -> Result<Folder, BenchError> {
+    pub fn new(name: &str) -> Result<TempFolder, BenchError> {
         let path = std::env::temp_dir().join(format!("ringbench-{}-{name}", std::process::id()));
         fs::create_dir_all(&path)
-            .map_err(BenchError::machine("cannot create a temporary folder"))?;
-        Ok(Folder(path))
+            .map_err(BenchError::os_error("cannot create a temporary folder"))?;
+        Ok(TempFolder(path))
     }
 
     /// The path of the folder.
@@ -22,21 +22,21 @@ impl Folder {
         &self.0
     }
 
-    /// Copies the logs in the folder to `place`, and writes `details` to a file named `wrong`
+    /// Copies the logs in the folder to `destination`, and writes `details` to a file named `wrong`
     /// there.
-    pub fn keep_logs(&self, place: &Path, wrong: &str) -> Result<(), BenchError> {
-        let failed = || BenchError::machine("cannot save the logs of a run");
-        fs::create_dir_all(place).map_err(failed())?;
+    pub fn save_logs(&self, destination: &Path, details: &str) -> Result<(), BenchError> {
+        let failed = || BenchError::os_error("cannot save the logs of a run");
+        fs::create_dir_all(destination).map_err(failed())?;
         for file in fs::read_dir(&self.0).map_err(failed())?.flatten() {
             if file.path().extension().is_some_and(|extension| extension == "log") {
-                fs::copy(file.path(), place.join(file.file_name())).map_err(failed())?;
+                fs::copy(file.path(), destination.join(file.file_name())).map_err(failed())?;
             }
         }
-        fs::write(place.join("wrong"), wrong).map_err(failed())
+        fs::write(destination.join("wrong"), details).map_err(failed())
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempFolder {
     fn drop(&mut self) {
         // Leftover temporary files do no harm.
         let _ = fs::remove_dir_all(&self.0);

@@ -14,8 +14,8 @@ pub const SET: u8 = 0x01;
 pub const DELETE: u8 = 0x04;
 pub const INCREMENT: u8 = 0x05;
 pub const DECREMENT: u8 = 0x06;
-pub const NO_OPERATION: u8 = 0x0a;
-pub const GET_NAMED_QUIETLY: u8 = 0x0d;
+pub const NOOP: u8 = 0x0a;
+pub const GET_KEY_QUIET: u8 = 0x0d;
 pub const TOUCH: u8 = 0x1c;
 
 // The first byte of a frame.
@@ -23,7 +23,7 @@ pub const REQUEST: u8 = 0x80;
 pub const REPLY: u8 = 0x81;
 
 /// The expiry that prevents the creation of a missing counter.
-const CREATE_NOTHING: [u8; 4] = [0xff; 4];
+const DO_NOT_CREATE: [u8; 4] = [0xff; 4];
 
 /// Appends a get. Its reply is a value without its key, or a miss.
 pub fn append_get(key: &[u8], output: &mut Vec<u8>) {
@@ -32,12 +32,12 @@ pub fn append_get(key: &[u8], output: &mut Vec<u8>) {
 
 /// Appends one of many quiet gets. A hit returns its key too, and a miss has no reply.
 pub fn append_quiet_get(key: &[u8], output: &mut Vec<u8>) {
-    append(GET_NAMED_QUIETLY, &[], key, &[], output);
+    append(GET_KEY_QUIET, &[], key, &[], output);
 }
 
 /// Appends the no-op that ends a series of quiet gets. Returns the length of its reply.
 pub fn append_end(output: &mut Vec<u8>) -> usize {
-    append(NO_OPERATION, &[], &[], &[], output);
+    append(NOOP, &[], &[], &[], output);
     HEADER_BYTES
 }
 
@@ -58,7 +58,7 @@ pub fn append_plain(operation: Operation, key: &[u8], output: &mut Vec<u8>) -> u
             let opcode = if operation == Operation::Incr { INCREMENT } else { DECREMENT };
             let mut extras = [0; 20];
             extras[..8].copy_from_slice(&1u64.to_be_bytes());
-            extras[16..].copy_from_slice(&CREATE_NOTHING);
+            extras[16..].copy_from_slice(&DO_NOT_CREATE);
             append(opcode, &extras, key, &[], output);
             HEADER_BYTES + size_of::<u64>()
         }

@@ -11,54 +11,58 @@ use rustls::ClientConfig;
 
 use crate::error::BenchError;
 use crate::process::lower_priority;
-use crate::target::Target;
+use crate::target::ServerAddress;
 use crate::tls::TlsSession;
 
 /// Threads that repeatedly connect, complete a TLS handshake and disconnect. There are none if no
 /// handshakes are requested.
-pub struct Flood {
+pub struct HandshakeFlood {
     threads: Vec<JoinHandle<Result<(), BenchError>>>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
     before: u64,
 }
 
-impl Flood {
+impl HandshakeFlood {
     /// Starts `rate` handshakes per second, on any CPU and at the lowest priority. Otherwise, the
     /// client's own cost would look like latency of the server.
     pub fn start(
-        target: &Target,
+        target: &ServerAddress,
         tls: Option<&Arc<ClientConfig>>,
         rate: u32,
-    ) -> Result<Flood, BenchError> {
-        let mut flood =
-            Flood { threads: Vec::new(), is_over: Arc::default(), done: Arc::default(), before: 0 };
+    ) -> Result<HandshakeFlood, BenchError> {
+        let mut flood = HandshakeFlood {
+            threads: Vec::new(),
+            should_stop: Arc::default(),
+            done: Arc::default(),
+            before: 0,
+        };
         let Some(config) = tls.filter(|_| rate > 0) else {
             return Ok(flood);
         };
         for thread in 0..THREADS {
             let (target, config) = (target.clone(), Arc::clone(config));
-            let (is_over, done) = (Arc::clone(&flood.is_over), Arc::clone(&flood.done));
+            let (should_stop, done) = (Arc::clone(&flood.should_stop), Arc::clone(&flood.done));
             let pause = Duration::from_secs(1) * THREADS / rate;
             let first = Instant::now() + pause * thread / THREADS;
             flood.threads.push(std::thread::spawn(move || {
                 lower_priority()?;
-                shake(&target, &config, (first, pause), &is_over, &done)
+                run_handshakes(&target, &config, (first, pause), &should_stop, &done)
             }));
         }
         Ok(flood)
     }
 
     /// Starts counting.
-    pub fn mark(&mut self) {
+    pub fn start_counting(&mut self) {
         self.before = self.done.load(Ordering::Relaxed);
     }
 
     /// Stops the threads. Returns the handshakes per second. `seconds` is the time since
-    /// [`Flood::mark`].
-    pub fn end(self, seconds: f64) -> Result<f64, BenchError> {
+    /// [`HandshakeFlood::start_counting`].
+    pub fn stop(self, seconds: f64) -> Result<f64, BenchError> {
         let done = self.done.load(Ordering::Relaxed) - self.before;
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
             thread.join().expect("the thread does not panic")?;
         }
@@ -67,22 +71,22 @@ impl Flood {
 }
 
 /// Performs each handshake when it is due. Missed ones are not repeated later.
-fn shake(
-    target: &Target,
+fn run_handshakes(
+    target: &ServerAddress,
     config: &Arc<ClientConfig>,
     (first, pause): (Instant, Duration),
-    is_over: &AtomicBool,
+    should_stop: &AtomicBool,
     done: &AtomicU64,
 ) -> Result<(), BenchError> {
     let mut due = first;
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         let now = Instant::now();
         if now < due {
             std::thread::sleep(due - now);
         }
         due = due.max(now) + pause;
-        let shaken = TlsSession::handshake(target.connect()?, config);
-        shaken.map_err(|source: io::Error| BenchError::Died { source: Some(source) })?;
+        let handshake = TlsSession::handshake(target.connect()?, config);
+        handshake.map_err(|source: io::Error| BenchError::Disconnected { source: Some(source) })?;
         done.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())

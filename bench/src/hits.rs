@@ -19,10 +19,10 @@ use serde_json::{Value, json};
 use crate::error::BenchError;
 use crate::process::pin_thread;
 use crate::report;
-use crate::servers::{Kind, ServersArgs};
+use crate::servers::{ServerKind, ServersArgs};
 use crate::trace::patterns::{PATTERNS, Pattern};
-use crate::trace::{Action, Replay};
-use crate::twitter::Cluster;
+use crate::trace::{Replay, TraceAction};
+use crate::twitter::TwitterCluster;
 use ideal::{Lru, S3Fifo};
 
 /// Options of `ringbench hits`.
@@ -88,7 +88,7 @@ pub struct ReplayResult {
     /// Reads: gets whose record is not stored again after a miss.
     pub reads: u64,
     /// Reads that found no value.
-    pub lost: u64,
+    pub read_misses: u64,
     /// Writes that the cache refused.
     pub refused: u64,
     /// Keys in the cache.
@@ -169,8 +169,11 @@ fn measure_patterns(args: &HitsArgs, patterns: &[Pattern]) -> Result<Vec<Row>, B
 }
 
 fn measure(args: &HitsArgs, replay: &Replay, memory: u64) -> Result<Row, BenchError> {
-    let caches =
-        if args.inside { inside(args, replay, memory) } else { outside(args, replay, memory) }?;
+    let caches = if args.inside {
+        replay_in_process(args, replay, memory)
+    } else {
+        replay_on_servers(args, replay, memory)
+    }?;
     Ok(Row { replay: replay.name.clone(), memory_megabytes: memory, caches })
 }
 
@@ -182,13 +185,13 @@ fn load_all(args: &HitsArgs) -> Result<Vec<Replay>, BenchError> {
         replays.push(Replay::from_file(path, count, args.footprint * MEGABYTE)?);
     }
     for number in &args.clusters {
-        let cluster = Cluster::find(*number).map_err(BenchError::Usage)?;
+        let cluster = TwitterCluster::find(*number).map_err(BenchError::Usage)?;
         replays.push(Replay::from_cluster(cluster, args.keys, count));
     }
     Ok(replays)
 }
 
-fn inside(
+fn replay_in_process(
     args: &HitsArgs,
     replay: &Replay,
     megabytes: u64,
@@ -210,25 +213,25 @@ fn inside(
     ])
 }
 
-fn outside(
+fn replay_on_servers(
     args: &HitsArgs,
     replay: &Replay,
     megabytes: u64,
 ) -> Result<Vec<CacheResult>, BenchError> {
     pin_thread(&[args.client_cpu])?;
-    let measure = |kind: Kind| {
+    let measure = |kind: ServerKind| {
         let server = args.servers.start(kind, args.threads, megabytes)?;
         Ok(CacheResult { name: kind.name(), result: server::replay(&server, replay, args.speed)? })
     };
-    Kind::BOTH.into_iter().map(measure).collect()
+    ServerKind::BOTH.into_iter().map(measure).collect()
 }
 
 impl ReplayResult {
     /// Counts a get or a read. Returns true if the record must be stored after a miss.
-    fn count(&mut self, action: Action, is_found: bool) -> bool {
-        let is_read = action == Action::Read;
+    fn count(&mut self, action: TraceAction, is_found: bool) -> bool {
+        let is_read = action == TraceAction::Read;
         let (all, missed) = if is_read {
-            (&mut self.reads, &mut self.lost)
+            (&mut self.reads, &mut self.read_misses)
         } else {
             (&mut self.gets, &mut self.misses)
         };
@@ -246,7 +249,7 @@ impl ReplayResult {
 impl Row {
     /// The ratio of the first cache's misses to the second's.
     fn ratio(&self) -> f64 {
-        let missed = |cache: &CacheResult| cache.result.misses + cache.result.lost;
+        let missed = |cache: &CacheResult| cache.result.misses + cache.result.read_misses;
         missed(&self.caches[0]) as f64 / missed(&self.caches[1]).max(1) as f64
     }
 
@@ -268,7 +271,7 @@ impl Row {
         let column = |CacheResult { result, .. }: &CacheResult| {
             format!(
                 "{:>9}/{:<5}",
-                found(result.lost, result.reads),
+                found(result.read_misses, result.reads),
                 found(result.misses, result.gets)
             )
         };
@@ -317,7 +320,7 @@ impl Row {
                 "gets": result.gets,
                 "misses": result.misses,
                 "reads": result.reads,
-                "reads_lost": result.lost,
+                "reads_lost": result.read_misses,
                 "refused": result.refused,
                 "records": result.records,
                 "memory_bytes_per_record": self.bytes_per_record(result),

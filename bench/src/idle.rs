@@ -7,17 +7,17 @@ use clap::Args;
 use serde_json::json;
 
 use crate::error::BenchError;
-use crate::load::{OTHER_FILES, length};
+use crate::load::{OTHER_FILES, checked_duration};
 use crate::process::{CpuTime, allow_open_files, resident_bytes};
 use crate::report;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// Options of `ringbench idle`.
 #[derive(Args, Debug)]
 pub struct IdleArgs {
     /// The server: HOST:PORT or unix:PATH
     #[arg(long)]
-    server: Target,
+    server: ServerAddress,
     /// Number of connections
     #[arg(
         long,
@@ -45,7 +45,7 @@ struct Cost {
 
 /// Runs the command.
 pub fn run(args: &IdleArgs) -> Result<(), BenchError> {
-    let held = length(args.seconds)?;
+    let held = checked_duration(args.seconds)?;
     allow_open_files(u64::from(args.connections) + OTHER_FILES)?;
     let resident_before = args.pid.map(resident_bytes).transpose()?;
     let sockets = open(args)?;
@@ -77,8 +77,8 @@ fn check_open(sockets: &[OwnedFd]) -> Result<(), BenchError> {
         let flags = rustix::net::RecvFlags::DONTWAIT | rustix::net::RecvFlags::PEEK;
         match rustix::net::recv(socket, &mut byte, flags) {
             Err(rustix::io::Errno::AGAIN) => {}
-            Ok(_) => return Err(BenchError::Died { source: None }),
-            Err(error) => return Err(BenchError::Died { source: Some(error.into()) }),
+            Ok(_) => return Err(BenchError::Disconnected { source: None }),
+            Err(error) => return Err(BenchError::Disconnected { source: Some(error.into()) }),
         }
     }
     Ok(())

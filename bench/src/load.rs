@@ -15,21 +15,21 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustls::ClientConfig;
 
-use crate::driver::{Driver, Idle, Pace, Reading, Until};
+use crate::driver::{IdleStrategy, LoadDriver, LoopMode, ReplyMode, StopAfter};
 use crate::encoder::Encoder;
 use crate::error::BenchError;
-use crate::figures::{Figures, Measured};
-use crate::handshake_flood::Flood;
+use crate::figures::{Figures, LoadResult};
+use crate::handshake_flood::HandshakeFlood;
 use crate::keys::Distribution;
 use crate::mix::{Mix, Operation};
-use crate::plot::{self, Curve, Plot};
-use crate::process::{CpuTime, allow_open_files, pin_thread, sharpen_timers};
-use crate::progress::Progress;
+use crate::plot::{self, Curve, PlotKind};
+use crate::process::{CpuTime, allow_open_files, minimize_timer_slack, pin_thread};
+use crate::progress::LoadProgress;
 use crate::protocol::Protocol;
 use crate::reply::Syntax;
 use crate::report;
 use crate::schedule::Schedule;
-use crate::target::Target;
+use crate::target::ServerAddress;
 use crate::tls::client_config;
 use crate::trace::Replay;
 use crate::values::{Sizes, VERIFIED_BYTES_MIN, ValueBytes};
@@ -40,7 +40,7 @@ use crate::workload::Workload;
 pub struct LoadArgs {
     /// The server: HOST:PORT or unix:PATH
     #[arg(long)]
-    server: Target,
+    server: ServerAddress,
     /// Connections, all threads together
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     connections: u32,
@@ -123,11 +123,11 @@ pub struct LoadArgs {
 
 /// The validated options of a load.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct LoadPlan {
     /// The requests.
     pub workload: Workload,
     /// How replies are read.
-    pub reading: Reading,
+    pub reply_mode: ReplyMode,
     /// Connections, all threads together.
     pub connections: usize,
     /// Requests in flight on each connection.
@@ -137,11 +137,11 @@ pub struct Plan {
     /// The CPUs that the threads are pinned to; empty if they are not pinned.
     pub pin: Vec<usize>,
     /// Duration of the measured run.
-    pub length: Duration,
+    pub duration: Duration,
     /// Requests per second of an open loop.
     pub rate: Option<f64>,
     /// How a thread waits.
-    pub idle: Idle,
+    pub idle: IdleStrategy,
     /// The TLS configuration; `None` without encryption.
     pub tls: Option<Arc<ClientConfig>>,
     /// Additional full TLS handshakes per second.
@@ -150,7 +150,7 @@ pub struct Plan {
 
 /// Runs the command.
 pub fn run(args: &LoadArgs) -> Result<(), BenchError> {
-    let plan = Plan::from_args(args)?;
+    let plan = LoadPlan::from_args(args)?;
     allow_open_files(u64::from(args.connections) + OTHER_FILES)?;
     if !args.no_preload {
         preload(&args.server, &plan)?;
@@ -160,7 +160,7 @@ pub fn run(args: &LoadArgs) -> Result<(), BenchError> {
     if let Some(path) = &args.plot {
         let name = args.server.to_string();
         let curve = Curve {
-            plot: Plot::LatencyByPercentile,
+            plot: PlotKind::LatencyByPercentile,
             name,
             points: measured.figures.percentiles_us(),
         };
@@ -174,43 +174,43 @@ pub fn run(args: &LoadArgs) -> Result<(), BenchError> {
     measured.check()
 }
 
-impl Default for Plan {
+impl Default for LoadPlan {
     /// 50 connections with one request in flight on each, from one thread, in a closed loop, for
     /// three seconds.
-    fn default() -> Plan {
-        Plan {
+    fn default() -> LoadPlan {
+        LoadPlan {
             workload: Workload::default(),
-            reading: Reading::Parsed,
+            reply_mode: ReplyMode::Parsed,
             connections: 50,
             depth: 1,
             threads: 1,
             pin: Vec::new(),
-            length: Duration::from_secs(3),
+            duration: Duration::from_secs(3),
             rate: None,
-            idle: Idle::Usual,
+            idle: IdleStrategy::Adaptive,
             tls: None,
             handshakes: 0,
         }
     }
 }
 
-impl Plan {
-    fn from_args(args: &LoadArgs) -> Result<Plan, BenchError> {
+impl LoadPlan {
+    fn from_args(args: &LoadArgs) -> Result<LoadPlan, BenchError> {
         let workload = workload(args)?;
-        let plan = Plan {
-            reading: match (args.verify, args.blind) {
-                (true, _) => Reading::Verified(workload.sizes.clone()),
-                (false, true) => Reading::Blind,
-                (false, false) => Reading::Parsed,
+        let plan = LoadPlan {
+            reply_mode: match (args.verify, args.blind) {
+                (true, _) => ReplyMode::Verified(workload.sizes.clone()),
+                (false, true) => ReplyMode::Blind,
+                (false, false) => ReplyMode::Parsed,
             },
             workload,
             connections: args.connections as usize,
             depth: args.depth as usize,
             threads: args.threads as usize,
             pin: args.pin.clone(),
-            length: length(args.seconds)?,
+            duration: checked_duration(args.seconds)?,
             rate: args.rate,
-            idle: if args.poll { Idle::Polls } else { Idle::Usual },
+            idle: if args.poll { IdleStrategy::Poll } else { IdleStrategy::Adaptive },
             tls: args.tls.then(client_config),
             handshakes: args.handshakes,
         };
@@ -232,7 +232,7 @@ impl Plan {
         if self.workload.verify && sizes.smallest() < VERIFIED_BYTES_MIN {
             return usage(format!("verified values must have at least {VERIFIED_BYTES_MIN} bytes"));
         }
-        if matches!(self.reading, Reading::Blind)
+        if matches!(self.reply_mode, ReplyMode::Blind)
             && mix.has(|choice| choice.operation == Operation::Delete)
         {
             return usage(
@@ -246,9 +246,9 @@ impl Plan {
         Ok(())
     }
 
-    fn pace(&self, thread: usize, length: Duration) -> Pace {
-        self.rate.map_or(Pace::Closed, |rate| {
-            Pace::Open(Schedule::new(rate, thread, self.threads, length))
+    fn loop_mode(&self, thread: usize, duration: Duration) -> LoopMode {
+        self.rate.map_or(LoopMode::Closed, |rate| {
+            LoopMode::Open(Schedule::new(rate, thread, self.threads, duration))
         })
     }
 
@@ -297,7 +297,7 @@ fn workload(args: &LoadArgs) -> Result<Workload, BenchError> {
 }
 
 /// Converts `seconds` to the duration of a run. Fails unless it is positive and at most a day.
-pub fn length(seconds: f64) -> Result<Duration, BenchError> {
+pub fn checked_duration(seconds: f64) -> Result<Duration, BenchError> {
     if seconds > 0.0 && seconds <= SECONDS_MAX {
         return Ok(Duration::from_secs_f64(seconds));
     }
@@ -307,22 +307,22 @@ pub fn length(seconds: f64) -> Result<Duration, BenchError> {
 }
 
 /// Stores every key once. Fails if the server refuses one.
-pub fn preload(target: &Target, plan: &Plan) -> Result<(), BenchError> {
+pub fn preload(target: &ServerAddress, plan: &LoadPlan) -> Result<(), BenchError> {
     // Large values are sent one by one, so that only about a mebibyte is in flight.
     let depth = ((1 << 20) / plan.workload.sizes.largest().max(1)).clamp(1, 64);
     let encoder = Encoder::in_order(&plan.workload);
-    let mut driver = Driver::connect(
+    let mut driver = LoadDriver::connect(
         target,
         1,
         depth,
         plan.syntax(),
-        &Reading::Parsed,
+        &ReplyMode::Parsed,
         encoder,
         plan.tls.as_ref(),
     )?;
     let keys = plan.workload.preloads();
-    driver.progress = Progress::start("storing the keys");
-    let figures = driver.run(Pace::Closed, Until::Requests(keys))?;
+    driver.progress = LoadProgress::start("storing the keys");
+    let figures = driver.run(LoopMode::Closed, StopAfter::Requests(keys))?;
     driver.progress.finish();
     if figures.errors == 0 {
         return Ok(());
@@ -332,12 +332,16 @@ pub fn preload(target: &Target, plan: &Plan) -> Result<(), BenchError> {
 
 /// Connects, warms up, and measures one run. With `server`, also measures the CPU time of that
 /// process.
-pub fn measure(target: &Target, plan: &Plan, server: Option<u32>) -> Result<Measured, BenchError> {
+pub fn measure(
+    target: &ServerAddress,
+    plan: &LoadPlan,
+    server: Option<u32>,
+) -> Result<LoadResult, BenchError> {
     // Every thread passes every barrier, even after a failure. Otherwise, the others would wait
     // forever.
     let barrier = Barrier::new(plan.threads + 1);
-    let mut flood = Flood::start(target, plan.tls.as_ref(), plan.handshakes)?;
-    let progress = Progress::start("measuring");
+    let mut flood = HandshakeFlood::start(target, plan.tls.as_ref(), plan.handshakes)?;
+    let progress = LoadProgress::start("measuring");
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..plan.threads)
             .map(|thread| {
@@ -357,14 +361,14 @@ pub fn measure(target: &Target, plan: &Plan, server: Option<u32>) -> Result<Meas
             .collect();
         barrier.wait();
         let before = server.map(CpuTime::of).transpose();
-        flood.mark();
+        flood.start_counting();
         let start = Instant::now();
         barrier.wait();
         barrier.wait();
         let seconds = start.elapsed().as_secs_f64();
         let after = server.map(CpuTime::of).transpose();
         progress.finish();
-        let handshakes = flood.end(seconds)?;
+        let handshakes = flood.stop(seconds)?;
         let (mut figures, mut client) = (Figures::new(), CpuTime::default());
         for thread in threads {
             let (counted, used) = thread.join().expect("a load thread does not panic")?;
@@ -372,51 +376,56 @@ pub fn measure(target: &Target, plan: &Plan, server: Option<u32>) -> Result<Meas
             client.add(&used);
         }
         let server = before?.zip(after?).map(|(before, after)| after.since(&before));
-        Ok(Measured { figures, seconds, server, client, handshakes })
+        Ok(LoadResult { figures, seconds, server, client, handshakes })
     })
 }
 
-fn prepare(target: &Target, plan: &Plan, thread: usize) -> Result<Driver, BenchError> {
+fn prepare(
+    target: &ServerAddress,
+    plan: &LoadPlan,
+    thread: usize,
+) -> Result<LoadDriver, BenchError> {
     if !plan.pin.is_empty() {
         pin_thread(&[plan.pin[thread % plan.pin.len()]])?;
     }
     if plan.rate.is_some() {
-        sharpen_timers()?;
+        minimize_timer_slack()?;
     }
     let encoder = Encoder::new(&plan.workload, thread, plan.threads);
     let connections = plan.connections_of(thread);
-    let mut driver = Driver::connect(
+    let mut driver = LoadDriver::connect(
         target,
         connections,
         plan.depth,
         plan.syntax(),
-        &plan.reading,
+        &plan.reply_mode,
         encoder,
         plan.tls.as_ref(),
     )?;
     driver.idle = plan.idle;
-    let warm_up = WARM_UP.min(plan.length);
-    driver.run(plan.pace(thread, warm_up), Until::Elapsed(warm_up))?;
+    let warm_up = WARM_UP.min(plan.duration);
+    driver.run(plan.loop_mode(thread, warm_up), StopAfter::Elapsed(warm_up))?;
     Ok(driver)
 }
 
 /// Performs the measured run of one thread. Returns its counts and CPU time.
 fn run_once(
-    driver: &mut Driver,
-    plan: &Plan,
+    driver: &mut LoadDriver,
+    plan: &LoadPlan,
     thread: usize,
 ) -> Result<(Figures, CpuTime), BenchError> {
     let before = CpuTime::of_thread()?;
-    let figures = driver.run(plan.pace(thread, plan.length), Until::Elapsed(plan.length))?;
+    let figures =
+        driver.run(plan.loop_mode(thread, plan.duration), StopAfter::Elapsed(plan.duration))?;
     Ok((figures, CpuTime::of_thread()?.since(&before)))
 }
 
-fn check_rate(plan: &Plan, measured: &Measured) -> Result<(), BenchError> {
+fn check_rate(plan: &LoadPlan, measured: &LoadResult) -> Result<(), BenchError> {
     match plan.rate {
-        Some(asked)
-            if measured.figures.unsent > 0 || measured.rate() < asked * RATE_REACHED_MIN =>
+        Some(requested)
+            if measured.figures.unsent > 0 || measured.rate() < requested * RATE_REACHED_MIN =>
         {
-            Err(BenchError::Rate { asked, reached: measured.rate() })
+            Err(BenchError::RateNotReached { requested, reached: measured.rate() })
         }
         _ => Ok(()),
     }

@@ -11,14 +11,14 @@ use serde_json::json;
 
 use crate::error::BenchError;
 use crate::report;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// Options of `ringbench pairs`.
 #[derive(Args, Debug)]
 pub struct PairsArgs {
     /// The server: HOST:PORT or unix:PATH
     #[arg(long)]
-    server: Target,
+    server: ServerAddress,
     /// Number of pairs of a set and a get
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pairs: u64,
@@ -36,8 +36,8 @@ pub struct PairsArgs {
 /// Runs the command; exit code 1 if a read did not return the value just written.
 pub fn run(args: &PairsArgs) -> Result<(), BenchError> {
     let socket = args.server.connect()?;
-    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(SILENCE_MAX))
-        .map_err(BenchError::machine("cannot set the timeout of a socket"))?;
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(REPLY_TIME_MAX))
+        .map_err(BenchError::os_error("cannot set the timeout of a socket"))?;
     let mut stream = File::from(socket);
     let start = Instant::now();
     let violations = check_pairs(&mut stream, args)?;
@@ -54,7 +54,7 @@ pub fn run(args: &PairsArgs) -> Result<(), BenchError> {
     if violations.count == 0 {
         return Ok(());
     }
-    Err(BenchError::Violated(format!(
+    Err(BenchError::Violation(format!(
         "{} reads did not return what was written; {}",
         violations.count, violations.first
     )))
@@ -96,9 +96,9 @@ fn check_pairs(
             append_pair(number, args.keys, &mut requests, &mut expected);
             ends.push(expected.len());
         }
-        stream.write_all(&requests).map_err(died)?;
+        stream.write_all(&requests).map_err(disconnected)?;
         received.resize(expected.len(), 0);
-        stream.read_exact(&mut received).map_err(died)?;
+        stream.read_exact(&mut received).map_err(disconnected)?;
         let mut begin = 0;
         for end in &ends {
             if received[begin..*end] != expected[begin..*end] {
@@ -118,12 +118,12 @@ fn append_pair(number: u64, keys: u64, requests: &mut Vec<u8>, expected: &mut Ve
     write!(expected, "STORED\r\nVALUE pair:{key} 0 20\r\n{number:020}\r\nEND\r\n").expect(VECTOR);
 }
 
-fn died(source: std::io::Error) -> BenchError {
-    BenchError::Died { source: Some(source) }
+fn disconnected(source: std::io::Error) -> BenchError {
+    BenchError::Disconnected { source: Some(source) }
 }
 
 /// A server that does not reply within this time has failed.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
 const VECTOR: &str = "writing to a Vec can't fail";
 
 #[cfg(test)]

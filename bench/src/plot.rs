@@ -19,7 +19,7 @@ use crate::error::BenchError;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Curve {
     /// The plot that shows the curve.
-    pub plot: Plot,
+    pub plot: PlotKind,
     /// Label of the curve.
     pub name: String,
     /// Pairs of x and y.
@@ -28,7 +28,7 @@ pub struct Curve {
 
 /// The axes of a plot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plot {
+pub enum PlotKind {
     /// Latency in microseconds (y) at a percentile (x, 0 to 100).
     LatencyByPercentile,
     /// Requests per second (y) by requests in flight on each connection (x).
@@ -39,34 +39,34 @@ pub enum Plot {
     HitsByTime,
 }
 
-impl Plot {
+impl PlotKind {
     /// Name in JSON.
     pub fn name(self) -> &'static str {
         match self {
-            Plot::LatencyByPercentile => "latency_us_by_percentile",
-            Plot::ThroughputByDepth => "requests_per_second_by_depth",
-            Plot::LatencyByTime => "latency_us_by_second",
-            Plot::HitsByTime => "hit_percent_by_second",
+            PlotKind::LatencyByPercentile => "latency_us_by_percentile",
+            PlotKind::ThroughputByDepth => "requests_per_second_by_depth",
+            PlotKind::LatencyByTime => "latency_us_by_second",
+            PlotKind::HitsByTime => "hit_percent_by_second",
         }
     }
 
     /// Name in the file name of a plot.
     pub fn file_name(self) -> &'static str {
         match self {
-            Plot::LatencyByPercentile | Plot::LatencyByTime => "latency",
-            Plot::HitsByTime => "hits",
-            Plot::ThroughputByDepth => "throughput",
+            PlotKind::LatencyByPercentile | PlotKind::LatencyByTime => "latency",
+            PlotKind::HitsByTime => "hits",
+            PlotKind::ThroughputByDepth => "throughput",
         }
     }
 }
 
 /// Writes a plot of `curves` to `path`. At least one curve must have a point.
 pub fn write(path: &Path, title: &str, curves: &[Curve]) -> Result<(), BenchError> {
-    std::fs::write(path, svg(title, curves)).map_err(BenchError::machine("cannot write the plot"))
+    std::fs::write(path, svg(title, curves)).map_err(BenchError::os_error("cannot write the plot"))
 }
 
 fn svg(title: &str, curves: &[Curve]) -> String {
-    let curves: Vec<Placed> = curves.iter().map(Placed::of).collect();
+    let curves: Vec<ScaledCurve> = curves.iter().map(ScaledCurve::of).collect();
     let plot = curves.first().expect("a plot has a curve").plot;
     let points = || curves.iter().flat_map(|curve| &curve.points);
     let x = Axis::horizontal(plot, points().map(|point| point.0));
@@ -83,7 +83,7 @@ fn draw(
     text: &mut String,
     title: &str,
     (x, y): (Axis, Axis),
-    curves: &[Placed],
+    curves: &[ScaledCurve],
 ) -> Result<(), DrawError> {
     let titles = (x.title, y.title);
     let canvas = SVGBackend::with_string(text, SIZE).into_drawing_area();
@@ -112,7 +112,7 @@ fn draw(
             curve.points.iter().copied(),
             curve.colour.stroke_width(2),
         ))?;
-        if curve.plot == Plot::ThroughputByDepth {
+        if curve.plot == PlotKind::ThroughputByDepth {
             let dots =
                 curve.points.iter().map(|point| Circle::new(*point, 3, curve.colour.filled()));
             chart.draw_series(dots)?;
@@ -129,10 +129,10 @@ fn draw(
 /// Draws the name of each curve at its end, without overlaps.
 fn label_ends(
     canvas: &Canvas<'_>,
-    curves: &[Placed],
+    curves: &[ScaledCurve],
     ends: Vec<(i32, i32)>,
 ) -> Result<(), DrawError> {
-    let rows = apart(&ends.iter().map(|end| end.1).collect::<Vec<_>>());
+    let rows = spread_rows(&ends.iter().map(|end| end.1).collect::<Vec<_>>());
     for ((curve, end), row) in curves.iter().zip(ends).zip(rows) {
         let style =
             (FONT, 17).into_font().color(&curve.colour).pos(Pos::new(HPos::Left, VPos::Center));
@@ -143,7 +143,7 @@ fn label_ends(
 
 /// Moves rows down, as little as possible, so that each is at least [`LABEL_HEIGHT`] below the
 /// previous one. Keeps their order.
-fn apart(rows: &[i32]) -> Vec<i32> {
+fn spread_rows(rows: &[i32]) -> Vec<i32> {
     let mut order: Vec<usize> = (0..rows.len()).collect();
     order.sort_by_key(|at| rows[*at]);
     let mut moved = rows.to_vec();
@@ -154,30 +154,30 @@ fn apart(rows: &[i32]) -> Vec<i32> {
 }
 
 /// A curve whose points are converted to the scales of the axes.
-struct Placed {
-    plot: Plot,
+struct ScaledCurve {
+    plot: PlotKind,
     name: String,
     colour: RGBColor,
     points: Vec<(f64, f64)>,
 }
 
-impl Placed {
-    fn of(curve: &Curve) -> Placed {
-        let place = |(x, y): &(f64, f64)| match curve.plot {
+impl ScaledCurve {
+    fn of(curve: &Curve) -> ScaledCurve {
+        let position = |(x, y): &(f64, f64)| match curve.plot {
             // Omits the fastest request, which means little, and the slowest one, which would be
             // infinitely far away.
-            Plot::LatencyByPercentile => {
+            PlotKind::LatencyByPercentile => {
                 (*x > 0.0 && *x < 100.0).then(|| (-(1.0 - x / 100.0).log10(), y.log10()))
             }
-            Plot::ThroughputByDepth => Some((x.log2(), *y)),
-            Plot::LatencyByTime => Some((*x, y.log10())),
-            Plot::HitsByTime => Some((*x, *y)),
+            PlotKind::ThroughputByDepth => Some((x.log2(), *y)),
+            PlotKind::LatencyByTime => Some((*x, y.log10())),
+            PlotKind::HitsByTime => Some((*x, *y)),
         };
-        Placed {
+        ScaledCurve {
             plot: curve.plot,
             name: curve.name.clone(),
             colour: colour(&curve.name),
-            points: curve.points.iter().filter_map(place).collect(),
+            points: curve.points.iter().filter_map(position).collect(),
         }
     }
 }
@@ -193,60 +193,67 @@ struct Axis {
     title: &'static str,
     from: f64,
     to: f64,
-    marks: Vec<(f64, String)>,
+    ticks: Vec<(f64, String)>,
 }
 
 impl Axis {
-    fn horizontal(plot: Plot, places: impl Iterator<Item = f64>) -> Axis {
-        let to = places.fold(1.0, f64::max);
-        let (title, marks) = match plot {
-            Plot::LatencyByPercentile => {
+    fn horizontal(plot: PlotKind, positions: impl Iterator<Item = f64>) -> Axis {
+        let to = positions.fold(1.0, f64::max);
+        let (title, ticks) = match plot {
+            PlotKind::LatencyByPercentile => {
                 let nines = ["0 %", "90 %", "99 %", "99.9 %", "99.99 %", "99.999 %"]
                     .into_iter()
                     .enumerate();
                 (
                     "percentile",
-                    nines.map(|(place, label)| (place as f64, label.to_string())).collect(),
+                    nines.map(|(position, label)| (position as f64, label.to_string())).collect(),
                 )
             }
-            Plot::ThroughputByDepth => {
+            PlotKind::ThroughputByDepth => {
                 let powers =
                     (0..=to as u32).map(|power| (f64::from(power), (1u64 << power).to_string()));
                 ("requests open on each connection", powers.collect())
             }
-            Plot::LatencyByTime | Plot::HitsByTime => ("seconds", whole_marks(0.0, to, "")),
+            PlotKind::LatencyByTime | PlotKind::HitsByTime => {
+                ("seconds", integer_ticks(0.0, to, ""))
+            }
         };
         // The margin keeps a tick at the very end, despite rounding errors.
-        Axis { title, from: 0.0, to: to + 1e-6, marks }.within()
+        Axis { title, from: 0.0, to: to + 1e-6, ticks }.clip_ticks()
     }
 
-    fn vertical(plot: Plot, places: impl Iterator<Item = f64> + Clone) -> Axis {
+    fn vertical(plot: PlotKind, positions: impl Iterator<Item = f64> + Clone) -> Axis {
         let (least, most) =
-            (places.clone().fold(f64::INFINITY, f64::min), places.fold(0.0, f64::max));
+            (positions.clone().fold(f64::INFINITY, f64::min), positions.fold(0.0, f64::max));
         match plot {
-            Plot::HitsByTime => {
+            PlotKind::HitsByTime => {
                 let from = least.floor().min(95.0);
-                Axis { title: "hit ratio", from, to: 100.5, marks: whole_marks(from, 100.0, " %") }
+                Axis {
+                    title: "hit ratio",
+                    from,
+                    to: 100.5,
+                    ticks: integer_ticks(from, 100.0, " %"),
+                }
             }
-            Plot::LatencyByPercentile | Plot::LatencyByTime => {
+            PlotKind::LatencyByPercentile | PlotKind::LatencyByTime => {
                 let powers = least.floor() as i32..=most.ceil() as i32;
                 let steps =
                     powers.flat_map(|power| [1.0, 2.0, 5.0].map(|step| step * 10f64.powi(power)));
-                let marks = steps.map(|us| (us.log10(), latency_text(us))).collect();
-                Axis { title: "latency", from: least - 0.05, to: most + 0.05, marks }.within()
+                let ticks = steps.map(|us| (us.log10(), latency_text(us))).collect();
+                Axis { title: "latency", from: least - 0.05, to: most + 0.05, ticks }.clip_ticks()
             }
-            Plot::ThroughputByDepth => {
+            PlotKind::ThroughputByDepth => {
                 let step = step_below(most / 4.0);
-                let marks = (0..=5).map(|count| f64::from(count) * step);
-                let marks = marks.map(|rate| (rate, rate_text(rate))).collect();
-                Axis { title: "requests/s", from: 0.0, to: most * 1.05, marks }.within()
+                let ticks = (0..=5).map(|count| f64::from(count) * step);
+                let ticks = ticks.map(|rate| (rate, rate_text(rate))).collect();
+                Axis { title: "requests/s", from: 0.0, to: most * 1.05, ticks }.clip_ticks()
             }
         }
     }
 
     /// Removes the ticks that are out of range.
-    fn within(mut self) -> Axis {
-        self.marks.retain(|(place, _)| (self.from..=self.to).contains(place));
+    fn clip_ticks(mut self) -> Axis {
+        self.ticks.retain(|(position, _)| (self.from..=self.to).contains(position));
         self
     }
 }
@@ -255,13 +262,13 @@ impl Ranged for Axis {
     type FormatOption = NoDefaultFormatting;
     type ValueType = f64;
 
-    fn map(&self, place: &f64, (first, last): (i32, i32)) -> i32 {
-        let share = (place - self.from) / (self.to - self.from);
+    fn map(&self, position: &f64, (first, last): (i32, i32)) -> i32 {
+        let share = (position - self.from) / (self.to - self.from);
         first + (f64::from(last - first) * share).round() as i32
     }
 
     fn key_points<Hint: KeyPointHint>(&self, _hint: Hint) -> Vec<f64> {
-        self.marks.iter().map(|(place, _)| *place).collect()
+        self.ticks.iter().map(|(position, _)| *position).collect()
     }
 
     fn range(&self) -> Range<f64> {
@@ -270,17 +277,17 @@ impl Ranged for Axis {
 }
 
 impl ValueFormatter<f64> for Axis {
-    fn format_ext(&self, place: &f64) -> String {
-        let mark = self.marks.iter().find(|(mark, _)| mark == place);
-        mark.map(|(_, label)| label.clone()).unwrap_or_default()
+    fn format_ext(&self, position: &f64) -> String {
+        let tick = self.ticks.iter().find(|(tick, _)| tick == position);
+        tick.map(|(_, label)| label.clone()).unwrap_or_default()
     }
 }
 
 /// Ticks at integers.
-fn whole_marks(from: f64, to: f64, unit: &str) -> Vec<(f64, String)> {
-    let places =
+fn integer_ticks(from: f64, to: f64, unit: &str) -> Vec<(f64, String)> {
+    let positions =
         (from as u32..=to as u32).step_by(step_below(((to - from) / 5.0).max(1.0)) as usize);
-    places.map(|place| (f64::from(place), format!("{place}{unit}"))).collect()
+    positions.map(|position| (f64::from(position), format!("{position}{unit}"))).collect()
 }
 
 /// The largest of 1, 2, 5, 10, 20, ... that is not above `most`.
@@ -324,17 +331,17 @@ const COLOURS: [(&str, RGBColor); 4] = [
 mod tests {
     use super::*;
 
-    fn curve(plot: Plot, name: &str, points: &[(f64, f64)]) -> Curve {
+    fn curve(plot: PlotKind, name: &str, points: &[(f64, f64)]) -> Curve {
         Curve { plot, name: name.to_string(), points: points.to_vec() }
     }
 
     #[test]
     fn percentiles_are_spaced_by_nines_without_the_first_and_the_last() {
         let points = [(0.0, 10.0), (90.0, 100.0), (99.9, 1000.0), (100.0, 5000.0)];
-        let placed = Placed::of(&curve(Plot::LatencyByPercentile, "floor", &points));
+        let scaled = ScaledCurve::of(&curve(PlotKind::LatencyByPercentile, "floor", &points));
         let expected = [(1.0, 2.0), (3.0, 3.0)];
-        assert_eq!(placed.points.len(), expected.len());
-        for (found, expected) in placed.points.iter().zip(expected) {
+        assert_eq!(scaled.points.len(), expected.len());
+        for (found, expected) in scaled.points.iter().zip(expected) {
             assert!(
                 (found.0 - expected.0).abs() < 1e-9 && (found.1 - expected.1).abs() < 1e-9,
                 "{found:?}"
@@ -343,16 +350,17 @@ mod tests {
     }
 
     #[test]
-    fn axis_marks_are_round_numbers_within_the_range() {
+    fn axis_ticks_are_round_numbers_within_the_range() {
         let labels =
-            |axis: &Axis| axis.marks.iter().map(|(_, label)| label.clone()).collect::<Vec<_>>();
-        let axis = Axis::vertical(Plot::LatencyByPercentile, [1.5, 3.4].into_iter());
+            |axis: &Axis| axis.ticks.iter().map(|(_, label)| label.clone()).collect::<Vec<_>>();
+        let axis = Axis::vertical(PlotKind::LatencyByPercentile, [1.5, 3.4].into_iter());
         assert_eq!(labels(&axis), ["50 us", "100 us", "200 us", "500 us", "1 ms", "2 ms"]);
-        let axis = Axis::vertical(Plot::ThroughputByDepth, [150_000.0, 4_900_000.0].into_iter());
+        let axis =
+            Axis::vertical(PlotKind::ThroughputByDepth, [150_000.0, 4_900_000.0].into_iter());
         assert_eq!(labels(&axis), ["0", "1 M", "2 M", "3 M", "4 M", "5 M"]);
-        let axis = Axis::horizontal(Plot::ThroughputByDepth, [0.0, 7.0].into_iter());
+        let axis = Axis::horizontal(PlotKind::ThroughputByDepth, [0.0, 7.0].into_iter());
         assert_eq!(labels(&axis), ["1", "2", "4", "8", "16", "32", "64", "128"]);
-        let axis = Axis::horizontal(Plot::LatencyByPercentile, [0.0, 3.0 - 1e-12].into_iter());
+        let axis = Axis::horizontal(PlotKind::LatencyByPercentile, [0.0, 3.0 - 1e-12].into_iter());
         assert_eq!(labels(&axis), ["0 %", "90 %", "99 %", "99.9 %"]);
         assert_eq!(axis.format_ext(&2.0), "99 %");
     }
@@ -368,17 +376,17 @@ mod tests {
 
     #[test]
     fn names_at_the_ends_do_not_overlap() {
-        assert_eq!(apart(&[100, 300, 200]), [100, 300, 200]);
-        assert_eq!(apart(&[100, 100, 105]), [100, 118, 136]);
-        assert_eq!(apart(&[200, 190]), [208, 190]);
-        assert!(apart(&[]).is_empty());
+        assert_eq!(spread_rows(&[100, 300, 200]), [100, 300, 200]);
+        assert_eq!(spread_rows(&[100, 100, 105]), [100, 118, 136]);
+        assert_eq!(spread_rows(&[200, 190]), [208, 190]);
+        assert!(spread_rows(&[]).is_empty());
     }
 
     #[test]
     fn a_plot_contains_every_curve_and_its_label() {
         let curves = [
-            curve(Plot::ThroughputByDepth, "ringcached", &[(1.0, 2e5), (128.0, 4e6)]),
-            curve(Plot::ThroughputByDepth, "memcached", &[(1.0, 1e5), (128.0, 1e6)]),
+            curve(PlotKind::ThroughputByDepth, "ringcached", &[(1.0, 2e5), (128.0, 4e6)]),
+            curve(PlotKind::ThroughputByDepth, "memcached", &[(1.0, 1e5), (128.0, 1e6)]),
         ];
         let text = svg("GET <100 B>", &curves);
         assert!(text.contains("GET &lt;100 B&gt;"), "the title is escaped");

@@ -36,13 +36,13 @@ impl CpuTime {
     /// The CPU time that process `pid` has used so far.
     pub fn of(pid: u32) -> Result<CpuTime, BenchError> {
         read_cpu_time(pid)
-            .map_err(BenchError::machine("cannot read the server's CPU time from /proc"))
+            .map_err(BenchError::os_error("cannot read the server's CPU time from /proc"))
     }
 
     /// The CPU time that the calling thread has used so far.
     pub fn of_thread() -> Result<CpuTime, BenchError> {
         read_task_time("/proc/thread-self")
-            .map_err(BenchError::machine("cannot read this thread's CPU time from /proc"))
+            .map_err(BenchError::os_error("cannot read this thread's CPU time from /proc"))
     }
 
     /// Adds the CPU time of another thread or process.
@@ -121,7 +121,7 @@ impl MachineTime {
         let text = fs::read_to_string("/proc/stat");
         let parsed =
             text.and_then(|text| parse_machine(&text).ok_or(io::ErrorKind::InvalidData.into()));
-        parsed.map_err(BenchError::machine("cannot read the machine's CPU time from /proc"))
+        parsed.map_err(BenchError::os_error("cannot read the machine's CPU time from /proc"))
     }
 
     /// The share of the time since `before` in which the CPUs worked, from 0 to 1.
@@ -141,7 +141,7 @@ fn parse_machine(text: &str) -> Option<MachineTime> {
 /// A line with the number of CPUs and the load averages, which shows how busy the machine was.
 pub fn load_average() -> Result<String, BenchError> {
     let text = fs::read_to_string("/proc/loadavg")
-        .map_err(BenchError::machine("cannot read the load average from /proc"))?;
+        .map_err(BenchError::os_error("cannot read the load average from /proc"))?;
     let load: Vec<&str> = text.split(' ').take(3).collect();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     Ok(format!("{cpus} CPUs, load average {} before the run", load.join(" ")))
@@ -162,7 +162,7 @@ fn status_bytes(pid: u32, name: &str) -> Result<u64, BenchError> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         parse_status(&status, name).ok_or(io::Error::from(io::ErrorKind::InvalidData))
     };
-    read().map_err(BenchError::machine("cannot read the server's memory from /proc"))
+    read().map_err(BenchError::os_error("cannot read the server's memory from /proc"))
 }
 
 fn parse_status(status: &str, name: &str) -> Option<u64> {
@@ -191,7 +191,7 @@ pub fn pin_thread(cpus: &[usize]) -> Result<(), BenchError> {
 /// Allocates this much memory once and frees it. Some hypervisors take unused memory away from a
 /// machine. Without this call, the next process would have to wait until the hypervisor returns it.
 pub fn prefault_memory(bytes: usize) -> Result<(), BenchError> {
-    let failed = || BenchError::machine("cannot allocate memory for the measurement");
+    let failed = || BenchError::os_error("cannot allocate memory for the measurement");
     let memory = memmap2::MmapMut::map_anon(bytes).map_err(failed())?;
     // Older kernels may support neither huge pages nor populating. Then the memory stays as it was.
     let _ = memory.advise(Advice::HugePage).and_then(|()| memory.advise(Advice::PopulateWrite));
@@ -200,14 +200,14 @@ pub fn prefault_memory(bytes: usize) -> Result<(), BenchError> {
 
 /// Gives the calling thread the lowest priority.
 pub fn lower_priority() -> Result<(), BenchError> {
-    rustix::process::nice(19).map(drop).map_err(BenchError::machine("cannot lower the priority"))
+    rustix::process::nice(19).map(drop).map_err(BenchError::os_error("cannot lower the priority"))
 }
 
 /// Sets the timer slack of the calling thread to 1 ns, so that an open loop sends requests when
 /// they are due.
-pub fn sharpen_timers() -> Result<(), BenchError> {
+pub fn minimize_timer_slack() -> Result<(), BenchError> {
     rustix::thread::set_current_timer_slack(NonZeroU64::new(1))
-        .map_err(BenchError::machine("cannot set the timer slack"))
+        .map_err(BenchError::os_error("cannot set the timer slack"))
 }
 
 /// Raises the limit on open files to at least `files`, or fails.

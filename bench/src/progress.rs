@@ -8,13 +8,13 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Shows the number and rate of completed requests. Cheap to clone; load threads share it.
 #[derive(Clone, Debug)]
-pub struct Progress {
+pub struct LoadProgress {
     bar: ProgressBar,
 }
 
-impl Progress {
+impl LoadProgress {
     /// Starts a progress line with this name, if stderr is a terminal.
-    pub fn start(name: &str) -> Progress {
+    pub fn start(name: &str) -> LoadProgress {
         let is_watched = std::io::stderr().is_terminal();
         let target = if is_watched {
             ProgressDrawTarget::stderr_with_hz(REDRAWS_HZ)
@@ -31,12 +31,12 @@ impl Progress {
         if is_watched {
             bar.enable_steady_tick(TICK);
         }
-        Progress { bar }
+        LoadProgress { bar }
     }
 
     /// A progress line that is never shown.
-    pub fn hidden() -> Progress {
-        Progress { bar: ProgressBar::hidden() }
+    pub fn hidden() -> LoadProgress {
+        LoadProgress { bar: ProgressBar::hidden() }
     }
 
     /// Adds answered requests. Takes a lock, so call it only a few times per second.
@@ -51,7 +51,7 @@ impl Progress {
 }
 
 /// Prints a status line, if stderr is a terminal.
-pub fn announce(text: &str) {
+pub fn print_status(text: &str) {
     if std::io::stderr().is_terminal() {
         eprintln!("{text}");
     }

@@ -16,7 +16,7 @@ use crate::error::BenchError;
 use crate::random::Random;
 
 /// A TCP proxy. Its threads end with the process.
-pub struct Proxy {
+pub struct FaultProxy {
     address: String,
     state: Arc<ProxyState>,
 }
@@ -24,7 +24,7 @@ pub struct Proxy {
 /// A fault that the proxy injects into a chunk of data. A chunk is a whole frame, or the bytes of
 /// one read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Disturbance {
+pub enum LinkFault {
     /// The chunk is delayed by up to [`DELAY_MILLIS_MAX`].
     Delay,
     /// The chunk is sent after the next one.
@@ -43,10 +43,10 @@ pub trait DataHandler: Send {
     fn is_framed(&self) -> bool;
 
     /// Returns the bytes to send instead of `chunk`.
-    fn handle(&mut self, piece: Piece) -> Vec<u8>;
+    fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8>;
 
     /// Returns the bytes to send after a pause in the input.
-    fn rest(&mut self) -> Vec<u8>;
+    fn flush(&mut self) -> Vec<u8>;
 
     /// Called when the connection has ended.
     fn end(&mut self) {}
@@ -56,7 +56,7 @@ pub trait DataHandler: Send {
 pub type HandlerFactory = dyn Fn() -> [Box<dyn DataHandler>; 2] + Send + Sync;
 
 /// A chunk of a connection's data.
-pub struct Piece {
+pub struct ProxyChunk {
     /// The data, which is never empty.
     pub bytes: Vec<u8>,
     /// Whether this is a whole frame.
@@ -68,19 +68,19 @@ struct ProxyState {
     is_cut: AtomicBool,
     /// Connections by number.
     open: Mutex<HashMap<u64, [TcpStream; 2]>>,
-    last: AtomicU64,
+    next_connection: AtomicU64,
     handlers: Box<HandlerFactory>,
     settings: Arc<DisturbanceSettings>,
 }
 
-impl Proxy {
+impl FaultProxy {
     /// Listens on a free port, and forwards each connection to `upstream`.
-    pub fn start(upstream: &str) -> Result<Proxy, BenchError> {
-        Proxy::start_seeded(upstream, 0)
+    pub fn start(upstream: &str) -> Result<FaultProxy, BenchError> {
+        FaultProxy::start_seeded(upstream, 0)
     }
 
-    /// Like [`Proxy::start`], with a seed that determines the disturbances.
-    pub fn start_seeded(upstream: &str, seed: u64) -> Result<Proxy, BenchError> {
+    /// Like [`FaultProxy::start`], with a seed that determines the disturbances.
+    pub fn start_seeded(upstream: &str, seed: u64) -> Result<FaultProxy, BenchError> {
         let settings = Arc::new(DisturbanceSettings {
             seed: AtomicU64::new(seed << 16),
             ..DisturbanceSettings::default()
@@ -91,27 +91,30 @@ impl Proxy {
                 Box::new(DisturbingHandler::new(Arc::clone(&shared))) as Box<dyn DataHandler>
             })
         };
-        Proxy::listen(upstream, Box::new(handlers), settings)
+        FaultProxy::listen(upstream, Box::new(handlers), settings)
     }
 
     /// Starts a proxy whose data is handled by `handlers`.
-    pub fn start_with(upstream: &str, handlers: Box<HandlerFactory>) -> Result<Proxy, BenchError> {
-        Proxy::listen(upstream, handlers, Arc::default())
+    pub fn start_with(
+        upstream: &str,
+        handlers: Box<HandlerFactory>,
+    ) -> Result<FaultProxy, BenchError> {
+        FaultProxy::listen(upstream, handlers, Arc::default())
     }
 
     fn listen(
         upstream: &str,
         handlers: Box<HandlerFactory>,
         settings: Arc<DisturbanceSettings>,
-    ) -> Result<Proxy, BenchError> {
-        let failed = || BenchError::machine("cannot start a proxy");
+    ) -> Result<FaultProxy, BenchError> {
+        let failed = || BenchError::os_error("cannot start a proxy");
         let listener = TcpListener::bind("127.0.0.1:0").map_err(failed())?;
         let address = listener.local_addr().map_err(failed())?.to_string();
         let state = Arc::new(ProxyState {
             upstream: Mutex::new(upstream.to_string()),
             is_cut: AtomicBool::new(false),
             open: Mutex::default(),
-            last: AtomicU64::new(0),
+            next_connection: AtomicU64::new(0),
             handlers,
             settings,
         });
@@ -120,11 +123,11 @@ impl Proxy {
             for stream in listener.incoming().flatten() {
                 if !shared.is_cut.load(Ordering::SeqCst) {
                     // If this fails, the connection is closed, and the node connects again.
-                    let _ = shared.join(stream);
+                    let _ = shared.forward(stream);
                 }
             }
         });
-        Ok(Proxy { address, state })
+        Ok(FaultProxy { address, state })
     }
 
     /// The address on which the proxy listens.
@@ -153,7 +156,7 @@ impl Proxy {
 
     /// With `Some((fault, n))`, injects the fault into one in `n` chunks, in both directions.
     /// `None` stops the injection.
-    pub fn disturb(&self, disturbance: Option<(Disturbance, u32)>) {
+    pub fn disturb(&self, disturbance: Option<(LinkFault, u32)>) {
         *lock(&self.state.settings.current) = disturbance;
     }
 
@@ -164,20 +167,22 @@ impl Proxy {
 }
 
 impl ProxyState {
-    fn join(self: &Arc<ProxyState>, near: TcpStream) -> std::io::Result<()> {
+    fn forward(self: &Arc<ProxyState>, client: TcpStream) -> std::io::Result<()> {
         let upstream = lock(&self.upstream).clone();
-        let far = TcpStream::connect(upstream)?;
-        for stream in [&near, &far] {
+        let server = TcpStream::connect(upstream)?;
+        for stream in [&client, &server] {
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(HOLD_TIME_MAX))?;
         }
-        let number = self.last.fetch_add(1, Ordering::Relaxed);
-        lock(&self.open).insert(number, [near.try_clone()?, far.try_clone()?]);
+        let number = self.next_connection.fetch_add(1, Ordering::Relaxed);
+        lock(&self.open).insert(number, [client.try_clone()?, server.try_clone()?]);
         let [out, back] = (self.handlers)();
-        for (handler, from, to) in [(out, near.try_clone()?, far.try_clone()?), (back, far, near)] {
+        for (handler, from, to) in
+            [(out, client.try_clone()?, server.try_clone()?), (back, server, client)]
+        {
             let state = Arc::clone(self);
             std::thread::spawn(move || {
-                pass_on(handler, from, to);
+                relay(handler, from, to);
                 lock(&state.open).remove(&number);
             });
         }
@@ -185,18 +190,18 @@ impl ProxyState {
     }
 }
 
-fn pass_on(mut handler: Box<dyn DataHandler>, mut from: TcpStream, mut to: TcpStream) {
-    let mut pieces = Pieces::new(handler.is_framed());
+fn relay(mut handler: Box<dyn DataHandler>, mut from: TcpStream, mut to: TcpStream) {
+    let mut chunker = Chunker::new(handler.is_framed());
     let mut buffer = vec![0; 64 << 10];
     loop {
         let sent = match from.read(&mut buffer) {
             Ok(0) => break,
             Ok(length) => {
-                let taken = pieces.take(&buffer[..length]);
-                taken.into_iter().flat_map(|piece| handler.handle(piece)).collect()
+                let taken = chunker.take(&buffer[..length]);
+                taken.into_iter().flat_map(|chunk| handler.handle(chunk)).collect()
             }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                handler.rest()
+                handler.flush()
             }
             Err(_) => break,
         };
@@ -213,7 +218,7 @@ fn pass_on(mut handler: Box<dyn DataHandler>, mut from: TcpStream, mut to: TcpSt
 #[derive(Default)]
 struct DisturbanceSettings {
     /// The fault, and the `n` of "one in `n` chunks".
-    current: Mutex<Option<(Disturbance, u32)>>,
+    current: Mutex<Option<(LinkFault, u32)>>,
     /// The seed for the next direction of a connection.
     seed: AtomicU64,
     done: AtomicU64,
@@ -241,69 +246,69 @@ impl DataHandler for DisturbingHandler {
         self.is_framed
     }
 
-    fn handle(&mut self, piece: Piece) -> Vec<u8> {
-        let mut piece = piece.bytes;
+    fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8> {
+        let mut chunk = chunk.bytes;
         let disturbance = *lock(&self.settings.current);
         let disturbance = disturbance
             .filter(|(_, one_in)| self.random.below(*one_in) == 0)
             .map(|(disturbance, _)| disturbance);
         self.settings.done.fetch_add(u64::from(disturbance.is_some()), Ordering::Relaxed);
-        let place = self.random.below(piece.len() as u32 * 8) as usize;
+        let bit = self.random.below(chunk.len() as u32 * 8) as usize;
         match disturbance {
             None => {}
-            Some(Disturbance::Delay) => {
+            Some(LinkFault::Delay) => {
                 std::thread::sleep(Duration::from_millis(self.random.bits() % DELAY_MILLIS_MAX));
             }
-            Some(Disturbance::Reorder) if self.held.is_empty() => {
-                self.held = piece;
+            Some(LinkFault::Reorder) if self.held.is_empty() => {
+                self.held = chunk;
                 return Vec::new();
             }
-            Some(Disturbance::Reorder) => {}
-            Some(Disturbance::Duplicate) => piece.extend_from_within(..),
-            Some(Disturbance::Truncate) => piece.truncate(place / 8),
-            Some(Disturbance::Flip) => piece[place / 8] ^= 1 << (place % 8),
+            Some(LinkFault::Reorder) => {}
+            Some(LinkFault::Duplicate) => chunk.extend_from_within(..),
+            Some(LinkFault::Truncate) => chunk.truncate(bit / 8),
+            Some(LinkFault::Flip) => chunk[bit / 8] ^= 1 << (bit % 8),
         }
-        piece.append(&mut self.held);
-        piece
+        chunk.append(&mut self.held);
+        chunk
     }
 
     /// Sends a held chunk, because no other chunk has followed.
-    fn rest(&mut self) -> Vec<u8> {
+    fn flush(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.held)
     }
 }
 
 /// Splits a stream into chunks, which are never empty.
-struct Pieces {
-    kept: Vec<u8>,
+struct Chunker {
+    buffered: Vec<u8>,
     /// Whether chunks are frames.
     is_framed: bool,
     greeting_left: usize,
 }
 
-impl Pieces {
-    fn new(is_framed: bool) -> Pieces {
-        Pieces { kept: Vec::new(), is_framed, greeting_left: GREETING_BYTES }
+impl Chunker {
+    fn new(is_framed: bool) -> Chunker {
+        Chunker { buffered: Vec::new(), is_framed, greeting_left: GREETING_BYTES }
     }
 
-    fn take(&mut self, bytes: &[u8]) -> Vec<Piece> {
+    fn take(&mut self, bytes: &[u8]) -> Vec<ProxyChunk> {
         if !self.is_framed {
-            return vec![Piece { bytes: bytes.to_vec(), is_frame: false }];
+            return vec![ProxyChunk { bytes: bytes.to_vec(), is_frame: false }];
         }
-        self.kept.extend_from_slice(bytes);
-        let mut pieces = Vec::new();
+        self.buffered.extend_from_slice(bytes);
+        let mut chunks = Vec::new();
         let mut at = 0;
         if self.greeting_left > 0 {
-            at = self.greeting_left.min(self.kept.len());
+            at = self.greeting_left.min(self.buffered.len());
             self.greeting_left -= at;
-            pieces.push(Piece { bytes: self.kept[..at].to_vec(), is_frame: false });
+            chunks.push(ProxyChunk { bytes: self.buffered[..at].to_vec(), is_frame: false });
         }
-        while let Some(frame) = frame(&self.kept[at..]) {
-            pieces.push(Piece { bytes: frame.to_vec(), is_frame: true });
+        while let Some(frame) = frame(&self.buffered[at..]) {
+            chunks.push(ProxyChunk { bytes: frame.to_vec(), is_frame: true });
             at += frame.len();
         }
-        self.kept.drain(..at);
-        pieces
+        self.buffered.drain(..at);
+        chunks
     }
 }
 
@@ -335,14 +340,14 @@ mod tests {
         push(&mut stream, FrameKind::Ping, 0, 0, b"12345678");
         push(&mut stream, FrameKind::Records, 0, 1, &[7; 1000]);
         for step in [stream.len(), 200, 7] {
-            let mut pieces = Pieces::new(true);
-            let taken: Vec<Piece> =
-                stream.chunks(step).flat_map(|bytes| pieces.take(bytes)).collect();
-            let bytes: Vec<&[u8]> = taken.iter().map(|piece| &piece.bytes[..]).collect();
+            let mut chunker = Chunker::new(true);
+            let taken: Vec<ProxyChunk> =
+                stream.chunks(step).flat_map(|bytes| chunker.take(bytes)).collect();
+            let bytes: Vec<&[u8]> = taken.iter().map(|chunk| &chunk.bytes[..]).collect();
             assert_eq!(bytes.concat(), stream);
             let frames: Vec<usize> = taken
                 .iter()
-                .filter(|piece| piece.is_frame)
+                .filter(|chunk| chunk.is_frame)
                 .map(|frame| frame.bytes.len())
                 .collect();
             assert_eq!(frames, [HEADER_BYTES + 8, HEADER_BYTES + 1000]);
@@ -350,24 +355,25 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_interference_does_what_its_name_says() {
+    fn each_fault_changes_the_data_as_documented() {
         let settings = Arc::new(DisturbanceSettings::default());
-        let treated = |disturbance, pieces: [&[u8]; 3]| {
+        let disturb = |disturbance, chunks: [&[u8]; 3]| {
             *lock(&settings.current) = Some((disturbance, 1));
             let mut handler = DisturbingHandler::new(Arc::clone(&settings));
-            pieces.map(|piece| handler.handle(Piece { bytes: piece.to_vec(), is_frame: false }))
+            chunks
+                .map(|chunk| handler.handle(ProxyChunk { bytes: chunk.to_vec(), is_frame: false }))
         };
-        let pieces = [&b"one"[..], b"two", b"three"];
-        assert_eq!(treated(Disturbance::Delay, pieces), pieces);
-        assert_eq!(treated(Disturbance::Reorder, pieces), [&b""[..], b"twoone", b""]);
+        let chunks = [&b"one"[..], b"two", b"three"];
+        assert_eq!(disturb(LinkFault::Delay, chunks), chunks);
+        assert_eq!(disturb(LinkFault::Reorder, chunks), [&b""[..], b"twoone", b""]);
         assert_eq!(
-            treated(Disturbance::Duplicate, pieces),
+            disturb(LinkFault::Duplicate, chunks),
             [&b"oneone"[..], b"twotwo", b"threethree"]
         );
-        for (was, is) in pieces.iter().zip(treated(Disturbance::Truncate, pieces)) {
+        for (was, is) in chunks.iter().zip(disturb(LinkFault::Truncate, chunks)) {
             assert!(is.len() < was.len() && was.starts_with(&is));
         }
-        for (was, is) in pieces.iter().zip(treated(Disturbance::Flip, pieces)) {
+        for (was, is) in chunks.iter().zip(disturb(LinkFault::Flip, chunks)) {
             let flipped: u32 = was.iter().zip(&is).map(|(was, is)| (was ^ is).count_ones()).sum();
             assert_eq!(flipped, 1);
         }

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 
-use crate::compare::setup::{Site, program};
+use crate::compare::setup::{ProgramArgs, program};
 use crate::error::BenchError;
 use crate::report;
-use baseline::{Baseline, ComparedRow, Comparison, Measurement, Section, Verdict};
+use baseline::{BaselineFile, ComparedRow, Comparison, GateVerdict, Measurement, Section};
 
 /// Options of `ringbench regress`.
 #[derive(Args, Debug)]
@@ -26,9 +26,9 @@ pub struct RegressArgs {
     record: bool,
     /// Run only one of the two gates
     #[arg(long, value_enum)]
-    only: Option<Kind>,
+    only: Option<Gate>,
     #[command(flatten)]
-    site: Site,
+    programs: ProgramArgs,
     /// The ringcount to run; by default, the one next to this program
     #[arg(long)]
     ringcount: Option<PathBuf>,
@@ -39,7 +39,7 @@ pub struct RegressArgs {
 
 /// The two gates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Kind {
+enum Gate {
     /// Instructions per operation, under callgrind
     Instructions,
     /// Ratios to the floor and to memcached
@@ -48,8 +48,8 @@ enum Kind {
 
 /// Runs the command.
 pub fn run(args: &RegressArgs) -> Result<(), BenchError> {
-    let mut baseline = Baseline::read(&args.baseline)?;
-    let measured = Measured::of(args, &baseline)?;
+    let mut baseline = BaselineFile::read(&args.baseline)?;
+    let measured = GateResults::of(args, &baseline)?;
     if args.record {
         measured.record(&mut baseline);
         return baseline.write(&args.baseline);
@@ -60,30 +60,30 @@ pub fn run(args: &RegressArgs) -> Result<(), BenchError> {
         report::print(&text(title, &comparison))?;
         compared.push(comparison);
     }
-    judge(&compared, &args.baseline)
+    check_gates(&compared, &args.baseline)
 }
 
 /// The results of each section.
-struct Measured {
+struct GateResults {
     instructions: Option<Measurement>,
     timed: Option<timed::Ratios>,
 }
 
-impl Measured {
-    fn of(args: &RegressArgs, baseline: &Baseline) -> Result<Measured, BenchError> {
+impl GateResults {
+    fn of(args: &RegressArgs, baseline: &BaselineFile) -> Result<GateResults, BenchError> {
         // A missing program is an error before the first measurement.
-        let setup = (args.only != Some(Kind::Instructions))
-            .then(|| timed::setup(&args.site))
+        let setup = (args.only != Some(Gate::Instructions))
+            .then(|| timed::setup(&args.programs))
             .transpose()?;
         let instructions = match args.only {
-            Some(Kind::Timed) => None,
+            Some(Gate::Timed) => None,
             _ => Some(instructions::count(&ringcount(args)?, &program(&args.valgrind)?)?),
         };
         let timed = setup.map(|setup| timed::measure(&setup, baseline)).transpose()?;
-        Ok(Measured { instructions, timed })
+        Ok(GateResults { instructions, timed })
     }
 
-    fn record(&self, baseline: &mut Baseline) {
+    fn record(&self, baseline: &mut BaselineFile) {
         if let Some(instructions) = &self.instructions {
             baseline.instructions.record(instructions);
         }
@@ -95,7 +95,7 @@ impl Measured {
 
     fn compare_sections<'a>(
         &'a self,
-        baseline: &'a Baseline,
+        baseline: &'a BaselineFile,
     ) -> Vec<(&'static str, &'a Section, &'a Measurement)> {
         let instructions = self
             .instructions
@@ -112,7 +112,7 @@ impl Measured {
 }
 
 fn ringcount(args: &RegressArgs) -> Result<PathBuf, BenchError> {
-    let own = std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+    let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     program(&args.ringcount.clone().unwrap_or_else(|| own.with_file_name("ringcount")))
 }
 
@@ -134,9 +134,9 @@ fn text(title: &str, compared: &Comparison) -> String {
     lines.extend(compared.differences.iter().map(|difference| format!("  NOTE {difference}")));
     for row in &compared.rows {
         let mark = match compared.verdict(row) {
-            Verdict::Worse => "  WORSE",
-            Verdict::Better => "  better",
-            Verdict::Same => "",
+            GateVerdict::Worse => "  WORSE",
+            GateVerdict::Better => "  better",
+            GateVerdict::Same => "",
         };
         lines.push(format!(
             "  {:<24}{:>10}{:>10}{:>9}{mark}",
@@ -151,28 +151,29 @@ fn text(title: &str, compared: &Comparison) -> String {
 
 /// Returns an error that names every row that is too slow. Prints a hint if the baseline is
 /// outdated.
-fn judge(sections: &[Comparison], path: &Path) -> Result<(), BenchError> {
+fn check_gates(sections: &[Comparison], path: &Path) -> Result<(), BenchError> {
     let rows_with = |verdict| {
         sections
             .iter()
             .flat_map(move |compared| compared.with(verdict).map(move |row| (compared, row)))
     };
-    if rows_with(Verdict::Better).next().is_some() {
+    if rows_with(GateVerdict::Better).next().is_some() {
         report::print("better than the baseline: `ringbench regress --record` updates it")?;
     }
-    let worse: Vec<String> =
-        rows_with(Verdict::Worse).map(|(compared, row)| complaint(compared, row)).collect();
+    let worse: Vec<String> = rows_with(GateVerdict::Worse)
+        .map(|(compared, row)| describe_regression(compared, row))
+        .collect();
     if worse.is_empty() {
         return Ok(());
     }
-    Err(BenchError::Violated(format!(
+    Err(BenchError::Violation(format!(
         "slower than {} allows:\n  {}",
         path.display(),
         worse.join("\n  ")
     )))
 }
 
-fn complaint(compared: &Comparison, row: &ComparedRow) -> String {
+fn describe_regression(compared: &Comparison, row: &ComparedRow) -> String {
     format!(
         "{}: {} is {} over the baseline {}, {} allowed",
         row.name,

@@ -15,20 +15,20 @@ use ringcache_engine::{KeyHash, ShardId};
 use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 use serde_json::json;
 
-use crate::client::{Client, append_set, not_a_reply};
+use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::process::{CpuShare, CpuTime};
 use crate::random::Random;
-use crate::reply::Piece;
+use crate::reply::ReplyPart;
 use crate::report;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// Options of `ringbench remote`.
 #[derive(Args, Debug)]
 pub struct RemoteArgs {
     /// The server, a ringcached with `--hash-seed 0`: HOST:PORT
     #[arg(long)]
-    server: Target,
+    server: ServerAddress,
     /// Process id of the server
     #[arg(long)]
     pid: u32,
@@ -68,7 +68,7 @@ pub struct RemotePlan {
     /// Requests in flight on each connection.
     pub depth: u32,
     /// Duration of the measured run.
-    pub length: Duration,
+    pub duration: Duration,
 }
 
 /// The results of a run.
@@ -85,8 +85,8 @@ pub struct RemoteRun {
 /// Runs the command.
 pub fn run(args: &RemoteArgs) -> Result<(), BenchError> {
     store(&args.server)?;
-    let length = Duration::from_secs_f64(args.seconds);
-    let plan = RemotePlan { connections: args.connections, depth: args.depth, length };
+    let duration = Duration::from_secs_f64(args.seconds);
+    let plan = RemotePlan { connections: args.connections, depth: args.depth, duration };
     let RemoteRun { requests, seconds, cpu } = measure(&args.server, args.pid, args.owner, plan)?;
     let rate = requests as f64 / seconds;
     if args.json {
@@ -103,16 +103,16 @@ pub fn run(args: &RemoteArgs) -> Result<(), BenchError> {
 }
 
 /// Stores every key. Call it once per server, before [`measure`].
-pub fn store(target: &Target) -> Result<(), BenchError> {
-    let mut client = Client::connect(target)?;
+pub fn store(target: &ServerAddress) -> Result<(), BenchError> {
+    let mut client = BlockingClient::connect(target)?;
     for first in (0..KEYS).step_by(STORED_AT_ONCE) {
         let mut requests = Vec::new();
         for key in first..first + STORED_AT_ONCE as u32 {
             append_set(&mut requests, text(key).as_bytes(), 0, &[b'v'; VALUE_BYTES]);
         }
-        client.exchange(&requests, STORED_AT_ONCE, |piece| match piece {
-            Piece::Line(b"STORED") => Ok(true),
-            other => Err(not_a_reply("set", other)),
+        client.exchange(&requests, STORED_AT_ONCE, |part| match part {
+            ReplyPart::Line(b"STORED") => Ok(true),
+            other => Err(unexpected_reply("set", other)),
         })?;
     }
     Ok(())
@@ -121,7 +121,7 @@ pub fn store(target: &Target) -> Result<(), BenchError> {
 /// Keeps `plan.depth` gets in flight on each connection, and measures the CPU time of the process
 /// `server`.
 pub fn measure(
-    target: &Target,
+    target: &ServerAddress,
     server: u32,
     owner: Owner,
     plan: RemotePlan,
@@ -133,19 +133,19 @@ pub fn measure(
 /// `servers` together. `choose` receives the local address of each connection and returns its
 /// requests, which must be gets of keys that [`store`] has stored.
 pub fn measure_gets(
-    target: &Target,
+    target: &ServerAddress,
     servers: &[u32],
     plan: RemotePlan,
     choose: impl FnOnce(&[SocketAddr]) -> Result<Vec<Rc<[String]>>, BenchError>,
 ) -> Result<RemoteRun, BenchError> {
     let mut ring = ClientRing::new(plan.connections as usize)
-        .map_err(BenchError::machine("cannot set up io_uring"))?;
+        .map_err(BenchError::os_error("cannot set up io_uring"))?;
     let mut addresses = Vec::new();
     for _ in 0..plan.connections {
         let stream = TcpStream::from(target.connect()?);
         addresses
-            .push(stream.local_addr().map_err(BenchError::machine("a socket has no address"))?);
-        ring.add(stream.into()).map_err(BenchError::machine("cannot receive"))?;
+            .push(stream.local_addr().map_err(BenchError::os_error("a socket has no address"))?);
+        ring.add(stream.into()).map_err(BenchError::os_error("cannot receive"))?;
     }
     let connections =
         choose(&addresses)?.into_iter().map(|gets| GetConnection { gets, received: 0 });
@@ -165,21 +165,21 @@ pub fn measure_gets(
             Ok::<_, BenchError>(sum)
         })
     };
-    let (before, begun) = (cpu_time()?, Instant::now());
+    let (before, started) = (cpu_time()?, Instant::now());
     load.answered = 0;
-    load.turn_until(&mut ring, begun + plan.length)?;
-    let (requests, seconds) = (load.answered, begun.elapsed().as_secs_f64());
+    load.turn_until(&mut ring, started + plan.duration)?;
+    let (requests, seconds) = (load.answered, started.elapsed().as_secs_f64());
     let cpu = cpu_time()?.since(&before).per(requests);
     Ok(RemoteRun { requests, seconds, cpu })
 }
 
 /// The gets of each connection, for the keys of the workers that `owner` selects.
 fn gets_by_worker(
-    target: &Target,
+    target: &ServerAddress,
     owner: Owner,
     addresses: &[SocketAddr],
 ) -> Result<Vec<Rc<[String]>>, BenchError> {
-    let mut client = Client::connect(target)?;
+    let mut client = BlockingClient::connect(target)?;
     let workers = u16::try_from(client.stat("threads")?).unwrap_or(1);
     let served_by = workers_of(&mut client, addresses)?;
     let gets: Vec<Rc<[String]>> =
@@ -218,17 +218,17 @@ impl GetLoad {
     fn turn_until(&mut self, ring: &mut ClientRing, end: Instant) -> Result<(), BenchError> {
         let mut last = (self.answered, Instant::now());
         while Instant::now() < end {
-            ring.turn(TurnWait::AtMost(LOOK_INTERVAL), self)
-                .map_err(BenchError::machine("the ring failed"))?;
+            ring.turn(TurnWait::AtMost(POLL_INTERVAL), self)
+                .map_err(BenchError::os_error("the ring failed"))?;
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
             }
             if self.answered != last.0 {
                 last = (self.answered, Instant::now());
             } else if last.1.elapsed() > STALL_MAX {
-                let open = self.connections.len();
+                let in_flight = self.connections.len();
                 return Err(BenchError::Stalled {
-                    open,
+                    in_flight,
                     seconds: STALL_MAX.as_secs(),
                     hint: STALL_HINT,
                 });
@@ -250,13 +250,16 @@ impl StreamHandler for GetLoad {
     }
 
     fn handle_close(&mut self, _connection: usize, source: Option<io::Error>) {
-        self.failure.get_or_insert(BenchError::Died { source });
+        self.failure.get_or_insert(BenchError::Disconnected { source });
     }
 }
 
 /// The worker that serves each of these client addresses. Repeats the request, because a new
 /// connection may not have reached its worker yet.
-fn workers_of(client: &mut Client, addresses: &[SocketAddr]) -> Result<Vec<u16>, BenchError> {
+fn workers_of(
+    client: &mut BlockingClient,
+    addresses: &[SocketAddr],
+) -> Result<Vec<u16>, BenchError> {
     let deadline = Instant::now() + STALL_MAX;
     loop {
         let served = connections(client)?;
@@ -269,16 +272,16 @@ fn workers_of(client: &mut Client, addresses: &[SocketAddr]) -> Result<Vec<u16>,
         }
         if Instant::now() > deadline {
             let reply = "a connection without a ringcache_worker line".to_string();
-            return Err(BenchError::NotAReply { request: "stats conns", reply });
+            return Err(BenchError::UnexpectedReply { request: "stats conns", reply });
         }
     }
 }
 
 /// The workers of all connections in `stats conns`, by client address.
-fn connections(client: &mut Client) -> Result<HashMap<String, u16>, BenchError> {
+fn connections(client: &mut BlockingClient) -> Result<HashMap<String, u16>, BenchError> {
     let (mut addresses, mut served) = (HashMap::new(), HashMap::new());
-    client.exchange(b"stats conns\r\n", 1, |piece| {
-        let Piece::Line(line) = piece else { return Err(not_a_reply("stats conns", piece)) };
+    client.exchange(b"stats conns\r\n", 1, |part| {
+        let ReplyPart::Line(line) = part else { return Err(unexpected_reply("stats conns", part)) };
         let line = String::from_utf8_lossy(line).into_owned();
         let mut words = line.strip_prefix("STAT ").unwrap_or_default().splitn(2, ' ');
         if let (Some(name), Some(value)) = (words.next(), words.next())
@@ -327,7 +330,7 @@ const REPLY_BYTES: usize =
     "VALUE key:0000000000 0 100\r\n".len() + VALUE_BYTES + "\r\nEND\r\n".len();
 const SECONDS_MAX: f64 = 86_400.0;
 const WARM_UP: Duration = Duration::from_millis(200);
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STALL_MAX: Duration = Duration::from_secs(10);
 const STALL_HINT: &str = " (every key must be present: give the server enough memory)";
 

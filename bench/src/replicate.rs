@@ -17,7 +17,7 @@ use clap::Args;
 
 use crate::compare::row::Row;
 use crate::compare::rows::{RowsArgs, measure};
-use crate::compare::setup::Site;
+use crate::compare::setup::ProgramArgs;
 use crate::error::BenchError;
 pub use copying::tcp_copy;
 
@@ -25,24 +25,24 @@ pub use copying::tcp_copy;
 #[derive(Args, Debug)]
 pub struct ReplicateArgs {
     #[command(flatten)]
-    site: Site,
+    programs: ProgramArgs,
     #[command(flatten)]
     rows: RowsArgs,
 }
 
 /// Runs the command. Nothing is printed before every row is measured.
 pub fn run(args: &ReplicateArgs) -> Result<(), BenchError> {
-    let rows = args.rows.choose(FAMILIES)?;
-    let report = measure(rows, &args.rows.setup(&args.site)?)?;
+    let rows = args.rows.choose(ROW_TABLES)?;
+    let report = measure(rows, &args.rows.setup(&args.programs)?)?;
     args.rows.print(&report)
 }
 
-const FAMILIES: &[&[Row]] = &[cost::ROWS, copying::ROWS, resync::ROWS, storm::ROWS, window::ROWS];
+const ROW_TABLES: &[&[Row]] = &[cost::ROWS, copying::ROWS, resync::ROWS, storm::ROWS, window::ROWS];
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn every_row_is_found_by_its_name() {
-        crate::compare::rows::assert_names(super::FAMILIES);
+        crate::compare::rows::assert_names(super::ROW_TABLES);
     }
 }

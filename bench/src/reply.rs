@@ -5,7 +5,7 @@ mod binary;
 
 /// One value, or one line that is not followed by a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Piece<'a> {
+pub enum ReplyPart<'a> {
     /// `VALUE key flags bytes` or `VA bytes flags*` with its data.
     Value {
         /// The key of a `VALUE` line, or the `k` flag of a `VA` line. Empty if the reply has no
@@ -32,102 +32,105 @@ pub enum Syntax {
 
 /// The bytes can't be the beginning of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Malformed;
+pub struct MalformedReply;
 
 /// The first part of `bytes` and its length; `None` if it is incomplete. Allocates nothing, and
 /// scans only the line, not the data.
-pub fn parse_piece(syntax: Syntax, bytes: &[u8]) -> Result<Option<(Piece<'_>, usize)>, Malformed> {
+pub fn parse_part(
+    syntax: Syntax,
+    bytes: &[u8],
+) -> Result<Option<(ReplyPart<'_>, usize)>, MalformedReply> {
     if syntax == Syntax::Binary {
         return binary::parse_reply(bytes);
     }
     let Some(end) = memchr::memchr(b'\n', bytes) else {
-        return if bytes.len() > LINE_BYTES_MAX { Err(Malformed) } else { Ok(None) };
+        return if bytes.len() > LINE_BYTES_MAX { Err(MalformedReply) } else { Ok(None) };
     };
     if end == 0 || bytes[end - 1] != b'\r' {
-        return Err(Malformed);
+        return Err(MalformedReply);
     }
     let line = &bytes[..end - 1];
     let (key, data_bytes) = match (syntax, line) {
         (Syntax::Memcached, [b'V', b'A', b'L', b'U', b'E', b' ', rest @ ..]) => value_header(rest)?,
         (Syntax::Memcached, [b'V', b'A', b' ', rest @ ..]) => meta_header(rest)?,
         (Syntax::Resp, [b'$', rest @ ..]) if rest != b"-1" => (Default::default(), number(rest)?),
-        _ => return Ok(Some((Piece::Line(line), end + 1))),
+        _ => return Ok(Some((ReplyPart::Line(line), end + 1))),
     };
     let start = end + 1;
     let Some(data) = bytes.get(start..start + data_bytes + 2) else { return Ok(None) };
-    let Some(data) = data.strip_suffix(b"\r\n") else { return Err(Malformed) };
-    Ok(Some((Piece::Value { key, data }, start + data_bytes + 2)))
+    let Some(data) = data.strip_suffix(b"\r\n") else { return Err(MalformedReply) };
+    Ok(Some((ReplyPart::Value { key, data }, start + data_bytes + 2)))
 }
 
 /// `key flags bytes [cas]`.
-fn value_header(rest: &[u8]) -> Result<(&[u8], usize), Malformed> {
+fn value_header(rest: &[u8]) -> Result<(&[u8], usize), MalformedReply> {
     let mut words = rest.split(|byte| *byte == b' ');
-    let key = words.next().ok_or(Malformed)?;
-    let bytes = words.nth(1).ok_or(Malformed)?;
+    let key = words.next().ok_or(MalformedReply)?;
+    let bytes = words.nth(1).ok_or(MalformedReply)?;
     Ok((key, number(bytes)?))
 }
 
 /// `bytes flags*`.
-fn meta_header(rest: &[u8]) -> Result<(&[u8], usize), Malformed> {
+fn meta_header(rest: &[u8]) -> Result<(&[u8], usize), MalformedReply> {
     let mut words = rest.split(|byte| *byte == b' ');
-    let bytes = number(words.next().ok_or(Malformed)?)?;
+    let bytes = number(words.next().ok_or(MalformedReply)?)?;
     let key = words.find_map(|word| word.strip_prefix(b"k")).unwrap_or_default();
     Ok((key, bytes))
 }
 
-fn number(digits: &[u8]) -> Result<usize, Malformed> {
+fn number(digits: &[u8]) -> Result<usize, MalformedReply> {
     if digits.is_empty() || digits.len() > 10 {
-        return Err(Malformed);
+        return Err(MalformedReply);
     }
     digits.iter().try_fold(0, |number, digit| match digit {
         b'0'..=b'9' => Ok(number * 10 + usize::from(digit - b'0')),
-        _ => Err(Malformed),
+        _ => Err(MalformedReply),
     })
 }
 
 /// Assembles parts from fragments. An incomplete part is kept until the next fragment arrives.
 #[derive(Debug, Default)]
-pub struct ReplyReader {
+pub struct ReplyAssembler {
     /// The beginning of an incomplete part; empty most of the time.
     rest: Vec<u8>,
     syntax: Syntax,
 }
 
-impl ReplyReader {
+impl ReplyAssembler {
     /// A reader that has not received anything yet.
-    pub fn new(syntax: Syntax) -> ReplyReader {
-        ReplyReader { rest: Vec::new(), syntax }
+    pub fn new(syntax: Syntax) -> ReplyAssembler {
+        ReplyAssembler { rest: Vec::new(), syntax }
     }
 
-    /// Passes every complete part to `take`, in order. Copies only parts that span fragments.
-    pub fn handle_bytes<E: From<Malformed>>(
+    /// Passes every complete part to `handle`, in order. Copies only parts that span fragments.
+    pub fn handle_bytes<E: From<MalformedReply>>(
         &mut self,
         bytes: &[u8],
-        mut take: impl FnMut(Piece<'_>) -> Result<(), E>,
+        mut handle: impl FnMut(ReplyPart<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.rest.is_empty() {
-            let taken = take_pieces(self.syntax, bytes, &mut take)?;
-            self.rest.extend_from_slice(&bytes[taken..]);
+            let consumed = parse_parts(self.syntax, bytes, &mut handle)?;
+            self.rest.extend_from_slice(&bytes[consumed..]);
         } else {
             self.rest.extend_from_slice(bytes);
-            let taken = take_pieces(self.syntax, &self.rest, &mut take)?;
-            self.rest.drain(..taken);
+            let consumed = parse_parts(self.syntax, &self.rest, &mut handle)?;
+            self.rest.drain(..consumed);
         }
         Ok(())
     }
 }
 
-fn take_pieces<E: From<Malformed>>(
+fn parse_parts<E: From<MalformedReply>>(
     syntax: Syntax,
     bytes: &[u8],
-    take: &mut impl FnMut(Piece<'_>) -> Result<(), E>,
+    handle: &mut impl FnMut(ReplyPart<'_>) -> Result<(), E>,
 ) -> Result<usize, E> {
-    let mut taken = 0;
-    while let Some((piece, length)) = parse_piece(syntax, &bytes[taken..])? {
-        take(piece)?;
-        taken += length;
+    let mut consumed = 0;
+    while let Some((part, length)) = parse_part(syntax, &bytes[consumed..])? {
+        handle(part)?;
+        consumed += length;
     }
-    Ok(taken)
+    Ok(consumed)
 }
 
 /// Longer than any reply line, including a key of 250 bytes with flags, or an error text.
@@ -141,18 +144,18 @@ mod tests {
         VALUE bb 5 0 77\r\n\r\nVALUE c 0 2\r\n\r\n\r\nEND\r\n\
         VA 4 kkey t-1\r\nVA 2\r\nVA 1\r\nz\r\nHD\r\nEN\r\nSERVER_ERROR out of memory\r\n";
 
-    fn pieces(syntax: Syntax, bytes: &[u8], fragment: usize) -> Result<Vec<String>, Malformed> {
-        let mut reader = ReplyReader::new(syntax);
+    fn parts(syntax: Syntax, bytes: &[u8], fragment: usize) -> Result<Vec<String>, MalformedReply> {
+        let mut reader = ReplyAssembler::new(syntax);
         let mut seen = Vec::new();
         for part in bytes.chunks(fragment) {
-            reader.handle_bytes(part, |piece| {
-                seen.push(match piece {
-                    Piece::Value { key, data } => {
+            reader.handle_bytes(part, |part| {
+                seen.push(match part {
+                    ReplyPart::Value { key, data } => {
                         format!("{}={}", key.escape_ascii(), data.escape_ascii())
                     }
-                    Piece::Line(line) => line.escape_ascii().to_string(),
+                    ReplyPart::Line(line) => line.escape_ascii().to_string(),
                 });
-                Ok::<(), Malformed>(())
+                Ok::<(), MalformedReply>(())
             })?;
         }
         assert!(reader.rest.is_empty(), "no incomplete part remains");
@@ -160,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn fragments_of_every_size_give_the_same_pieces() {
-        let whole = pieces(Syntax::Memcached, TRANSCRIPT, TRANSCRIPT.len()).unwrap();
+    fn fragments_of_every_size_give_the_same_parts() {
+        let whole = parts(Syntax::Memcached, TRANSCRIPT, TRANSCRIPT.len()).unwrap();
         let expected = [
             r"a=x\r\n",
             "END",
@@ -178,7 +181,7 @@ mod tests {
         assert_eq!(whole, expected);
         for fragment in 1..TRANSCRIPT.len() {
             assert_eq!(
-                pieces(Syntax::Memcached, TRANSCRIPT, fragment).unwrap(),
+                parts(Syntax::Memcached, TRANSCRIPT, fragment).unwrap(),
                 whole,
                 "fragments of {fragment}"
             );
@@ -189,15 +192,15 @@ mod tests {
     fn redis_is_read_from_fragments_of_every_size() {
         let transcript = b"*2\r\n$3\r\nx\r\n\r\n$-1\r\n+OK\r\n:12\r\n-ERR no\r\n$0\r\n\r\n";
         for fragment in 1..=transcript.len() {
-            let seen = pieces(Syntax::Resp, transcript, fragment).unwrap();
+            let seen = parts(Syntax::Resp, transcript, fragment).unwrap();
             assert_eq!(
                 seen,
                 ["*2", r"=x\r\n", "$-1", "+OK", ":12", "-ERR no", "="],
                 "fragments of {fragment}"
             );
         }
-        assert_eq!(parse_piece(Syntax::Resp, b"$x\r\n"), Err(Malformed));
-        assert_eq!(parse_piece(Syntax::Resp, b"$1\r\nxyz"), Err(Malformed));
+        assert_eq!(parse_part(Syntax::Resp, b"$x\r\n"), Err(MalformedReply));
+        assert_eq!(parse_part(Syntax::Resp, b"$1\r\nxyz"), Err(MalformedReply));
     }
 
     #[test]
@@ -213,13 +216,13 @@ mod tests {
             b"VA 1\r\nx\rx",
         ] {
             assert_eq!(
-                parse_piece(Syntax::Memcached, wrong),
-                Err(Malformed),
+                parse_part(Syntax::Memcached, wrong),
+                Err(MalformedReply),
                 "{}",
                 wrong.escape_ascii()
             );
         }
-        assert_eq!(parse_piece(Syntax::Memcached, &[b'x'; LINE_BYTES_MAX + 1]), Err(Malformed));
-        assert_eq!(parse_piece(Syntax::Memcached, b"VALUE a 0 1\r\nx\r"), Ok(None));
+        assert_eq!(parse_part(Syntax::Memcached, &[b'x'; LINE_BYTES_MAX + 1]), Err(MalformedReply));
+        assert_eq!(parse_part(Syntax::Memcached, b"VALUE a 0 1\r\nx\r"), Ok(None));
     }
 }

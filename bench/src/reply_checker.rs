@@ -7,61 +7,61 @@ use crate::encoder::{ExpectedReply, value_key};
 use crate::error::BenchError;
 use crate::figures::Figures;
 use crate::mix::Operation;
-use crate::reply::{Malformed, Piece, ReplyReader, Syntax};
+use crate::reply::{MalformedReply, ReplyAssembler, ReplyPart, Syntax};
 use crate::values::{Sizes, is_value_of};
 
 /// The requests in flight on one connection.
 #[derive(Default)]
-pub struct Connection {
+pub struct LoadConnection {
     /// Requests in flight, oldest first.
-    pub pending: VecDeque<Pending>,
+    pub pending: VecDeque<PendingRequest>,
     /// Keys of the pending gets whose values have not arrived yet. Only used if values are
     /// verified.
-    pub asked_keys: VecDeque<u32>,
-    reader: ReplyReader,
+    pub requested_keys: VecDeque<u32>,
+    reader: ReplyAssembler,
     /// Bytes received of the first pending reply (blind reading).
     received: u64,
 }
 
-impl Connection {
+impl LoadConnection {
     /// A connection without requests. Its replies have this syntax.
-    pub fn new(syntax: Syntax) -> Connection {
-        Connection { reader: ReplyReader::new(syntax), ..Connection::default() }
+    pub fn new(syntax: Syntax) -> LoadConnection {
+        LoadConnection { reader: ReplyAssembler::new(syntax), ..LoadConnection::default() }
     }
 }
 
 /// A request in flight.
-pub struct Pending {
-    asked: ExpectedReply,
+pub struct PendingRequest {
+    expected: ExpectedReply,
     since_ns: u64,
     /// Keys that were answered, with a value or a miss.
     answered: u32,
-    /// Keys of this request that are still in `asked_keys`.
+    /// Keys of this request that are still in `requested_keys`.
     unseen: u32,
 }
 
-impl Pending {
+impl PendingRequest {
     /// A request that was just sent. Its latency counts from `since_ns`.
-    pub fn new(asked: ExpectedReply, since_ns: u64) -> Pending {
-        let unseen = if asked.operation == Operation::Get { asked.keys } else { 0 };
-        Pending { asked, since_ns, answered: 0, unseen }
+    pub fn new(expected: ExpectedReply, since_ns: u64) -> PendingRequest {
+        let unseen = if expected.operation == Operation::Get { expected.keys } else { 0 };
+        PendingRequest { expected, since_ns, answered: 0, unseen }
     }
 }
 
 /// Checks the replies of one load thread, and counts the results.
-pub struct Tally {
-    /// The counts since the last [`Tally::take`].
+pub struct ReplyChecker {
+    /// The counts since the last [`ReplyChecker::take`].
     pub figures: Figures,
     /// The length of every key's value; `None` if values are not verified.
     verified: Option<Sizes>,
     scratch: Vec<u8>,
 }
 
-impl Tally {
+impl ReplyChecker {
     /// Starts at zero. With `verified`, every value is compared with the expected one, including
     /// its length.
-    pub fn new(verified: Option<Sizes>) -> Tally {
-        Tally { figures: Figures::new(), verified, scratch: Vec::new() }
+    pub fn new(verified: Option<Sizes>) -> ReplyChecker {
+        ReplyChecker { figures: Figures::new(), verified, scratch: Vec::new() }
     }
 
     /// Returns the counts and starts again at zero.
@@ -72,100 +72,103 @@ impl Tally {
     /// Counts replies only by their length, as if every key existed.
     pub fn handle_blind(
         &mut self,
-        connection: &mut Connection,
+        connection: &mut LoadConnection,
         bytes: &[u8],
         now_ns: u64,
     ) -> Result<(), BenchError> {
         connection.received += bytes.len() as u64;
         while let Some(first) = connection.pending.front() {
-            let reply_bytes = first.asked.reply_bytes;
+            let reply_bytes = first.expected.reply_bytes;
             if connection.received < reply_bytes {
                 return Ok(());
             }
             connection.received -= reply_bytes;
             self.figures.value_bytes += reply_bytes;
-            if first.asked.operation != Operation::Set {
-                self.figures.hits += u64::from(first.asked.keys);
+            if first.expected.operation != Operation::Set {
+                self.figures.hits += u64::from(first.expected.keys);
             }
             self.complete(&mut connection.pending, now_ns);
         }
-        if connection.received == 0 { Ok(()) } else { Err(not_a_reply(None, bytes)) }
+        if connection.received == 0 { Ok(()) } else { Err(unexpected_reply(None, bytes)) }
     }
 
     /// Parses, checks and counts replies.
     pub fn handle_replies(
         &mut self,
-        connection: &mut Connection,
+        connection: &mut LoadConnection,
         bytes: &[u8],
         now_ns: u64,
     ) -> Result<(), BenchError> {
-        let Connection { pending, asked_keys, reader, .. } = connection;
-        let taken = reader.handle_bytes(bytes, |piece| {
+        let LoadConnection { pending, requested_keys, reader, .. } = connection;
+        let checked = reader.handle_bytes(bytes, |part| {
             let Some(first) = pending.front_mut() else {
-                return Err(not_a_reply(None, text_of(piece)).into());
+                return Err(unexpected_reply(None, text_of(part)).into());
             };
-            let is_whole = match piece {
-                Piece::Value { key, data } => self.judge_value(first, asked_keys, key, data)?,
-                Piece::Line(line) => self.judge_line(first, asked_keys, line)?,
+            let is_complete = match part {
+                ReplyPart::Value { key, data } => {
+                    self.check_value(first, requested_keys, key, data)?
+                }
+                ReplyPart::Line(line) => self.check_line(first, requested_keys, line)?,
             };
-            if is_whole {
+            if is_complete {
                 if self.verified.is_some() {
-                    asked_keys.drain(..first.unseen as usize);
+                    requested_keys.drain(..first.unseen as usize);
                 }
                 self.complete(pending, now_ns);
             }
             Ok(())
         });
-        taken.map_err(|stop| match stop {
-            Stop::Malformed => not_a_reply(connection.pending.front(), bytes),
-            Stop::Failed(error) => error,
+        checked.map_err(|error| match error {
+            CheckError::MalformedReply => unexpected_reply(connection.pending.front(), bytes),
+            CheckError::Failed(error) => error,
         })
     }
 
     /// Counts a value. Returns true if it ends the reply.
-    fn judge_value(
+    fn check_value(
         &mut self,
-        request: &mut Pending,
-        asked_keys: &mut VecDeque<u32>,
+        request: &mut PendingRequest,
+        requested_keys: &mut VecDeque<u32>,
         key: &[u8],
         data: &[u8],
     ) -> Result<bool, BenchError> {
-        if request.asked.operation != Operation::Get || request.answered == request.asked.keys {
-            return Err(not_a_reply(Some(request), data));
+        if request.expected.operation != Operation::Get || request.answered == request.expected.keys
+        {
+            return Err(unexpected_reply(Some(request), data));
         }
         request.answered += 1;
         self.figures.hits += 1;
         self.figures.value_bytes += data.len() as u64;
         if self.verified.is_some() {
-            self.verify(request, asked_keys, key, data);
+            self.verify(request, requested_keys, key, data);
         }
-        Ok(request.asked.is_piece_per_key && request.answered == request.asked.keys)
+        Ok(request.expected.has_part_per_key && request.answered == request.expected.keys)
     }
 
     /// Counts a reply line as a hit, miss or error. Returns true if it ends the reply.
-    fn judge_line(
+    fn check_line(
         &mut self,
-        request: &mut Pending,
-        asked_keys: &mut VecDeque<u32>,
+        request: &mut PendingRequest,
+        requested_keys: &mut VecDeque<u32>,
         line: &[u8],
     ) -> Result<bool, BenchError> {
         use Operation::{Decr, Delete, Get, Incr, Set, Touch};
         let figures = &mut self.figures;
-        match (request.asked.operation, line) {
+        match (request.expected.operation, line) {
             (Get, b"END" | b"MN") => {
-                figures.misses += u64::from(request.asked.keys - request.answered)
+                figures.misses += u64::from(request.expected.keys - request.answered)
             }
-            (Get, b"EN" | b"$-1") if request.asked.is_piece_per_key => {
+            (Get, b"EN" | b"$-1") if request.expected.has_part_per_key => {
                 figures.misses += 1;
                 request.answered += 1;
                 if self.verified.is_some() {
-                    asked_keys.pop_front();
+                    requested_keys.pop_front();
                     request.unseen -= 1;
                 }
-                return Ok(request.answered == request.asked.keys);
+                return Ok(request.answered == request.expected.keys);
             }
             // The first line of Redis's reply to a get of many keys.
-            (Get, [b'*', ..]) if request.asked.is_piece_per_key => return Ok(false),
+            (Get, [b'*', ..]) if request.expected.has_part_per_key => return Ok(false),
             (Set, b"STORED" | b"HD" | b"+OK") => {}
             (Delete, b"DELETED" | b"HD" | b":1") | (Touch, b"TOUCHED" | b"HD" | b":1") => {
                 figures.hits += 1
@@ -176,14 +179,14 @@ impl Tally {
             (Incr | Decr, b"NOT_FOUND" | b"NF") => figures.misses += 1,
             (Incr | Decr, b"HD") => figures.hits += 1,
             (Incr | Decr, number) if is_number(number) => figures.hits += 1,
-            (Set, b"NOT_STORED" | b"NS") => self.refused(line),
-            _ if is_error(line) => self.refused(line),
-            _ => return Err(not_a_reply(Some(request), line)),
+            (Set, b"NOT_STORED" | b"NS") => self.count_error(line),
+            _ if is_error(line) => self.count_error(line),
+            _ => return Err(unexpected_reply(Some(request), line)),
         }
         Ok(true)
     }
 
-    fn refused(&mut self, line: &[u8]) {
+    fn count_error(&mut self, line: &[u8]) {
         self.figures.errors += 1;
         if self.figures.first_error.is_empty() {
             self.figures.first_error = excerpt(line);
@@ -194,20 +197,21 @@ impl Tally {
     /// Redis does not return keys, so its value belongs to the next key.
     fn verify(
         &mut self,
-        request: &mut Pending,
-        asked_keys: &mut VecDeque<u32>,
+        request: &mut PendingRequest,
+        requested_keys: &mut VecDeque<u32>,
         key: &[u8],
         data: &[u8],
     ) {
         let sizes = self.verified.as_ref().expect("values are verified");
         while request.unseen > 0 {
             request.unseen -= 1;
-            let asked = asked_keys.pop_front().expect("unseen counts the keys of this request");
-            if key.is_empty() || value_key(asked) == key {
+            let number =
+                requested_keys.pop_front().expect("unseen counts the keys of this request");
+            if key.is_empty() || value_key(number) == key {
                 let is_right =
-                    data.len() == sizes.of(asked) && is_value_of(asked, data, &mut self.scratch);
+                    data.len() == sizes.of(number) && is_value_of(number, data, &mut self.scratch);
                 if !is_right {
-                    self.wrong(&value_key(asked), data, "has the wrong value");
+                    self.wrong(&value_key(number), data, "has the wrong value");
                 }
                 return;
             }
@@ -215,36 +219,36 @@ impl Tally {
         self.wrong(key, data, "was not requested, but returned with");
     }
 
-    fn wrong(&mut self, key: &[u8], data: &[u8], verdict: &str) {
+    fn wrong(&mut self, key: &[u8], data: &[u8], problem: &str) {
         self.figures.wrong += 1;
         if self.figures.first_wrong.is_empty() {
-            self.figures.first_wrong = format!("{} {verdict} {}", excerpt(key), excerpt(data));
+            self.figures.first_wrong = format!("{} {problem} {}", excerpt(key), excerpt(data));
         }
     }
 
-    fn complete(&mut self, pending: &mut VecDeque<Pending>, now_ns: u64) {
+    fn complete(&mut self, pending: &mut VecDeque<PendingRequest>, now_ns: u64) {
         let done = pending.pop_front().expect("a request is in flight");
         self.figures.requests += 1;
-        self.figures.keys += u64::from(done.asked.keys);
+        self.figures.keys += u64::from(done.expected.keys);
         self.figures.latency_ns.saturating_record(now_ns.saturating_sub(done.since_ns).max(1));
     }
 }
 
 /// Why reading replies stopped.
-enum Stop {
-    Malformed,
+enum CheckError {
+    MalformedReply,
     Failed(BenchError),
 }
 
-impl From<Malformed> for Stop {
-    fn from(_: Malformed) -> Stop {
-        Stop::Malformed
+impl From<MalformedReply> for CheckError {
+    fn from(_: MalformedReply) -> CheckError {
+        CheckError::MalformedReply
     }
 }
 
-impl From<BenchError> for Stop {
-    fn from(error: BenchError) -> Stop {
-        Stop::Failed(error)
+impl From<BenchError> for CheckError {
+    fn from(error: BenchError) -> CheckError {
+        CheckError::Failed(error)
     }
 }
 
@@ -259,16 +263,16 @@ fn is_number(line: &[u8]) -> bool {
     !digits.is_empty() && digits.iter().all(u8::is_ascii_digit)
 }
 
-fn text_of<'a>(piece: Piece<'a>) -> &'a [u8] {
-    match piece {
-        Piece::Line(line) => line,
-        Piece::Value { data, .. } => data,
+fn text_of<'a>(part: ReplyPart<'a>) -> &'a [u8] {
+    match part {
+        ReplyPart::Line(line) => line,
+        ReplyPart::Value { data, .. } => data,
     }
 }
 
-fn not_a_reply(request: Option<&Pending>, bytes: &[u8]) -> BenchError {
-    let request = request.map_or("nothing", |request| request.asked.operation.name());
-    BenchError::NotAReply { request, reply: excerpt(bytes) }
+fn unexpected_reply(request: Option<&PendingRequest>, bytes: &[u8]) -> BenchError {
+    let request = request.map_or("nothing", |request| request.expected.operation.name());
+    BenchError::UnexpectedReply { request, reply: excerpt(bytes) }
 }
 
 /// The first 60 bytes, escaped for printing.
@@ -283,22 +287,22 @@ mod tests {
     use crate::encoder::Encoder;
     use crate::workload::Workload;
 
-    fn connection(requests: &[(Operation, u32)]) -> Connection {
-        let mut connection = Connection::default();
+    fn connection(requests: &[(Operation, u32)]) -> LoadConnection {
+        let mut connection = LoadConnection::default();
         for (operation, keys) in requests {
-            let asked = ExpectedReply {
+            let expected = ExpectedReply {
                 operation: *operation,
                 keys: *keys,
                 reply_bytes: 10,
-                is_piece_per_key: false,
+                has_part_per_key: false,
             };
-            connection.pending.push_back(Pending::new(asked, 0));
+            connection.pending.push_back(PendingRequest::new(expected, 0));
         }
         connection
     }
 
-    fn counts(tally: &Tally) -> [u64; 5] {
-        let figures = &tally.figures;
+    fn counts(checker: &ReplyChecker) -> [u64; 5] {
+        let figures = &checker.figures;
         [figures.requests, figures.hits, figures.misses, figures.errors, figures.wrong]
     }
 
@@ -307,13 +311,13 @@ mod tests {
         let requests =
             [(Operation::Get, 3), (Operation::Set, 1), (Operation::Delete, 1), (Operation::Set, 1)];
         let mut connection = connection(&requests);
-        let mut tally = Tally::new(None);
+        let mut checker = ReplyChecker::new(None);
         let replies = b"VALUE a 0 1\r\nx\r\nVALUE b 0 1\r\ny\r\nEND\r\n\
                         STORED\r\nNOT_FOUND\r\nSERVER_ERROR full\r\n";
-        tally.handle_replies(&mut connection, replies, 5).unwrap();
-        assert_eq!(counts(&tally), [4, 2, 2, 1, 0]);
-        assert_eq!(tally.figures.first_error, "SERVER_ERROR full");
-        assert_eq!(tally.figures.latency_ns.max(), 5);
+        checker.handle_replies(&mut connection, replies, 5).unwrap();
+        assert_eq!(counts(&checker), [4, 2, 2, 1, 0]);
+        assert_eq!(checker.figures.first_error, "SERVER_ERROR full");
+        assert_eq!(checker.figures.latency_ns.max(), 5);
     }
 
     #[test]
@@ -327,9 +331,9 @@ mod tests {
             (Operation::Set, b"STORED\r\nSTORED\r\n"),
         ] {
             let mut connection = connection(&[(operation, 1)]);
-            let judged = Tally::new(None).handle_replies(&mut connection, reply, 1);
+            let checked = ReplyChecker::new(None).handle_replies(&mut connection, reply, 1);
             assert!(
-                matches!(judged, Err(BenchError::NotAReply { .. })),
+                matches!(checked, Err(BenchError::UnexpectedReply { .. })),
                 "{}",
                 reply.escape_ascii()
             );
@@ -356,18 +360,18 @@ mod tests {
             reply.extend_from_slice(b"\r\nEND\r\n");
             reply
         };
-        let judge = |asked: &[u32], reply: &[u8]| {
-            let mut connection = connection(&[(Operation::Get, asked.len() as u32)]);
-            connection.asked_keys.extend(asked);
-            let mut tally = Tally::new(Some(sizes.clone()));
-            tally.handle_replies(&mut connection, reply, 1).unwrap();
-            assert!(connection.asked_keys.is_empty());
-            counts(&tally)
+        let check = |keys: &[u32], reply: &[u8]| {
+            let mut connection = connection(&[(Operation::Get, keys.len() as u32)]);
+            connection.requested_keys.extend(keys);
+            let mut checker = ReplyChecker::new(Some(sizes.clone()));
+            checker.handle_replies(&mut connection, reply, 1).unwrap();
+            assert!(connection.requested_keys.is_empty());
+            counts(&checker)
         };
-        assert_eq!(judge(&[3, 4, 5], &reply(4, &value(4))), [1, 1, 2, 0, 0]);
-        assert_eq!(judge(&[4], &reply(4, &value(5))), [1, 1, 0, 0, 1], "another key's value");
+        assert_eq!(check(&[3, 4, 5], &reply(4, &value(4))), [1, 1, 2, 0, 0]);
+        assert_eq!(check(&[4], &reply(4, &value(5))), [1, 1, 0, 0, 1], "another key's value");
         assert_eq!(
-            judge(&[3], &reply(4, &value(4))),
+            check(&[3], &reply(4, &value(4))),
             [1, 1, 0, 0, 1],
             "a key that was not requested"
         );
@@ -377,23 +381,24 @@ mod tests {
             b"\r\nEND\r\n",
         ])
         .concat();
-        assert_eq!(judge(&[4], &short), [1, 1, 0, 0, 1], "a value of another length");
+        assert_eq!(check(&[4], &short), [1, 1, 0, 0, 1], "a value of another length");
     }
 
     #[test]
     fn redis_replies_to_every_key_in_order() {
-        let mut connection = Connection::new(Syntax::Resp);
+        let mut connection = LoadConnection::new(Syntax::Resp);
         for (operation, keys) in
             [(Operation::Get, 3), (Operation::Set, 1), (Operation::Incr, 1), (Operation::Get, 1)]
         {
-            let asked = ExpectedReply { operation, keys, reply_bytes: 10, is_piece_per_key: true };
-            connection.pending.push_back(Pending::new(asked, 0));
+            let expected =
+                ExpectedReply { operation, keys, reply_bytes: 10, has_part_per_key: true };
+            connection.pending.push_back(PendingRequest::new(expected, 0));
         }
-        let mut tally = Tally::new(None);
+        let mut checker = ReplyChecker::new(None);
         let replies = b"*3\r\n$1\r\nx\r\n$-1\r\n$1\r\ny\r\n+OK\r\n:7\r\n-ERR no\r\n";
-        tally.handle_replies(&mut connection, replies, 5).unwrap();
-        assert_eq!(counts(&tally), [4, 3, 1, 1, 0]);
-        assert_eq!(tally.figures.first_error, "-ERR no");
+        checker.handle_replies(&mut connection, replies, 5).unwrap();
+        assert_eq!(counts(&checker), [4, 3, 1, 1, 0]);
+        assert_eq!(checker.figures.first_error, "-ERR no");
     }
 
     #[test]
@@ -405,20 +410,20 @@ mod tests {
             (b"CLIENT_ERROR cannot\r\n", [1, 0, 0, 1, 0]),
         ] {
             let mut connection = connection(&[(Operation::Incr, 1)]);
-            let mut tally = Tally::new(None);
-            tally.handle_replies(&mut connection, reply, 1).unwrap();
-            assert_eq!(counts(&tally), expected, "{}", reply.escape_ascii());
+            let mut checker = ReplyChecker::new(None);
+            checker.handle_replies(&mut connection, reply, 1).unwrap();
+            assert_eq!(counts(&checker), expected, "{}", reply.escape_ascii());
         }
     }
 
     #[test]
     fn replies_can_be_counted_by_length() {
         let mut connection = connection(&[(Operation::Get, 1), (Operation::Get, 1)]);
-        let mut tally = Tally::new(None);
-        tally.handle_blind(&mut connection, &[b'x'; 15], 1).unwrap();
-        assert_eq!(tally.figures.requests, 1);
-        tally.handle_blind(&mut connection, &[b'x'; 5], 1).unwrap();
-        assert_eq!(tally.figures.requests, 2);
-        assert!(tally.handle_blind(&mut connection, b"x", 1).is_err(), "a byte too many");
+        let mut checker = ReplyChecker::new(None);
+        checker.handle_blind(&mut connection, &[b'x'; 15], 1).unwrap();
+        assert_eq!(checker.figures.requests, 1);
+        checker.handle_blind(&mut connection, &[b'x'; 5], 1).unwrap();
+        assert_eq!(checker.figures.requests, 2);
+        assert!(checker.handle_blind(&mut connection, b"x", 1).is_err(), "a byte too many");
     }
 }

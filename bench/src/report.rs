@@ -9,6 +9,6 @@ pub fn print(text: &str) -> Result<(), BenchError> {
     let mut stdout = io::stdout().lock();
     match writeln!(stdout, "{text}").and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => written.map_err(BenchError::machine("cannot print the report")),
+        written => written.map_err(BenchError::os_error("cannot print the report")),
     }
 }

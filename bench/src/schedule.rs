@@ -17,14 +17,14 @@ pub struct Schedule {
 
 impl Schedule {
     /// Creates the schedule of one of `threads` threads, which together send `rate` requests per
-    /// second for `length`.
-    pub fn new(rate: f64, thread: usize, threads: usize, length: Duration) -> Schedule {
+    /// second for `duration`.
+    pub fn new(rate: f64, thread: usize, threads: usize, duration: Duration) -> Schedule {
         let interval_ns = 1e9 / rate * threads as f64;
         Schedule {
             interval_ns,
             offset_ns: interval_ns * thread as f64 / threads as f64,
             issued: 0,
-            end_ns: u64::try_from(length.as_nanos()).expect("a run lasts less than 500 years"),
+            end_ns: u64::try_from(duration.as_nanos()).expect("a run lasts less than 500 years"),
         }
     }
 
@@ -35,7 +35,7 @@ impl Schedule {
     }
 
     /// Whether every request was taken.
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.due_ns() >= self.end_ns
     }
 
@@ -81,10 +81,10 @@ mod tests {
         let mut schedule = Schedule::new(1000.0, 0, 1, Duration::from_millis(10));
         assert_eq!(schedule.untaken(), 10);
         assert_eq!(schedule.take(3_000_000), Some(0));
-        assert_eq!((schedule.untaken(), schedule.is_over()), (9, false));
+        assert_eq!((schedule.untaken(), schedule.is_finished()), (9, false));
         let late: Vec<u64> = std::iter::from_fn(|| schedule.take(1_000_000_000)).collect();
         assert_eq!((late.len(), late[8]), (9, 9_000_000));
-        assert_eq!((schedule.untaken(), schedule.is_over()), (0, true));
+        assert_eq!((schedule.untaken(), schedule.is_finished()), (0, true));
     }
 
     #[test]

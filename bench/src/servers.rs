@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::child::Server;
+use crate::child::ServerProcess;
 use crate::error::BenchError;
 
 /// Options for the servers.
@@ -23,22 +23,22 @@ pub struct ServersArgs {
 
 /// A kind of server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ServerKind {
     /// The server under test.
     Ringcached,
     /// The server to compare with.
     Memcached,
 }
 
-impl Kind {
+impl ServerKind {
     /// All kinds, in the order of a report.
-    pub const BOTH: [Kind; 2] = [Kind::Ringcached, Kind::Memcached];
+    pub const BOTH: [ServerKind; 2] = [ServerKind::Ringcached, ServerKind::Memcached];
 
     /// Name in reports.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Ringcached => "ringcached",
-            Kind::Memcached => "memcached",
+            ServerKind::Ringcached => "ringcached",
+            ServerKind::Memcached => "memcached",
         }
     }
 }
@@ -46,20 +46,25 @@ impl Kind {
 impl ServersArgs {
     /// Starts a server with `-t threads -m megabytes`. Dropping it stops the process. Call this
     /// only from the main thread.
-    pub fn start(&self, kind: Kind, threads: u16, megabytes: u64) -> Result<Server, BenchError> {
+    pub fn start(
+        &self,
+        kind: ServerKind,
+        threads: u16,
+        megabytes: u64,
+    ) -> Result<ServerProcess, BenchError> {
         let own =
-            std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+            std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
         let path = match kind {
-            Kind::Ringcached => {
+            ServerKind::Ringcached => {
                 self.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"))
             }
-            Kind::Memcached => self.memcached.clone(),
+            ServerKind::Memcached => self.memcached.clone(),
         };
         let (threads, memory) = (threads.to_string(), megabytes.to_string());
         let mut arguments = vec!["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &memory];
-        if kind == Kind::Memcached {
+        if kind == ServerKind::Memcached {
             arguments.extend(["-U", "0", "-u", "root"]);
         }
-        Server::start(&path, &arguments, &[self.server_cpu])
+        ServerProcess::start(&path, &arguments, &[self.server_cpu])
     }
 }

@@ -12,50 +12,49 @@ use crate::error::BenchError;
 
 /// The address of a server: `HOST:PORT` or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum ServerAddress {
     /// The first address the name resolves to.
     Tcp(SocketAddr),
     /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
-impl Target {
+impl ServerAddress {
     /// Connects a socket. TCP sockets have `TCP_NODELAY` set.
     pub fn connect(&self) -> Result<OwnedFd, BenchError> {
         let connected = match self {
-            Target::Tcp(address) => {
-                TcpStream::connect_timeout(address, CONNECT_TIME_MAX).and_then(|stream| {
+            ServerAddress::Tcp(address) => TcpStream::connect_timeout(address, CONNECT_TIME_MAX)
+                .and_then(|stream| {
                     stream.set_nodelay(true)?;
                     Ok(OwnedFd::from(stream))
-                })
-            }
-            Target::Unix(path) => UnixStream::connect(path).map(OwnedFd::from),
+                }),
+            ServerAddress::Unix(path) => UnixStream::connect(path).map(OwnedFd::from),
         };
         connected.map_err(|source| BenchError::Unreachable { target: self.to_string(), source })
     }
 }
 
-impl FromStr for Target {
+impl FromStr for ServerAddress {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Target, String> {
+    fn from_str(text: &str) -> Result<ServerAddress, String> {
         if let Some(path) = text.strip_prefix("unix:") {
             if path.is_empty() {
                 return Err("unix: must be followed by a path".to_string());
             }
-            return Ok(Target::Unix(PathBuf::from(path)));
+            return Ok(ServerAddress::Unix(PathBuf::from(path)));
         }
         let mut addresses =
             text.to_socket_addrs().map_err(|error| format!("{error} (HOST:PORT or unix:PATH)"))?;
-        addresses.next().map(Target::Tcp).ok_or_else(|| format!("{text} has no address"))
+        addresses.next().map(ServerAddress::Tcp).ok_or_else(|| format!("{text} has no address"))
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Target::Tcp(address) => write!(f, "{address}"),
-            Target::Unix(path) => write!(f, "unix:{}", path.display()),
+            ServerAddress::Tcp(address) => write!(f, "{address}"),
+            ServerAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -68,10 +67,13 @@ mod tests {
 
     #[test]
     fn reads_both_forms_and_refuses_others() {
-        assert_eq!("127.0.0.1:11211".parse(), Ok(Target::Tcp(([127, 0, 0, 1], 11211).into())));
-        assert_eq!("unix:/tmp/s".parse(), Ok(Target::Unix("/tmp/s".into())));
-        assert!("127.0.0.1".parse::<Target>().is_err());
-        assert!("unix:".parse::<Target>().is_err());
-        assert!("127.0.0.1:70000".parse::<Target>().is_err());
+        assert_eq!(
+            "127.0.0.1:11211".parse(),
+            Ok(ServerAddress::Tcp(([127, 0, 0, 1], 11211).into()))
+        );
+        assert_eq!("unix:/tmp/s".parse(), Ok(ServerAddress::Unix("/tmp/s".into())));
+        assert!("127.0.0.1".parse::<ServerAddress>().is_err());
+        assert!("unix:".parse::<ServerAddress>().is_err());
+        assert!("127.0.0.1:70000".parse::<ServerAddress>().is_err());
     }
 }

@@ -45,7 +45,7 @@ impl TlsSession {
     }
 
     /// Decrypts `received`. The next call overwrites the result.
-    pub fn open(&mut self, mut received: &[u8]) -> io::Result<&[u8]> {
+    pub fn decrypt(&mut self, mut received: &[u8]) -> io::Result<&[u8]> {
         self.plain.clear();
         while !received.is_empty() {
             self.connection.read_tls(&mut received)?;
@@ -58,7 +58,7 @@ impl TlsSession {
     }
 
     /// Encrypts `plain` and appends it to `output`.
-    pub fn seal(&mut self, plain: &[u8], output: &mut Vec<u8>) -> io::Result<()> {
+    pub fn encrypt(&mut self, plain: &[u8], output: &mut Vec<u8>) -> io::Result<()> {
         self.connection.writer().write_all(plain)?;
         while self.connection.wants_write() {
             self.connection.write_tls(output)?;
@@ -133,7 +133,7 @@ pub struct Certificate {
 impl Certificate {
     /// Creates a certificate that is valid during this run.
     pub fn create() -> Result<Certificate, BenchError> {
-        let failed = BenchError::machine("cannot create a certificate");
+        let failed = BenchError::os_error("cannot create a certificate");
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]);
         let made = made.map_err(|error| failed(io::Error::other(error)))?;
         let folder = std::env::temp_dir().join(format!("ringbench-{}", std::process::id()));
@@ -141,7 +141,7 @@ impl Certificate {
         let written = fs::create_dir_all(&folder)
             .and_then(|()| write(CHAIN, made.cert.pem()))
             .and_then(|()| write(KEY, made.signing_key.serialize_pem()));
-        written.map_err(BenchError::machine("cannot write a certificate"))?;
+        written.map_err(BenchError::os_error("cannot write a certificate"))?;
         Ok(Certificate { folder })
     }
 

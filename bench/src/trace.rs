@@ -21,13 +21,13 @@ use flate2::read::MultiGzDecoder;
 
 use crate::error::BenchError;
 use crate::random::standard_normal;
-use crate::twitter::{Cluster, ClusterOperation};
+use crate::twitter::{TwitterCluster, TwitterOperation};
 use patterns::Pattern;
 
 /// The operation of a request. Traces have only gets. All writes of a Twitter cluster are replayed
 /// as sets. Only patterns have reads and touches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum TraceAction {
     /// A `get`, followed by a `set` if it misses.
     Get,
     /// A `get` of a record that is not stored again after a miss.
@@ -42,7 +42,7 @@ pub enum Action {
 
 /// One request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct TraceRequest {
     /// The key's number.
     pub key: u32,
     /// Length of its value.
@@ -50,7 +50,7 @@ pub struct Request {
     /// Time to live; 0 for none.
     pub ttl_seconds: u32,
     /// The operation.
-    pub action: Action,
+    pub action: TraceAction,
 }
 
 /// A list of requests, ready to replay as often as needed.
@@ -59,10 +59,10 @@ pub struct Replay {
     /// Name of the file or of the cluster.
     pub name: String,
     /// The requests in their order.
-    pub requests: Vec<Request>,
+    pub requests: Vec<TraceRequest>,
     /// Requests per second as recorded. Only set if the requests have times to live.
     pub rate: Option<f64>,
-    cluster: Option<Cluster>,
+    cluster: Option<TwitterCluster>,
 }
 
 impl Replay {
@@ -86,28 +86,29 @@ impl Replay {
         let words = read_words(BufReader::new(file), words_per_request, requests_max)
             .map_err(unreadable)?;
         let requests = match words_per_request {
-            1 => with_sizes_of_their_own(&words, footprint_bytes),
-            _ => words.chunks_exact(2).map(|pair| Request::get(pair[0], pair[1])).collect(),
+            1 => with_generated_sizes(&words, footprint_bytes),
+            _ => words.chunks_exact(2).map(|pair| TraceRequest::get(pair[0], pair[1])).collect(),
         };
         Ok(Replay { name, requests, rate: None, cluster: None })
     }
 
     /// Generates `count` requests of a Twitter cluster for `keys` keys.
-    pub fn from_cluster(cluster: Cluster, keys: u32, count: usize) -> Replay {
-        let requests = cluster.requests(keys, SEED).take(count).map(|(key, asked)| Request {
-            key,
-            value_bytes: cluster.value_bytes(key) as u32,
-            ttl_seconds: cluster.ttl_seconds(key),
-            action: match asked {
-                ClusterOperation::Get | ClusterOperation::Gets => Action::Get,
-                ClusterOperation::Delete => Action::Delete,
-                ClusterOperation::Set
-                | ClusterOperation::Add
-                | ClusterOperation::Cas
-                | ClusterOperation::Prepend
-                | ClusterOperation::Incr => Action::Set,
-            },
-        });
+    pub fn from_cluster(cluster: TwitterCluster, keys: u32, count: usize) -> Replay {
+        let requests =
+            cluster.requests(keys, SEED).take(count).map(|(key, operation)| TraceRequest {
+                key,
+                value_bytes: cluster.value_bytes(key) as u32,
+                ttl_seconds: cluster.ttl_seconds(key),
+                action: match operation {
+                    TwitterOperation::Get | TwitterOperation::Gets => TraceAction::Get,
+                    TwitterOperation::Delete => TraceAction::Delete,
+                    TwitterOperation::Set
+                    | TwitterOperation::Add
+                    | TwitterOperation::Cas
+                    | TwitterOperation::Prepend
+                    | TwitterOperation::Incr => TraceAction::Set,
+                },
+            });
         let name = format!("cluster{}", cluster.number);
         Replay {
             name,
@@ -158,21 +159,21 @@ impl Replay {
     }
 }
 
-impl Request {
-    fn get(key: u32, value_bytes: u32) -> Request {
-        Request { key, value_bytes, ttl_seconds: 0, action: Action::Get }
+impl TraceRequest {
+    fn get(key: u32, value_bytes: u32) -> TraceRequest {
+        TraceRequest { key, value_bytes, ttl_seconds: 0, action: TraceAction::Get }
     }
 }
 
 /// Reads the words of up to `requests_max` requests. The error says why the bytes are not a trace.
 fn read_words(
-    packed: impl Read,
+    compressed: impl Read,
     words_per_request: usize,
     requests_max: usize,
 ) -> Result<Vec<u32>, String> {
     let bytes_max = (requests_max.saturating_mul(words_per_request * 4)) as u64;
     let mut bytes = Vec::new();
-    MultiGzDecoder::new(packed)
+    MultiGzDecoder::new(compressed)
         .take(bytes_max)
         .read_to_end(&mut bytes)
         .map_err(|error| error.to_string())?;
@@ -192,14 +193,14 @@ fn read_words(
         .collect())
 }
 
-fn with_sizes_of_their_own(keys: &[u32], footprint_bytes: u64) -> Vec<Request> {
+fn with_generated_sizes(keys: &[u32], footprint_bytes: u64) -> Vec<TraceRequest> {
     let mut sizes: HashMap<u32, f64> = HashMap::new();
     for key in keys {
         sizes.entry(*key).or_insert_with(|| standard_normal(u64::from(*key)).exp());
     }
     let scale = footprint_bytes as f64 / sizes.values().sum::<f64>();
     let bytes = |key: &u32| (sizes[key] * scale).clamp(SIZE_MIN, SIZE_MAX) as u32;
-    keys.iter().map(|key| Request::get(*key, bytes(key))).collect()
+    keys.iter().map(|key| TraceRequest::get(*key, bytes(key))).collect()
 }
 
 /// The highest number of keys for which sizes are listed; far above that of any trace in use.
@@ -216,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    fn packed(bytes: &[u8]) -> Vec<u8> {
+    fn compressed(bytes: &[u8]) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(bytes).unwrap();
         encoder.finish().unwrap()
@@ -226,19 +227,19 @@ mod tests {
     fn a_trace_is_read_up_to_the_requested_length() {
         let bytes: Vec<u8> =
             [1u32, 100, 2, 200].iter().flat_map(|word| word.to_le_bytes()).collect();
-        let packed = packed(&bytes);
-        assert_eq!(read_words(&packed[..], 1, 10), Ok(vec![1, 100, 2, 200]));
-        assert_eq!(read_words(&packed[..], 2, 1), Ok(vec![1, 100]));
+        let compressed = compressed(&bytes);
+        assert_eq!(read_words(&compressed[..], 1, 10), Ok(vec![1, 100, 2, 200]));
+        assert_eq!(read_words(&compressed[..], 2, 1), Ok(vec![1, 100]));
     }
 
     #[test]
     fn invalid_trace_files_are_refused() {
-        let whole = packed(&[7; 4096]);
+        let whole = compressed(&[7; 4096]);
         assert!(read_words(&whole[..whole.len() - 4], 1, usize::MAX).is_err(), "cut off");
         assert!(read_words(&b"no gzip at all"[..], 1, 10).is_err());
-        assert!(read_words(&packed(&[1, 2, 3])[..], 1, 10).is_err(), "no whole word");
-        assert!(read_words(&packed(&[0; 12])[..], 2, 10).is_err(), "half a request");
-        assert!(read_words(&packed(&[])[..], 1, 10).is_err(), "nothing");
+        assert!(read_words(&compressed(&[1, 2, 3])[..], 1, 10).is_err(), "no whole word");
+        assert!(read_words(&compressed(&[0; 12])[..], 2, 10).is_err(), "half a request");
+        assert!(read_words(&compressed(&[])[..], 1, 10).is_err(), "nothing");
         let mut garbled = whole.clone();
         let middle = whole.len() / 2;
         garbled[middle] ^= 0xff;
@@ -251,7 +252,7 @@ mod tests {
     #[test]
     fn sizes_belong_to_keys_and_sum_to_the_footprint() {
         let keys: Vec<u32> = (0..20_000).map(|n| n % 10_000).collect();
-        let requests = with_sizes_of_their_own(&keys, 10_000 * 1000);
+        let requests = with_generated_sizes(&keys, 10_000 * 1000);
         assert_eq!(requests[..10_000], requests[10_000..]);
         let sum: u64 =
             requests[..10_000].iter().map(|request| u64::from(request.value_bytes)).sum();
@@ -261,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_cluster_is_replayed_with_its_keys_sizes_and_times() {
-        let cluster = Cluster::find(26).unwrap();
+        let cluster = TwitterCluster::find(26).unwrap();
         let replay = Replay::from_cluster(cluster.clone(), 1000, 5000);
         assert_eq!(replay.requests.len(), 5000);
         for request in &replay.requests {

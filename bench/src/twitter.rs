@@ -15,7 +15,7 @@ use crate::random::{Random, standard_normal};
 
 /// The operation of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterOperation {
+pub enum TwitterOperation {
     /// `get`.
     Get,
     /// `gets`, which also returns the CAS unique.
@@ -36,7 +36,7 @@ pub enum ClusterOperation {
 
 /// One cluster of the table.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Cluster {
+pub struct TwitterCluster {
     /// Its number in the table.
     pub number: u32,
     /// Length of every key.
@@ -48,14 +48,14 @@ pub struct Cluster {
     /// Exponent of Zipf's law; 0 is uniform.
     pub exponent: f64,
     /// Operations with their shares, which do not always sum to 100.
-    pub operations: Vec<(ClusterOperation, u32)>,
+    pub operations: Vec<(TwitterOperation, u32)>,
     /// Times to live in seconds with their shares.
     pub ttls: Vec<(u32, u32)>,
 }
 
-impl Cluster {
+impl TwitterCluster {
     /// The cluster with this number, or a message that there is none.
-    pub fn find(number: u32) -> Result<Cluster, String> {
+    pub fn find(number: u32) -> Result<TwitterCluster, String> {
         let rows =
             TABLE.lines().map(|line| parse(line).expect("the table is a constant, and tested"));
         rows.into_iter()
@@ -84,8 +84,8 @@ impl Cluster {
     }
 
     /// An endless sequence of requests for `keys` keys, determined by the seed.
-    pub fn requests(&self, keys: u32, seed: u64) -> ClusterRequests {
-        ClusterRequests {
+    pub fn requests(&self, keys: u32, seed: u64) -> TwitterRequests {
+        TwitterRequests {
             random: Random::new(seed),
             zipf: Zipf::new(keys, self.exponent),
             operations: self.operations.clone(),
@@ -93,18 +93,18 @@ impl Cluster {
     }
 }
 
-/// See [`Cluster::requests`]. Key 0 is the most popular.
+/// See [`TwitterCluster::requests`]. Key 0 is the most popular.
 #[derive(Clone, Debug)]
-pub struct ClusterRequests {
+pub struct TwitterRequests {
     random: Random,
     zipf: Zipf,
-    operations: Vec<(ClusterOperation, u32)>,
+    operations: Vec<(TwitterOperation, u32)>,
 }
 
-impl Iterator for ClusterRequests {
-    type Item = (u32, ClusterOperation);
+impl Iterator for TwitterRequests {
+    type Item = (u32, TwitterOperation);
 
-    fn next(&mut self) -> Option<(u32, ClusterOperation)> {
+    fn next(&mut self) -> Option<(u32, TwitterOperation)> {
         let key = self.zipf.draw(&mut self.random) - 1;
         Some((key, *weighted(&self.operations, &mut self.random)))
     }
@@ -125,15 +125,15 @@ fn weighted<'a, T>(alternatives: &'a [(T, u32)], random: &mut Random) -> &'a T {
 
 /// Parses `number key value requests/s exponent operations ttls`. Returns `None` if a field is
 /// missing or invalid.
-fn parse(line: &str) -> Option<Cluster> {
+fn parse(line: &str) -> Option<TwitterCluster> {
     let mut fields = line.split_ascii_whitespace();
-    let cluster = Cluster {
+    let cluster = TwitterCluster {
         number: fields.next()?.parse().ok()?,
         key_bytes: fields.next()?.parse().ok()?,
         value_bytes_mean: fields.next()?.parse().ok()?,
         rate: fields.next()?.parse().ok()?,
         exponent: fields.next()?.parse().ok()?,
-        operations: shares(fields.next()?, asked)?,
+        operations: shares(fields.next()?, parse_operation)?,
         ttls: shares(fields.next()?, |ttl| ttl.parse().ok())?,
     };
     fields.next().is_none().then_some(cluster)
@@ -149,16 +149,16 @@ fn shares<T>(text: &str, read: impl Fn(&str) -> Option<T>) -> Option<Vec<(T, u32
     Some(shares)
 }
 
-fn asked(name: &str) -> Option<ClusterOperation> {
+fn parse_operation(name: &str) -> Option<TwitterOperation> {
     Some(match name {
-        "get" => ClusterOperation::Get,
-        "gets" => ClusterOperation::Gets,
-        "set" => ClusterOperation::Set,
-        "add" => ClusterOperation::Add,
-        "cas" => ClusterOperation::Cas,
-        "prepend" => ClusterOperation::Prepend,
-        "incr" => ClusterOperation::Incr,
-        "delete" => ClusterOperation::Delete,
+        "get" => TwitterOperation::Get,
+        "gets" => TwitterOperation::Gets,
+        "set" => TwitterOperation::Set,
+        "add" => TwitterOperation::Add,
+        "cas" => TwitterOperation::Cas,
+        "prepend" => TwitterOperation::Prepend,
+        "incr" => TwitterOperation::Incr,
+        "delete" => TwitterOperation::Delete,
         _ => return None,
     })
 }
@@ -180,13 +180,14 @@ mod tests {
 
     #[test]
     fn every_row_of_the_table_is_parsed() {
-        let clusters: Vec<Cluster> = TABLE.lines().map(|line| parse(line).expect(line)).collect();
+        let clusters: Vec<TwitterCluster> =
+            TABLE.lines().map(|line| parse(line).expect(line)).collect();
         assert_eq!(clusters.len(), 51);
         for cluster in &clusters {
-            assert_eq!(Cluster::find(cluster.number).as_ref(), Ok(cluster));
+            assert_eq!(TwitterCluster::find(cluster.number).as_ref(), Ok(cluster));
             assert!(cluster.key_bytes <= 250 && cluster.rate > 0.0);
         }
-        assert!(Cluster::find(5).is_err() && Cluster::find(55).is_err());
+        assert!(TwitterCluster::find(5).is_err() && TwitterCluster::find(55).is_err());
         for wrong in [
             "",
             "1 2 3 4 5 get:1",
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_requests() {
-        let cluster = Cluster::find(4).unwrap();
+        let cluster = TwitterCluster::find(4).unwrap();
         let draw = |seed| cluster.requests(10_000, seed).take(1000).collect::<Vec<_>>();
         assert_eq!(draw(1), draw(1));
         assert_ne!(draw(1), draw(2));
@@ -209,7 +210,7 @@ mod tests {
     /// With 200,000 keys, the mean of a log-normal sample with sigma 1 deviates by about 0.3 %.
     #[test]
     fn sizes_times_and_operations_have_the_means_of_the_table() {
-        let cluster = Cluster::find(4).unwrap();
+        let cluster = TwitterCluster::find(4).unwrap();
         let keys = 200_000;
         let mean =
             (0..keys).map(|key| cluster.value_bytes(key) as f64).sum::<f64>() / f64::from(keys);
@@ -217,13 +218,13 @@ mod tests {
         let short = (0..keys).filter(|key| cluster.ttl_seconds(*key) == 60).count() as f64;
         assert!((short / f64::from(keys) - 0.39).abs() < 0.01, "{short}");
         let requests = cluster.requests(keys, 7).take(100_000);
-        let sets = requests.filter(|(_, asked)| *asked == ClusterOperation::Set).count();
+        let sets = requests.filter(|(_, operation)| *operation == TwitterOperation::Set).count();
         assert!((6_600..7_400).contains(&sets), "{sets}");
     }
 
     #[test]
     fn an_exponent_of_zero_is_uniform() {
-        let cluster = Cluster::find(35).unwrap();
+        let cluster = TwitterCluster::find(35).unwrap();
         let mut counts = [0u32; 100];
         cluster.requests(100, 3).take(100_000).for_each(|(key, _)| counts[key as usize] += 1);
         assert!(counts.iter().all(|count| (800..1200).contains(count)), "{counts:?}");
@@ -231,7 +232,7 @@ mod tests {
 
     #[test]
     fn keys_have_their_length() {
-        let cluster = Cluster::find(45).unwrap();
+        let cluster = TwitterCluster::find(45).unwrap();
         let key = |key| {
             let mut out = Vec::new();
             cluster.append_key(key, &mut out);

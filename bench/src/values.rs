@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use crate::random::{Random, standard_normal};
-use crate::twitter::Cluster;
+use crate::twitter::TwitterCluster;
 
 /// Lengths of the values, as given on the command line.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +20,7 @@ pub enum ValueBytes {
         sigma: f64,
     },
     /// The distribution of a Twitter cluster.
-    Cluster(Cluster),
+    TwitterCluster(TwitterCluster),
     /// The lengths in the trace.
     Trace,
 }
@@ -35,7 +35,7 @@ impl FromStr for ValueBytes {
             "cluster" => {
                 let number =
                     rest.parse().map_err(|_| format!("{rest} is not the number of a cluster"))?;
-                Cluster::find(number).map(ValueBytes::Cluster)
+                TwitterCluster::find(number).map(ValueBytes::TwitterCluster)
             }
             "log-normal" => log_normal(rest),
             _ => match text.parse() {
@@ -97,7 +97,7 @@ impl Sizes {
                     .map(|key| (bytes(key).round() as u32).clamp(1, VALUE_BYTES_MAX as u32))
                     .collect()
             }
-            ValueBytes::Cluster(cluster) => {
+            ValueBytes::TwitterCluster(cluster) => {
                 (0..SAMPLES).map(|key| cluster.value_bytes(key) as u32).collect()
             }
             ValueBytes::Trace => of_trace.to_vec(),
@@ -190,7 +190,7 @@ mod tests {
             "log-normal:200:0.5".parse(),
             Ok(ValueBytes::LogNormal { mean: 200.0, sigma: 0.5 })
         );
-        assert!(matches!("cluster:4".parse(), Ok(ValueBytes::Cluster(_))));
+        assert!(matches!("cluster:4".parse(), Ok(ValueBytes::TwitterCluster(_))));
         for wrong in [
             "",
             "x",

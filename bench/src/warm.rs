@@ -12,12 +12,12 @@ use clap::Args;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::child::Server;
-use crate::client::{Client, append_set, not_a_reply};
+use crate::child::ServerProcess;
+use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::process::resident_bytes;
 use crate::random::Random;
-use crate::reply::Piece;
+use crate::reply::ReplyPart;
 use crate::report;
 
 /// Options of `ringbench warm`.
@@ -74,17 +74,21 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
     let mut model =
         Model { rounds: vec![0; keys as usize], round: 1, value_bytes: args.value_bytes as usize };
     let mut server = start(args, &file, args.threads)?.0;
-    model.fill(&mut Client::connect(server.target())?)?;
+    model.fill(&mut BlockingClient::connect(server.target())?)?;
     let mut random = Random::new(1);
     let mut cycles = Vec::new();
     for number in 0..args.cycles {
-        model.change(&mut Client::connect(server.target())?, args.change_one_in, &mut random)?;
+        model.change(
+            &mut BlockingClient::connect(server.target())?,
+            args.change_one_in,
+            &mut random,
+        )?;
         let stopping = Instant::now();
         server.stop_with(Signal::USR1)?;
         let stop = stopping.elapsed();
         let threads = args.other_threads.filter(|_| number % 2 == 0).unwrap_or(args.threads);
         let (next, start) = start(args, &file, threads)?;
-        let (lost, wrong) = model.check(&mut Client::connect(next.target())?)?;
+        let (lost, wrong) = model.check(&mut BlockingClient::connect(next.target())?)?;
         let resident_bytes = resident_bytes(next.pid())?;
         let cycle = Cycle { records: model.records(), stop, start, lost, wrong, resident_bytes };
         if !args.json {
@@ -94,10 +98,10 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
         server = next;
     }
     drop(server);
-    sum_up(args, &cycles)
+    summarize(args, &cycles)
 }
 
-fn sum_up(args: &WarmArgs, cycles: &[Cycle]) -> Result<(), BenchError> {
+fn summarize(args: &WarmArgs, cycles: &[Cycle]) -> Result<(), BenchError> {
     let (lost, wrong) =
         cycles.iter().fold((0, 0), |sum, cycle| (sum.0 + cycle.lost, sum.1 + cycle.wrong));
     let mut starts: Vec<Duration> = cycles.iter().map(|cycle| cycle.start).collect();
@@ -124,7 +128,7 @@ fn sum_up(args: &WarmArgs, cycles: &[Cycle]) -> Result<(), BenchError> {
     if lost + wrong == 0 {
         return Ok(());
     }
-    Err(BenchError::Violated(format!("{lost} records were lost and {wrong} were wrong")))
+    Err(BenchError::Violation(format!("{lost} records were lost and {wrong} were wrong")))
 }
 
 impl Cycle {
@@ -148,17 +152,17 @@ fn start(
     args: &WarmArgs,
     file: &MemoryFile,
     threads: u16,
-) -> Result<(Server, Duration), BenchError> {
-    let own = std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+) -> Result<(ServerProcess, Duration), BenchError> {
+    let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     let path = args.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
     let megabytes = ((args.gib * MEMORY_HEADROOM * 1024.0).ceil() as u64).max(64).to_string();
     let (threads, file) = (threads.to_string(), file.0.display().to_string());
     let arguments =
         ["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &megabytes, "-e", &file];
     let starting = Instant::now();
-    let server = Server::start(&path, &arguments, &[])?;
-    let mut client = Client::connect(server.target())?;
-    client.exchange(b"mn\r\n", 1, |piece| Ok(piece == Piece::Line(b"MN")))?;
+    let server = ServerProcess::start(&path, &arguments, &[])?;
+    let mut client = BlockingClient::connect(server.target())?;
+    client.exchange(b"mn\r\n", 1, |part| Ok(part == ReplyPart::Line(b"MN")))?;
     Ok((server, starting.elapsed()))
 }
 
@@ -186,7 +190,7 @@ impl Model {
         self.rounds.iter().filter(|round| **round != 0).count() as u64
     }
 
-    fn fill(&mut self, client: &mut Client) -> Result<(), BenchError> {
+    fn fill(&mut self, client: &mut BlockingClient) -> Result<(), BenchError> {
         let keys: Vec<u32> = (0..self.rounds.len() as u32).collect();
         keys.chunks(BATCH_KEYS).try_for_each(|keys| self.apply(client, keys, |_| false))
     }
@@ -194,7 +198,7 @@ impl Model {
     /// Overwrites, deletes or recreates one key in `one_in`.
     fn change(
         &mut self,
-        client: &mut Client,
+        client: &mut BlockingClient,
         one_in: u32,
         random: &mut Random,
     ) -> Result<(), BenchError> {
@@ -211,7 +215,7 @@ impl Model {
 
     fn apply(
         &mut self,
-        client: &mut Client,
+        client: &mut BlockingClient,
         keys: &[u32],
         mut deletes: impl FnMut(u32) -> bool,
     ) -> Result<(), BenchError> {
@@ -230,15 +234,15 @@ impl Model {
                 self.rounds[key as usize] = self.round;
             }
         }
-        client.exchange(&requests, keys.len(), |piece| match piece {
-            Piece::Line(b"STORED" | b"DELETED" | b"NOT_FOUND") => Ok(true),
-            other => Err(not_a_reply("set or delete", other)),
+        client.exchange(&requests, keys.len(), |part| match part {
+            ReplyPart::Line(b"STORED" | b"DELETED" | b"NOT_FOUND") => Ok(true),
+            other => Err(unexpected_reply("set or delete", other)),
         })
     }
 
     /// Reads every key. Returns the number of lost records, and of those that are wrong or should
     /// have been deleted.
-    fn check(&self, client: &mut Client) -> Result<(u64, u64), BenchError> {
+    fn check(&self, client: &mut BlockingClient) -> Result<(u64, u64), BenchError> {
         let (mut found, mut wrong) = (0, 0);
         let keys: Vec<u32> = (0..self.rounds.len() as u32).collect();
         let mut requests = String::new();
@@ -249,12 +253,12 @@ impl Model {
                 write!(requests, " {}", name(*key)).expect("writing to a String can't fail");
             });
             requests.push_str("\r\n");
-            client.exchange(requests.as_bytes(), 1, |piece| {
-                if let Piece::Value { key, data } = piece {
+            client.exchange(requests.as_bytes(), 1, |part| {
+                if let ReplyPart::Value { key, data } = part {
                     found += 1;
                     wrong += u64::from(!self.is_right(key, data));
                 }
-                Ok(piece == Piece::Line(b"END"))
+                Ok(part == ReplyPart::Line(b"END"))
             })?;
         }
         Ok((self.records().saturating_sub(found), wrong))

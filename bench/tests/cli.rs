@@ -75,11 +75,11 @@ impl ServerScript {
         )
     }
 
-    fn with_script(name: &str, death: &str) -> ServerScript {
+    fn with_script(name: &str, prelude: &str) -> ServerScript {
         let path = std::env::temp_dir().join(format!("ringbench-{name}-{}", std::process::id()));
         let own = env!("CARGO_BIN_EXE_ringbench");
         // Servers are started with `-l ADDRESS -p PORT`.
-        let script = format!("#!/bin/sh\n{death}exec {own} floor --port \"$4\"\n");
+        let script = format!("#!/bin/sh\n{prelude}exec {own} floor --port \"$4\"\n");
         fs::write(&path, script).expect("the temporary folder is writable");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).expect("it was just written");
         ServerScript { path }
@@ -103,9 +103,9 @@ fn without_a_server_there_is_no_result() {
         .and_then(|listener| listener.local_addr())
         .expect("a free port")
         .port();
-    let nobody = format!("127.0.0.1:{port}");
+    let unused_address = format!("127.0.0.1:{port}");
     for command in ["load", "pairs", "idle"] {
-        assert_no_result(&[command, "--server", &nobody], "cannot connect");
+        assert_no_result(&[command, "--server", &unused_address], "cannot connect");
     }
     assert_no_result(&["load", "--server", "unix:/nonexistent"], "cannot connect");
 }
@@ -161,11 +161,11 @@ fn a_rate_that_no_server_reaches_gives_no_result() {
 /// Goal: if a server dies during a run, the run soon ends with an error and without figures.
 #[test]
 fn a_server_that_exits_during_a_run_gives_no_result() {
-    let stand = ServerScript::dying("dying");
+    let script = ServerScript::dying("dying");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = listener.local_addr().expect("the socket is bound").port().to_string();
     drop(listener);
-    let mut server = Command::new(stand.path())
+    let mut server = Command::new(script.path())
         .args(["-l", "127.0.0.1", "-p", &port])
         .stdout(Stdio::null())
         .spawn()
@@ -226,9 +226,9 @@ fn a_server_that_exits_during_a_comparison_gives_no_result() {
     let (dying, floor) = (ServerScript::dying("dying-ringcached"), ServerScript::new("memcached"));
     let compare =
         ["compare", "--ringcached", dying.path(), "--memcached", floor.path(), "--client-cpu", "0"];
-    let length = ["--seconds", "5", "--rounds", "1", "--rows", "depth1"];
+    let timing = ["--seconds", "5", "--rounds", "1", "--rows", "depth1"];
     assert_no_result(
-        &[&compare[..], &length].concat(),
+        &[&compare[..], &timing].concat(),
         "the server closed a connection during the run",
     );
 }
@@ -239,9 +239,9 @@ fn a_comparison_reports_every_requested_row() {
     let peer = ServerScript::new("as-memcached");
     let compare =
         ["compare", "--ringcached", floor.path(), "--memcached", peer.path(), "--client-cpu", "0"];
-    let length = ["--seconds", "0.1", "--rounds", "1", "--rows", "depth16,set16"];
+    let timing = ["--seconds", "0.1", "--rounds", "1", "--rows", "depth16,set16"];
     let run = |format: &[&str]| {
-        let output = ringbench(&[&compare[..], &length, format].concat());
+        let output = ringbench(&[&compare[..], &timing, format].concat());
         assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("a report is text")
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::error::BenchError;
 use crate::process::lower_priority;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// An attack: the number of connections, their requests and their pace.
 #[derive(Clone, Copy)]
@@ -16,13 +16,13 @@ pub struct Attack {
     /// Number of open connections. If the server closes a connection, it is reopened.
     pub connections: usize,
     /// Creates the request of connection `number`.
-    pub request: fn(number: usize) -> Request,
+    pub request: fn(number: usize) -> AttackRequest,
     /// How fast the bytes are sent.
-    pub pace: Pace,
+    pub pace: SendPace,
 }
 
 /// The bytes that one connection sends: `head`, then `filler_bytes` bytes of filler.
-pub struct Request {
+pub struct AttackRequest {
     /// Commands.
     pub head: Vec<u8>,
     /// Number of filler bytes after the commands, such as a part of a value.
@@ -31,7 +31,7 @@ pub struct Request {
 
 /// How fast a connection sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum SendPace {
     /// Sends the request once, as fast as the server reads it.
     Once,
     /// Repeats the request, as fast as the server reads it.
@@ -42,24 +42,24 @@ pub enum Pace {
 
 struct Attacker {
     socket: Option<TcpStream>,
-    request: Request,
+    request: AttackRequest,
     sent_bytes: usize,
 }
 
 impl Attack {
-    /// Attacks `target` until `is_over` is set. Runs at the lowest priority, so that the attack's
-    /// CPU time does not look like latency of the server. Returns how many connections the server
-    /// has closed.
-    pub fn run(&self, target: &Target, is_over: &AtomicBool) -> Result<u64, BenchError> {
+    /// Attacks `target` until `should_stop` is set. Runs at the lowest priority, so that the
+    /// attack's CPU time does not look like latency of the server. Returns how many connections the
+    /// server has closed.
+    pub fn run(&self, target: &ServerAddress, should_stop: &AtomicBool) -> Result<u64, BenchError> {
         lower_priority()?;
         let mut closed = 0;
         let mut attackers: Vec<Attacker> = (0..self.connections)
             .map(|number| Attacker { socket: None, request: (self.request)(number), sent_bytes: 0 })
             .collect();
-        while !is_over.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             let mut has_sent = false;
             for attacker in &mut attackers {
-                if is_over.load(Ordering::Relaxed) {
+                if should_stop.load(Ordering::Relaxed) {
                     break;
                 }
                 match attacker.step(target, self.pace) {
@@ -70,7 +70,7 @@ impl Attack {
                     }
                 }
             }
-            if self.pace == Pace::Drip {
+            if self.pace == SendPace::Drip {
                 std::thread::sleep(DRIP_PAUSE);
             } else if !has_sent {
                 std::thread::sleep(IDLE_PAUSE);
@@ -82,7 +82,7 @@ impl Attack {
 
 impl Attacker {
     /// Sends as much as the socket accepts without blocking. Returns the number of bytes.
-    fn step(&mut self, target: &Target, pace: Pace) -> std::io::Result<usize> {
+    fn step(&mut self, target: &ServerAddress, pace: SendPace) -> std::io::Result<usize> {
         let socket = match &mut self.socket {
             Some(socket) => socket,
             None => {
@@ -92,14 +92,14 @@ impl Attacker {
             }
         };
         let length = self.request.head.len() + self.request.filler_bytes;
-        if self.sent_bytes == length && pace == Pace::Repeated {
+        if self.sent_bytes == length && pace == SendPace::Repeated {
             self.sent_bytes = 0;
         }
         let bytes = match self.request.head.get(self.sent_bytes..) {
             Some(head) if !head.is_empty() => head,
             _ => &FILLER[..(length - self.sent_bytes).min(FILLER.len())],
         };
-        let bytes = if pace == Pace::Drip { &bytes[..bytes.len().min(1)] } else { bytes };
+        let bytes = if pace == SendPace::Drip { &bytes[..bytes.len().min(1)] } else { bytes };
         if bytes.is_empty() {
             return Ok(0);
         }
@@ -133,20 +133,22 @@ mod tests {
     #[test]
     fn a_closed_connection_is_opened_again() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let target = Target::Tcp(listener.local_addr().unwrap());
-        let request =
-            |number| Request { head: format!("set {number}\r\n").into_bytes(), filler_bytes: 5 };
-        let attack = Attack { connections: 1, request, pace: Pace::Repeated };
-        let is_over = AtomicBool::new(false);
+        let target = ServerAddress::Tcp(listener.local_addr().unwrap());
+        let request = |number| AttackRequest {
+            head: format!("set {number}\r\n").into_bytes(),
+            filler_bytes: 5,
+        };
+        let attack = Attack { connections: 1, request, pace: SendPace::Repeated };
+        let should_stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let attacking = scope.spawn(|| attack.run(&target, &is_over));
+            let attack_thread = scope.spawn(|| attack.run(&target, &should_stop));
             for _ in 0..2 {
                 let mut received = [0; 24];
                 listener.accept().unwrap().0.read_exact(&mut received).unwrap();
                 assert_eq!(&received, b"set 0\r\nxxxxxset 0\r\nxxxxx");
             }
-            is_over.store(true, Ordering::Relaxed);
-            assert!(attacking.join().unwrap().unwrap() >= 1);
+            should_stop.store(true, Ordering::Relaxed);
+            assert!(attack_thread.join().unwrap().unwrap() >= 1);
         });
     }
 }

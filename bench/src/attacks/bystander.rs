@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use crate::client::{Client, append_set};
+use crate::client::{BlockingClient, append_set};
 use crate::error::BenchError;
-use crate::process::sharpen_timers;
-use crate::reply::Piece;
-use crate::target::Target;
+use crate::process::minimize_timer_slack;
+use crate::reply::ReplyPart;
+use crate::target::ServerAddress;
 
 /// The client's measurements.
 pub struct BystanderResult {
@@ -21,44 +21,47 @@ pub struct BystanderResult {
     pub failures: u64,
 }
 
-/// Stores a value and reads it, [`PAIRS_PER_SECOND`] times a second, until `is_over` is set.
-pub fn watch(target: &Target, is_over: &AtomicBool) -> Result<BystanderResult, BenchError> {
-    sharpen_timers()?;
+/// Stores a value and reads it, [`PAIRS_PER_SECOND`] times a second, until `should_stop` is set.
+pub fn run_bystander(
+    target: &ServerAddress,
+    should_stop: &AtomicBool,
+) -> Result<BystanderResult, BenchError> {
+    minimize_timer_slack()?;
     let latency_us =
         Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds are valid");
-    let mut experience = BystanderResult { latency_us, failures: 0 };
-    let mut client = Client::connect(target)?;
+    let mut bystander = BystanderResult { latency_us, failures: 0 };
+    let mut client = BlockingClient::connect(target)?;
     let mut due = Instant::now();
     for number in 0_u64.. {
-        if is_over.load(Ordering::Relaxed) {
+        if should_stop.load(Ordering::Relaxed) {
             break;
         }
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         let key = format!("bystander{}", number % KEYS);
         let succeeded = store_and_read(&mut client, key.as_bytes());
-        experience.latency_us.saturating_record(due.elapsed().as_micros() as u64);
+        bystander.latency_us.saturating_record(due.elapsed().as_micros() as u64);
         if !matches!(succeeded, Ok(true)) {
-            experience.failures += 1;
+            bystander.failures += 1;
         }
         if succeeded.is_err() {
-            client = Client::connect(target)?;
+            client = BlockingClient::connect(target)?;
         }
         due += Duration::from_secs(1) / PAIRS_PER_SECOND;
     }
-    Ok(experience)
+    Ok(bystander)
 }
 
-fn store_and_read(client: &mut Client, key: &[u8]) -> Result<bool, BenchError> {
+fn store_and_read(client: &mut BlockingClient, key: &[u8]) -> Result<bool, BenchError> {
     let mut requests = Vec::new();
     append_set(&mut requests, key, 0, &[b'v'; VALUE_BYTES]);
     requests.extend([b"get ", key, b"\r\n"].concat());
     let (mut is_stored, mut is_found) = (false, false);
-    client.exchange(&requests, 2, |piece| {
-        match piece {
-            Piece::Line(line) => is_stored |= line == b"STORED",
-            Piece::Value { .. } => is_found = true,
+    client.exchange(&requests, 2, |part| {
+        match part {
+            ReplyPart::Line(line) => is_stored |= line == b"STORED",
+            ReplyPart::Value { .. } => is_found = true,
         }
-        Ok(matches!(piece, Piece::Line(_)))
+        Ok(matches!(part, ReplyPart::Line(_)))
     })?;
     Ok(is_stored && is_found)
 }

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::attackers::Attack;
-use super::bystander::{BystanderResult, watch};
-use crate::client::{Client, append_set};
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Table};
+use super::bystander::{BystanderResult, run_bystander};
+use crate::client::{BlockingClient, append_set};
+use crate::compare::row::{Goal, Ratio, RowOutcome, RowResult, Table};
 use crate::compare::setup::{Launch, Program, Setup};
 use crate::error::BenchError;
 use crate::load::OTHER_FILES;
 use crate::process::{allow_open_files, peak_resident_bytes, pin_thread};
-use crate::reply::Piece;
+use crate::reply::ReplyPart;
 
 /// Records that are stored before an attack.
 #[derive(Clone, Copy)]
@@ -35,28 +35,32 @@ struct Round {
 pub fn measure(
     setup: &Setup,
     attack: &Attack,
-    preparation: StoredRecords,
-) -> Result<Outcome, BenchError> {
+    stored: StoredRecords,
+) -> Result<RowOutcome, BenchError> {
     allow_open_files(attack.connections as u64 + OTHER_FILES)?;
     let columns = vec!["peak MiB", "p50 us", "p99 us", "failures", "closed"];
-    let mut finding = Finding { table: Table { columns, lines: Vec::new() }, ..Finding::default() };
+    let mut row_result =
+        RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for memory_mib in SIZES_MIB {
         let mut rounds = [Vec::new(), Vec::new()];
         for _ in 0..setup.rounds {
             for (program, rounds) in PROGRAMS.into_iter().zip(&mut rounds) {
-                rounds.push(round(setup, program, memory_mib, attack, preparation)?);
+                rounds.push(round(setup, program, memory_mib, attack, stored)?);
             }
         }
         let [ours, theirs] = rounds.map(|rounds| median(&rounds));
-        finding.ratios.extend(judge(memory_mib, &ours, &theirs));
+        row_result.ratios.extend(goal_ratios(memory_mib, &ours, &theirs));
         for (program, round) in PROGRAMS.into_iter().zip([ours, theirs]) {
-            finding.table.lines.push((format!("{} {memory_mib}", program.name()), round.figures()));
+            row_result
+                .table
+                .lines
+                .push((format!("{} {memory_mib}", program.name()), round.figures()));
         }
     }
-    Ok(Outcome::Found(finding))
+    Ok(RowOutcome::Measured(row_result))
 }
 
-fn judge(memory_mib: usize, ours: &Round, theirs: &Round) -> [Ratio; 3] {
+fn goal_ratios(memory_mib: usize, ours: &Round, theirs: &Round) -> [Ratio; 3] {
     let allowed_mib = (memory_mib as f64 + BEYOND_LIMIT_MIB).max(theirs.peak_mib);
     let ratio = |name: &str, value, goal| Ratio {
         name: format!("{name}, -m {memory_mib}"),
@@ -79,26 +83,28 @@ fn round(
     program: Program,
     memory_mib: usize,
     attack: &Attack,
-    preparation: StoredRecords,
+    stored: StoredRecords,
 ) -> Result<Round, BenchError> {
     let connections = ["-c".to_string(), (attack.connections as u64 + OTHER_FILES).to_string()];
     let launch = Launch { memory_mib, server_arguments: connections.to_vec(), ..setup.launch() };
     let server = setup.start(program, &launch)?;
     let target = server.target();
-    prepare(&mut Client::connect(target)?, preparation)?;
-    let is_over = AtomicBool::new(false);
+    prepare(&mut BlockingClient::connect(target)?, stored)?;
+    let should_stop = AtomicBool::new(false);
     let on_client_cpu = || pin_thread(&[setup.client_cpu]);
-    let (experience, closed) = std::thread::scope(|scope| {
-        let watching = scope.spawn(|| on_client_cpu().and_then(|()| watch(target, &is_over)));
+    let (bystander, closed) = std::thread::scope(|scope| {
+        let bystander_thread =
+            scope.spawn(|| on_client_cpu().and_then(|()| run_bystander(target, &should_stop)));
         // The bystander connects first, so that it does not wait in the accept queue.
         std::thread::sleep(HEAD_START);
-        let attacking = scope.spawn(|| on_client_cpu().and_then(|()| attack.run(target, &is_over)));
-        std::thread::sleep(setup.length);
-        is_over.store(true, Ordering::Relaxed);
-        let experience = watching.join().expect("the thread does not panic")?;
-        Ok::<_, BenchError>((experience, attacking.join().expect("the thread does not panic")?))
+        let attack_thread =
+            scope.spawn(|| on_client_cpu().and_then(|()| attack.run(target, &should_stop)));
+        std::thread::sleep(setup.duration);
+        should_stop.store(true, Ordering::Relaxed);
+        let bystander = bystander_thread.join().expect("the thread does not panic")?;
+        Ok::<_, BenchError>((bystander, attack_thread.join().expect("the thread does not panic")?))
     })?;
-    let BystanderResult { latency_us, failures } = experience;
+    let BystanderResult { latency_us, failures } = bystander;
     Ok(Round {
         peak_mib: peak_resident_bytes(server.pid())? as f64 / f64::from(1 << 20),
         p50_us: latency_us.value_at_quantile(0.5) as f64,
@@ -108,12 +114,12 @@ fn round(
     })
 }
 
-fn prepare(client: &mut Client, preparation: StoredRecords) -> Result<(), BenchError> {
-    let value = vec![b'x'; preparation.value_bytes];
-    for number in 0..preparation.records {
+fn prepare(client: &mut BlockingClient, stored: StoredRecords) -> Result<(), BenchError> {
+    let value = vec![b'x'; stored.value_bytes];
+    for number in 0..stored.records {
         let mut request = Vec::new();
         append_set(&mut request, format!("value{number}").as_bytes(), 0, &value);
-        client.exchange(&request, 1, |piece| Ok(matches!(piece, Piece::Line(_))))?;
+        client.exchange(&request, 1, |part| Ok(matches!(part, ReplyPart::Line(_))))?;
     }
     Ok(())
 }
@@ -155,9 +161,10 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_judged_by_the_larger_of_limit_and_memcached() {
-        let met =
-            |ours, theirs| judge(64, &ours, &theirs).map(|ratio| ratio.is_met() == Some(true));
+    fn the_memory_goal_is_the_larger_of_limit_and_memcached() {
+        let met = |ours, theirs| {
+            goal_ratios(64, &ours, &theirs).map(|ratio| ratio.is_met() == Some(true))
+        };
         assert_eq!(met(round(128.0, 20.0, 0.0), round(70.0, 10.0, 0.0)), [true; 3]);
         assert_eq!(met(round(129.0, 21.0, 1.0), round(70.0, 10.0, 0.0)), [false; 3]);
         assert_eq!(met(round(200.0, 10.0, 1.0), round(200.0, 10.0, 2.0)), [true; 3]);

@@ -1,11 +1,11 @@
 //! The attacks as data. To add an attack, add a row.
 
-use super::attackers::{Attack, Pace, Request};
+use super::attackers::{Attack, AttackRequest, SendPace};
 use super::measurement::{StoredRecords, measure};
 use crate::compare::row::Row;
 
 /// Creates a row from a name, a title, the number of connections, their pace, the records stored
-/// before the attack, and the request of each connection.
+/// before the attack (`COUNT x BYTES`), and the request of each connection.
 macro_rules! attack {
     (
         $name:literal, $title:literal,
@@ -16,7 +16,7 @@ macro_rules! attack {
             title: $title,
             measure: |setup| {
                 let attack =
-                    Attack { connections: $connections, request: $request, pace: Pace::$pace };
+                    Attack { connections: $connections, request: $request, pace: SendPace::$pace };
                 measure(setup, &attack, StoredRecords { records: $stored, value_bytes: $bytes })
             },
         }
@@ -52,7 +52,8 @@ pub const ROWS: &[Row] = &[
     attack!(
         "line", "2,000 endless lines of keys",
         2000, Once, 0 x 0, |_| {
-            Request { head: [b"get ".to_vec(), b"key ".repeat(16_000)].concat(), filler_bytes: 0 }
+            let head = [b"get ".to_vec(), b"key ".repeat(16_000)].concat();
+            AttackRequest { head, filler_bytes: 0 }
         }
     ),
     attack!(
@@ -84,13 +85,13 @@ pub const ROWS: &[Row] = &[
         "collisions", "SETs of keys whose XXH3 hashes are equal",
         1, Repeated, 0 x 0, |_| {
             let head = (0..100_000).flat_map(|number| colliding_set(number % 10_000)).collect();
-            Request { head, filler_bytes: 0 }
+            AttackRequest { head, filler_bytes: 0 }
         }
     ),
     attack!(
         "idle", "5,000 idle connections",
         5000, Once, 0 x 0, |_| {
-            Request { head: Vec::new(), filler_bytes: 0 }
+            AttackRequest { head: Vec::new(), filler_bytes: 0 }
         }
     ),
     attack!(
@@ -102,13 +103,13 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// A `set` without the last byte of its value.
-fn unfinished_set(number: usize, value_bytes: usize) -> Request {
+fn unfinished_set(number: usize, value_bytes: usize) -> AttackRequest {
     let head = format!("set attack{number} 0 0 {value_bytes}\r\n").into_bytes();
-    Request { head, filler_bytes: value_bytes - 1 }
+    AttackRequest { head, filler_bytes: value_bytes - 1 }
 }
 
-fn repeated(request: &[u8], times: usize) -> Request {
-    Request { head: request.repeat(times), filler_bytes: 0 }
+fn repeated(request: &[u8], times: usize) -> AttackRequest {
+    AttackRequest { head: request.repeat(times), filler_bytes: 0 }
 }
 
 /// A small `set` whose key has the same XXH3 hash for every `number`, if the server uses no seed.

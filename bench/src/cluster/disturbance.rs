@@ -6,12 +6,12 @@ use clap::ValueEnum;
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 
 use super::nodes::ClusterNodes;
-use crate::client::{Client, not_a_reply};
+use crate::client::{BlockingClient, unexpected_reply};
 use crate::error::BenchError;
-use crate::faults::network::Network;
-use crate::faults::nodes::Node;
+use crate::faults::network::VirtualNetwork;
+use crate::faults::nodes::NodeProcess;
 use crate::random::Random;
-use crate::reply::Piece;
+use crate::reply::ReplyPart;
 
 /// A fault of one or two nodes. It ends before the cluster would abandon a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -122,37 +122,37 @@ impl Disturbance {
 }
 
 /// Kills several nodes at the same moment, and starts them again after `time`.
-fn kill(nodes: &mut ClusterNodes, places: &[usize], time: Duration) -> Result<(), BenchError> {
-    places.iter().try_for_each(|place| nodes.nodes[*place].signal(Signal::KILL))?;
+fn kill(nodes: &mut ClusterNodes, indexes: &[usize], time: Duration) -> Result<(), BenchError> {
+    indexes.iter().try_for_each(|index| nodes.nodes[*index].signal(Signal::KILL))?;
     std::thread::sleep(time);
-    start_again(nodes, places)
+    restart_all(nodes, indexes)
 }
 
 /// Restarts the killed nodes with these indexes.
-pub fn start_again(nodes: &mut ClusterNodes, places: &[usize]) -> Result<(), BenchError> {
-    for place in places {
-        nodes.nodes[*place].kill();
-        nodes.nodes[*place].restart(None)?;
+pub fn restart_all(nodes: &mut ClusterNodes, indexes: &[usize]) -> Result<(), BenchError> {
+    for index in indexes {
+        nodes.nodes[*index].kill();
+        nodes.nodes[*index].restart(None)?;
     }
     Ok(())
 }
 
 /// Makes the node's file writes fail beyond `bytes`; `None` removes the limit. A voter file does
 /// not grow, so this is harsher than a full disk.
-fn limit_file_size(node: &Node, bytes: Option<u64>) -> Result<(), BenchError> {
+fn limit_file_size(node: &NodeProcess, bytes: Option<u64>) -> Result<(), BenchError> {
     let (pid, limit) =
         (Pid::from_raw(node.pid().cast_signed()), Rlimit { current: bytes, maximum: None });
     prlimit(pid, Resource::Fsize, limit)
         .map(drop)
-        .map_err(BenchError::machine("cannot limit a node's files"))
+        .map_err(BenchError::os_error("cannot limit a node's files"))
 }
 
 /// Changes the system clock for this node only.
-fn step_clock(node: &Node, seconds: i32) -> Result<(), BenchError> {
+fn step_clock(node: &NodeProcess, seconds: i32) -> Result<(), BenchError> {
     let command = format!("debugtime w{seconds}\r\n");
-    Client::connect(&node.target())?.exchange(command.as_bytes(), 1, |piece| match piece {
-        Piece::Line(b"OK") => Ok(true),
-        _ => Err(not_a_reply("debugtime", piece)),
+    BlockingClient::connect(&node.target())?.exchange(command.as_bytes(), 1, |part| match part {
+        ReplyPart::Line(b"OK") => Ok(true),
+        _ => Err(unexpected_reply("debugtime", part)),
     })
 }
 
@@ -161,7 +161,7 @@ fn step_clock(node: &Node, seconds: i32) -> Result<(), BenchError> {
 fn break_link(
     nodes: &ClusterNodes,
     time: Duration,
-    set: impl Fn(&Network, bool) -> Result<(), BenchError>,
+    set: impl Fn(&VirtualNetwork, bool) -> Result<(), BenchError>,
 ) -> Result<(), BenchError> {
     let network = nodes.network.as_ref().expect("the disturbance needs a network");
     set(network, false)?;

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::ClusterSetup;
-use super::disturbance::start_again;
+use super::disturbance::restart_all;
 use super::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX};
 use crate::compare::rounds::median;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::client::NodeConnection;
+use crate::faults::client::OperationClient;
 use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::progress::announce;
+use crate::progress::print_status;
 use crate::random::Random;
 
 /// The rows that this module measures.
@@ -26,9 +26,10 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 /// The values of `--without-majority`, and the longest time in seconds that a client may wait.
 const MODES: [(&str, f64); 2] = [("serve", 1.0), ("stop", 1.5)];
 
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let columns = vec!["runs", "min ms", "median ms", "max ms"];
-    let mut finding = Finding { table: Table { columns, lines: Vec::new() }, ..Finding::default() };
+    let mut row_result =
+        RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for (mode, goal) in MODES {
         let plan = ClusterPlan::replicated(&format!("--without-majority {mode}"));
         let mut nodes = ClusterNodes::start(setup, plan)?;
@@ -38,25 +39,25 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
         for run in 1..=setup.runs {
             let has_leader = run % 3 == 0;
             let wait = kill_primary(&mut nodes, has_leader, &mut random)?;
-            announce(&format!("{run} of {}, {mode}: {} ms", setup.runs, wait.as_millis()));
+            print_status(&format!("{run} of {}, {mode}: {} ms", setup.runs, wait.as_millis()));
             waits[usize::from(has_leader)].push(wait.as_secs_f64() * 1000.0);
         }
         let longest = waits.iter().flatten().copied().fold(0.0, f64::max);
         if longest > goal * 1000.0 {
-            let place = setup.keep.join(mode);
-            nodes.folder().keep_logs(&place, &format!("a failover took {longest:.0} ms"))?;
-            finding.notes.push(format!("the logs of the nodes are in {}", place.display()));
+            let log_folder = setup.log_folder.join(mode);
+            nodes.folder().save_logs(&log_folder, &format!("a failover took {longest:.0} ms"))?;
+            row_result.notes.push(format!("the logs of the nodes are in {}", log_folder.display()));
         }
-        finding.ratios.push(Ratio {
+        row_result.ratios.push(Ratio {
             name: format!("longest wait in seconds, {mode}"),
             value: longest / 1000.0,
             goal: Some(Goal::AtMost(goal)),
         });
         let lines = waits.into_iter().zip(["", "+leader"]).filter(|(waits, _)| !waits.is_empty());
         let lines = lines.map(|(waits, also)| (format!("{mode}{also}"), figures(waits)));
-        finding.table.lines.extend(lines);
+        row_result.table.lines.extend(lines);
     }
-    Ok(Outcome::Found(finding))
+    Ok(RowOutcome::Measured(row_result))
 }
 
 fn figures(waits: Vec<f64>) -> Vec<f64> {
@@ -80,34 +81,34 @@ fn kill_primary(
     let others: Vec<&Vec<usize>> = groups.iter().filter(|group| !group.contains(&leader)).collect();
     let primary = others[random.below(others.len() as u32) as usize][0];
     let killed = if also_leader { vec![primary, leader] } else { vec![primary] };
-    let survivor = (0..nodes.nodes.len()).find(|place| !killed.contains(place));
+    let survivor = (0..nodes.nodes.len()).find(|index| !killed.contains(index));
     let survivor = survivor.expect("at least one node survives");
     let number = nodes.key_of(primary)?;
     let target = nodes.nodes[survivor].target();
-    let mut client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;
+    let mut client = OperationClient::connect(&target, REPLY_TIME_MAX)?;
     // A node closes the connection if its own lease expires, which only adds to the wait.
     let mut is_served = || match client.execute(number, &WRITE_AND_READ) {
-        Err(BenchError::Died { .. }) => {
-            client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;
+        Err(BenchError::Disconnected { .. }) => {
+            client = OperationClient::connect(&target, REPLY_TIME_MAX)?;
             Ok(false)
         }
         result => result,
     };
     // The time since the last heartbeat should be random.
-    let begun = Instant::now();
+    let started = Instant::now();
     let warm_up = Duration::from_millis(u64::from(50 + random.below(200)));
-    while !is_served()? || begun.elapsed() < warm_up {
-        check_deadline(begun)?;
+    while !is_served()? || started.elapsed() < warm_up {
+        check_deadline(started)?;
     }
     let last_reply = Instant::now();
-    killed.iter().try_for_each(|place| nodes.nodes[*place].signal(Signal::KILL))?;
+    killed.iter().try_for_each(|index| nodes.nodes[*index].signal(Signal::KILL))?;
     while !is_served()? {
         check_deadline(last_reply)?;
         std::thread::sleep(RETRY_PAUSE);
     }
     let wait = last_reply.elapsed();
-    start_again(nodes, &killed)?;
-    nodes.await_whole()?;
+    restart_all(nodes, &killed)?;
+    nodes.await_healthy()?;
     Ok(wait)
 }
 
@@ -115,7 +116,7 @@ fn check_deadline(since: Instant) -> Result<(), BenchError> {
     if since.elapsed() < WAIT_MAX {
         return Ok(());
     }
-    Err(BenchError::Violated(format!("no failover within {} s", WAIT_MAX.as_secs())))
+    Err(BenchError::Violation(format!("no failover within {} s", WAIT_MAX.as_secs())))
 }
 
 const WRITE_AND_READ: [ClientOperation; 2] =

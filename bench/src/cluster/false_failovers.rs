@@ -3,12 +3,12 @@
 
 use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan};
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::figures::Measured;
-use crate::load::{Plan, measure as measure_load, preload};
+use crate::figures::LoadResult;
+use crate::load::{LoadPlan, measure as measure_load, preload};
 use crate::process::MachineTime;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -18,42 +18,42 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     measure,
 }];
 
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let nodes = ClusterNodes::start(setup, ClusterPlan::replicated(""))?;
     // Each node is loaded by its own client thread.
-    let plan = Plan { depth: DEPTH, length: setup.saturated, ..Plan::default() };
+    let plan = LoadPlan { depth: DEPTH, duration: setup.saturation_time, ..LoadPlan::default() };
     preload(&nodes.nodes[0].target(), &plan)?;
-    let (before, began) = (nodes.topology()?, MachineTime::now()?);
-    let load = |target: Target| measure_load(&target, &plan, None);
+    let (before, started) = (nodes.topology()?, MachineTime::now()?);
+    let load = |target: ServerAddress| measure_load(&target, &plan, None);
     let load = &load;
-    let runs: Vec<Measured> = std::thread::scope(|scope| {
+    let runs: Vec<LoadResult> = std::thread::scope(|scope| {
         let clients = nodes.targets().into_iter().map(|target| scope.spawn(move || load(target)));
         let clients: Vec<_> = clients.collect();
         let runs =
             clients.into_iter().map(|client| client.join().expect("a client does not panic"));
         runs.collect::<Result<_, _>>()
     })?;
-    let busy = MachineTime::now()?.busy_since(&began);
+    let busy = MachineTime::now()?.busy_since(&started);
     let epoch = |topology: &serde_json::Value| topology["epoch"].as_u64().unwrap_or(0);
     let (before, after) = (epoch(&before), epoch(&nodes.topology()?));
-    let sum = |figure: fn(&Measured) -> f64| runs.iter().map(figure).sum::<f64>();
+    let sum = |figure: fn(&LoadResult) -> f64| runs.iter().map(figure).sum::<f64>();
     let replaced = replaced(&nodes, before);
     let figures = vec![
-        setup.saturated.as_secs_f64() / 60.0,
+        setup.saturation_time.as_secs_f64() / 60.0,
         busy * 100.0,
-        sum(Measured::rate),
+        sum(LoadResult::rate),
         sum(|run| run.figures.errors as f64),
         (after - before) as f64,
         replaced,
     ];
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: Table { columns: COLUMNS.to_vec(), lines: vec![("6 nodes".to_string(), figures)] },
         ratios: vec![Ratio {
             name: "false failovers".to_string(),
             value: replaced,
             goal: Some(Goal::AtMost(0.0)),
         }],
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan};
-use crate::client::{Client, not_a_reply};
+use crate::client::{BlockingClient, unexpected_reply};
 use crate::compare::rounds::median;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
 use crate::process::pin_thread;
 use crate::remote::{RemotePlan, RemoteRun, measure_gets, store};
-use crate::reply::Piece;
-use crate::target::Target;
+use crate::reply::ReplyPart;
+use crate::target::ServerAddress;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -28,9 +28,9 @@ const DEPTHS: [(u32, f64); 2] = [(1, 3.0), (16, 2.5)];
 
 /// Both nodes share a CPU and the client has another one, so the ratio does not depend on how the
 /// scheduler places them.
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     if std::thread::available_parallelism().map_or(1, usize::from) < 2 {
-        return Ok(Outcome::Skipped("it needs two CPUs".to_string()));
+        return Ok(RowOutcome::Skipped("it needs two CPUs".to_string()));
     }
     let plan =
         ClusterPlan { count: 2, has_ports: true, cpus: vec![NODES_CPU], ..ClusterPlan::default() };
@@ -43,21 +43,22 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     let run = || measure_depths(&targets[0], &servers, gets);
     // The thread that has started the nodes must not be pinned.
     std::thread::scope(|scope| {
-        scope.spawn(run).join().expect("the client does not panic").map(Outcome::Found)
+        scope.spawn(run).join().expect("the client does not panic").map(RowOutcome::Measured)
     })
 }
 
 fn measure_depths(
-    target: &Target,
+    target: &ServerAddress,
     servers: &[u32],
     gets: [Vec<String>; 2],
-) -> Result<Finding, BenchError> {
+) -> Result<RowResult, BenchError> {
     pin_thread(&[CLIENT_CPU])?;
     let gets = gets.map(Rc::<[String]>::from);
     let columns = vec!["requests/s", "CPU us/get", "user us", "system us"];
-    let mut finding = Finding { table: Table { columns, lines: Vec::new() }, ..Finding::default() };
+    let mut row_result =
+        RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for (depth, goal) in DEPTHS {
-        let plan = RemotePlan { connections: CONNECTIONS, depth, length: ROUND_TIME };
+        let plan = RemotePlan { connections: CONNECTIONS, depth, duration: ROUND_TIME };
         let mut runs = [Vec::new(), Vec::new()];
         for _ in 0..ROUNDS {
             for (runs, gets) in runs.iter_mut().zip(&gets) {
@@ -68,16 +69,16 @@ fn measure_depths(
         // The rounds of a pair follow each other, so a slower machine affects both.
         let pairs = runs[0].iter().zip(&runs[1]);
         let ratios = pairs.map(|(own, other)| other.cpu.total_us / own.cpu.total_us).collect();
-        finding.ratios.push(Ratio {
+        row_result.ratios.push(Ratio {
             name: format!("CPU per get, other/own keys, depth {depth}"),
             value: median(ratios),
             goal: Some(Goal::AtMost(goal)),
         });
         let lines = ["own", "other"].iter().zip(&runs);
         let lines = lines.map(|(keys, runs)| (format!("{keys}, depth {depth}"), figures(runs)));
-        finding.table.lines.extend(lines);
+        row_result.table.lines.extend(lines);
     }
-    Ok(finding)
+    Ok(row_result)
 }
 
 fn figures(runs: &[RemoteRun]) -> Vec<f64> {
@@ -91,10 +92,10 @@ fn figures(runs: &[RemoteRun]) -> Vec<f64> {
 }
 
 /// A `get` request for each key that the node at `target` stores.
-fn gets_of(target: &Target) -> Result<Vec<String>, BenchError> {
+fn gets_of(target: &ServerAddress) -> Result<Vec<String>, BenchError> {
     let mut gets = Vec::new();
-    Client::connect(target)?.exchange(b"lru_crawler mgdump hash\r\n", 1, |piece| {
-        let Piece::Line(line) = piece else { return Err(not_a_reply("mgdump", piece)) };
+    BlockingClient::connect(target)?.exchange(b"lru_crawler mgdump hash\r\n", 1, |part| {
+        let ReplyPart::Line(line) = part else { return Err(unexpected_reply("mgdump", part)) };
         let line = String::from_utf8_lossy(line);
         gets.extend(line.strip_prefix("mg ").map(|key| format!("get {}\r\n", key.trim_end())));
         Ok(line == "EN")

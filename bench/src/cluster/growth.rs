@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use super::ClusterSetup;
 use super::moves::percentile;
-use super::nodes::{ClusterNodes, ClusterPlan, await_state};
-use super::probes::{Probe, ProbeSample, probe_during, waits};
-use crate::client::{Client, not_a_reply};
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use super::nodes::{ClusterNodes, ClusterPlan, await_condition};
+use super::probes::{Probe, ProbeSample, latencies, probe_during};
+use crate::client::{BlockingClient, unexpected_reply};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::encoder::value_key;
 use crate::error::BenchError;
-use crate::load::{Plan, preload};
-use crate::plot::{Curve, Plot};
+use crate::load::{LoadPlan, preload};
+use crate::plot::{Curve, PlotKind};
 use crate::random::Random;
-use crate::reply::Piece;
-use crate::target::Target;
+use crate::reply::ReplyPart;
+use crate::target::ServerAddress;
 use crate::values::Sizes;
 use crate::workload::Workload;
 
@@ -26,22 +26,22 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     measure,
 }];
 
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let plan = ClusterPlan { flags: "-m 1024".to_string(), ..ClusterPlan::default() };
     let mut nodes = ClusterNodes::start(setup, plan)?;
     let workload = Workload { keys: KEYS, sizes: Sizes::fixed(1024), ..Workload::default() };
     let targets = nodes.targets();
-    preload(&targets[0], &Plan { workload, ..Plan::default() })?;
+    preload(&targets[0], &LoadPlan { workload, ..LoadPlan::default() })?;
     let readers =
         (0..READERS).zip(targets.iter().cycle()).map(|(seed, target)| reader(target, seed));
     let (time, mut samples) = probe_during(readers.collect::<Result<_, _>>()?, RATE, || {
         nodes.add(setup)?;
         let is_moving =
             || nodes.nodes[0].admin.cluster().is_ok_and(|known| known["handovers"][0].is_object());
-        await_state(|| (!is_moving()).then(|| "no slots move".to_string()))?;
-        let began = Instant::now();
+        await_condition(|| (!is_moving()).then(|| "no slots move".to_string()))?;
+        let started = Instant::now();
         nodes.await_shares()?;
-        let time = began..Instant::now();
+        let time = started..Instant::now();
         std::thread::sleep(MARGIN);
         Ok(time)
     })?;
@@ -49,8 +49,9 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     samples.retain(|sample| shown.contains(&sample.time.start));
     samples.sort_by_key(|sample| sample.time.start);
     let line = |name: &str, time: std::ops::Range<Instant>| {
-        let waits = waits(samples.iter().filter(|sample| time.contains(&sample.time.start)));
-        let [p50, p99, longest] = [50.0, 99.0, 100.0].map(|of| percentile(&waits, of));
+        let latencies =
+            latencies(samples.iter().filter(|sample| time.contains(&sample.time.start)));
+        let [p50, p99, longest] = [50.0, 99.0, 100.0].map(|of| percentile(&latencies, of));
         (name.to_string(), vec![(time.end - time.start).as_secs_f64(), p50, p99, longest])
     };
     let lines = vec![
@@ -60,7 +61,7 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
     ];
     let curves = curves(&samples, shown.start);
     let lowest = curves[0].points.iter().map(|(_, percent)| *percent).fold(100.0, f64::min);
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: Table { columns: vec!["seconds", "p50 ms", "p99 ms", "max ms"], lines },
         ratios: vec![Ratio::from((
             "lowest hit ratio in 200 ms, %",
@@ -73,14 +74,14 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
 }
 
 /// Reads random keys, all of which were stored. An error reply ends the row.
-fn reader(target: &Target, seed: u64) -> Result<Probe<'static>, BenchError> {
-    let (mut client, mut random) = (Client::connect(target)?, Random::new(seed));
+fn reader(target: &ServerAddress, seed: u64) -> Result<Probe<'static>, BenchError> {
+    let (mut client, mut random) = (BlockingClient::connect(target)?, Random::new(seed));
     Ok(Box::new(move || {
         let request = [b"get ", &value_key(random.below(KEYS))[..], b"\r\n"].concat();
         let mut is_hit = false;
-        client.exchange(&request, 1, |piece| match piece {
-            Piece::Line(b"END") => Ok(true),
-            Piece::Line(_) => Err(not_a_reply("get", piece)),
+        client.exchange(&request, 1, |part| match part {
+            ReplyPart::Line(b"END") => Ok(true),
+            ReplyPart::Line(_) => Err(unexpected_reply("get", part)),
             _ => {
                 is_hit = true;
                 Ok(false)
@@ -105,9 +106,13 @@ fn curves(samples: &[ProbeSample], zero: Instant) -> Vec<Curve> {
     };
     let hits = |window: &[ProbeSample]| window.iter().filter(|sample| sample.is_success).count();
     vec![
-        curve(Plot::HitsByTime, "hits", &|window| 100.0 * hits(window) as f64 / WINDOW as f64),
-        curve(Plot::LatencyByTime, "median", &|window| 1000.0 * percentile(&waits(window), 50.0)),
-        curve(Plot::LatencyByTime, "p99", &|window| 1000.0 * percentile(&waits(window), 99.0)),
+        curve(PlotKind::HitsByTime, "hits", &|window| 100.0 * hits(window) as f64 / WINDOW as f64),
+        curve(PlotKind::LatencyByTime, "median", &|window| {
+            1000.0 * percentile(&latencies(window), 50.0)
+        }),
+        curve(PlotKind::LatencyByTime, "p99", &|window| {
+            1000.0 * percentile(&latencies(window), 99.0)
+        }),
     ]
 }
 

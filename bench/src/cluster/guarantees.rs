@@ -8,9 +8,9 @@ use super::disturbance::Disturbance;
 use super::moves::failed_attempts;
 use super::nodes::{ClusterNodes, ClusterPlan};
 use super::random_moves::move_during;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Table};
+use crate::compare::row::{Goal, Ratio, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::progress::announce;
+use crate::progress::print_status;
 use crate::random::Random;
 
 /// Clients that use a cluster and check its replies.
@@ -32,22 +32,22 @@ pub struct CheckResult {
     /// The value of each figure.
     pub figures: Vec<f64>,
     /// A description of each violation.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 /// The figures of all runs with one disturbance.
-struct Line {
+struct DisturbanceTotals {
     name: String,
     figures: Vec<f64>,
 }
 
 /// Starts a cluster with `--replication-mode semi-sync` and `flags`, and disturbs it `setup.runs`
 /// times, with each of `disturbances` in turn.
-pub fn check<W: CheckedClients>(
+pub fn check<C: CheckedClients>(
     setup: &ClusterSetup,
     disturbances: &[Disturbance],
     flags: &str,
-) -> Result<Finding, BenchError> {
+) -> Result<RowResult, BenchError> {
     let balance = if setup.moves { "off" } else { "on" };
     let mut plan = ClusterPlan::replicated(&format!(
         "--replication-mode semi-sync -o relaxed_privileges --balance {balance} {flags}"
@@ -55,66 +55,74 @@ pub fn check<W: CheckedClients>(
     plan.has_network = disturbances.iter().any(|disturbance| disturbance.needs_network());
     let mut nodes = ClusterNodes::start(setup, plan)?;
     let mut random = Random::new(setup.seed);
-    let mut clients = W::start(&nodes, setup.seed)?;
-    let mut lines: Vec<Line> = Vec::new();
-    let mut wrong = Vec::new();
+    let mut clients = C::start(&nodes, setup.seed)?;
+    let mut lines: Vec<DisturbanceTotals> = Vec::new();
+    let mut violations = Vec::new();
     for (run, disturbance) in (1..=setup.runs).zip(disturbances.iter().cycle()) {
         let name = disturbance.name();
         std::thread::sleep(Duration::from_millis(100 + u64::from(random.below(300))));
         // On a busy machine, a replica may just have fallen behind. Then its primary is allowed to
         // lose writes.
-        nodes.await_whole()?;
+        nodes.await_healthy()?;
         let disturbed = match setup.moves {
             true => move_during(&mut nodes, random.bits(), |nodes| {
                 disturbance.apply(nodes, &mut random)
             }),
             false => disturbance.apply(&mut nodes, &mut random),
         };
-        let found =
-            disturbed.and_then(|()| nodes.await_whole()).and_then(|()| clients.check(&nodes));
-        let found = found.unwrap_or_else(|error| CheckResult {
-            figures: vec![0.0; W::FIGURES.len()],
-            wrong: vec![error.to_string()],
+        let checked =
+            disturbed.and_then(|()| nodes.await_healthy()).and_then(|()| clients.check(&nodes));
+        let checked = checked.unwrap_or_else(|error| CheckResult {
+            figures: vec![0.0; C::FIGURES.len()],
+            violations: vec![error.to_string()],
         });
-        announce(&format!("{run} of {}, {name}: {}", setup.runs, describe::<W>(&found)));
-        let is_broken = !found.wrong.is_empty();
-        wrong.extend(found.wrong.into_iter().map(|wrong| format!("run {run}, {name}: {wrong}")));
-        add(&mut lines, &name, &found.figures);
+        print_status(&format!("{run} of {}, {name}: {}", setup.runs, describe::<C>(&checked)));
+        let is_broken = !checked.violations.is_empty();
+        let with_run = |violation| format!("run {run}, {name}: {violation}");
+        violations.extend(checked.violations.into_iter().map(with_run));
+        add(&mut lines, &name, &checked.figures);
         if is_broken {
             break;
         }
     }
-    wrong.extend(nodes.failures()?);
+    violations.extend(nodes.failures()?);
     // The first failure ends the run.
-    let failed = if wrong.is_empty() { 0.0 } else { 1.0 };
-    if !wrong.is_empty() {
-        nodes.folder().keep_logs(&setup.keep, &wrong.join("\n"))?;
-        wrong.push(format!("the logs of the nodes are in {}", setup.keep.display()));
+    let failed = if violations.is_empty() { 0.0 } else { 1.0 };
+    if !violations.is_empty() {
+        nodes.folder().save_logs(&setup.log_folder, &violations.join("\n"))?;
+        violations.push(format!("the logs of the nodes are in {}", setup.log_folder.display()));
     }
-    let mut finding = finding::<W>(&lines, failed, wrong);
+    let mut row_result = row_result::<C>(&lines, failed, violations);
     let moves: usize = nodes.nodes.iter().map(|node| node.log().received_slots().len()).sum();
-    finding.ratios.push(("completed moves", moves as f64, None).into());
-    finding.notes.extend(failed_attempts(&nodes));
-    Ok(finding)
+    row_result.ratios.push(("completed moves", moves as f64, None).into());
+    row_result.notes.extend(failed_attempts(&nodes));
+    Ok(row_result)
 }
 
-fn describe<W: CheckedClients>(found: &CheckResult) -> String {
-    let figures = W::FIGURES.iter().zip(&found.figures);
+fn describe<C: CheckedClients>(checked: &CheckResult) -> String {
+    let figures = C::FIGURES.iter().zip(&checked.figures);
     figures.map(|(name, figure)| format!("{figure} {name}")).collect::<Vec<_>>().join(", ")
 }
 
-fn add(lines: &mut Vec<Line>, name: &str, figures: &[f64]) {
+fn add(lines: &mut Vec<DisturbanceTotals>, name: &str, figures: &[f64]) {
     let known = lines.iter().position(|line| line.name == name).unwrap_or_else(|| {
-        lines.push(Line { name: name.to_string(), figures: vec![0.0; figures.len() + 1] });
+        lines.push(DisturbanceTotals {
+            name: name.to_string(),
+            figures: vec![0.0; figures.len() + 1],
+        });
         lines.len() - 1
     });
     let sums = lines[known].figures.iter_mut();
     sums.zip([1.0].iter().chain(figures)).for_each(|(sum, figure)| *sum += figure);
 }
 
-fn finding<W: CheckedClients>(lines: &[Line], failed: f64, wrong: Vec<String>) -> Finding {
-    let forbidden = W::FORBIDDEN.iter().map(|name| {
-        let column = W::FIGURES
+fn row_result<C: CheckedClients>(
+    lines: &[DisturbanceTotals],
+    failed: f64,
+    violations: Vec<String>,
+) -> RowResult {
+    let forbidden = C::FORBIDDEN.iter().map(|name| {
+        let column = C::FIGURES
             .iter()
             .position(|figure| figure == name)
             .expect("each forbidden name is one of the figures");
@@ -123,31 +131,31 @@ fn finding<W: CheckedClients>(lines: &[Line], failed: f64, wrong: Vec<String>) -
     });
     let failed =
         Ratio { name: "failed runs".to_string(), value: failed, goal: Some(Goal::AtMost(0.0)) };
-    Finding {
+    RowResult {
         table: Table {
-            columns: std::iter::once("runs").chain(W::FIGURES.iter().copied()).collect(),
+            columns: std::iter::once("runs").chain(C::FIGURES.iter().copied()).collect(),
             lines: lines.iter().map(|line| (line.name.clone(), line.figures.clone())).collect(),
         },
         ratios: forbidden.chain([failed]).collect(),
-        notes: wrong,
-        ..Finding::default()
+        notes: violations,
+        ..RowResult::default()
     }
 }
 
 /// Merges the results of several clusters into the outcome of one row.
-pub fn join(setup: &ClusterSetup, findings: Vec<Finding>) -> Outcome {
-    let mut findings = findings.into_iter();
-    let Some(mut all) = findings.next() else {
-        return Outcome::Skipped("no disturbance can be tested".to_string());
+pub fn merge_results(setup: &ClusterSetup, row_results: Vec<RowResult>) -> RowOutcome {
+    let mut row_results = row_results.into_iter();
+    let Some(mut all) = row_results.next() else {
+        return RowOutcome::Skipped("no disturbance can be tested".to_string());
     };
-    for finding in findings {
-        all.table.lines.extend(finding.table.lines);
+    for row_result in row_results {
+        all.table.lines.extend(row_result.table.lines);
         all.ratios
             .iter_mut()
-            .zip(&finding.ratios)
+            .zip(&row_result.ratios)
             .for_each(|(sum, ratio)| sum.value += ratio.value);
-        all.notes.extend(finding.notes);
+        all.notes.extend(row_result.notes);
     }
-    all.notes.extend(setup.missing.clone());
-    Outcome::Found(all)
+    all.notes.extend(setup.untested_note.clone());
+    RowOutcome::Measured(all)
 }

@@ -8,16 +8,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::ClusterSetup;
-use super::guarantees::{CheckResult, CheckedClients, check, join};
+use super::guarantees::{CheckResult, CheckedClients, check, merge_results};
 use super::nodes::ClusterNodes;
-use super::registers::{Action, RegisterOperation, find_contradiction};
-use crate::compare::row::{Outcome, Row};
+use super::registers::{RegisterAction, RegisterOperation, find_contradiction};
+use crate::compare::row::{Row, RowOutcome};
 use crate::error::BenchError;
-use crate::faults::client::{NodeConnection, append};
-use crate::faults::ledger::{ClientOperation, Outcome as Answer, Reply, State, StoredValue};
-use crate::faults::records::{key, uncounted};
+use crate::faults::client::{OperationClient, append};
+use crate::faults::ledger::{ClientOperation, ModelState, OperationOutcome, Reply, StoredValue};
+use crate::faults::records::{key, value_key_number};
 use crate::random::Random;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -27,33 +27,33 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     measure,
 }];
 
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let found = check::<RegisterClients>(setup, &setup.disturbances, "--without-majority stop")?;
-    Ok(join(setup, vec![found]))
+    Ok(merge_results(setup, vec![found]))
 }
 
 /// Clients that read and write the same keys.
 struct RegisterClients {
     threads: Vec<JoinHandle<RegisterClient>>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     /// The last value that was written.
     written: Arc<AtomicU64>,
     /// The origin of all timestamps in the histories.
-    began: Instant,
+    started: Instant,
     seed: u64,
 }
 
 /// One client. It keeps using the same node, even while this node is cut off from the others.
 struct RegisterClient {
-    target: Target,
-    connection: Option<NodeConnection>,
+    target: ServerAddress,
+    connection: Option<OperationClient>,
     random: Random,
     written: Arc<AtomicU64>,
-    began: Instant,
+    started: Instant,
     /// The operations with the numbers of their keys.
     operations: Vec<(u32, RegisterOperation)>,
     /// Replies that no node should send.
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl CheckedClients for RegisterClients {
@@ -63,9 +63,9 @@ impl CheckedClients for RegisterClients {
     fn start(nodes: &ClusterNodes, seed: u64) -> Result<RegisterClients, BenchError> {
         let mut clients = RegisterClients {
             threads: Vec::new(),
-            is_over: Arc::default(),
+            should_stop: Arc::default(),
             written: Arc::default(),
-            began: Instant::now(),
+            started: Instant::now(),
             seed,
         };
         clients.begin(nodes)?;
@@ -73,12 +73,12 @@ impl CheckedClients for RegisterClients {
     }
 
     fn check(&mut self, nodes: &ClusterNodes) -> Result<CheckResult, BenchError> {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         let mut histories = BTreeMap::<u32, Vec<RegisterOperation>>::new();
-        let mut wrong = Vec::new();
+        let mut violations = Vec::new();
         for thread in self.threads.drain(..) {
             let client = thread.join().expect("a client does not panic");
-            wrong.extend(client.wrong);
+            violations.extend(client.violations);
             for (number, operation) in client.operations {
                 histories.entry(number).or_default().push(operation);
             }
@@ -88,38 +88,39 @@ impl CheckedClients for RegisterClients {
         };
         let broken: Vec<String> = histories.iter().filter_map(of_key).collect();
         let all = || histories.values().flatten();
-        let in_doubt = all().filter(|operation| operation.action == Action::WriteInDoubt).count();
+        let in_doubt =
+            all().filter(|operation| operation.action == RegisterAction::WriteInDoubt).count();
         let figures = [all().count(), in_doubt, broken.len()];
-        wrong.extend(broken);
+        violations.extend(broken);
         self.begin(nodes)?;
-        Ok(CheckResult { figures: figures.map(|figure| figure as f64).to_vec(), wrong })
+        Ok(CheckResult { figures: figures.map(|figure| figure as f64).to_vec(), violations })
     }
 }
 
 impl RegisterClients {
     /// Writes all keys once, so that no value of earlier histories is left, and starts the clients.
     fn begin(&mut self, nodes: &ClusterNodes) -> Result<(), BenchError> {
-        self.is_over = Arc::default();
+        self.should_stop = Arc::default();
         self.seed += 1;
-        let clients = nodes.targets().into_iter().zip(1..).map(|(target, place)| RegisterClient {
+        let clients = nodes.targets().into_iter().zip(1..).map(|(target, index)| RegisterClient {
             target,
             connection: None,
-            random: Random::new(self.seed << 8 | place),
+            random: Random::new(self.seed << 8 | index),
             written: Arc::clone(&self.written),
-            began: self.began,
+            started: self.started,
             operations: Vec::new(),
-            wrong: Vec::new(),
+            violations: Vec::new(),
         });
         let mut clients: Vec<RegisterClient> = clients.collect();
-        for place in 0..KEYS {
-            if !(0..TRIES_MAX).any(|_| clients[0].write(uncounted(place))) {
-                return Err(BenchError::Violated("a healthy cluster refuses writes".to_string()));
+        for index in 0..KEYS {
+            if !(0..TRIES_MAX).any(|_| clients[0].write(value_key_number(index))) {
+                return Err(BenchError::Violation("a healthy cluster refuses writes".to_string()));
             }
         }
         let run = |mut client: RegisterClient| {
-            let is_over = Arc::clone(&self.is_over);
+            let should_stop = Arc::clone(&self.should_stop);
             std::thread::spawn(move || {
-                while !is_over.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     client.operate();
                 }
                 client
@@ -132,13 +133,13 @@ impl RegisterClients {
 
 impl Drop for RegisterClients {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
 impl RegisterClient {
     fn operate(&mut self) {
-        let number = uncounted(self.random.below(KEYS));
+        let number = value_key_number(self.random.below(KEYS));
         if self.random.below(2) == 0 {
             self.write(number);
         } else {
@@ -151,49 +152,50 @@ impl RegisterClient {
     fn write(&mut self, number: u32) -> bool {
         let value = self.written.fetch_add(1, Ordering::Relaxed) + 1;
         let sent = self.now();
-        let answer = self.ask(number, ClientOperation::Set(StoredValue::Value(value), 0));
-        let action = match answer {
-            Some(Answer::Acked(..)) => Action::Write,
+        let outcome = self.execute(number, ClientOperation::Set(StoredValue::Value(value), 0));
+        let action = match outcome {
+            Some(OperationOutcome::Acked(..)) => RegisterAction::Write,
             // A value that was refused must never be read.
-            Some(Answer::Refused) => return false,
-            _ => Action::WriteInDoubt,
+            Some(OperationOutcome::Refused) => return false,
+            _ => RegisterAction::WriteInDoubt,
         };
         let operation = RegisterOperation { action, value, sent, replied: self.now() };
         self.operations.push((number, operation));
-        action == Action::Write
+        action == RegisterAction::Write
     }
 
     fn read(&mut self, number: u32) {
         let sent = self.now();
-        let Some(Answer::Acked(Reply::Shown(state), _)) = self.ask(number, ClientOperation::Read)
+        let Some(OperationOutcome::Acked(Reply::Read(state), _)) =
+            self.execute(number, ClientOperation::Read)
         else {
             return;
         };
         let value = match state {
-            State::Holds { what: StoredValue::Value(value), .. } => value,
+            ModelState::Present { stored: StoredValue::Value(value), .. } => value,
             // No client deletes keys or writes 0, so the checker reports this read.
             _ => 0,
         };
-        let (action, replied) = (Action::Read, self.now());
+        let (action, replied) = (RegisterAction::Read, self.now());
         self.operations.push((number, RegisterOperation { action, value, sent, replied }));
     }
 
     /// Returns `None` if there is no valid reply.
-    fn ask(&mut self, number: u32, operation: ClientOperation) -> Option<Answer> {
+    fn execute(&mut self, number: u32, operation: ClientOperation) -> Option<OperationOutcome> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => NodeConnection::connect(&self.target, REPLY_TIME_MAX).ok()?,
+            None => OperationClient::connect(&self.target, REPLY_TIME_MAX).ok()?,
         };
         let mut request = Vec::new();
         append(&mut request, number, operation);
         connection.send(&request).ok()?;
-        let answer = connection.receive(number, operation).ok()?;
+        let outcome = connection.receive(number, operation).ok()?;
         self.connection = Some(connection);
-        answer.map_err(|wrong| self.wrong.push(wrong)).ok()
+        outcome.map_err(|violation| self.violations.push(violation)).ok()
     }
 
     fn now(&self) -> u64 {
-        self.began.elapsed().as_nanos() as u64
+        self.started.elapsed().as_nanos() as u64
     }
 }
 

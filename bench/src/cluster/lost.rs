@@ -3,11 +3,11 @@
 
 use super::ClusterSetup;
 use super::disturbance::Disturbance;
-use super::guarantees::{CheckResult, CheckedClients, check, join};
+use super::guarantees::{CheckResult, CheckedClients, check, merge_results};
 use super::nodes::ClusterNodes;
-use crate::compare::row::{Outcome, Row};
+use crate::compare::row::{Row, RowOutcome};
 use crate::error::BenchError;
-use crate::faults::writers::{Count, Writers};
+use crate::faults::writers::{OutcomeCounts, Writers};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -19,7 +19,7 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 
 /// In `serve` mode, clients of a primary that was replaced can read stale values while it is cut
 /// off. So the disturbances that leave such a primary are tested in `stop` mode.
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let (stopping, serving): (Vec<Disturbance>, Vec<Disturbance>) = setup
         .disturbances
         .iter()
@@ -27,13 +27,13 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
         // The ledger has absolute expiry times, which a node with a wrong clock would misread.
         .filter(|disturbance| *disturbance != Disturbance::ClockStep)
         .partition(|disturbance| disturbance.leaves_old_primary());
-    let mut findings = Vec::new();
+    let mut row_results = Vec::new();
     for (disturbances, flags) in [(serving, ""), (stopping, "--without-majority stop")] {
         if !disturbances.is_empty() {
-            findings.push(check::<Writers>(setup, &disturbances, flags)?);
+            row_results.push(check::<Writers>(setup, &disturbances, flags)?);
         }
     }
-    Ok(join(setup, findings))
+    Ok(merge_results(setup, row_results))
 }
 
 impl CheckedClients for Writers {
@@ -47,18 +47,23 @@ impl CheckedClients for Writers {
 
     fn check(&mut self, nodes: &ClusterNodes) -> Result<CheckResult, BenchError> {
         let mut paused = self.pause();
-        let judgement = paused.judge(&nodes.read(self.keys())?);
-        let (count, mut wrong) = paused.take();
-        let Count { acked, doubt, refused, unanswered } = count;
-        wrong.extend(judgement.wrong);
-        let figures =
-            [acked, doubt + unanswered, refused, judgement.lost.len() as u64, wrong.len() as u64];
-        wrong.extend(judgement.stories);
-        wrong.truncate(TOLD_MAX);
-        Ok(CheckResult { figures: figures.map(|figure| figure as f64).to_vec(), wrong })
+        let discrepancies = paused.check_records(&nodes.read(self.keys())?);
+        let (count, mut violations) = paused.take();
+        let OutcomeCounts { acked, in_doubt, refused, unanswered } = count;
+        violations.extend(discrepancies.violations);
+        let figures = [
+            acked,
+            in_doubt + unanswered,
+            refused,
+            discrepancies.lost.len() as u64,
+            violations.len() as u64,
+        ];
+        violations.extend(discrepancies.lost_histories);
+        violations.truncate(REPORTED_MAX);
+        Ok(CheckResult { figures: figures.map(|figure| figure as f64).to_vec(), violations })
     }
 }
 
 const WRITERS: u32 = 4;
 /// Maximum number of violations in a report.
-const TOLD_MAX: usize = 5;
+const REPORTED_MAX: usize = 5;

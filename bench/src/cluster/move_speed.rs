@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::ClusterSetup;
 use super::moves::percentile;
-use super::probes::{probe_during, waits};
+use super::probes::{latencies, probe_during};
 use super::slot_pairs::{RingcachePair, SlotPair, ValkeyPair};
 use crate::compare::rounds::median;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::encoder::KEY_BYTES;
 use crate::error::BenchError;
-use crate::load::{Plan, measure};
+use crate::load::{LoadPlan, measure};
 use crate::mix::{Mix, Operation};
 use crate::process::{peak_resident_bytes, prefault_memory, resident_bytes};
 use crate::replicate::tcp_copy;
@@ -42,25 +42,25 @@ pub const ROWS: &[Row<ClusterSetup>] = &[
 ];
 
 /// The measurements of one system: Ringcache or Valkey.
-struct Mover {
+struct MoveSeries {
     name: &'static str,
     pair: Box<dyn SlotPair>,
     /// Durations of the moves without and with writers.
     seconds: [Vec<f64>; 2],
     /// Latencies of the writes during moves, in nanoseconds.
-    waits: Vec<u64>,
+    latencies: Vec<u64>,
     errors: usize,
     /// Growth of the source's resident memory during the first move.
     extra_bytes: Option<u64>,
 }
 
-impl Mover {
+impl MoveSeries {
     fn new(name: &'static str, pair: Box<dyn SlotPair>) -> Self {
         Self {
             name,
             pair,
             seconds: Default::default(),
-            waits: vec![],
+            latencies: vec![],
             errors: 0,
             extra_bytes: None,
         }
@@ -72,9 +72,9 @@ impl Mover {
         let before = resident_bytes(self.pair.first_pid())?;
         let (time, samples) = probe_during(probes.collect::<Result<_, _>>()?, RATE, || {
             std::thread::sleep(WARM_UP);
-            let began = Instant::now();
+            let started = Instant::now();
             self.pair.move_to(node)?;
-            let time = began..Instant::now();
+            let time = started..Instant::now();
             std::thread::sleep(CLEAN_UP);
             Ok(time)
         })?;
@@ -82,51 +82,54 @@ impl Mover {
         self.extra_bytes.get_or_insert(peak.saturating_sub(before));
         self.seconds[usize::from(writers > 0)].push((time.end - time.start).as_secs_f64());
         self.errors += samples.iter().filter(|sample| !sample.is_success).count();
-        self.waits.extend(waits(samples.iter().filter(|sample| time.contains(&sample.time.start))));
-        self.waits.sort_unstable();
+        self.latencies
+            .extend(latencies(samples.iter().filter(|sample| time.contains(&sample.time.start))));
+        self.latencies.sort_unstable();
         Ok(())
     }
 
     /// The figures in the order of [`COLUMNS`].
     fn figures(&self, megabytes: f64) -> [f64; 5] {
         let [idle, loaded] = self.seconds.clone().map(|seconds| megabytes / median(seconds));
-        let [p99, longest] = [99.0, 100.0].map(|of| percentile(&self.waits, of));
+        let [p99, longest] = [99.0, 100.0].map(|of| percentile(&self.latencies, of));
         [idle, loaded, p99, longest, self.errors as f64]
     }
 }
 
 /// Measures moves from the command until the target serves the slots. Only the bytes of keys and
 /// values count for the speed.
-fn speed(setup: &ClusterSetup, keys: u32, value_bytes: usize) -> Result<Outcome, BenchError> {
+fn speed(setup: &ClusterSetup, keys: u32, value_bytes: usize) -> Result<RowOutcome, BenchError> {
     let workload = Workload { keys, sizes: Sizes::fixed(value_bytes), ..Workload::default() };
-    let mut movers =
-        vec![Mover::new("ringcached", Box::new(RingcachePair::start(setup, workload.clone())?))];
+    let mut systems = vec![MoveSeries::new(
+        "ringcached",
+        Box::new(RingcachePair::start(setup, workload.clone())?),
+    )];
     if let Some(valkey) = &setup.valkey {
-        movers.push(Mover::new("valkey", Box::new(ValkeyPair::start(valkey, workload)?)));
+        systems.push(MoveSeries::new("valkey", Box::new(ValkeyPair::start(valkey, workload)?)));
     }
     let (bytes, value) = (keys as usize / 2 * (KEY_BYTES + value_bytes), "x".repeat(value_bytes));
     let mut plain = [Vec::new(), Vec::new()];
     for _ in 0..setup.runs.div_ceil(4) {
         for (node, writers) in [(1, 0), (0, 0), (1, WRITERS), (0, WRITERS)] {
-            movers.iter_mut().try_for_each(|mover| mover.move_once(node, writers, &value))?;
+            systems.iter_mut().try_for_each(|system| system.move_once(node, writers, &value))?;
         }
-        for keeps in [false, true] {
+        for keeps_data in [false, true] {
             prefault_memory(PREFAULT_BYTES)?;
-            plain[usize::from(keeps)].push(tcp_copy([0, 1], bytes, keeps)?);
+            plain[usize::from(keeps_data)].push(tcp_copy([0, 1], bytes, keeps_data)?);
         }
     }
     let megabytes = bytes as f64 / 1e6;
-    Ok(Outcome::Found(finding(
-        &movers,
+    Ok(RowOutcome::Measured(row_result(
+        &systems,
         megabytes,
         plain.map(|seconds| megabytes / median(seconds)),
     )))
 }
 
-fn finding(movers: &[Mover], megabytes: f64, [reused, kept]: [f64; 2]) -> Finding {
+fn row_result(systems: &[MoveSeries], megabytes: f64, [reused, fresh]: [f64; 2]) -> RowResult {
     let (least, most) = (|goal| Some(Goal::AtLeast(goal)), |goal| Some(Goal::AtMost(goal)));
-    let [idle, loaded, p99, longest, errors] = movers[0].figures(megabytes);
-    let extra = movers[0].extra_bytes.unwrap_or(0) as f64 / f64::from(1 << 20);
+    let [idle, loaded, p99, longest, errors] = systems[0].figures(megabytes);
+    let extra = systems[0].extra_bytes.unwrap_or(0) as f64 / f64::from(1 << 20);
     let mut ratios = vec![
         ("speed/plain TCP copy", idle / reused, least(0.7)),
         ("speed with writers/plain TCP copy", loaded / reused, least(0.5)),
@@ -134,9 +137,9 @@ fn finding(movers: &[Mover], megabytes: f64, [reused, kept]: [f64; 2]) -> Findin
         ("error replies", errors, most(0.0)),
     ];
     let mut notes = vec![format!(
-        "plain TCP copy: {reused:.0} MB/s into one buffer, {kept:.0} MB/s into new memory"
+        "plain TCP copy: {reused:.0} MB/s into one buffer, {fresh:.0} MB/s into new memory"
     )];
-    match movers.get(1).map(|valkey| valkey.figures(megabytes)) {
+    match systems.get(1).map(|valkey| valkey.figures(megabytes)) {
         Some(valkey) => ratios.extend([
             ("speed, ringcached/valkey", idle / valkey[0], least(3.0)),
             ("speed with writers, ringcached/valkey", loaded / valkey[1], least(3.0)),
@@ -147,21 +150,21 @@ fn finding(movers: &[Mover], megabytes: f64, [reused, kept]: [f64; 2]) -> Findin
             .push("skipped: Valkey is not installed; name its server with --valkey".to_string()),
     }
     let lines =
-        movers.iter().map(|mover| (mover.name.to_string(), mover.figures(megabytes).to_vec()));
+        systems.iter().map(|system| (system.name.to_string(), system.figures(megabytes).to_vec()));
     let table = Table { columns: COLUMNS.to_vec(), lines: lines.collect() };
-    Finding {
+    RowResult {
         table,
         ratios: ratios.into_iter().map(Ratio::from).collect(),
         notes,
-        ..Finding::default()
+        ..RowResult::default()
     }
 }
 
-fn storm(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn storm(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let workload =
         Workload { keys: 200_000, mix: Mix::only(Operation::Set), ..Workload::default() };
     let pair = RingcachePair::start(setup, workload.clone())?;
-    let plan = Plan { workload, depth: 16, ..Plan::default() };
+    let plan = LoadPlan { workload, depth: 16, ..LoadPlan::default() };
     let (target, is_done) = (pair.nodes.nodes[0].target(), AtomicBool::new(false));
     let write = || (!is_done.load(Ordering::Relaxed)).then(|| measure(&target, &plan, None));
     let mut notes = Vec::new();
@@ -169,12 +172,12 @@ fn storm(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
         let writers = scope.spawn(|| std::iter::from_fn(write).collect::<Result<Vec<_>, _>>());
         std::thread::sleep(CLEAN_UP);
         let moves = (1..=setup.runs as usize).map_while(|run| {
-            let began = Instant::now();
+            let started = Instant::now();
             let moved = pair.move_to(run % 2);
             moved
                 .map_err(|error| notes.push(format!("move {run}: {error}")))
                 .ok()
-                .map(|()| began.elapsed().as_secs_f64())
+                .map(|()| started.elapsed().as_secs_f64())
         });
         let seconds: Vec<f64> = moves.collect();
         is_done.store(true, Ordering::Relaxed);
@@ -192,11 +195,11 @@ fn storm(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
         columns: vec!["SET/s", "mean s", "longest s"],
         lines: vec![("ringcached".to_string(), figures)],
     };
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table,
         ratios: ratios.map(Ratio::from).into(),
         notes,
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 

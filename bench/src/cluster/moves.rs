@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan};
 use super::timed_clients::{ClientResults, TimedClients, TimedRequest, keys};
-use crate::client::Client;
+use crate::client::BlockingClient;
 use crate::compare::rounds::median;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
 use crate::faults::nodes::ReceivedSlots;
-use crate::load::{Plan, preload};
-use crate::progress::announce;
+use crate::load::{LoadPlan, preload};
+use crate::progress::print_status;
 use crate::values::Sizes;
 use crate::workload::Workload;
 
@@ -38,7 +38,7 @@ struct SlotMove {
 
 /// Sorted latencies in nanoseconds, by kind of request.
 #[derive(Default)]
-struct Waits {
+struct Latencies {
     /// Requests before the first move.
     before: Vec<u64>,
     /// Requests to slots that were moving.
@@ -50,14 +50,14 @@ struct Waits {
     windows: BTreeSet<u64>,
 }
 
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let mut nodes = ClusterNodes::start(setup, ClusterPlan::default())?;
     let sizes = Sizes::fixed(VALUE_BYTES);
     let workload = Workload { keys: UNCHANGED_KEYS, sizes, ..Workload::default() };
-    preload(&nodes.nodes[0].target(), &Plan { workload, ..Plan::default() })?;
+    preload(&nodes.nodes[0].target(), &LoadPlan { workload, ..LoadPlan::default() })?;
     let slots = nodes.nodes[0].admin.slots(keys())?;
     let clients = TimedClients::start(&nodes.targets(), setup.seed)?;
-    let began_at = clients.began_at;
+    let started_at = clients.started_at;
     nodes.add(setup)?;
     let added = &nodes.nodes[nodes.nodes.len() - 1].admin;
     for run in 1..=setup.runs {
@@ -66,57 +66,61 @@ fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
         }
         nodes.await_shares()?;
         added.drain()?;
-        announce(&format!("{run} of {}: drained", setup.runs));
+        print_status(&format!("{run} of {}: drained", setup.runs));
     }
     let mut results = clients.finish()?;
     check_records(&nodes, &mut results)?;
-    let mut moves = logged_moves(&nodes, began_at);
+    let mut moves = logged_moves(&nodes, started_at);
     if moves.is_empty() {
-        return Err(BenchError::Violated("no slots have moved".to_string()));
+        return Err(BenchError::Violation("no slots have moved".to_string()));
     }
-    let waits = Waits::of(&results.requests, &slots, &mut moves);
-    let mut finding = finding(&waits, &results, &moves);
-    finding.notes.extend(slowest(&moves));
-    finding.notes.extend(failed_attempts(&nodes));
-    results.wrong.extend(nodes.failures()?);
-    if !results.wrong.is_empty() || finding.lost().next().is_some() {
-        nodes.folder().keep_logs(&setup.keep, &results.wrong.join("\n"))?;
-        results.wrong.truncate(TOLD_MAX);
-        finding.notes.extend(results.wrong);
-        finding.notes.push(format!("the logs of the nodes are in {}", setup.keep.display()));
+    let latencies = Latencies::of(&results.requests, &slots, &mut moves);
+    let mut row_result = row_result(&latencies, &results, &moves);
+    row_result.notes.extend(slowest(&moves));
+    row_result.notes.extend(failed_attempts(&nodes));
+    results.violations.extend(nodes.failures()?);
+    if !results.violations.is_empty() || row_result.missed_goals().next().is_some() {
+        nodes.folder().save_logs(&setup.log_folder, &results.violations.join("\n"))?;
+        results.violations.truncate(REPORTED_MAX);
+        row_result.notes.extend(results.violations);
+        row_result
+            .notes
+            .push(format!("the logs of the nodes are in {}", setup.log_folder.display()));
     }
-    Ok(Outcome::Found(finding))
+    Ok(RowOutcome::Measured(row_result))
 }
 
 /// Compares the number of records on all nodes with the expected one. Waits until the nodes have
 /// cleared the slots that they have handed over.
 fn check_records(nodes: &ClusterNodes, results: &mut ClientResults) -> Result<(), BenchError> {
-    let (begun, expected) = (Instant::now(), u64::from(UNCHANGED_KEYS) + results.records);
+    let (started, expected) = (Instant::now(), u64::from(UNCHANGED_KEYS) + results.records);
     loop {
         let mut records = 0;
         for target in nodes.targets() {
-            records += Client::connect(&target)?.stat("curr_items")?;
+            records += BlockingClient::connect(&target)?.stat("curr_items")?;
         }
         if records == expected {
             return Ok(());
         }
-        if begun.elapsed() > CLEAR_TIME_MAX {
+        if started.elapsed() > CLEAR_TIME_MAX {
             results.lost += expected.saturating_sub(records);
-            results.returned += records.saturating_sub(expected);
-            results.wrong.push(format!("the nodes have {records} records instead of {expected}"));
+            results.resurrected += records.saturating_sub(expected);
+            results
+                .violations
+                .push(format!("the nodes have {records} records instead of {expected}"));
             return Ok(());
         }
-        std::thread::sleep(LOOK_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The hand-overs in the logs of the nodes. `began_at` is the start of the clients, in Unix
+/// The hand-overs in the logs of the nodes. `started_at` is the start of the clients, in Unix
 /// milliseconds.
-fn logged_moves(nodes: &ClusterNodes, began_at: u64) -> Vec<SlotMove> {
+fn logged_moves(nodes: &ClusterNodes, started_at: u64) -> Vec<SlotMove> {
     let received = nodes.nodes.iter().flat_map(|node| node.log().received_slots());
     let moves = received.map(|received| {
         // The run may span midnight.
-        let ended = (received.ended - began_at as f64 / 1000.0).rem_euclid(DAY_SECONDS);
+        let ended = (received.ended - started_at as f64 / 1000.0).rem_euclid(DAY_SECONDS);
         let [start, end] = [ended - received.seconds, ended].map(|at| (at * 1e9) as u64);
         SlotMove { received, time: start..end, longest_ns: 0 }
     });
@@ -127,7 +131,7 @@ fn logged_moves(nodes: &ClusterNodes, began_at: u64) -> Vec<SlotMove> {
 fn slowest(moves: &[SlotMove]) -> Vec<String> {
     let mut slowest: Vec<&SlotMove> = moves.iter().collect();
     slowest.sort_by_key(|slot_move| Reverse(slot_move.longest_ns));
-    let told = slowest.iter().take(TOLD_MAX).map(|slot_move| {
+    let describe = slowest.iter().take(REPORTED_MAX).map(|slot_move| {
         let ReceivedSlots { slots, ended, .. } = &slot_move.received;
         let (wait, minutes) = (slot_move.longest_ns as f64 / 1e6, *ended as u64 / 60);
         let (hours, minutes, seconds) = (minutes / 60, minutes % 60, ended % 60.0);
@@ -135,17 +139,18 @@ fn slowest(moves: &[SlotMove]) -> Vec<String> {
         let time = format!("{hours:02}:{minutes:02}:{seconds:06.3}");
         format!("{wait:.1} ms: slots {first} to {last}, received at {time}")
     });
-    told.collect()
+    describe.collect()
 }
 
 /// One note for each cause that made a node restart a move.
 pub fn failed_attempts(nodes: &ClusterNodes) -> Vec<String> {
     let mut causes = BTreeMap::<String, u64>::new();
-    for (cause, count) in nodes.nodes.iter().flat_map(|node| node.log().failed_receipts()) {
+    for (cause, count) in nodes.nodes.iter().flat_map(|node| node.log().failed_move_attempts()) {
         *causes.entry(cause).or_default() += count;
     }
-    let told = |(cause, count): (String, u64)| format!("restarted moves: {count}, because {cause}");
-    causes.into_iter().map(told).collect()
+    let describe =
+        |(cause, count): (String, u64)| format!("restarted moves: {count}, because {cause}");
+    causes.into_iter().map(describe).collect()
 }
 
 impl SlotMove {
@@ -157,11 +162,11 @@ impl SlotMove {
     }
 }
 
-impl Waits {
+impl Latencies {
     /// Classifies the requests, and stores the highest latency of each move in `moves`. `slots` has
     /// the slot of each key.
-    fn of(requests: &[TimedRequest], slots: &[u16], moves: &mut [SlotMove]) -> Waits {
-        let mut waits = Waits::default();
+    fn of(requests: &[TimedRequest], slots: &[u16], moves: &mut [SlotMove]) -> Latencies {
+        let mut latencies = Latencies::default();
         let first = moves.iter().map(|slot_move| slot_move.time.start).min().unwrap_or(u64::MAX);
         for request in requests {
             let (slot, wait) = (slots[request.key as usize], request.replied_ns - request.due_ns);
@@ -171,18 +176,21 @@ impl Waits {
                 is_moving = true;
             }
             if is_moving {
-                waits.moving.push(wait);
+                latencies.moving.push(wait);
                 continue;
             }
-            waits.windows.insert(request.replied_ns / WINDOW_NS);
-            let kind =
-                if request.replied_ns < first { &mut waits.before } else { &mut waits.other };
+            latencies.windows.insert(request.replied_ns / WINDOW_NS);
+            let kind = if request.replied_ns < first {
+                &mut latencies.before
+            } else {
+                &mut latencies.other
+            };
             kind.push(wait);
         }
-        for kind in [&mut waits.before, &mut waits.moving, &mut waits.other] {
+        for kind in [&mut latencies.before, &mut latencies.moving, &mut latencies.other] {
             kind.sort_unstable();
         }
-        waits
+        latencies
     }
 
     /// The percentage of windows within `times` that have a reply.
@@ -193,7 +201,7 @@ impl Waits {
     }
 }
 
-fn finding(waits: &Waits, results: &ClientResults, moves: &[SlotMove]) -> Finding {
+fn row_result(latencies: &Latencies, results: &ClientResults, moves: &[SlotMove]) -> RowResult {
     let times = || moves.iter().map(|slot_move| slot_move.time.clone());
     let first = times().map(|time| time.start).min().unwrap_or(0);
     let longest = moves.iter().map(|slot_move| slot_move.longest_ns as f64 / 1e6).collect();
@@ -201,34 +209,37 @@ fn finding(waits: &Waits, results: &ClientResults, moves: &[SlotMove]) -> Findin
     let seconds: f64 = moves.iter().map(|slot_move| slot_move.received.seconds).sum();
     let most = |most| Some(Goal::AtMost(most));
     let ratios = [
-        ("p99 of requests to moving slots, ms", percentile(&waits.moving, 99.0), most(5.0)),
-        ("longest of them, ms", percentile(&waits.moving, 100.0), most(50.0)),
+        ("p99 of requests to moving slots, ms", percentile(&latencies.moving, 99.0), most(5.0)),
+        ("longest of them, ms", percentile(&latencies.moving, 100.0), most(50.0)),
         (
             "10 ms windows with replies of other slots, %",
-            waits.answered(times()),
+            latencies.answered(times()),
             Some(Goal::AtLeast(99.9)),
         ),
         ("lost writes", results.lost as f64, most(0.0)),
-        ("deleted keys that returned", results.returned as f64, most(0.0)),
+        ("deleted keys that returned", results.resurrected as f64, most(0.0)),
         ("error replies", results.errors as f64, most(0.0)),
-        ("such windows before the first move, %", waits.answered(once(0..first)), None),
+        ("such windows before the first move, %", latencies.answered(once(0..first)), None),
         ("moves", moves.len() as f64, None),
         ("longest wait of each move, median ms", median(longest), None),
         ("MB/s of a move", bytes as f64 / seconds / 1e6, None),
     ];
-    let lines =
-        [("before", &waits.before), ("moving slots", &waits.moving), ("other slots", &waits.other)];
-    let figures = |waits: &Vec<u64>| {
-        let percentiles = [50.0, 99.0, 99.9, 100.0].map(|of| percentile(waits, of));
-        once(waits.len() as f64).chain(percentiles).collect()
+    let lines = [
+        ("before", &latencies.before),
+        ("moving slots", &latencies.moving),
+        ("other slots", &latencies.other),
+    ];
+    let figures = |latencies: &Vec<u64>| {
+        let percentiles = [50.0, 99.0, 99.9, 100.0].map(|of| percentile(latencies, of));
+        once(latencies.len() as f64).chain(percentiles).collect()
     };
-    Finding {
+    RowResult {
         table: Table {
             columns: vec!["requests", "p50 ms", "p99 ms", "p99.9 ms", "max ms"],
-            lines: Vec::from(lines.map(|(name, waits)| (name.to_string(), figures(waits)))),
+            lines: Vec::from(lines.map(|(name, latencies)| (name.to_string(), figures(latencies)))),
         },
         ratios: Vec::from(ratios.map(Ratio::from)),
-        ..Finding::default()
+        ..RowResult::default()
     }
 }
 
@@ -246,9 +257,9 @@ const WINDOW_NS: u64 = 10_000_000;
 const LEARNING_NS: u64 = 20_000_000;
 const DAY_SECONDS: f64 = 86_400.0;
 const CLEAR_TIME_MAX: Duration = Duration::from_secs(10);
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of violations, and of slow hand-overs, in a report.
-const TOLD_MAX: usize = 5;
+const REPORTED_MAX: usize = 5;
 
 #[cfg(test)]
 mod tests {
@@ -270,13 +281,13 @@ mod tests {
             request(2, 199, 240),
             request(2, 300, 304),
         ];
-        let waits = Waits::of(&requests, &[4, 5, 9], &mut moves);
-        assert_eq!(waits.before, [2 * MS]);
-        assert_eq!(waits.moving, [35 * MS, 41 * MS]);
-        assert_eq!(waits.other, [3 * MS, 4 * MS]);
+        let latencies = Latencies::of(&requests, &[4, 5, 9], &mut moves);
+        assert_eq!(latencies.before, [2 * MS]);
+        assert_eq!(latencies.moving, [35 * MS, 41 * MS]);
+        assert_eq!(latencies.other, [3 * MS, 4 * MS]);
         assert_eq!(slowest(&moves), ["41.0 ms: slots 5 to 9, received at 01:02:03.500"]);
-        assert_eq!(waits.answered(once(100 * MS..200 * MS)), 10.0);
-        assert_eq!(percentile(&waits.moving, 50.0), 35.0);
-        assert_eq!(percentile(&waits.moving, 99.0), 41.0);
+        assert_eq!(latencies.answered(once(100 * MS..200 * MS)), 10.0);
+        assert_eq!(percentile(&latencies.moving, 50.0), 35.0);
+        assert_eq!(percentile(&latencies.moving, 99.0), 41.0);
     }
 }

@@ -8,21 +8,21 @@ use serde_json::Value;
 use super::ClusterSetup;
 use crate::child::free_ports;
 use crate::error::BenchError;
-use crate::faults::client::NodeConnection;
-use crate::faults::network::Network;
-use crate::faults::nodes::{Node, Start};
-use crate::faults::records::{self, Shown};
-use crate::folder::Folder;
-use crate::target::Target;
+use crate::faults::client::OperationClient;
+use crate::faults::network::VirtualNetwork;
+use crate::faults::nodes::{NodeLaunch, NodeProcess};
+use crate::faults::records::{self, FetchedRecord};
+use crate::folder::TempFolder;
+use crate::target::ServerAddress;
 
 /// The node processes of one cluster. Methods that start a node must be called from the main
 /// thread.
 pub struct ClusterNodes {
     /// The nodes that were started.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<NodeProcess>,
     /// The network between them; `None` on loopback. It must be dropped after the nodes.
-    pub network: Option<Network>,
-    folder: Folder,
+    pub network: Option<VirtualNetwork>,
+    folder: TempFolder,
     plan: ClusterPlan,
     /// The replication address of each node.
     pub addresses: Vec<String>,
@@ -67,16 +67,16 @@ impl Default for ClusterPlan {
 impl ClusterNodes {
     /// Chooses the addresses, but does not start any node.
     pub fn new(plan: ClusterPlan) -> Result<ClusterNodes, BenchError> {
-        let network = plan.has_network.then(|| Network::new(plan.count)).transpose()?;
+        let network = plan.has_network.then(|| VirtualNetwork::new(plan.count)).transpose()?;
         let addresses = match &network {
             Some(network) => {
-                (0..plan.count).map(|place| format!("{}:{PORT}", network.host(place))).collect()
+                (0..plan.count).map(|index| format!("{}:{PORT}", network.host(index))).collect()
             }
             None => {
                 free_ports(plan.count)?.iter().map(|port| format!("127.0.0.1:{port}")).collect()
             }
         };
-        let folder = Folder::new("cluster")?;
+        let folder = TempFolder::new("cluster")?;
         Ok(ClusterNodes { nodes: Vec::new(), network, folder, plan, addresses })
     }
 
@@ -84,7 +84,7 @@ impl ClusterNodes {
     pub fn start(setup: &ClusterSetup, plan: ClusterPlan) -> Result<ClusterNodes, BenchError> {
         let mut nodes = ClusterNodes::new(plan)?;
         (0..nodes.plan.count).try_for_each(|_| nodes.start_next(setup))?;
-        nodes.await_whole()?;
+        nodes.await_healthy()?;
         Ok(nodes)
     }
 
@@ -97,17 +97,17 @@ impl ClusterNodes {
 
     /// Starts the next node of the list, and waits until it accepts connections.
     pub fn start_next(&mut self, setup: &ClusterSetup) -> Result<(), BenchError> {
-        let place = self.nodes.len();
-        let name = format!("node{place}");
+        let index = self.nodes.len();
+        let name = format!("node{index}");
         let directory = self.folder.path().join(format!("{name}.cluster"));
-        let port = self.addresses[place].rsplit(':').next().expect("an address has a port");
+        let port = self.addresses[index].rsplit(':').next().expect("an address has a port");
         let flags = format!(
             "--cluster {} --cluster-dir {} --replication-port {port} {}",
             self.addresses[..self.plan.count].join(","),
             directory.display(),
             self.plan.flags.trim()
         );
-        let start = Start {
+        let start = NodeLaunch {
             ringcached: &setup.ringcached,
             folder: self.folder.path(),
             name,
@@ -115,24 +115,24 @@ impl ClusterNodes {
             flags: flags.split(' ').map(str::to_string).collect(),
             port: if self.plan.has_ports { Some(free_ports(1)?[0]) } else { None },
             cpus: &self.plan.cpus,
-            network: self.network.as_ref().map(|network| (network, place)),
+            network: self.network.as_ref().map(|network| (network, index)),
         };
-        self.nodes.push(Node::start(start, None, None)?);
+        self.nodes.push(NodeProcess::start(start, None, None)?);
         Ok(())
     }
 
     /// The addresses for clients.
-    pub fn targets(&self) -> Vec<Target> {
-        self.nodes.iter().map(Node::target).collect()
+    pub fn targets(&self) -> Vec<ServerAddress> {
+        self.nodes.iter().map(NodeProcess::target).collect()
     }
 
     /// The newest topology that a running node knows.
     pub fn topology(&self) -> Result<Value, BenchError> {
-        let awake = self.nodes.iter().filter(|node| node.is_awake());
+        let running = self.nodes.iter().filter(|node| node.can_reply());
         let mut known: Vec<Value> =
-            awake.map(|node| node.admin.cluster()).collect::<Result<_, _>>()?;
+            running.map(|node| node.admin.cluster()).collect::<Result<_, _>>()?;
         known.sort_by_key(|topology| topology["epoch"].as_u64());
-        known.pop().ok_or_else(|| BenchError::Violated("no node is running".to_string()))
+        known.pop().ok_or_else(|| BenchError::Violation("no node is running".to_string()))
     }
 
     /// The primary and the replicas of each group. The primary comes first.
@@ -142,7 +142,7 @@ impl ClusterNodes {
         let members = groups.map(|group| {
             let replicas = group["replicas"].as_array().into_iter().flatten();
             let members = std::iter::once(&group["primary"]).chain(replicas);
-            members.filter_map(|address| self.place(address.as_str()?)).collect()
+            members.filter_map(|address| self.index_of(address.as_str()?)).collect()
         });
         Ok(members.collect())
     }
@@ -150,46 +150,47 @@ impl ClusterNodes {
     /// The node that leads the changes of the topology.
     pub fn leader(&self) -> Result<usize, BenchError> {
         let topology = self.topology()?;
-        let leader = topology["leader"].as_str().and_then(|address| self.place(address));
-        leader.ok_or_else(|| BenchError::Violated(format!("the cluster has no leader: {topology}")))
+        let leader = topology["leader"].as_str().and_then(|address| self.index_of(address));
+        leader
+            .ok_or_else(|| BenchError::Violation(format!("the cluster has no leader: {topology}")))
     }
 
     /// The number of a key that this node serves and that is not a counter.
-    pub fn key_of(&self, place: usize) -> Result<u32, BenchError> {
-        for number in (0..KEYS_TRIED).filter(|number| !records::is_counted(*number)) {
-            if self.nodes[place].admin.owner(&records::key(number))? == self.addresses[place] {
+    pub fn key_of(&self, index: usize) -> Result<u32, BenchError> {
+        for number in (0..KEYS_TRIED).filter(|number| !records::is_counter(*number)) {
+            if self.nodes[index].admin.owner(&records::key(number))? == self.addresses[index] {
                 return Ok(number);
             }
         }
-        Err(BenchError::Violated(format!("{} serves no key", self.addresses[place])))
+        Err(BenchError::Violation(format!("{} serves no key", self.addresses[index])))
     }
 
     /// Reads keys through the first node.
     pub fn read(
         &self,
         numbers: impl Iterator<Item = u32>,
-    ) -> Result<Vec<(u32, Option<Shown>)>, BenchError> {
-        let mut client = NodeConnection::connect(&self.nodes[0].target(), REPLY_TIME_MAX)?;
-        client.read(numbers).map_err(|source| BenchError::Died { source: Some(source) })
+    ) -> Result<Vec<(u32, Option<FetchedRecord>)>, BenchError> {
+        let mut client = OperationClient::connect(&self.nodes[0].target(), REPLY_TIME_MAX)?;
+        client.read(numbers).map_err(|source| BenchError::Disconnected { source: Some(source) })
     }
 
     /// Waits until all nodes are up, all slots are served, and all replicas are in sync.
-    pub fn await_whole(&self) -> Result<(), BenchError> {
-        await_state(|| {
-            self.nodes.iter().enumerate().find_map(|(place, node)| {
+    pub fn await_healthy(&self) -> Result<(), BenchError> {
+        await_condition(|| {
+            self.nodes.iter().enumerate().find_map(|(index, node)| {
                 let reason = match node.admin.cluster() {
-                    Ok(topology) => missing(&topology, self.plan.count)?,
+                    Ok(topology) => unhealthy_reason(&topology, self.plan.count)?,
                     Err(error) => error.to_string(),
                 };
-                Some(format!("node{place}: {reason}"))
+                Some(format!("node{index}: {reason}"))
             })
         })
     }
 
     /// Waits until the slots are evenly divided among the nodes. The cluster must have no replicas.
     pub fn await_shares(&self) -> Result<(), BenchError> {
-        await_state(|| match self.nodes[0].admin.cluster() {
-            Ok(topology) => uneven(&topology, self.nodes.len()),
+        await_condition(|| match self.nodes[0].admin.cluster() {
+            Ok(topology) => imbalance(&topology, self.nodes.len()),
             Err(error) => Some(error.to_string()),
         })
     }
@@ -198,48 +199,48 @@ impl ClusterNodes {
     /// which would look like lost records.
     pub fn failures(&mut self) -> Result<Vec<String>, BenchError> {
         let mut failures = Vec::new();
-        for (place, node) in self.nodes.iter_mut().enumerate() {
-            failures.extend(node.log().panic().map(|panic| format!("node{place}: {panic}")));
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            failures.extend(node.log().panic().map(|panic| format!("node{index}: {panic}")));
             if node.has_failed() {
-                failures.push(format!("node{place} has exited"));
+                failures.push(format!("node{index} has exited"));
                 continue;
             }
             let evictions =
-                NodeConnection::connect(&node.target(), REPLY_TIME_MAX)?.stat("evictions");
-            if evictions.map_err(|source| BenchError::Died { source: Some(source) })? > 0 {
-                failures.push(format!("node{place} has evicted records"));
+                OperationClient::connect(&node.target(), REPLY_TIME_MAX)?.stat("evictions");
+            if evictions.map_err(|source| BenchError::Disconnected { source: Some(source) })? > 0 {
+                failures.push(format!("node{index} has evicted records"));
             }
         }
         Ok(failures)
     }
 
     /// The folder with the logs.
-    pub fn folder(&self) -> &Folder {
+    pub fn folder(&self) -> &TempFolder {
         &self.folder
     }
 
-    fn place(&self, address: &str) -> Option<usize> {
+    fn index_of(&self, address: &str) -> Option<usize> {
         self.addresses.iter().position(|known| known == address)
     }
 }
 
 /// Polls `pending_reason` until it returns `None`. After a timeout, the error has the last reason.
-pub fn await_state(missing: impl Fn() -> Option<String>) -> Result<(), BenchError> {
-    let begun = Instant::now();
-    while let Some(missing) = missing() {
-        if begun.elapsed() > WHOLE_TIME_MAX {
-            let seconds = WHOLE_TIME_MAX.as_secs();
-            return Err(BenchError::Violated(format!(
-                "the cluster is not healthy after {seconds} s: {missing}"
+pub fn await_condition(pending_reason: impl Fn() -> Option<String>) -> Result<(), BenchError> {
+    let started = Instant::now();
+    while let Some(reason) = pending_reason() {
+        if started.elapsed() > SETTLE_TIME_MAX {
+            let seconds = SETTLE_TIME_MAX.as_secs();
+            return Err(BenchError::Violation(format!(
+                "the cluster is not healthy after {seconds} s: {reason}"
             )));
         }
-        std::thread::sleep(LOOK_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Why the slots are not yet evenly divided among `count` groups.
-fn uneven(topology: &Value, count: usize) -> Option<String> {
+fn imbalance(topology: &Value, count: usize) -> Option<String> {
     let groups = topology["groups"].as_array().into_iter().flatten();
     let slots: Vec<u64> = groups.filter_map(|group| group["slots"].as_u64()).collect();
     let is_even = slots
@@ -252,7 +253,7 @@ fn uneven(topology: &Value, count: usize) -> Option<String> {
 }
 
 /// Why a cluster of `count` nodes is not healthy according to `topology`; `None` if it is healthy.
-fn missing(topology: &Value, count: usize) -> Option<String> {
+fn unhealthy_reason(topology: &Value, count: usize) -> Option<String> {
     let list = |name: &str| topology[name].as_array().cloned().unwrap_or_default();
     let (nodes, groups) = (list("nodes"), list("groups"));
     let up = nodes.iter().filter(|node| node["is_up"] == true).count();
@@ -281,23 +282,23 @@ const KEYS_TRIED: u32 = 10_000;
 /// Longer than any node is suspended.
 pub const REPLY_TIME_MAX: Duration = Duration::from_secs(8);
 /// Far longer than a restarted node needs for its copy, even on a busy machine.
-const WHOLE_TIME_MAX: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const SETTLE_TIME_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::{missing, uneven};
+    use super::{imbalance, unhealthy_reason};
 
     #[test]
     fn each_defect_makes_a_cluster_unhealthy() {
-        let whole = json!({
+        let healthy = json!({
             "cluster": "7", "has_majority": true, "slots_without_group": 0, "handovers": [],
             "nodes": [{ "is_up": true }], "groups": [{ "is_degraded": false }],
         });
-        assert_eq!(missing(&whole, 1), None);
-        assert!(missing(&whole, 2).is_some());
+        assert_eq!(unhealthy_reason(&healthy, 1), None);
+        assert!(unhealthy_reason(&healthy, 2).is_some());
         for (name, value) in [
             ("cluster", json!(null)),
             ("has_majority", json!(false)),
@@ -306,9 +307,9 @@ mod tests {
             ("nodes", json!([{ "is_up": false }])),
             ("groups", json!([{ "is_degraded": true }])),
         ] {
-            let mut lacking = whole.clone();
-            lacking[name] = value;
-            assert!(missing(&lacking, 1).is_some(), "{lacking}");
+            let mut defective = healthy.clone();
+            defective[name] = value;
+            assert!(unhealthy_reason(&defective, 1).is_some(), "{defective}");
         }
     }
 
@@ -318,9 +319,9 @@ mod tests {
             let groups: Vec<_> = slots.iter().map(|slots| json!({ "slots": slots })).collect();
             json!({ "groups": groups, "handovers": moves })
         };
-        assert_eq!(uneven(&topology(&[5461, 5462, 5461], json!([])), 3), None);
-        assert!(uneven(&topology(&[5461, 5462, 5461], json!([])), 4).is_some());
-        assert!(uneven(&topology(&[5461, 5463, 5460], json!([])), 3).is_some());
-        assert!(uneven(&topology(&[5461, 5462, 5461], json!([{}])), 3).is_some());
+        assert_eq!(imbalance(&topology(&[5461, 5462, 5461], json!([])), 3), None);
+        assert!(imbalance(&topology(&[5461, 5462, 5461], json!([])), 4).is_some());
+        assert!(imbalance(&topology(&[5461, 5463, 5460], json!([])), 3).is_some());
+        assert!(imbalance(&topology(&[5461, 5462, 5461], json!([{}])), 3).is_some());
     }
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::nodes::REPLY_TIME_MAX;
 use crate::error::BenchError;
-use crate::process::sharpen_timers;
+use crate::process::minimize_timer_slack;
 use crate::schedule::Schedule;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// Sends one request and waits for the reply. Returns whether it was a hit or was stored.
 pub type Probe<'a> = Box<dyn FnMut() -> Result<bool, BenchError> + Send + 'a>;
@@ -29,11 +29,11 @@ pub fn probe_during<T>(
     rate: f64,
     work: impl FnOnce() -> Result<T, BenchError>,
 ) -> Result<(T, Vec<ProbeSample>), BenchError> {
-    let (began, count, is_done) = (Instant::now(), probes.len(), &AtomicBool::new(false));
+    let (started, count, is_done) = (Instant::now(), probes.len(), &AtomicBool::new(false));
     std::thread::scope(|scope| {
         let start = |(number, probe)| {
             let schedule = Schedule::new(rate, number, count, Duration::from_secs(86_400));
-            scope.spawn(move || run(probe, schedule, began, is_done))
+            scope.spawn(move || run(probe, schedule, started, is_done))
         };
         let threads: Vec<_> = probes.into_iter().enumerate().map(start).collect();
         let result = work();
@@ -49,15 +49,15 @@ pub fn probe_during<T>(
 fn run(
     mut probe: Probe<'_>,
     mut schedule: Schedule,
-    began: Instant,
+    started: Instant,
     is_done: &AtomicBool,
 ) -> Result<Vec<ProbeSample>, BenchError> {
-    sharpen_timers()?;
-    let (mut samples, now_ns) = (Vec::new(), || began.elapsed().as_nanos() as u64);
+    minimize_timer_slack()?;
+    let (mut samples, now_ns) = (Vec::new(), || started.elapsed().as_nanos() as u64);
     while !is_done.load(Ordering::Relaxed) {
         match schedule.take(now_ns()) {
             Some(due_ns) => {
-                let (due, is_success) = (began + Duration::from_nanos(due_ns), probe()?);
+                let (due, is_success) = (started + Duration::from_nanos(due_ns), probe()?);
                 samples.push(ProbeSample { time: due..Instant::now(), is_success });
             }
             None => std::thread::sleep(schedule.pause(now_ns())),
@@ -67,11 +67,11 @@ fn run(
 }
 
 /// The latencies in nanoseconds, sorted.
-pub fn waits<'a>(samples: impl IntoIterator<Item = &'a ProbeSample>) -> Vec<u64> {
+pub fn latencies<'a>(samples: impl IntoIterator<Item = &'a ProbeSample>) -> Vec<u64> {
     let wait = |sample: &ProbeSample| (sample.time.end - sample.time.start).as_nanos() as u64;
-    let mut waits: Vec<u64> = samples.into_iter().map(wait).collect();
-    waits.sort_unstable();
-    waits
+    let mut latencies: Vec<u64> = samples.into_iter().map(wait).collect();
+    latencies.sort_unstable();
+    latencies
 }
 
 /// A TCP connection for requests whose reply is one line.
@@ -79,21 +79,21 @@ pub struct LineConnection(BufReader<TcpStream>);
 
 impl LineConnection {
     /// Connects to the server at `target`.
-    pub fn open(target: &Target) -> Result<Self, BenchError> {
+    pub fn open(target: &ServerAddress) -> Result<Self, BenchError> {
         let stream = TcpStream::from(target.connect()?);
         stream
             .set_read_timeout(Some(REPLY_TIME_MAX))
-            .map_err(BenchError::machine("cannot set the timeout of a socket"))?;
+            .map_err(BenchError::os_error("cannot set the timeout of a socket"))?;
         Ok(Self(BufReader::new(stream)))
     }
 
     /// Sends a request, and returns the reply. Neither includes the line terminator.
-    pub fn ask(&mut self, request: &str) -> Result<String, BenchError> {
-        let died = |source| BenchError::Died { source: Some(source) };
-        self.0.get_mut().write_all(format!("{request}\r\n").as_bytes()).map_err(died)?;
+    pub fn call(&mut self, request: &str) -> Result<String, BenchError> {
+        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+        self.0.get_mut().write_all(format!("{request}\r\n").as_bytes()).map_err(disconnected)?;
         let mut reply = String::new();
-        match self.0.read_line(&mut reply).map_err(died)? {
-            0 => Err(BenchError::Died { source: None }),
+        match self.0.read_line(&mut reply).map_err(disconnected)? {
+            0 => Err(BenchError::Disconnected { source: None }),
             _ => Ok(reply.trim_end().to_string()),
         }
     }

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::nodes::{ClusterNodes, await_state};
+use super::nodes::{ClusterNodes, await_condition};
 use crate::admin::Admin;
 use crate::error::BenchError;
 use crate::random::Random;
@@ -36,7 +36,7 @@ pub fn move_during(
         is_done.store(true, Ordering::Relaxed);
         result
     })?;
-    await_state(|| admins[0].unpin().err().map(|error| error.to_string()))
+    await_condition(|| admins[0].unpin().err().map(|error| error.to_string()))
 }
 
 fn move_once(admins: &[Admin], addresses: &[String], random: &mut Random) {

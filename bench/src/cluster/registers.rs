@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, HashSet};
 /// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RegisterOperation {
-    /// What the client did.
-    pub action: Action,
+    /// The kind of operation.
+    pub action: RegisterAction,
     /// The value that was written or returned. Each write has a different one.
     pub value: u64,
     /// When the request was sent, in any unit.
@@ -34,7 +34,7 @@ pub struct RegisterOperation {
 
 /// The action of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum RegisterAction {
     /// A write that was acknowledged.
     Write,
     /// A write that may or may not have been executed. A failover can undo it after it was read, so
@@ -59,7 +59,7 @@ struct Block {
 pub fn find_contradiction(operations: &[RegisterOperation]) -> Option<String> {
     let in_doubt: HashSet<u64> = operations
         .iter()
-        .filter(|operation| operation.action == Action::WriteInDoubt)
+        .filter(|operation| operation.action == RegisterAction::WriteInDoubt)
         .map(|operation| operation.value)
         .collect();
     let certain: Vec<_> = operations
@@ -90,8 +90,8 @@ fn compare_values(operations: &[RegisterOperation]) -> Option<String> {
             return Some(format!("a read returned {value} before it was written"));
         }
     }
-    blocks.iter().enumerate().find_map(|(place, (value, block))| {
-        let mut earlier = blocks.iter().take(place);
+    blocks.iter().enumerate().find_map(|(index, (value, block))| {
+        let mut earlier = blocks.iter().take(index);
         let (other, _) = earlier.find(|(_, other)| block.contradicts(other))?;
         Some(format!("{value} and {other}: each was seen after the other was replaced"))
     })
@@ -109,7 +109,7 @@ impl Block {
         self.first_replied = self.first_replied.min(operation.replied);
         self.last_sent = self.last_sent.max(operation.sent);
         match operation.action {
-            Action::Read => {
+            RegisterAction::Read => {
                 self.first_read_replied = self.first_read_replied.min(operation.replied);
             }
             _ => self.written = Some(*operation),
@@ -131,7 +131,7 @@ mod tests {
     fn has_order(left: &[RegisterOperation], value: Option<u64>) -> bool {
         let can_be_next = |next: &RegisterOperation| {
             left.iter().all(|other| other.replied >= next.sent)
-                && (next.action == Action::Write || value == Some(next.value))
+                && (next.action == RegisterAction::Write || value == Some(next.value))
         };
         left.is_empty()
             || (0..left.len()).filter(|at| can_be_next(&left[*at])).any(|at| {
@@ -151,8 +151,8 @@ mod tests {
                 .map(|number| {
                     let sent = u64::from(random.below(12));
                     let (action, value) = match number < writes {
-                        true => (Action::Write, number),
-                        false => (Action::Read, random.below(writes)),
+                        true => (RegisterAction::Write, number),
+                        false => (RegisterAction::Read, random.below(writes)),
                     };
                     let replied = sent + u64::from(random.below(6));
                     RegisterOperation { action, value: value.into(), sent, replied }
@@ -171,13 +171,13 @@ mod tests {
         let operation =
             |action, value, sent| RegisterOperation { action, value, sent, replied: sent + 1 };
         let mut operations = vec![
-            operation(Action::Write, 1, 0),
-            operation(Action::WriteInDoubt, 2, 10),
-            operation(Action::Read, 2, 20),
-            operation(Action::Read, 1, 30),
+            operation(RegisterAction::Write, 1, 0),
+            operation(RegisterAction::WriteInDoubt, 2, 10),
+            operation(RegisterAction::Read, 2, 20),
+            operation(RegisterAction::Read, 1, 30),
         ];
         assert_eq!(find_contradiction(&operations), None, "a failover has undone it");
-        operations[1].action = Action::Write;
+        operations[1].action = RegisterAction::Write;
         assert!(find_contradiction(&operations).is_some(), "an acknowledged write was lost");
         operations[1].value = 3;
         assert!(find_contradiction(&operations).is_some(), "nobody wrote 2");

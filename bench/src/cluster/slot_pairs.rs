@@ -5,15 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::ClusterSetup;
-use super::nodes::{ClusterNodes, ClusterPlan, await_state};
+use super::nodes::{ClusterNodes, ClusterPlan, await_condition};
 use super::probes::{LineConnection, Probe};
-use crate::child::{Server, free_ports};
+use crate::child::{ServerProcess, free_ports};
 use crate::encoder::value_key;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::load::{Plan, preload};
+use crate::folder::TempFolder;
+use crate::load::{LoadPlan, preload};
 use crate::protocol::Protocol;
-use crate::target::Target;
+use crate::target::ServerAddress;
 use crate::workload::Workload;
 
 /// The slots that move. Both systems have 16,384.
@@ -61,7 +61,7 @@ impl RingcachePair {
         let nodes = ClusterNodes::start(setup, plan)?;
         let first = &nodes.nodes[0];
         first.admin.move_slots(0..=16383, &nodes.addresses[0], MOVE_TIME_MAX)?;
-        preload(&first.target(), &Plan { workload, ..Plan::default() })?;
+        preload(&first.target(), &LoadPlan { workload, ..LoadPlan::default() })?;
         Ok(Self { keys: moving_keys(first.admin.slots(written_keys())?), nodes })
     }
 }
@@ -76,7 +76,7 @@ impl SlotPair for RingcachePair {
         let mut keys = self.keys.iter().cycle().skip(first);
         Ok(Box::new(move || {
             let key = keys.next().expect("some keys move");
-            Ok(connection.ask(&format!("set {key} 0 0 {}\r\n{value}", value.len()))? == "STORED")
+            Ok(connection.call(&format!("set {key} 0 0 {}\r\n{value}", value.len()))? == "STORED")
         }))
     }
 
@@ -87,15 +87,15 @@ impl SlotPair for RingcachePair {
 
 /// Two nodes of Valkey 9 or later, which move slots with `CLUSTER MIGRATESLOTS`.
 pub struct ValkeyPair {
-    servers: Vec<Server>,
+    servers: Vec<ServerProcess>,
     keys: Vec<String>,
-    _folder: Folder,
+    _folder: TempFolder,
 }
 
 impl ValkeyPair {
     /// Starts the nodes, and stores the keys of the workload.
     pub fn start(program: &Path, workload: Workload) -> Result<Self, BenchError> {
-        let (folder, bus_ports) = (Folder::new("valkey")?, free_ports(2)?);
+        let (folder, bus_ports) = (TempFolder::new("valkey")?, free_ports(2)?);
         let start = |bus_port| {
             let flags = format!(
                 "--port {{port}} --bind 127.0.0.1 --dir {} --cluster-enabled yes \
@@ -104,11 +104,11 @@ impl ValkeyPair {
                 folder.path().display()
             );
             // The last argument is empty: no snapshots.
-            Server::start(program, &flags.split(' ').collect::<Vec<_>>(), &[])
+            ServerProcess::start(program, &flags.split(' ').collect::<Vec<_>>(), &[])
         };
         let servers = bus_ports.iter().map(start).collect::<Result<_, _>>()?;
         let mut pair = Self { servers, keys: Vec::new(), _folder: folder };
-        let Target::Tcp(second) = pair.servers[1].target() else {
+        let ServerAddress::Tcp(second) = pair.servers[1].target() else {
             unreachable!("Valkey listens on TCP")
         };
         pair.command(0, "CLUSTER ADDSLOTSRANGE 0 16383")?;
@@ -116,14 +116,14 @@ impl ValkeyPair {
         pair.await_reply(0, "EXISTS key", ":0")?;
         pair.await_reply(1, "EXISTS key", "-MOVED")?;
         let workload = Workload { protocol: Protocol::Resp, ..workload };
-        preload(pair.servers[0].target(), &Plan { workload, ..Plan::default() })?;
+        preload(pair.servers[0].target(), &LoadPlan { workload, ..LoadPlan::default() })?;
         let mut first = pair.connect(0)?;
         let slots = written_keys().map(|key| {
-            let reply = first.ask(&format!("CLUSTER KEYSLOT {key}"))?;
+            let reply = first.call(&format!("CLUSTER KEYSLOT {key}"))?;
             reply
                 .trim_start_matches(':')
                 .parse()
-                .map_err(|_| BenchError::NotAReply { request: "KEYSLOT", reply })
+                .map_err(|_| BenchError::UnexpectedReply { request: "KEYSLOT", reply })
         });
         pair.keys = moving_keys(slots.collect::<Result<_, _>>()?);
         Ok(pair)
@@ -134,17 +134,17 @@ impl ValkeyPair {
     }
 
     fn command(&self, node: usize, command: &str) -> Result<(), BenchError> {
-        let reply = self.connect(node)?.ask(command)?;
+        let reply = self.connect(node)?.call(command)?;
         if reply == "+OK" {
             Ok(())
         } else {
-            Err(BenchError::NotAReply { request: "CLUSTER", reply })
+            Err(BenchError::UnexpectedReply { request: "CLUSTER", reply })
         }
     }
 
     fn await_reply(&self, node: usize, request: &str, start: &str) -> Result<(), BenchError> {
-        await_state(|| {
-            match self.connect(node).and_then(|mut connection| connection.ask(request)) {
+        await_condition(|| {
+            match self.connect(node).and_then(|mut connection| connection.call(request)) {
                 Ok(reply) => (!reply.starts_with(start)).then_some(reply),
                 Err(error) => Some(error.to_string()),
             }
@@ -156,7 +156,7 @@ impl SlotPair for ValkeyPair {
     fn move_to(&self, node: usize) -> Result<(), BenchError> {
         let mut target = self.connect(node)?;
         // The reply has two lines, and Valkey ignores an empty request.
-        let id = target.ask("CLUSTER MYID").and_then(|_length| target.ask(""))?;
+        let id = target.call("CLUSTER MYID").and_then(|_length| target.call(""))?;
         let (first, last) = MOVING.into_inner();
         self.command(
             1 - node,
@@ -171,7 +171,7 @@ impl SlotPair for ValkeyPair {
         Ok(Box::new(move || {
             let request = format!("SET {} {value}", keys.next().expect("some keys move"));
             loop {
-                match connections[0].ask(&request)? {
+                match connections[0].call(&request)? {
                     reply if reply.starts_with("-MOVED") => connections.swap(0, 1),
                     reply => return Ok(reply == "+OK"),
                 }

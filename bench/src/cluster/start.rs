@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use super::ClusterSetup;
 use super::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX};
 use crate::compare::rounds::median;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::client::NodeConnection;
+use crate::faults::client::OperationClient;
 use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::faults::records::is_counted;
-use crate::progress::announce;
+use crate::faults::records::is_counter;
+use crate::progress::print_status;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -20,24 +20,24 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
     measure,
 }];
 
-fn measure(setup: &ClusterSetup) -> Result<Outcome, BenchError> {
+fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let mut times = Vec::new();
     for run in 1..=setup.runs {
         let time = start_once(setup)?;
-        announce(&format!("{run} of {}: {} ms", setup.runs, time.as_millis()));
+        print_status(&format!("{run} of {}: {} ms", setup.runs, time.as_millis()));
         times.push(time.as_secs_f64() * 1000.0);
     }
     let longest = times.iter().copied().fold(0.0, f64::max);
     let figures = vec![times.len() as f64, median(times), longest];
     let columns = vec!["runs", "median ms", "max ms"];
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: Table { columns, lines: vec![("3 nodes".to_string(), figures)] },
         ratios: vec![Ratio {
             name: "longest start in seconds".to_string(),
             value: longest / 1000.0,
             goal: Some(Goal::AtMost(2.0)),
         }],
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
@@ -46,15 +46,15 @@ fn start_once(setup: &ClusterSetup) -> Result<Duration, BenchError> {
     let count = plan.count;
     let mut nodes = ClusterNodes::new(plan)?;
     (1..count).try_for_each(|_| nodes.start_next(setup))?;
-    let begun = Instant::now();
+    let started = Instant::now();
     nodes.start_next(setup)?;
     for target in nodes.targets() {
-        let mut client = NodeConnection::connect(&target, REPLY_TIME_MAX)?;
+        let mut client = OperationClient::connect(&target, REPLY_TIME_MAX)?;
         // Each node owns at least one of these keys.
-        for number in (0..KEYS).filter(|number| !is_counted(*number)) {
+        for number in (0..KEYS).filter(|number| !is_counter(*number)) {
             while !client.execute(number, &[ClientOperation::Set(StoredValue::Value(1), 0)])? {
-                if begun.elapsed() > START_TIME_MAX {
-                    return Err(BenchError::Violated(
+                if started.elapsed() > START_TIME_MAX {
+                    return Err(BenchError::Violation(
                         "the nodes did not form a cluster".to_string(),
                     ));
                 }
@@ -62,7 +62,7 @@ fn start_once(setup: &ClusterSetup) -> Result<Duration, BenchError> {
             }
         }
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
 const KEYS: u32 = 32;

@@ -11,20 +11,20 @@ use std::time::{Duration, Instant};
 
 use super::nodes::REPLY_TIME_MAX;
 use crate::error::BenchError;
-use crate::faults::client::{NodeConnection, append, unix_millis};
-use crate::faults::ledger::{ClientOperation, History, Outcome, State, StoredValue};
-use crate::faults::records::{key, uncounted};
-use crate::process::sharpen_timers;
+use crate::faults::client::{OperationClient, append, unix_millis};
+use crate::faults::ledger::{ClientOperation, History, ModelState, OperationOutcome, StoredValue};
+use crate::faults::records::{key, value_key_number};
+use crate::process::minimize_timer_slack;
 use crate::random::Random;
 use crate::schedule::Schedule;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// The running clients.
 pub struct TimedClients {
     threads: Vec<JoinHandle<Result<ClientResults, BenchError>>>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     /// When they started, in Unix milliseconds.
-    pub began_at: u64,
+    pub started_at: u64,
 }
 
 /// A request with its times in nanoseconds since the clients started.
@@ -48,15 +48,15 @@ pub struct ClientResults {
     /// Acknowledged values that were missing or replaced by older ones.
     pub lost: u64,
     /// Deleted keys that existed again.
-    pub returned: u64,
+    pub resurrected: u64,
     /// A description of each lost value and resurrected key.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
     /// Keys that exist at the end.
     pub records: u64,
 }
 
 struct TimedClient {
-    connection: NodeConnection,
+    connection: OperationClient,
     schedule: Schedule,
     random: Random,
     /// Index of its first key in [`keys`].
@@ -69,28 +69,28 @@ struct TimedClient {
 
 /// The keys of all clients.
 pub fn keys() -> impl Iterator<Item = String> {
-    (0..CLIENTS * KEYS).map(|place| key(uncounted(place)))
+    (0..CLIENTS * KEYS).map(|index| key(value_key_number(index)))
 }
 
 impl TimedClients {
     /// Stores all keys, and starts the clients. Their connections are spread over `targets`.
-    pub fn start(targets: &[Target], seed: u64) -> Result<TimedClients, BenchError> {
+    pub fn start(targets: &[ServerAddress], seed: u64) -> Result<TimedClients, BenchError> {
         let new = |(client, target)| TimedClient::new(client, target, seed);
         let clients: Vec<TimedClient> =
             (0..CLIENTS).zip(targets.iter().cycle()).map(new).collect::<Result<_, _>>()?;
-        let is_over = Arc::<AtomicBool>::default();
-        let (began, began_at) = (Instant::now(), unix_millis());
+        let should_stop = Arc::<AtomicBool>::default();
+        let (started, started_at) = (Instant::now(), unix_millis());
         let start = |client: TimedClient| {
-            let is_over = Arc::clone(&is_over);
-            std::thread::spawn(move || client.run(began, &is_over))
+            let should_stop = Arc::clone(&should_stop);
+            std::thread::spawn(move || client.run(started, &should_stop))
         };
         let threads = clients.into_iter().map(start).collect();
-        Ok(TimedClients { threads, is_over, began_at })
+        Ok(TimedClients { threads, should_stop, started_at })
     }
 
     /// Ends the load, reads all keys again, and returns the results of all clients.
     pub fn finish(mut self) -> Result<ClientResults, BenchError> {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         let mut all = ClientResults::default();
         for thread in self.threads.drain(..) {
             all.add(thread.join().expect("a client does not panic")?);
@@ -101,48 +101,52 @@ impl TimedClients {
 
 impl Drop for TimedClients {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
 impl TimedClient {
-    fn new(client: u32, target: &Target, seed: u64) -> Result<TimedClient, BenchError> {
+    fn new(client: u32, target: &ServerAddress, seed: u64) -> Result<TimedClient, BenchError> {
         let mut new = TimedClient {
-            connection: NodeConnection::connect(target, REPLY_TIME_MAX)?,
+            connection: OperationClient::connect(target, REPLY_TIME_MAX)?,
             schedule: Schedule::new(RATE, client as usize, CLIENTS as usize, RUN_TIME_MAX),
             random: Random::new(seed << 32 | u64::from(client)),
             first_key: client * KEYS,
-            histories: vec![History::new(State::Absent); KEYS as usize],
+            histories: vec![History::new(ModelState::Absent); KEYS as usize],
             written: 1,
             results: ClientResults::default(),
         };
-        for place in 0..KEYS {
+        for index in 0..KEYS {
             let set = new.set();
-            new.execute(place, set)?;
+            new.execute(index, set)?;
         }
         Ok(new)
     }
 
-    fn run(mut self, began: Instant, is_over: &AtomicBool) -> Result<ClientResults, BenchError> {
-        sharpen_timers()?;
-        let now_ns = || began.elapsed().as_nanos() as u64;
-        while !is_over.load(Ordering::Relaxed) {
+    fn run(
+        mut self,
+        started: Instant,
+        should_stop: &AtomicBool,
+    ) -> Result<ClientResults, BenchError> {
+        minimize_timer_slack()?;
+        let now_ns = || started.elapsed().as_nanos() as u64;
+        while !should_stop.load(Ordering::Relaxed) {
             let Some(due_ns) = self.schedule.take(now_ns()) else {
                 std::thread::sleep(self.schedule.pause(now_ns()));
                 continue;
             };
-            let place = self.random.below(KEYS);
+            let index = self.random.below(KEYS);
             let operation = match self.random.below(100) {
                 0..5 => ClientOperation::Delete,
                 5..30 => self.set(),
                 _ => ClientOperation::Read,
             };
-            self.execute(place, operation)?;
+            self.execute(index, operation)?;
             let request =
-                TimedRequest { key: self.first_key + place, due_ns, replied_ns: now_ns() };
+                TimedRequest { key: self.first_key + index, due_ns, replied_ns: now_ns() };
             self.results.requests.push(request);
         }
-        (0..KEYS).try_for_each(|place| self.execute(place, ClientOperation::Read))?;
+        (0..KEYS).try_for_each(|index| self.execute(index, ClientOperation::Read))?;
         let live = self.histories.iter().filter(|history| !history.is_absent());
         self.results.records = live.count() as u64;
         Ok(self.results)
@@ -156,15 +160,15 @@ impl TimedClient {
     }
 
     /// Executes an operation on one of its keys, and checks the reply.
-    fn execute(&mut self, place: u32, operation: ClientOperation) -> Result<(), BenchError> {
-        let died = |source| BenchError::Died { source: Some(source) };
-        let number = uncounted(self.first_key + place);
+    fn execute(&mut self, index: u32, operation: ClientOperation) -> Result<(), BenchError> {
+        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+        let number = value_key_number(self.first_key + index);
         let mut request = Vec::new();
         append(&mut request, number, operation);
-        self.connection.send(&request).map_err(died)?;
-        let outcome = self.connection.receive(number, operation).map_err(died)?;
-        let outcome = outcome.map_err(BenchError::Violated)?;
-        self.results.check(number, &mut self.histories[place as usize], operation, outcome);
+        self.connection.send(&request).map_err(disconnected)?;
+        let outcome = self.connection.receive(number, operation).map_err(disconnected)?;
+        let outcome = outcome.map_err(BenchError::Violation)?;
+        self.results.check(number, &mut self.histories[index as usize], operation, outcome);
         Ok(())
     }
 }
@@ -176,14 +180,14 @@ impl ClientResults {
         number: u32,
         history: &mut History,
         operation: ClientOperation,
-        outcome: Outcome,
+        outcome: OperationOutcome,
     ) {
-        self.errors += u64::from(!matches!(outcome, Outcome::Acked(..)));
+        self.errors += u64::from(!matches!(outcome, OperationOutcome::Acked(..)));
         let was_deleted = history.is_absent();
-        if let Err(wrong) = history.note(operation, outcome, unix_millis() / 1000) {
-            let count = if was_deleted { &mut self.returned } else { &mut self.lost };
+        if let Err(violation) = history.record(operation, outcome, unix_millis() / 1000) {
+            let count = if was_deleted { &mut self.resurrected } else { &mut self.lost };
             *count += 1;
-            self.wrong.push(format!("{}: {wrong}", key(number)));
+            self.violations.push(format!("{}: {violation}", key(number)));
         }
     }
 
@@ -191,8 +195,8 @@ impl ClientResults {
         self.requests.extend(other.requests);
         self.errors += other.errors;
         self.lost += other.lost;
-        self.returned += other.returned;
-        self.wrong.extend(other.wrong);
+        self.resurrected += other.resurrected;
+        self.violations.extend(other.violations);
         self.records += other.records;
     }
 }
@@ -213,24 +217,24 @@ mod tests {
 
     #[test]
     fn lost_values_and_returned_keys_are_counted() {
-        let value = |number| State::Holds { what: StoredValue::Value(number), expires: 0 };
-        let read = |state| (ClientOperation::Read, Outcome::Acked(Reply::Shown(state), 0));
+        let value = |number| ModelState::Present { stored: StoredValue::Value(number), expires: 0 };
+        let read = |state| (ClientOperation::Read, OperationOutcome::Acked(Reply::Read(state), 0));
         let set = |number| ClientOperation::Set(StoredValue::Value(number), 0);
-        let done = Outcome::Acked(Reply::Done, 0);
-        let mut history = History::new(State::Absent);
+        let done = OperationOutcome::Acked(Reply::Done, 0);
+        let mut history = History::new(ModelState::Absent);
         let mut results = ClientResults::default();
         let mut counts = |(operation, outcome)| {
             results.check(1, &mut history, operation, outcome);
-            (results.lost, results.returned, results.errors)
+            (results.lost, results.resurrected, results.errors)
         };
         assert_eq!(counts((set(3), done)), (0, 0, 0));
         assert_eq!(counts((set(5), done)), (0, 0, 0));
         assert_eq!(counts(read(value(5))), (0, 0, 0));
         assert_eq!(counts(read(value(3))), (1, 0, 0), "an older value");
         assert_eq!(counts((ClientOperation::Delete, done)), (1, 0, 0));
-        assert_eq!(counts(read(State::Absent)), (1, 0, 0));
+        assert_eq!(counts(read(ModelState::Absent)), (1, 0, 0));
         assert_eq!(counts(read(value(5))), (1, 1, 0));
-        assert_eq!(counts(read(State::Absent)), (2, 1, 0), "a missing value");
-        assert_eq!(counts((set(7), Outcome::Refused)), (2, 1, 1));
+        assert_eq!(counts(read(ModelState::Absent)), (2, 1, 0), "a missing value");
+        assert_eq!(counts((set(7), OperationOutcome::Refused)), (2, 1, 1));
     }
 }

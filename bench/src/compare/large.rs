@@ -2,11 +2,11 @@
 
 use super::requests::gets;
 use super::rounds::{Contender, Figure, measure_alternately, ratios, table};
-use super::row::{Finding, Goal, Outcome, Row};
+use super::row::{Goal, Row, RowOutcome, RowResult};
 use super::setup::{Program, Setup};
-use crate::driver::Reading;
+use crate::driver::ReplyMode;
 use crate::error::BenchError;
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::values::Sizes;
 
 /// The rows that this module measures.
@@ -23,8 +23,8 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-fn measure(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
-    let mut plan = Plan { connections: 10, reading: Reading::Blind, ..gets(setup) };
+fn measure(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
+    let mut plan = LoadPlan { connections: 10, reply_mode: ReplyMode::Blind, ..gets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
     plan.workload.keys =
         u32::try_from(ALL_VALUES_BYTES / value_bytes).expect("the number of keys fits 32 bits");
@@ -34,13 +34,13 @@ fn measure(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
     let contenders =
         [start(Program::Ringcached)?, start(Program::Memcached)?, start(Program::Floor)?];
     let results = measure_alternately(&contenders, setup.rounds)?;
-    let mut ratios_found =
+    let mut all_ratios =
         ratios(&results, Figure::CpuPerByte, &[(Program::Memcached, Goal::AtMost(0.9))]);
-    ratios_found.extend(ratios(&results, Figure::Throughput, &[]));
-    Ok(Outcome::Found(Finding {
+    all_ratios.extend(ratios(&results, Figure::Throughput, &[]));
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
-        ratios: ratios_found,
-        ..Finding::default()
+        ratios: all_ratios,
+        ..RowResult::default()
     }))
 }
 

@@ -2,11 +2,11 @@
 
 use super::requests::gets;
 use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
-use super::row::{Finding, Goal, Outcome, Row};
+use super::row::{Goal, Row, RowOutcome, RowResult};
 use super::setup::{Program, Setup};
-use crate::driver::Idle;
+use crate::driver::IdleStrategy;
 use crate::error::BenchError;
-use crate::load::Plan;
+use crate::load::LoadPlan;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[
@@ -23,7 +23,7 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// First measures memcached's maximum, with the same server process.
-fn tail(setup: &Setup) -> Result<Outcome, BenchError> {
+fn tail(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let closed = gets(setup);
     let mut contenders = contenders(setup, &closed)?;
     let maximum =
@@ -34,14 +34,14 @@ fn tail(setup: &Setup) -> Result<Outcome, BenchError> {
     }
     let results = measure_alternately(&contenders, setup.rounds)?;
     let goals = [(Program::Memcached, Goal::AtMost(1.0))];
-    let mut ratios_found = ratios(&results, Figure::P99, &goals);
-    ratios_found.extend(ratios(&results, Figure::P999, &goals));
-    ratios_found.sort_by_key(|ratio| ratio.goal.is_none());
+    let mut all_ratios = ratios(&results, Figure::P99, &goals);
+    all_ratios.extend(ratios(&results, Figure::P999, &goals));
+    all_ratios.sort_by_key(|ratio| ratio.goal.is_none());
     let mut notes = vec![format!("rate: {rate:.0} requests/s; memcached's maximum: {maximum:.0}")];
     notes.extend(results.iter().filter_map(|result| missed_rate(result, rate)));
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
-        ratios: ratios_found,
+        ratios: all_ratios,
         curves: results.iter().map(ContenderResult::latency_curve).collect(),
         notes,
     }))
@@ -49,8 +49,8 @@ fn tail(setup: &Setup) -> Result<Outcome, BenchError> {
 
 /// Measures Ringcached twice: with the busy polling (`--spin-us`) that docs/operating.md
 /// recommends, and with the default, which does not spin.
-fn latency(setup: &Setup) -> Result<Outcome, BenchError> {
-    let plan = Plan { connections: 1, idle: Idle::Polls, ..gets(setup) };
+fn latency(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let plan = LoadPlan { connections: 1, idle: IdleStrategy::Poll, ..gets(setup) };
     let mut launch = setup.launch();
     launch.ringcached_arguments = vec!["--spin-us".to_string(), SPIN_US.to_string()];
     let mut spinning = Contender::start(setup, Program::Ringcached, &launch, &plan)?;
@@ -60,17 +60,17 @@ fn latency(setup: &Setup) -> Result<Outcome, BenchError> {
     let results = measure_alternately(&all, setup.rounds)?;
     let goal = |most| [(Program::Memcached, Goal::AtMost(most))];
     let with_spin = [results[0].clone(), results[2].clone()];
-    let mut ratios_found = ratios(&with_spin, Figure::P50, &goal(0.5));
-    ratios_found.extend(ratios(&results[1..], Figure::P50, &goal(1.0)));
-    Ok(Outcome::Found(Finding {
+    let mut all_ratios = ratios(&with_spin, Figure::P50, &goal(0.5));
+    all_ratios.extend(ratios(&results[1..], Figure::P50, &goal(1.0)));
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
-        ratios: ratios_found,
+        ratios: all_ratios,
         curves: results.iter().map(ContenderResult::latency_curve).collect(),
         notes: Vec::new(),
     }))
 }
 
-fn contenders(setup: &Setup, plan: &Plan) -> Result<Vec<Contender>, BenchError> {
+fn contenders(setup: &Setup, plan: &LoadPlan) -> Result<Vec<Contender>, BenchError> {
     let start = |program| Contender::start(setup, program, &setup.launch(), plan);
     Ok(vec![start(Program::Ringcached)?, start(Program::Memcached)?, start(Program::Floor)?])
 }

@@ -1,7 +1,7 @@
 //! The row for memory: the overhead per record in a full cache, and the memory that the process
 //! uses in addition to `-m`.
 
-use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use super::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use super::setup::{Program, Setup};
 use crate::error::BenchError;
 use crate::fill::{FillResult, fill};
@@ -14,39 +14,45 @@ pub const ROWS: &[Row] = &[Row {
 }];
 
 /// The results do not depend on time, so each cache is filled only once.
-fn memory(setup: &Setup) -> Result<Outcome, BenchError> {
+fn memory(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let columns = vec!["records", "overhead, bytes", "RSS over -m, MiB", "refused sets"];
-    let mut finding = Finding { table: Table { columns, lines: Vec::new() }, ..Finding::default() };
+    let mut row_result =
+        RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for value_bytes in VALUES_BYTES {
         for program in [Program::Ringcached, Program::Memcached] {
             let mut launch = setup.launch();
             launch.memory_mib = MEMORY_MIB;
             let server = setup.start(program, &launch)?;
             let full = fill(&server, (MEMORY_MIB as u64) << 20, value_bytes)?;
-            let beside_mib = resident_beside_mib(&full);
+            let excess_mib = resident_excess_mib(&full);
             let name = format!("{} {value_bytes} B", program.name());
             let figures =
-                vec![full.records as f64, full.overhead_bytes, beside_mib, full.refused as f64];
-            finding.table.lines.push((name, figures));
+                vec![full.records as f64, full.overhead_bytes, excess_mib, full.refused as f64];
+            row_result.table.lines.push((name, figures));
             if program == Program::Ringcached {
-                finding.ratios.push(judged(
+                row_result.ratios.push(with_goal(
                     "overhead in bytes",
                     value_bytes,
                     full.overhead_bytes,
                     44.0,
                 ));
-                finding.ratios.push(judged("RSS over -m in MiB", value_bytes, beside_mib, 24.0));
+                row_result.ratios.push(with_goal(
+                    "RSS over -m in MiB",
+                    value_bytes,
+                    excess_mib,
+                    24.0,
+                ));
             }
         }
     }
-    Ok(Outcome::Found(finding))
+    Ok(RowOutcome::Measured(row_result))
 }
 
-fn resident_beside_mib(full: &FillResult) -> f64 {
+fn resident_excess_mib(full: &FillResult) -> f64 {
     full.resident_bytes as f64 / f64::from(1 << 20) - MEMORY_MIB as f64
 }
 
-fn judged(what: &str, value_bytes: usize, value: f64, most: f64) -> Ratio {
+fn with_goal(what: &str, value_bytes: usize, value: f64, most: f64) -> Ratio {
     Ratio {
         name: format!("{what}, ringcached, {value_bytes} B"),
         value,

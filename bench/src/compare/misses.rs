@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use super::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use super::setup::{Program, Setup};
 use crate::error::BenchError;
 use crate::hits::{ReplayResult, server};
 use crate::process::pin_thread;
 use crate::trace::Replay;
-use crate::twitter::Cluster;
+use crate::twitter::TwitterCluster;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
@@ -18,12 +18,15 @@ pub const ROWS: &[Row] = &[Row {
 }];
 
 /// One round is enough, because the requests and their order are fixed.
-fn misses(setup: &Setup) -> Result<Outcome, BenchError> {
+fn misses(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let Some(traces) = &setup.traces else {
-        return Ok(Outcome::Skipped("it needs --traces with the folder of the traces".to_string()));
+        return Ok(RowOutcome::Skipped(
+            "it needs --traces with the folder of the traces".to_string(),
+        ));
     };
     let columns = vec!["misses/gets", "records", "bytes per record"];
-    let mut finding = Finding { table: Table { columns, lines: Vec::new() }, ..Finding::default() };
+    let mut row_result =
+        RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for replay in replays(traces)? {
         for memory_mib in MEMORY_MIB {
             let mut ratio = 1.0;
@@ -32,22 +35,25 @@ fn misses(setup: &Setup) -> Result<Outcome, BenchError> {
                 let of_all = result.miss_ratio();
                 let bytes_each = (memory_mib << 20) as f64 / result.records.max(1) as f64;
                 let name = format!("{} -m {memory_mib} {}", replay.name, program.name());
-                finding.table.lines.push((name, vec![of_all, result.records as f64, bytes_each]));
+                row_result
+                    .table
+                    .lines
+                    .push((name, vec![of_all, result.records as f64, bytes_each]));
                 ratio = of_all / ratio;
             }
             let name = format!("misses, ringcached/memcached, {} -m {memory_mib}", replay.name);
-            finding.ratios.push(Ratio { name, value: ratio, goal: Some(Goal::AtMost(1.0)) });
+            row_result.ratios.push(Ratio { name, value: ratio, goal: Some(Goal::AtMost(1.0)) });
         }
     }
-    finding.ratios.insert(0, average(&finding.ratios));
-    Ok(Outcome::Found(finding))
+    row_result.ratios.insert(0, average(&row_result.ratios));
+    Ok(RowOutcome::Measured(row_result))
 }
 
 fn replays(traces: &Path) -> Result<Vec<Replay>, BenchError> {
     let read = |name: &&str| Replay::from_file(&traces.join(name), REQUESTS, FOOTPRINT_BYTES);
     let mut replays = TRACES.iter().map(read).collect::<Result<Vec<_>, _>>()?;
     for number in CLUSTERS {
-        let cluster = Cluster::find(number).map_err(BenchError::Usage)?;
+        let cluster = TwitterCluster::find(number).map_err(BenchError::Usage)?;
         replays.push(Replay::from_cluster(cluster, CLUSTER_KEYS, CLUSTER_REQUESTS));
     }
     Ok(replays)

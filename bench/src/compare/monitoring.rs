@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::requests::gets;
 use super::rounds::{Contender, ContenderResult, Figure, table};
-use super::row::{Finding, Goal, Outcome, Ratio, Row};
+use super::row::{Goal, Ratio, Row, RowOutcome, RowResult};
 use super::setup::{Program, Setup};
 use crate::child::free_ports;
 use crate::error::BenchError;
@@ -44,7 +44,7 @@ fn cost(
     path: &str,
     pause: Duration,
     goal: Option<Goal>,
-) -> Result<Outcome, BenchError> {
+) -> Result<RowOutcome, BenchError> {
     let (port, mut launch) = (free_ports(1)?[0], setup.launch());
     launch.ringcached_arguments.push(format!("--http={port}"));
     let Contender { server, plan, .. } =
@@ -60,7 +60,7 @@ fn cost(
             client.thread().unpark();
             (run, client.join().expect("the thread does not panic"))
         });
-        responses += count.map_err(BenchError::machine("an HTTP request has failed"))?;
+        responses += count.map_err(BenchError::os_error("an HTTP request has failed"))?;
         results[0].runs.push(run?);
         results[1].runs.push(load()?);
     }
@@ -68,11 +68,11 @@ fn cost(
         value: results[0].ratio_to(&results[1], figure),
         ..results[0].ratio(&results[1], figure, goal)
     });
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, &COLUMNS),
         ratios: ratios.collect(),
         notes: vec![format!("{responses} HTTP responses")],
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 

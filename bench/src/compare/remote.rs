@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::rounds::median;
-use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use super::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use super::setup::{Program, Setup};
 use crate::error::BenchError;
 use crate::remote::{Owner, RemotePlan, RemoteRun, measure, store};
@@ -17,13 +17,14 @@ pub const ROWS: &[Row] = &[Row {
     measure: remote,
 }];
 
-fn remote(setup: &Setup) -> Result<Outcome, BenchError> {
+fn remote(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let mut launch = setup.launch();
     launch.threads = 2;
     launch.cpus = vec![setup.server_cpu, setup.client_cpu];
     let server = setup.start(Program::Ringcached, &launch)?;
     store(server.target())?;
-    let plan = RemotePlan { connections: 50, depth: 16, length: setup.length.max(LENGTH_MIN) };
+    let plan =
+        RemotePlan { connections: 50, depth: 16, duration: setup.duration.max(DURATION_MIN) };
     let (mut own, mut other) = (Vec::new(), Vec::new());
     for _ in 0..setup.rounds {
         own.push(measure(server.target(), server.pid(), Owner::Own, plan)?);
@@ -32,10 +33,10 @@ fn remote(setup: &Setup) -> Result<Outcome, BenchError> {
     let (own, other) = (line("own keys", &own), line("other worker's keys", &other));
     let value = other.1[CPU] / own.1[CPU];
     let name = "CPU per request, other worker's keys/own keys".to_string();
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: Table { columns: COLUMNS.to_vec(), lines: vec![own, other] },
         ratios: vec![Ratio { name, value, goal: Some(Goal::AtMost(1.15)) }],
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
@@ -49,4 +50,4 @@ fn line(name: &str, runs: &[RemoteRun]) -> (String, Vec<f64>) {
 const COLUMNS: [&str; 4] = ["requests/s", "CPU us/key", "user us", "system us"];
 /// Index of the CPU time in [`COLUMNS`].
 const CPU: usize = 1;
-const LENGTH_MIN: Duration = Duration::from_millis(100);
+const DURATION_MIN: Duration = Duration::from_millis(100);

@@ -5,19 +5,19 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::row::{Finding, Goal, MeasuredRow, Outcome, Ratio};
+use super::row::{Goal, MeasuredRow, Ratio, RowOutcome, RowResult};
 use crate::error::BenchError;
-use crate::plot::{Curve, Plot};
+use crate::plot::{Curve, PlotKind};
 
 /// The results of all rows of a command.
-pub struct Report {
+pub struct RowReport {
     /// Name and version of each server.
     pub servers: Vec<String>,
     /// The rows, in the requested order.
     pub rows: Vec<MeasuredRow>,
 }
 
-impl Report {
+impl RowReport {
     /// A block per row and a summary of all goals.
     pub fn text(&self) -> String {
         let mut blocks = vec![self.servers.join("; ")];
@@ -42,11 +42,11 @@ impl Report {
         ];
         for row in &self.rows {
             match &row.outcome {
-                Outcome::Skipped(reason) => {
+                RowOutcome::Skipped(reason) => {
                     lines.push(format!("| {} | skipped: {reason} | | | |", row.name))
                 }
-                Outcome::Found(finding) => lines.extend(
-                    finding
+                RowOutcome::Measured(row_result) => lines.extend(
+                    row_result
                         .ratios
                         .iter()
                         .map(|ratio| format!("| {} | {} |", row.name, ratio_cells(ratio))),
@@ -54,10 +54,10 @@ impl Report {
             }
         }
         for row in &self.rows {
-            if let Outcome::Found(finding) = &row.outcome {
+            if let RowOutcome::Measured(row_result) = &row.outcome {
                 lines.push(format!("\n`{}`: {}\n", row.name, row.title));
-                lines.extend(table_markdown(finding));
-                lines.extend(finding.notes.iter().map(|note| format!("\n{note}")));
+                lines.extend(table_markdown(row_result));
+                lines.extend(row_result.notes.iter().map(|note| format!("\n{note}")));
             }
         }
         lines.join("\n")
@@ -66,17 +66,17 @@ impl Report {
     /// Writes one SVG file per row and plot into `folder`, such as `depth1-latency.svg`.
     pub fn draw(&self, folder: &Path) -> Result<(), BenchError> {
         std::fs::create_dir_all(folder)
-            .map_err(BenchError::machine("cannot create the folder for plots"))?;
+            .map_err(BenchError::os_error("cannot create the folder for plots"))?;
         for row in &self.rows {
-            let Outcome::Found(finding) = &row.outcome else { continue };
+            let RowOutcome::Measured(row_result) = &row.outcome else { continue };
             for plot in [
-                Plot::LatencyByPercentile,
-                Plot::ThroughputByDepth,
-                Plot::LatencyByTime,
-                Plot::HitsByTime,
+                PlotKind::LatencyByPercentile,
+                PlotKind::ThroughputByDepth,
+                PlotKind::LatencyByTime,
+                PlotKind::HitsByTime,
             ] {
                 let curves: Vec<Curve> =
-                    finding.curves.iter().filter(|curve| curve.plot == plot).cloned().collect();
+                    row_result.curves.iter().filter(|curve| curve.plot == plot).cloned().collect();
                 if !curves.is_empty() {
                     let path = folder.join(format!("{}-{}.svg", row.name, plot.file_name()));
                     crate::plot::write(&path, row.title, &curves)?;
@@ -88,18 +88,20 @@ impl Report {
 
     fn summary(&self) -> String {
         let found = self.rows.iter().filter_map(|row| match &row.outcome {
-            Outcome::Found(finding) => Some((row, finding)),
-            Outcome::Skipped(_) => None,
+            RowOutcome::Measured(row_result) => Some((row, row_result)),
+            RowOutcome::Skipped(_) => None,
         });
-        let (mut goals, mut lost) = (0, Vec::new());
-        for (row, finding) in found {
-            goals += finding.ratios.iter().filter(|ratio| ratio.goal.is_some()).count();
-            lost.extend(
-                finding.lost().map(|ratio| format!("  {}: {}", row.name, ratio_text(ratio))),
+        let (mut goals, mut missed) = (0, Vec::new());
+        for (row, row_result) in found {
+            goals += row_result.ratios.iter().filter(|ratio| ratio.goal.is_some()).count();
+            missed.extend(
+                row_result
+                    .missed_goals()
+                    .map(|ratio| format!("  {}: {}", row.name, ratio_text(ratio))),
             );
         }
-        let mut lines = vec![format!("{} of {goals} goals met", goals - lost.len())];
-        lines.extend(lost);
+        let mut lines = vec![format!("{} of {goals} goals met", goals - missed.len())];
+        lines.extend(missed);
         lines.join("\n")
     }
 }
@@ -107,28 +109,28 @@ impl Report {
 fn row_text(row: &MeasuredRow) -> String {
     let mut lines = vec![format!("{}: {}", row.name, row.title)];
     match &row.outcome {
-        Outcome::Skipped(reason) => lines.push(format!("  skipped: {reason}")),
-        Outcome::Found(finding) => {
-            let widths: Vec<usize> = finding
+        RowOutcome::Skipped(reason) => lines.push(format!("  skipped: {reason}")),
+        RowOutcome::Measured(row_result) => {
+            let widths: Vec<usize> = row_result
                 .table
                 .columns
                 .iter()
                 .map(|title| title.len().max(FIGURE_WIDTH) + 2)
                 .collect();
             let mut head = format!("  {:<NAME_WIDTH$}", "");
-            for (title, width) in finding.table.columns.iter().zip(&widths) {
+            for (title, width) in row_result.table.columns.iter().zip(&widths) {
                 head.push_str(&format!("{title:>width$}"));
             }
             lines.push(head);
-            for (name, figures) in &finding.table.lines {
+            for (name, figures) in &row_result.table.lines {
                 let mut line = format!("  {name:<NAME_WIDTH$}");
                 for (figure, width) in figures.iter().zip(&widths) {
                     line.push_str(&format!("{:>width$}", figure_text(*figure)));
                 }
                 lines.push(line);
             }
-            lines.extend(finding.ratios.iter().map(|ratio| format!("  {}", ratio_text(ratio))));
-            lines.extend(finding.notes.iter().map(|note| format!("  {note}")));
+            lines.extend(row_result.ratios.iter().map(|ratio| format!("  {}", ratio_text(ratio))));
+            lines.extend(row_result.notes.iter().map(|note| format!("  {note}")));
         }
     }
     lines.join("\n")
@@ -150,12 +152,12 @@ fn ratio_cells(ratio: &Ratio) -> String {
     format!("{} | {:.2} | {goal} | {met}", ratio.name, ratio.value)
 }
 
-fn table_markdown(finding: &Finding) -> Vec<String> {
+fn table_markdown(row_result: &RowResult) -> Vec<String> {
     let mut lines = vec![
-        format!("| | {} |", finding.table.columns.join(" | ")),
-        format!("|---|{}", "---|".repeat(finding.table.columns.len())),
+        format!("| | {} |", row_result.table.columns.join(" | ")),
+        format!("|---|{}", "---|".repeat(row_result.table.columns.len())),
     ];
-    for (name, figures) in &finding.table.lines {
+    for (name, figures) in &row_result.table.lines {
         let cells: Vec<String> = figures.iter().map(|figure| figure_text(*figure)).collect();
         lines.push(format!("| {name} | {} |", cells.join(" | ")));
     }
@@ -163,26 +165,26 @@ fn table_markdown(finding: &Finding) -> Vec<String> {
 }
 
 fn row_json(row: &MeasuredRow) -> Value {
-    let finding = match &row.outcome {
-        Outcome::Skipped(reason) => {
+    let row_result = match &row.outcome {
+        RowOutcome::Skipped(reason) => {
             return json!({"row": row.name, "title": row.title, "skipped": reason});
         }
-        Outcome::Found(finding) => finding,
+        RowOutcome::Measured(row_result) => row_result,
     };
-    let table: Vec<Value> = finding
+    let table: Vec<Value> = row_result
         .table
         .lines
         .iter()
         .map(|(name, figures)| {
             let mut line = json!({"name": name});
-            for (title, figure) in finding.table.columns.iter().zip(figures) {
+            for (title, figure) in row_result.table.columns.iter().zip(figures) {
                 line[*title] = json!(figure);
             }
             line
         })
         .collect();
-    let ratios: Vec<Value> = finding.ratios.iter().map(ratio_json).collect();
-    let curves: Vec<Value> = finding
+    let ratios: Vec<Value> = row_result.ratios.iter().map(ratio_json).collect();
+    let curves: Vec<Value> = row_result
         .curves
         .iter()
         .map(|curve| json!({"plot": curve.plot.name(), "name": curve.name, "points": curve.points}))
@@ -193,7 +195,7 @@ fn row_json(row: &MeasuredRow) -> Value {
         "figures": table,
         "ratios": ratios,
         "curves": curves,
-        "notes": finding.notes,
+        "notes": row_result.notes,
     })
 }
 
@@ -238,9 +240,9 @@ mod tests {
     use super::*;
     use crate::compare::row::Table;
 
-    fn report() -> Report {
+    fn report() -> RowReport {
         let ratio = |name: &str, value, goal| Ratio { name: name.to_string(), value, goal };
-        let finding = Finding {
+        let row_result = RowResult {
             table: Table {
                 columns: vec!["requests/s", "CPU us/key"],
                 lines: vec![("ringcached".to_string(), vec![220_615.4, 4.4049])],
@@ -253,10 +255,10 @@ mod tests {
             curves: Vec::new(),
             notes: vec!["a note".to_string()],
         };
-        let outcomes = [Outcome::Found(finding), Outcome::Skipped("why".to_string())];
+        let outcomes = [RowOutcome::Measured(row_result), RowOutcome::Skipped("why".to_string())];
         let rows = outcomes.map(|outcome| MeasuredRow { name: "depth1", title: "GET", outcome });
         let rows = rows.into();
-        Report { servers: vec!["ringcached 1".to_string(), "memcached 2".to_string()], rows }
+        RowReport { servers: vec!["ringcached 1".to_string(), "memcached 2".to_string()], rows }
     }
 
     #[test]

@@ -2,12 +2,12 @@
 //! and client share both cores.
 
 use super::rounds::{Contender, Figure, measure_alternately, ratios, table};
-use super::row::{Finding, Goal, Outcome, Row};
+use super::row::{Goal, Row, RowOutcome, RowResult};
 use super::setup::{Program, Setup};
-use crate::driver::Reading;
+use crate::driver::ReplyMode;
 use crate::error::BenchError;
 use crate::keys::Distribution;
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::mix::{Mix, Operation};
 use crate::protocol::Protocol;
 use crate::workload::Workload;
@@ -23,7 +23,7 @@ pub const ROWS: &[Row] = &[
         name: "depth16",
         title: "GET 100 B, 50 connections, depth 16",
         measure: |setup| {
-            let plan = Plan { depth: 16, ..gets(setup) };
+            let plan = LoadPlan { depth: 16, ..gets(setup) };
             cpu(setup, plan, &[at_most(MEMCACHED, 0.45), at_most(FLOOR, 1.5)])
         },
     },
@@ -37,7 +37,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "saturation16",
         title: "GET 100 B, 50 connections, depth 16, blind client: throughput",
-        measure: |setup| saturation(setup, Plan { depth: 16, ..gets(setup) }),
+        measure: |setup| saturation(setup, LoadPlan { depth: 16, ..gets(setup) }),
     },
     Row {
         name: "saturation50",
@@ -48,7 +48,7 @@ pub const ROWS: &[Row] = &[
         name: "set16",
         title: "SET 100 B, 50 connections, depth 16",
         measure: |setup| {
-            let plan = Plan { depth: 16, ..sets(setup) };
+            let plan = LoadPlan { depth: 16, ..sets(setup) };
             cpu(setup, plan, &[at_most(MEMCACHED, 0.5)])
         },
     },
@@ -61,58 +61,63 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// Single gets of 100,000 keys, with one request in flight on each of 50 connections.
-pub fn gets(setup: &Setup) -> Plan {
-    Plan {
+pub fn gets(setup: &Setup) -> LoadPlan {
+    LoadPlan {
         workload: Workload { mix: Mix::only(Operation::Get), ..Workload::default() },
         pin: vec![setup.client_cpu],
-        length: setup.length,
-        ..Plan::default()
+        duration: setup.duration,
+        ..LoadPlan::default()
     }
 }
 
 /// Like [`gets`], but with sets.
-pub fn sets(setup: &Setup) -> Plan {
+pub fn sets(setup: &Setup) -> LoadPlan {
     let mut plan = gets(setup);
     plan.workload.mix = Mix::only(Operation::Set);
     plan
 }
 
-fn multigets(setup: &Setup) -> Plan {
+fn multigets(setup: &Setup) -> LoadPlan {
     let mut plan = gets(setup);
     plan.workload.multiget = 50;
     plan
 }
 
-fn cpu(setup: &Setup, plan: Plan, goals: &[(Program, Goal)]) -> Result<Outcome, BenchError> {
+fn cpu(setup: &Setup, plan: LoadPlan, goals: &[(Program, Goal)]) -> Result<RowOutcome, BenchError> {
     let results = measure_alternately(&contenders(setup, &plan)?, setup.rounds)?;
-    let mut ratios_found = ratios(&results, Figure::Cpu, goals);
-    ratios_found.extend(ratios(&results, Figure::Throughput, &[]));
-    Ok(Outcome::Found(Finding {
+    let mut all_ratios = ratios(&results, Figure::Cpu, goals);
+    all_ratios.extend(ratios(&results, Figure::Throughput, &[]));
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
-        ratios: ratios_found,
+        ratios: all_ratios,
         curves: results.iter().map(super::rounds::ContenderResult::latency_curve).collect(),
         notes: notes(setup),
     }))
 }
 
-fn saturation(setup: &Setup, plan: Plan) -> Result<Outcome, BenchError> {
-    let plan = Plan { reading: Reading::Blind, ..plan };
+fn saturation(setup: &Setup, plan: LoadPlan) -> Result<RowOutcome, BenchError> {
+    let plan = LoadPlan { reply_mode: ReplyMode::Blind, ..plan };
     let results = measure_alternately(&contenders(setup, &plan)?, setup.rounds)?;
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
         ratios: ratios(&results, Figure::Throughput, &[(MEMCACHED, Goal::AtLeast(2.0))]),
         notes: notes(setup),
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
 /// Runs two client threads and two server threads on two CPUs, which measures the cost of a request
 /// on both sides. Each client thread is pinned to one CPU. Otherwise, the scheduler's placement
 /// changes the throughput by up to a third.
-fn shared(setup: &Setup) -> Result<Outcome, BenchError> {
+fn shared(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let cpus = vec![setup.server_cpu, setup.client_cpu];
-    let mut plan =
-        Plan { depth: 8, threads: 2, pin: cpus.clone(), reading: Reading::Blind, ..gets(setup) };
+    let mut plan = LoadPlan {
+        depth: 8,
+        threads: 2,
+        pin: cpus.clone(),
+        reply_mode: ReplyMode::Blind,
+        ..gets(setup)
+    };
     plan.workload.mix = "get=90,set=10".parse().expect("a constant mix");
     plan.workload.keys = 1_000_000;
     plan.workload.distribution = Distribution::Zipf { exponent: 1.0 };
@@ -124,19 +129,19 @@ fn shared(setup: &Setup) -> Result<Outcome, BenchError> {
         Contender::start(setup, MEMCACHED, &launch, &plan)?,
     ];
     let results = measure_alternately(&contenders, setup.rounds)?;
-    let mut ratios_found = ratios(&results, Figure::Throughput, &[(MEMCACHED, Goal::AtLeast(1.5))]);
-    ratios_found.extend(ratios(&results, Figure::Cpu, &[]));
-    Ok(Outcome::Found(Finding {
+    let mut all_ratios = ratios(&results, Figure::Throughput, &[(MEMCACHED, Goal::AtLeast(1.5))]);
+    all_ratios.extend(ratios(&results, Figure::Cpu, &[]));
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
-        ratios: ratios_found,
-        ..Finding::default()
+        ratios: all_ratios,
+        ..RowResult::default()
     }))
 }
 
 /// Starts every program and stores the keys.
-fn contenders(setup: &Setup, plan: &Plan) -> Result<Vec<Contender>, BenchError> {
+fn contenders(setup: &Setup, plan: &LoadPlan) -> Result<Vec<Contender>, BenchError> {
     let launch = setup.launch();
-    let start = |program, plan: &Plan| Contender::start(setup, program, &launch, plan);
+    let start = |program, plan: &LoadPlan| Contender::start(setup, program, &launch, plan);
     let mut contenders = vec![
         start(Program::Ringcached, plan)?,
         start(Program::Memcached, plan)?,

@@ -3,20 +3,20 @@
 
 use super::row::{Goal, Ratio, Table};
 use super::setup::{Launch, Program, Setup};
-use crate::child::Server;
+use crate::child::ServerProcess;
 use crate::error::BenchError;
-use crate::figures::Measured;
-use crate::load::{Plan, measure, preload};
-use crate::plot::{Curve, Plot};
+use crate::figures::LoadResult;
+use crate::load::{LoadPlan, measure, preload};
+use crate::plot::{Curve, PlotKind};
 
 /// A running server and its load.
 pub struct Contender {
     /// Name in the report.
     pub name: String,
     /// The process, which is killed when dropped.
-    pub server: Server,
+    pub server: ServerProcess,
     /// The load.
-    pub plan: Plan,
+    pub plan: LoadPlan,
 }
 
 impl Contender {
@@ -25,7 +25,7 @@ impl Contender {
         setup: &Setup,
         program: Program,
         launch: &Launch,
-        plan: &Plan,
+        plan: &LoadPlan,
     ) -> Result<Contender, BenchError> {
         let server = setup.start(program, launch)?;
         preload(server.target(), plan)?;
@@ -39,7 +39,7 @@ pub struct ContenderResult {
     /// Name in the report.
     pub name: String,
     /// One run per round.
-    pub runs: Vec<Measured>,
+    pub runs: Vec<LoadResult>,
 }
 
 /// Measures all contenders alternately, `rounds` times each.
@@ -113,7 +113,7 @@ impl Figure {
         }
     }
 
-    fn of(self, run: &Measured) -> f64 {
+    fn of(self, run: &LoadResult) -> f64 {
         let share = || run.server.expect("the server's process is known").per(run.figures.keys);
         match self {
             Figure::Throughput => run.rate(),
@@ -170,7 +170,7 @@ impl ContenderResult {
         let mut all = runs.next().expect("there is at least one round").figures.clone();
         runs.for_each(|run| all.add(&run.figures));
         Curve {
-            plot: Plot::LatencyByPercentile,
+            plot: PlotKind::LatencyByPercentile,
             name: self.name.clone(),
             points: all.percentiles_us(),
         }

@@ -1,4 +1,4 @@
-//! A row is one named benchmark: a title, and a function that measures and returns a [`Finding`].
+//! A row is one named benchmark: a title, and a function that measures and returns a [`RowResult`].
 //! Only `compare/report.rs` formats results.
 
 use super::setup::Setup;
@@ -12,8 +12,8 @@ pub struct Row<S = Setup> {
     /// Description of the load in one line.
     pub title: &'static str,
     /// Starts the servers, measures and stops them. Call it only from the main thread (see
-    /// `Server::start`).
-    pub measure: fn(&S) -> Result<Outcome, BenchError>,
+    /// `ServerProcess::start`).
+    pub measure: fn(&S) -> Result<RowOutcome, BenchError>,
 }
 
 /// A row with its outcome.
@@ -23,21 +23,21 @@ pub struct MeasuredRow {
     /// Description of the load in one line.
     pub title: &'static str,
     /// The results, or the reason why the row was skipped.
-    pub outcome: Outcome,
+    pub outcome: RowOutcome,
 }
 
 /// The outcome of a row.
 #[derive(Clone, Debug)]
-pub enum Outcome {
+pub enum RowOutcome {
     /// The row was measured.
-    Found(Finding),
+    Measured(RowResult),
     /// The row can't be measured on this machine or with these options, for this reason.
     Skipped(String),
 }
 
 /// The results of a row.
 #[derive(Clone, Debug, Default)]
-pub struct Finding {
+pub struct RowResult {
     /// Figures of each server.
     pub table: Table,
     /// Ratios of Ringcached to the other servers. Those with a goal come first.
@@ -101,9 +101,9 @@ impl Ratio {
     }
 }
 
-impl Finding {
+impl RowResult {
     /// Ratios whose goal is not met.
-    pub fn lost(&self) -> impl Iterator<Item = &Ratio> {
+    pub fn missed_goals(&self) -> impl Iterator<Item = &Ratio> {
         self.ratios.iter().filter(|ratio| ratio.is_met() == Some(false))
     }
 }

@@ -3,12 +3,12 @@
 
 use clap::Args;
 
-use super::report::Report;
+use super::report::RowReport;
 use super::row::{MeasuredRow, Row};
-use super::setup::{Setup, Site};
+use super::setup::{ProgramArgs, Setup};
 use crate::error::BenchError;
-use crate::load::length;
-use crate::progress::announce;
+use crate::load::checked_duration;
+use crate::progress::print_status;
 
 /// Options for the rows to measure, their duration, and the report.
 #[derive(Args, Debug)]
@@ -38,29 +38,29 @@ pub struct FormatArgs {
 }
 
 impl RowsArgs {
-    /// The rows of `families` that `--rows` selects. If a name is unknown, the error lists all
+    /// The rows of `tables` that `--rows` selects. If a name is unknown, the error lists all
     /// names.
     pub fn choose(
         &self,
-        families: &'static [&'static [Row]],
+        tables: &'static [&'static [Row]],
     ) -> Result<Vec<&'static Row>, BenchError> {
-        choose(families, &self.rows)
+        choose(tables, &self.rows)
     }
 
-    /// The setup of `site`, with this command's duration and number of rounds.
-    pub fn setup(&self, site: &Site) -> Result<Setup, BenchError> {
-        site.setup(length(self.seconds)?, self.rounds)
+    /// The setup of `programs`, with this command's duration and number of rounds.
+    pub fn setup(&self, programs: &ProgramArgs) -> Result<Setup, BenchError> {
+        programs.setup(checked_duration(self.seconds)?, self.rounds)
     }
 
     /// Prints the report in the chosen format.
-    pub fn print(&self, report: &Report) -> Result<(), BenchError> {
+    pub fn print(&self, report: &RowReport) -> Result<(), BenchError> {
         self.format.print(report)
     }
 }
 
 impl FormatArgs {
     /// Prints the report.
-    pub fn print(&self, report: &Report) -> Result<(), BenchError> {
+    pub fn print(&self, report: &RowReport) -> Result<(), BenchError> {
         if self.json {
             crate::report::print(&format!("{:#}", report.json()))
         } else if self.markdown {
@@ -72,7 +72,7 @@ impl FormatArgs {
 }
 
 /// Measures `rows` one after the other. A row that fails ends the command without a report.
-pub fn measure(rows: Vec<&'static Row>, setup: &Setup) -> Result<Report, BenchError> {
+pub fn measure(rows: Vec<&'static Row>, setup: &Setup) -> Result<RowReport, BenchError> {
     measure_in(setup, rows, setup.versions()?)
 }
 
@@ -81,23 +81,23 @@ pub fn measure_in<S: 'static>(
     setup: &S,
     rows: Vec<&'static Row<S>>,
     servers: Vec<String>,
-) -> Result<Report, BenchError> {
-    let mut report = Report { servers, rows: Vec::new() };
+) -> Result<RowReport, BenchError> {
+    let mut report = RowReport { servers, rows: Vec::new() };
     let count = rows.len();
     for (done, row) in rows.into_iter().enumerate() {
-        announce(&format!("{} of {count}: {}, {}", done + 1, row.name, row.title));
+        print_status(&format!("{} of {count}: {}, {}", done + 1, row.name, row.title));
         let outcome = (row.measure)(setup)?;
         report.rows.push(MeasuredRow { name: row.name, title: row.title, outcome });
     }
     Ok(report)
 }
 
-/// The rows of `families` with these names; without names, all rows.
+/// The rows of `tables` with these names; without names, all rows.
 pub fn choose<S: 'static>(
-    families: &'static [&'static [Row<S>]],
+    tables: &'static [&'static [Row<S>]],
     names: &[String],
 ) -> Result<Vec<&'static Row<S>>, BenchError> {
-    let all = || families.iter().copied().flatten();
+    let all = || tables.iter().copied().flatten();
     if names.is_empty() {
         return Ok(all().collect());
     }
@@ -110,12 +110,12 @@ pub fn choose<S: 'static>(
     names.iter().map(find).collect()
 }
 
-/// Asserts that each row of `families` is found by its name, and that other names are refused.
+/// Asserts that each row of `tables` is found by its name, and that other names are refused.
 #[cfg(test)]
-pub fn assert_names<S: 'static>(families: &'static [&'static [Row<S>]]) {
+pub fn assert_names<S: 'static>(tables: &'static [&'static [Row<S>]]) {
     let names: Vec<String> =
-        families.iter().copied().flatten().map(|row| row.name.to_string()).collect();
-    let found: Vec<&str> = choose(families, &names).unwrap().iter().map(|row| row.name).collect();
+        tables.iter().copied().flatten().map(|row| row.name.to_string()).collect();
+    let found: Vec<&str> = choose(tables, &names).unwrap().iter().map(|row| row.name).collect();
     assert_eq!(found, names, "two rows have the same name");
-    assert!(matches!(choose(families, &["no-such-row".to_string()]), Err(BenchError::Usage(_))));
+    assert!(matches!(choose(tables, &["no-such-row".to_string()]), Err(BenchError::Usage(_))));
 }

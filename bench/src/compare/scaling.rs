@@ -2,12 +2,12 @@
 
 use super::requests::gets;
 use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
-use super::row::{Finding, Goal, Outcome, Ratio, Row};
+use super::row::{Goal, Ratio, Row, RowOutcome, RowResult};
 use super::setup::{Program, Setup};
-use crate::driver::Reading;
+use crate::driver::ReplyMode;
 use crate::error::BenchError;
-use crate::load::Plan;
-use crate::plot::{Curve, Plot};
+use crate::load::LoadPlan;
+use crate::plot::{Curve, PlotKind};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[
@@ -23,12 +23,12 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-fn depths(setup: &Setup) -> Result<Outcome, BenchError> {
-    let plan = Plan { reading: Reading::Blind, ..gets(setup) };
+fn depths(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let plan = LoadPlan { reply_mode: ReplyMode::Blind, ..gets(setup) };
     let start = |program| Contender::start(setup, program, &setup.launch(), &plan);
     let mut contenders =
         [start(Program::Ringcached)?, start(Program::Memcached)?, start(Program::Floor)?];
-    let mut finding = Finding::default();
+    let mut row_result = RowResult::default();
     let mut points = vec![Vec::new(); contenders.len()];
     for depth in [1, 2, 4, 8, 16, 32, 64, 128] {
         for contender in &mut contenders {
@@ -39,50 +39,50 @@ fn depths(setup: &Setup) -> Result<Outcome, BenchError> {
             points.push((depth as f64, result.figure(Figure::Throughput)));
         }
         let found = table(&results, &[Figure::Throughput, Figure::Cpu, Figure::P50, Figure::P99]);
-        finding.table.columns = found.columns;
+        row_result.table.columns = found.columns;
         let named = |(name, figures)| (format!("{name} {depth}"), figures);
-        finding.table.lines.extend(found.lines.into_iter().map(named));
+        row_result.table.lines.extend(found.lines.into_iter().map(named));
     }
     let curve = |(contender, points): (&Contender, Vec<(f64, f64)>)| Curve {
-        plot: Plot::ThroughputByDepth,
+        plot: PlotKind::ThroughputByDepth,
         name: contender.name.clone(),
         points,
     };
-    finding.curves = contenders.iter().zip(points).map(curve).collect();
-    Ok(Outcome::Found(finding))
+    row_result.curves = contenders.iter().zip(points).map(curve).collect();
+    Ok(RowOutcome::Measured(row_result))
 }
 
 /// Runs each number of workers on as many CPUs, and the client on all others.
-fn workers(setup: &Setup) -> Result<Outcome, BenchError> {
+fn workers(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let counts: Vec<usize> = WORKERS.into_iter().filter(|workers| workers * 2 <= cpus).collect();
     if counts.len() < 2 {
-        return Ok(Outcome::Skipped(format!(
+        return Ok(RowOutcome::Skipped(format!(
             "two workers and as many client threads need 4 CPUs, and this process may use {cpus}"
         )));
     }
     let mut all = Vec::new();
     for workers in &counts {
-        all.extend(contest_of_workers(setup, *workers, cpus)?);
+        all.extend(measure_workers(setup, *workers, cpus)?);
     }
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&all, &[Figure::Throughput, Figure::Cpu, Figure::P50, Figure::P99]),
         ratios: scaling_ratios(&all, &counts),
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
-fn contest_of_workers(
+fn measure_workers(
     setup: &Setup,
     workers: usize,
     cpus: usize,
 ) -> Result<Vec<ContenderResult>, BenchError> {
-    let plan = Plan {
+    let plan = LoadPlan {
         depth: 16,
         connections: 50 * workers,
         threads: cpus - workers,
         pin: (workers..cpus).collect(),
-        reading: Reading::Blind,
+        reply_mode: ReplyMode::Blind,
         ..gets(setup)
     };
     let mut launch = setup.launch();

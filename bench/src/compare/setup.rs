@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::child::Server;
+use crate::child::ServerProcess;
 use crate::error::BenchError;
 
 /// Options for the measured programs and their CPUs.
 #[derive(Args, Debug)]
-pub struct Site {
+pub struct ProgramArgs {
     /// The ringcached to measure; by default, the one next to this program
     #[arg(long)]
     ringcached: Option<PathBuf>,
@@ -43,7 +43,7 @@ pub struct Setup {
     /// CPU of a client with one thread.
     pub client_cpu: usize,
     /// Duration of each round of each server.
-    pub length: Duration,
+    pub duration: Duration,
     /// Rounds per server.
     pub rounds: u32,
     /// Folder with the traces.
@@ -81,11 +81,11 @@ pub struct Launch {
     pub server_arguments: Vec<String>,
 }
 
-impl Site {
+impl ProgramArgs {
     /// A setup without Redis. Fails if a program does not exist.
-    pub fn setup(&self, length: Duration, rounds: u32) -> Result<Setup, BenchError> {
+    pub fn setup(&self, duration: Duration, rounds: u32) -> Result<Setup, BenchError> {
         let own =
-            std::env::current_exe().map_err(BenchError::machine("cannot find this program"))?;
+            std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
         let ringcached =
             self.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
         Ok(Setup {
@@ -95,7 +95,7 @@ impl Site {
             own,
             server_cpu: self.server_cpu,
             client_cpu: self.client_cpu,
-            length,
+            duration,
             rounds,
             traces: None,
         })
@@ -130,7 +130,7 @@ impl Setup {
 
     /// Starts a server and waits until it listens. Dropping it stops the process. Call this only
     /// from the main thread.
-    pub fn start(&self, program: Program, launch: &Launch) -> Result<Server, BenchError> {
+    pub fn start(&self, program: Program, launch: &Launch) -> Result<ServerProcess, BenchError> {
         let path = match program {
             Program::Ringcached => &self.ringcached,
             Program::Memcached => &self.memcached,
@@ -143,7 +143,7 @@ impl Setup {
         };
         let arguments = launch.arguments(program);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        Server::start(path, &arguments, &launch.cpus)
+        ServerProcess::start(path, &arguments, &launch.cpus)
     }
 
     /// Starts and stops every program once, and returns their names and versions. So a missing
@@ -196,18 +196,18 @@ impl Launch {
 }
 
 /// The name and the reported version of a server.
-fn version(program: Program, server: &Server) -> Result<String, BenchError> {
-    let died = |source| BenchError::Died { source: Some(source) };
-    let (question, mark): (&[u8], _) = match program {
+fn version(program: Program, server: &ServerProcess) -> Result<String, BenchError> {
+    let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+    let (request, prefix): (&[u8], _) = match program {
         Program::Redis => (b"INFO server\r\n", "redis_version:"),
         _ => (b"version\r\n", "VERSION "),
     };
     let mut stream = File::from(server.target().connect()?);
-    stream.write_all(question).map_err(died)?;
-    let lines = BufReader::new(stream.take(ANSWER_BYTES_MAX)).lines().take(ANSWER_LINES_MAX);
+    stream.write_all(request).map_err(disconnected)?;
+    let lines = BufReader::new(stream.take(REPLY_BYTES_MAX)).lines().take(REPLY_LINES_MAX);
     for line in lines {
-        let line = line.map_err(died)?;
-        if let Some(version) = line.trim_end().strip_prefix(mark) {
+        let line = line.map_err(disconnected)?;
+        if let Some(version) = line.trim_end().strip_prefix(prefix) {
             return Ok(format!("{} {version}", program.name()));
         }
         // A server without this command replies with a single line, `ERROR`.
@@ -237,8 +237,8 @@ pub fn find_program(path: &Path) -> Option<PathBuf> {
 /// Longer values may exceed memcached's default limit of one mebibyte per item.
 const LARGE_BYTES_MIN: usize = 500_000;
 /// Longest reply to `version` or `INFO server`.
-const ANSWER_BYTES_MAX: u64 = 4096;
-const ANSWER_LINES_MAX: usize = 10;
+const REPLY_BYTES_MAX: u64 = 4096;
+const REPLY_LINES_MAX: usize = 10;
 
 #[cfg(test)]
 mod tests {

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use super::requests;
 use super::rounds::{ContenderResult, Figure, table};
-use super::row::{Finding, Goal, Outcome, Row};
+use super::row::{Goal, Row, RowOutcome, RowResult};
 use super::setup::{Launch, Program, Setup};
-use crate::child::Server;
-use crate::client::Client;
+use crate::child::ServerProcess;
+use crate::client::BlockingClient;
 use crate::error::BenchError;
-use crate::load::{Plan, measure};
+use crate::load::{LoadPlan, measure};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
@@ -20,7 +20,7 @@ pub const ROWS: &[Row] = &[Row {
 }];
 
 /// Each round starts new servers, because used ones are already full.
-fn storm(setup: &Setup) -> Result<Outcome, BenchError> {
+fn storm(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let programs = [Program::Ringcached, Program::Memcached];
     let mut results = Vec::new();
     for program in programs {
@@ -39,7 +39,7 @@ fn storm(setup: &Setup) -> Result<Outcome, BenchError> {
         }
     }
     let goal = Goal::AtMost(2.0);
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(
             &results,
             &[Figure::Throughput, Figure::P50, Figure::P99, Figure::P999, Figure::Cpu],
@@ -55,20 +55,23 @@ fn storm(setup: &Setup) -> Result<Outcome, BenchError> {
 
 /// Sets random keys out of 2^32, so that hardly any key repeats. The run is short enough to end
 /// before the cache is full.
-fn sets(setup: &Setup) -> Plan {
-    let length = setup.length.min(EMPTY_LENGTH_MAX);
-    let mut plan = Plan { depth: 16, length, ..requests::sets(setup) };
+fn sets(setup: &Setup) -> LoadPlan {
+    let duration = setup.duration.min(EMPTY_DURATION_MAX);
+    let mut plan = LoadPlan { depth: 16, duration, ..requests::sets(setup) };
     plan.workload.keys = u32::MAX;
     plan
 }
 
-fn round(server: &Server, plan: &Plan) -> Result<crate::figures::Measured, BenchError> {
+fn round(
+    server: &ServerProcess,
+    plan: &LoadPlan,
+) -> Result<crate::figures::LoadResult, BenchError> {
     measure(server.target(), plan, Some(server.pid()))
 }
 
 /// Stores new keys until the server evicts records.
-fn fill(server: &Server, plan: &mut Plan) -> Result<(), BenchError> {
-    let mut client = Client::connect(server.target())?;
+fn fill(server: &ServerProcess, plan: &mut LoadPlan) -> Result<(), BenchError> {
+    let mut client = BlockingClient::connect(server.target())?;
     let start = Instant::now();
     if client.stat("evictions")? > 0 {
         return Err(BenchError::Usage(
@@ -90,5 +93,5 @@ fn fill(server: &Server, plan: &mut Plan) -> Result<(), BenchError> {
 }
 
 const MEMORY_MIB: usize = 512;
-const EMPTY_LENGTH_MAX: Duration = Duration::from_secs(1);
+const EMPTY_DURATION_MAX: Duration = Duration::from_secs(1);
 const FILL_TIME_MAX: Duration = Duration::from_secs(30);

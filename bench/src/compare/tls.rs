@@ -5,10 +5,10 @@ use std::process::Command;
 
 use super::requests::{COLUMNS, gets};
 use super::rounds::{Contender, ContenderResult, Figure, measure_alternately, ratios, table};
-use super::row::{Finding, Goal, Outcome, Row};
+use super::row::{Goal, Row, RowOutcome, RowResult};
 use super::setup::{Launch, Program, Setup};
 use crate::error::BenchError;
-use crate::load::{Plan, measure};
+use crate::load::{LoadPlan, measure};
 use crate::tls::{Certificate, client_config};
 
 /// The rows that this module measures.
@@ -22,20 +22,19 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-fn tls16(setup: &Setup) -> Result<Outcome, BenchError> {
+fn tls16(setup: &Setup) -> Result<RowOutcome, BenchError> {
     if let Some(skipped) = skipped(setup) {
         return Ok(skipped);
     }
     let certificate = Certificate::create()?;
-    let plan = Plan { depth: 16, tls: Some(client_config()), ..gets(setup) };
+    let plan = LoadPlan { depth: 16, tls: Some(client_config()), ..gets(setup) };
     let contenders = contenders(setup, &certificate, &plan)?;
     let results = measure_alternately(&contenders, setup.rounds)?;
-    let mut ratios_found =
-        ratios(&results, Figure::Cpu, &[(Program::Memcached, Goal::AtMost(0.8))]);
-    ratios_found.extend(ratios(&results, Figure::Throughput, &[]));
-    Ok(Outcome::Found(Finding {
+    let mut all_ratios = ratios(&results, Figure::Cpu, &[(Program::Memcached, Goal::AtMost(0.8))]);
+    all_ratios.extend(ratios(&results, Figure::Throughput, &[]));
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
-        ratios: ratios_found,
+        ratios: all_ratios,
         curves: results.iter().map(ContenderResult::latency_curve).collect(),
         notes: Vec::new(),
     }))
@@ -43,13 +42,13 @@ fn tls16(setup: &Setup) -> Result<Outcome, BenchError> {
 
 /// Each round measures a server without handshakes, and immediately afterwards with them, so that
 /// the conditions are the same.
-fn handshakes(setup: &Setup) -> Result<Outcome, BenchError> {
+fn handshakes(setup: &Setup) -> Result<RowOutcome, BenchError> {
     if let Some(skipped) = skipped(setup) {
         return Ok(skipped);
     }
     let certificate = Certificate::create()?;
-    let alone = Plan { rate: Some(REQUESTS), tls: Some(client_config()), ..gets(setup) };
-    let with_handshakes = Plan { handshakes: HANDSHAKES, ..alone.clone() };
+    let alone = LoadPlan { rate: Some(REQUESTS), tls: Some(client_config()), ..gets(setup) };
+    let with_handshakes = LoadPlan { handshakes: HANDSHAKES, ..alone.clone() };
     let contenders = contenders(setup, &certificate, &alone)?;
     let mut results = Vec::new();
     for contender in &contenders {
@@ -73,7 +72,7 @@ fn handshakes(setup: &Setup) -> Result<Outcome, BenchError> {
             flooded.runs.iter().map(|run| format!("{:.0}", run.handshakes)).collect();
         format!("{}: {} handshakes/s", flooded.name, rates.join(", "))
     });
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(
             &results,
             &[Figure::Throughput, Figure::P50, Figure::P99, Figure::P999, Figure::Cpu],
@@ -90,7 +89,7 @@ fn handshakes(setup: &Setup) -> Result<Outcome, BenchError> {
 fn contenders(
     setup: &Setup,
     certificate: &Certificate,
-    plan: &Plan,
+    plan: &LoadPlan,
 ) -> Result<Vec<Contender>, BenchError> {
     let launch = Launch { server_arguments: certificate.arguments().to_vec(), ..setup.launch() };
     let start = |program| Contender::start(setup, program, &launch, plan);
@@ -98,11 +97,11 @@ fn contenders(
 }
 
 /// Skips the row if this memcached is built without TLS.
-fn skipped(setup: &Setup) -> Option<Outcome> {
+fn skipped(setup: &Setup) -> Option<RowOutcome> {
     let help = Command::new(&setup.memcached).arg("-h").output().ok()?;
     let has_tls = String::from_utf8_lossy(&help.stdout).contains("--enable-ssl");
     let reason = format!("{} is built without TLS", setup.memcached.display());
-    (!has_tls).then_some(Outcome::Skipped(reason))
+    (!has_tls).then_some(RowOutcome::Skipped(reason))
 }
 
 /// A rate that keeps both CPUs awake. Otherwise, most of the latency would be their wake-up time.

@@ -3,10 +3,10 @@
 
 use super::requests::{COLUMNS, sets};
 use super::rounds::{Contender, Figure, measure_alternately, ratios, table};
-use super::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use super::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use super::setup::{Launch, Program, Setup};
 use crate::error::BenchError;
-use crate::load::{Plan, measure};
+use crate::load::{LoadPlan, measure};
 use crate::process::resident_bytes;
 use crate::values::Sizes;
 
@@ -35,8 +35,8 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-fn large(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
-    let mut plan = Plan { connections: 10, ..sets(setup) };
+fn large(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
+    let mut plan = LoadPlan { connections: 10, ..sets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
     plan.workload.keys =
         u32::try_from(ALL_VALUES_BYTES / value_bytes).expect("the number of keys fits 32 bits");
@@ -46,15 +46,15 @@ fn large(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
         &[start(Program::Ringcached)?, start(Program::Memcached)?],
         setup.rounds,
     )?;
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
         ratios: ratios(&results, Figure::Cpu, &[(Program::Memcached, Goal::AtMost(1.0))]),
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
-fn overwrite(setup: &Setup) -> Result<Outcome, BenchError> {
-    let mut plan = Plan { depth: 16, ..sets(setup) };
+fn overwrite(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let mut plan = LoadPlan { depth: 16, ..sets(setup) };
     plan.workload.keys = 10_000;
     let launch = Launch { memory_mib: 256, ..setup.launch() };
     let start = |program| Contender::start(setup, program, &launch, &plan);
@@ -65,22 +65,23 @@ fn overwrite(setup: &Setup) -> Result<Outcome, BenchError> {
         let value = resident_bytes(contender.server.pid())? as f64 / f64::from(1 << 20);
         found.push(Ratio { name: format!("resident MiB, {}", contender.name), value, goal });
     }
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
         ratios: found,
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
 /// Each case runs once, because only refused writes are counted.
-fn refused(setup: &Setup) -> Result<Outcome, BenchError> {
+fn refused(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let columns = vec!["sets", "refused", "p99 us"];
-    let mut finding = Finding { table: Table { columns, lines: Vec::new() }, ..Finding::default() };
+    let mut row_result =
+        RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for threads in [1, 2, 4] {
         for memory_mib in [64, 256, 1024] {
             let launch = Launch { threads, memory_mib, cpus: Vec::new(), ..setup.launch() };
             let server = setup.start(Program::Ringcached, &launch)?;
-            let mut plan = Plan { pin: Vec::new(), ..sets(setup) };
+            let mut plan = LoadPlan { pin: Vec::new(), ..sets(setup) };
             plan.workload.sizes = Sizes::between(130_000, 1_000_000);
             plan.workload.keys = u32::MAX;
             let (mut sets, mut refused, mut p99_us) = (0, 0, 0_f64);
@@ -92,16 +93,16 @@ fn refused(setup: &Setup) -> Result<Outcome, BenchError> {
                 plan.workload.seed += 1;
             }
             let name = format!("-t {threads} -m {memory_mib}");
-            finding.table.lines.push((name.clone(), vec![sets as f64, refused as f64, p99_us]));
+            row_result.table.lines.push((name.clone(), vec![sets as f64, refused as f64, p99_us]));
             let goal = Some(Goal::AtMost(0.0));
-            finding.ratios.push(Ratio {
+            row_result.ratios.push(Ratio {
                 name: format!("refused, {name}"),
                 value: refused as f64,
                 goal,
             });
         }
     }
-    Ok(Outcome::Found(finding))
+    Ok(RowOutcome::Measured(row_result))
 }
 
 /// More than any CPU cache holds, and far below the servers' memory limit.

@@ -16,8 +16,8 @@ fn workload(mix: &str, protocol: Protocol, multiget: u32) -> Workload {
 
 fn encoded(workload: &Workload) -> (String, ExpectedReply) {
     let mut output = Vec::new();
-    let asked = Encoder::new(workload, 0, 1).encode(&mut output, &mut VecDeque::new());
-    (String::from_utf8(output).unwrap(), asked)
+    let reply = Encoder::new(workload, 0, 1).encode(&mut output, &mut VecDeque::new());
+    (String::from_utf8(output).unwrap(), reply)
 }
 
 #[test]

@@ -8,13 +8,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::net::sockopt;
 
-use super::ledger::{ClientOperation, Outcome, Reply};
-use super::records::{Shown, key, recognize, render};
+use super::ledger::{ClientOperation, OperationOutcome, Reply};
+use super::records::{FetchedRecord, identify, key, render};
 use crate::error::BenchError;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// A client connection to one node.
-pub struct NodeConnection {
+pub struct OperationClient {
     stream: BufReader<File>,
 }
 
@@ -26,13 +26,16 @@ pub struct RecordMetadata {
     cas: String,
 }
 
-impl NodeConnection {
-    /// Connects. A reply that takes longer than `patience` is an error.
-    pub fn connect(target: &Target, patience: Duration) -> Result<NodeConnection, BenchError> {
+impl OperationClient {
+    /// Connects. A reply that takes longer than `timeout` is an error.
+    pub fn connect(
+        target: &ServerAddress,
+        timeout: Duration,
+    ) -> Result<OperationClient, BenchError> {
         let socket = target.connect()?;
-        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(patience))
-            .map_err(BenchError::machine("cannot set the timeout of a socket"))?;
-        Ok(NodeConnection { stream: BufReader::with_capacity(BUFFER_BYTES, File::from(socket)) })
+        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(timeout))
+            .map_err(BenchError::os_error("cannot set the timeout of a socket"))?;
+        Ok(OperationClient { stream: BufReader::with_capacity(BUFFER_BYTES, File::from(socket)) })
     }
 
     /// Sends `bytes`.
@@ -45,32 +48,32 @@ impl NodeConnection {
         &mut self,
         number: u32,
         operation: ClientOperation,
-    ) -> io::Result<Result<Outcome, String>> {
+    ) -> io::Result<Result<OperationOutcome, String>> {
         let line = self.line()?;
         if let Some(error) = line.strip_prefix("SERVER_ERROR ")
             && let Some((_, outcome)) = ERRORS.iter().find(|(begin, _)| error.starts_with(begin))
         {
             return Ok(Ok(*outcome));
         }
-        let answer = match (operation, line.as_str()) {
+        let reply = match (operation, line.as_str()) {
             (ClientOperation::Set(..), "STORED")
             | (ClientOperation::Delete, "DELETED")
             | (ClientOperation::Touch(_), "TOUCHED")
             | (ClientOperation::Flush, "OK") => Ok(Reply::Done),
             (
-                ClientOperation::Delete | ClientOperation::Touch(_) | ClientOperation::Count(_),
+                ClientOperation::Delete | ClientOperation::Touch(_) | ClientOperation::Incr(_),
                 "NOT_FOUND",
             ) => Ok(Reply::NotFound),
-            (ClientOperation::Count(_), digits) if digits.parse::<u64>().is_ok() => {
+            (ClientOperation::Incr(_), digits) if digits.parse::<u64>().is_ok() => {
                 Ok(Reply::Number(digits.parse().expect("the guard has parsed the digits")))
             }
-            (ClientOperation::Read, _) => match self.shown(&line)? {
-                Ok(shown) => recognize(number, shown.as_ref()).map(Reply::Shown),
-                Err(strange) => Err(strange),
+            (ClientOperation::Read, _) => match self.receive_record(&line)? {
+                Ok(observed) => identify(number, observed.as_ref()).map(Reply::Read),
+                Err(invalid) => Err(invalid),
             },
             _ => Err(format!("unexpected reply to {operation:?} of {}: {line:?}", key(number))),
         };
-        Ok(answer.map(|answer| Outcome::Acked(answer, unix_millis())))
+        Ok(reply.map(|reply| OperationOutcome::Acked(reply, unix_millis())))
     }
 
     /// Executes operations on key `number`. Returns whether the node has acknowledged all of them.
@@ -79,14 +82,15 @@ impl NodeConnection {
         number: u32,
         operations: &[ClientOperation],
     ) -> Result<bool, BenchError> {
-        let died = |source| BenchError::Died { source: Some(source) };
+        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
         let mut requests = Vec::new();
         operations.iter().for_each(|operation| append(&mut requests, number, *operation));
-        self.send(&requests).map_err(died)?;
+        self.send(&requests).map_err(disconnected)?;
         let mut are_acked = true;
         for operation in operations {
-            let outcome = self.receive(number, *operation).map_err(died)?;
-            are_acked &= matches!(outcome.map_err(BenchError::Violated)?, Outcome::Acked(..));
+            let outcome = self.receive(number, *operation).map_err(disconnected)?;
+            are_acked &=
+                matches!(outcome.map_err(BenchError::Violation)?, OperationOutcome::Acked(..));
         }
         Ok(are_acked)
     }
@@ -95,7 +99,7 @@ impl NodeConnection {
     pub fn read(
         &mut self,
         numbers: impl Iterator<Item = u32>,
-    ) -> io::Result<Vec<(u32, Option<Shown>)>> {
+    ) -> io::Result<Vec<(u32, Option<FetchedRecord>)>> {
         let numbers: Vec<u32> = numbers.collect();
         let mut seen = Vec::with_capacity(numbers.len());
         for numbers in numbers.chunks(BATCH) {
@@ -104,8 +108,8 @@ impl NodeConnection {
             self.send(&requests)?;
             for number in numbers {
                 let line = self.line()?;
-                let shown = self.shown(&line)?.map_err(io::Error::other)?;
-                seen.push((*number, shown));
+                let observed = self.receive_record(&line)?.map_err(io::Error::other)?;
+                seen.push((*number, observed));
             }
         }
         Ok(seen)
@@ -154,24 +158,24 @@ impl NodeConnection {
 
     /// Receives the rest of a reply to `mg` that starts with `line`. The inner error is an
     /// unexpected reply.
-    fn shown(&mut self, line: &str) -> io::Result<Result<Option<Shown>, String>> {
+    fn receive_record(&mut self, line: &str) -> io::Result<Result<Option<FetchedRecord>, String>> {
         if line == "EN" {
             return Ok(Ok(None));
         }
-        let strange = || format!("unexpected reply to mg: {line:?}");
+        let invalid = || format!("unexpected reply to mg: {line:?}");
         let words: Vec<&str> = line.split(' ').collect();
-        let ["VA", bytes, flags, left] = words[..] else { return Ok(Err(strange())) };
+        let ["VA", bytes, flags, left] = words[..] else { return Ok(Err(invalid())) };
         let number = |word: &str, mark: &str| word.strip_prefix(mark)?.parse::<i64>().ok();
         let (Some(bytes), Some(flags), Some(left)) =
             (number(bytes, ""), number(flags, "f"), number(left, "t"))
         else {
-            return Ok(Err(strange()));
+            return Ok(Err(invalid()));
         };
         let mut value = vec![0; bytes as usize + 2];
         self.stream.read_exact(&mut value)?;
         value.truncate(bytes as usize);
         let expires = if left < 0 { 0 } else { unix_millis() / 1000 + left as u64 };
-        Ok(Ok(Some(Shown { value, flags: flags as u32, expires })))
+        Ok(Ok(Some(FetchedRecord { value, flags: flags as u32, expires })))
     }
 
     fn line(&mut self) -> io::Result<String> {
@@ -187,15 +191,15 @@ impl NodeConnection {
 pub fn append(out: &mut Vec<u8>, number: u32, operation: ClientOperation) {
     let key = key(number);
     let written = match operation {
-        ClientOperation::Set(what, expires) => {
-            let (value, flags) = render(number, what);
+        ClientOperation::Set(stored, expires) => {
+            let (value, flags) = render(number, stored);
             let head = write!(out, "set {key} {flags} {expires} {}\r\n", value.len());
             out.extend_from_slice(&value);
             head.and_then(|()| out.write_all(b"\r\n"))
         }
         ClientOperation::Delete => write!(out, "delete {key}\r\n"),
         ClientOperation::Touch(expires) => write!(out, "touch {key} {expires}\r\n"),
-        ClientOperation::Count(by) => write!(out, "incr {key} {by}\r\n"),
+        ClientOperation::Incr(by) => write!(out, "incr {key} {by}\r\n"),
         ClientOperation::Flush => write!(out, "flush_all\r\n"),
         ClientOperation::Read => write!(out, "mg {key} v f t\r\n"),
     };
@@ -209,14 +213,14 @@ pub fn unix_millis() -> u64 {
 
 /// The prefixes of the errors that a node returns when other nodes fail, and the outcome that each
 /// one implies.
-const ERRORS: [(&str, Outcome); 6] = [
-    ("write in doubt: done here", Outcome::Doubt),
-    ("write in doubt", Outcome::Unanswered),
-    ("not enough replicas", Outcome::Refused),
-    ("this node is a replica", Outcome::Refused),
-    ("no node of the cluster serves this key", Outcome::Refused),
+const ERRORS: [(&str, OperationOutcome); 6] = [
+    ("write in doubt: done here", OperationOutcome::InDoubt),
+    ("write in doubt", OperationOutcome::Unanswered),
+    ("not enough replicas", OperationOutcome::Refused),
+    ("this node is a replica", OperationOutcome::Refused),
+    ("no node of the cluster serves this key", OperationOutcome::Refused),
     // Only reads get this error.
-    ("the node that serves this key does not reply", Outcome::Refused),
+    ("the node that serves this key does not reply", OperationOutcome::Refused),
 ];
 const BUFFER_BYTES: usize = 64 << 10;
 /// Number of keys in one batch. The requests fit the buffers of the sockets, so that neither side

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use ringcache_replication::wire::frame::{FLAG_REWOUND, FrameKind, HEADER_BYTES};
 
-use super::group::Cluster;
-use super::plan::{Kind, Mode, Plan};
+use super::group::ReplicationGroup;
+use super::plan::{FaultKind, FaultPlan, WriteMode};
 use super::writers::Writers;
 use crate::error::BenchError;
-use crate::progress::announce;
-use crate::proxy::{DataHandler, HandlerFactory, Piece};
+use crate::progress::print_status;
+use crate::proxy::{DataHandler, HandlerFactory, ProxyChunk};
 use crate::random::Random;
 
 /// The part of a link's data in which a bit is flipped.
@@ -35,7 +35,7 @@ enum Direction {
 
 /// The outcomes of the flips in one part and one direction.
 #[derive(Debug, Default)]
-struct Count {
+struct FlipOutcomes {
     flips: AtomicU64,
     nacked: AtomicU64,
     ended: AtomicU64,
@@ -44,26 +44,26 @@ struct Count {
 
 /// The counts of all flips.
 #[derive(Debug)]
-pub struct Tally {
+pub struct FlipCounters {
     goal: AtomicU64,
     flips: AtomicU64,
     connections: AtomicU64,
-    counts: [Count; 6],
+    counts: [FlipOutcomes; 6],
 }
 
-impl Tally {
-    fn count(&self, (part, way): (Part, Direction)) -> &Count {
-        &self.counts[part as usize * 2 + way as usize]
+impl FlipCounters {
+    fn count(&self, (part, direction): (Part, Direction)) -> &FlipOutcomes {
+        &self.counts[part as usize * 2 + direction as usize]
     }
 
     /// Counts one more flip and returns true, unless the goal is reached.
-    fn begin(&self, place: (Part, Direction)) -> bool {
+    fn begin(&self, location: (Part, Direction)) -> bool {
         let goal = self.goal.load(Ordering::Relaxed);
-        let begun = self.flips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |flips| {
+        let counted = self.flips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |flips| {
             (flips < goal).then_some(flips + 1)
         });
-        self.count(place).flips.fetch_add(u64::from(begun.is_ok()), Ordering::Relaxed);
-        begun.is_ok()
+        self.count(location).flips.fetch_add(u64::from(counted.is_ok()), Ordering::Relaxed);
+        counted.is_ok()
     }
 
     fn unseen(&self) -> u64 {
@@ -76,13 +76,17 @@ impl Tally {
             "part", "way", "flips", "nacked", "ended", "unseen"
         );
         for part in [Part::Greeting, Part::Header, Part::Payload] {
-            for way in [Direction::ToPrimary, Direction::ToReplica] {
-                let Count { flips, nacked, ended, unseen } = self.count((part, way));
+            for direction in [Direction::ToPrimary, Direction::ToReplica] {
+                let FlipOutcomes { flips, nacked, ended, unseen } = self.count((part, direction));
                 let [flips, nacked, ended, unseen] =
                     [flips, nacked, ended, unseen].map(|count| count.load(Ordering::Relaxed));
-                let (part, way) = (format!("{part:?}").to_lowercase(), format!("{way:?}"));
-                writeln!(text, "{part:<9} {way:<11} {flips:>8} {nacked:>8} {ended:>8} {unseen:>8}")
-                    .expect("writing to a String can't fail");
+                let (part, direction) =
+                    (format!("{part:?}").to_lowercase(), format!("{direction:?}"));
+                writeln!(
+                    text,
+                    "{part:<9} {direction:<11} {flips:>8} {nacked:>8} {ended:>8} {unseen:>8}"
+                )
+                .expect("writing to a String can't fail");
             }
         }
         text
@@ -90,21 +94,24 @@ impl Tally {
 }
 
 /// Creates the handlers that flip bits in both directions of each connection.
-pub fn handlers(tally: &Arc<Tally>) -> Box<HandlerFactory> {
-    let tally = Arc::clone(tally);
+pub fn handlers(counters: &Arc<FlipCounters>) -> Box<HandlerFactory> {
+    let counters = Arc::clone(counters);
     Box::new(move || {
-        let seed = tally.connections.fetch_add(1, Ordering::Relaxed);
-        let watch = FlipState {
-            open: None,
+        let seed = counters.connections.fetch_add(1, Ordering::Relaxed);
+        let state = FlipState {
+            undetected: None,
             pause: PAUSE_FIRST,
             next: Direction::ToReplica,
-            is_thrown_away: false,
+            is_discarding: false,
             random: Random::new(seed),
         };
-        let watch = Arc::new(Mutex::new(watch));
-        [Direction::ToPrimary, Direction::ToReplica].map(|way| {
-            Box::new(BitFlipper { way, watch: Arc::clone(&watch), tally: Arc::clone(&tally) })
-                as Box<dyn DataHandler>
+        let state = Arc::new(Mutex::new(state));
+        [Direction::ToPrimary, Direction::ToReplica].map(|direction| {
+            Box::new(BitFlipper {
+                direction,
+                state: Arc::clone(&state),
+                counters: Arc::clone(&counters),
+            }) as Box<dyn DataHandler>
         })
     })
 }
@@ -112,26 +119,26 @@ pub fn handlers(tally: &Arc<Tally>) -> Box<HandlerFactory> {
 /// The state that both directions of a connection share.
 struct FlipState {
     /// The last flip, until a node detects it.
-    open: Option<((Part, Direction), Instant)>,
+    undetected: Option<((Part, Direction), Instant)>,
     /// Frames to the replica before the next flip, so that some arrive intact.
     pause: u32,
     /// The direction of the next flip.
     next: Direction,
     /// Whether the replica discards everything until the batch that it has requested again arrives.
     /// It would not detect a flip in discarded data.
-    is_thrown_away: bool,
+    is_discarding: bool,
     random: Random,
 }
 
 struct BitFlipper {
-    way: Direction,
-    watch: Arc<Mutex<FlipState>>,
-    tally: Arc<Tally>,
+    direction: Direction,
+    state: Arc<Mutex<FlipState>>,
+    counters: Arc<FlipCounters>,
 }
 
 impl BitFlipper {
-    fn watch(&self) -> MutexGuard<'_, FlipState> {
-        self.watch.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, FlipState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -140,80 +147,88 @@ impl DataHandler for BitFlipper {
         true
     }
 
-    fn handle(&mut self, piece: Piece) -> Vec<u8> {
-        let mut watch = self.watch();
-        let is_nack = piece.is_frame && piece.bytes[4] == FrameKind::Nack as u8;
-        if self.way == Direction::ToPrimary && is_nack {
-            watch.is_thrown_away = true;
-            if let Some((place, _)) = watch.open.take() {
-                self.tally.count(place).nacked.fetch_add(1, Ordering::Relaxed);
+    fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8> {
+        let mut state = self.state();
+        let is_nack = chunk.is_frame && chunk.bytes[4] == FrameKind::Nack as u8;
+        if self.direction == Direction::ToPrimary && is_nack {
+            state.is_discarding = true;
+            if let Some((location, _)) = state.undetected.take() {
+                self.counters.count(location).nacked.fetch_add(1, Ordering::Relaxed);
             }
-            return piece.bytes;
+            return chunk.bytes;
         }
-        watch.give_up_old(&self.tally);
-        if watch.open.is_some() || !watch.is_due(&piece, self.way) {
-            return piece.bytes;
+        state.expire_undetected(&self.counters);
+        if state.undetected.is_some() || !state.is_due(&chunk, self.direction) {
+            return chunk.bytes;
         }
-        let (place, bit) = watch.aim(&piece, self.way);
-        let mut bytes = piece.bytes;
-        if self.tally.begin(place) {
+        let (location, bit) = state.choose_bit(&chunk, self.direction);
+        let mut bytes = chunk.bytes;
+        if self.counters.begin(location) {
             bytes[bit / 8] ^= 1 << (bit % 8);
-            watch.open = Some((place, Instant::now()));
+            state.undetected = Some((location, Instant::now()));
         }
         bytes
     }
 
-    fn rest(&mut self) -> Vec<u8> {
-        self.watch().give_up_old(&self.tally);
+    fn flush(&mut self) -> Vec<u8> {
+        self.state().expire_undetected(&self.counters);
         Vec::new()
     }
 
     fn end(&mut self) {
-        if let Some((place, _)) = self.watch().open.take() {
-            self.tally.count(place).ended.fetch_add(1, Ordering::Relaxed);
+        if let Some((location, _)) = self.state().undetected.take() {
+            self.counters.count(location).ended.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 impl FlipState {
     /// Whether a bit of this chunk must be flipped.
-    fn is_due(&mut self, piece: &Piece, way: Direction) -> bool {
-        if !piece.is_frame {
+    fn is_due(&mut self, chunk: &ProxyChunk, direction: Direction) -> bool {
+        if !chunk.is_frame {
             return self.random.below(GREETING_ONE_IN) == 0;
         }
-        if way == Direction::ToReplica {
+        if direction == Direction::ToReplica {
             self.pause = self.pause.saturating_sub(1);
-            self.is_thrown_away &= piece.bytes[5] & FLAG_REWOUND == 0;
+            self.is_discarding &= chunk.bytes[5] & FLAG_REWOUND == 0;
         }
-        self.pause == 0 && way == self.next && !(way == Direction::ToReplica && self.is_thrown_away)
+        self.pause == 0
+            && direction == self.next
+            && !(direction == Direction::ToReplica && self.is_discarding)
     }
 
     /// Chooses the bit to flip, and the time and direction of the next flip.
-    fn aim(&mut self, piece: &Piece, way: Direction) -> ((Part, Direction), usize) {
+    fn choose_bit(
+        &mut self,
+        chunk: &ProxyChunk,
+        direction: Direction,
+    ) -> ((Part, Direction), usize) {
         self.pause = 1 + self.random.below(PAUSE_MAX);
         self.next = if self.random.below(TO_PRIMARY_ONE_IN) == 0 {
             Direction::ToPrimary
         } else {
             Direction::ToReplica
         };
-        let bits = piece.bytes.len() as u32 * 8;
+        let bits = chunk.bytes.len() as u32 * 8;
         let header = HEADER_BYTES as u32 * 8;
         let bit = match self.random.below(4) {
             0 => self.random.below(header.min(bits)),
             1 => self.random.below((header + FRONT_BITS).min(bits)),
             _ => self.random.below(bits),
         };
-        let part = match piece.is_frame {
+        let part = match chunk.is_frame {
             false => Part::Greeting,
             true if bit < header => Part::Header,
             true => Part::Payload,
         };
-        ((part, way), bit as usize)
+        ((part, direction), bit as usize)
     }
 
-    fn give_up_old(&mut self, tally: &Tally) {
-        if let Some((place, _)) = self.open.take_if(|(_, at)| at.elapsed() > NOTICE_TIME_MAX) {
-            tally.count(place).unseen.fetch_add(1, Ordering::Relaxed);
+    fn expire_undetected(&mut self, counters: &FlipCounters) {
+        if let Some((location, _)) =
+            self.undetected.take_if(|(_, at)| at.elapsed() > DETECTION_TIME_MAX)
+        {
+            counters.count(location).unseen.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -221,77 +236,86 @@ impl FlipState {
 /// Flips `goal` bits, half of them with compression, and prints the outcomes. Exit code 1 if a flip
 /// was not detected, or if records are wrong afterwards.
 pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Path) -> Result<(), BenchError> {
-    let tally = Arc::new(Tally {
+    let counters = Arc::new(FlipCounters {
         goal: AtomicU64::new(0),
         flips: AtomicU64::new(0),
         connections: AtomicU64::new(seed << 32),
         counts: Default::default(),
     });
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let mut time = Duration::ZERO;
     for compress in [false, true] {
-        tally.goal.store(if compress { goal } else { goal / 2 }, Ordering::Relaxed);
-        let plan = Plan {
-            kind: Kind::Flip,
+        counters.goal.store(if compress { goal } else { goal / 2 }, Ordering::Relaxed);
+        let plan = FaultPlan {
+            kind: FaultKind::Flip,
             seed,
-            mode: Mode::Async,
+            mode: WriteMode::Async,
             workers: vec![LINKS, 3],
             compress,
             writers: 3,
             faults: 0,
         };
-        let mut cluster = Cluster::start(&plan, ringcached, folder, Some(&tally))?;
-        time += flip_bits(&tally, &plan, &mut cluster, &mut wrong)?;
-        wrong.extend(cluster.nodes.iter().filter_map(|node| node.log().panic()));
+        let mut group = ReplicationGroup::start(&plan, ringcached, folder, Some(&counters))?;
+        time += flip_bits(&counters, &plan, &mut group, &mut violations)?;
+        violations.extend(group.nodes.iter().filter_map(|node| node.log().panic()));
     }
-    let flips = tally.flips.load(Ordering::Relaxed);
+    let flips = counters.flips.load(Ordering::Relaxed);
     let rate = flips as f64 / time.as_secs_f64();
-    let text =
-        format!("{}{flips} flips, {rate:.0} per second, {} unseen", tally.text(), tally.unseen());
+    let text = format!(
+        "{}{flips} flips, {rate:.0} per second, {} unseen",
+        counters.text(),
+        counters.unseen()
+    );
     crate::report::print(&text)?;
-    if tally.unseen() > 0 {
-        wrong.insert(0, format!("{} flips were not detected", tally.unseen()));
+    if counters.unseen() > 0 {
+        violations.insert(0, format!("{} flips were not detected", counters.unseen()));
     }
-    if wrong.is_empty() {
+    if violations.is_empty() {
         return Ok(());
     }
-    wrong.truncate(WRONG_TOLD);
-    Err(BenchError::Violated(wrong.join("\n")))
+    violations.truncate(REPORTED_MAX);
+    Err(BenchError::Violation(violations.join("\n")))
 }
 
 /// Writes until all bits are flipped and both nodes have the same records. Returns the time until
 /// the last flip.
 fn flip_bits(
-    tally: &Tally,
-    plan: &Plan,
-    cluster: &mut Cluster,
-    wrong: &mut Vec<String>,
+    counters: &FlipCounters,
+    plan: &FaultPlan,
+    group: &mut ReplicationGroup,
+    violations: &mut Vec<String>,
 ) -> Result<Duration, BenchError> {
-    let mut writers = Writers::start(plan.writers, cluster.primary().target(), plan.seed);
+    let mut writers = Writers::start(plan.writers, group.primary().target(), plan.seed);
     let keys = writers.keys().end;
-    let goal = tally.goal.load(Ordering::Relaxed);
-    let begun = Instant::now();
-    let (mut flips, mut moved) = (0, begun);
+    let goal = counters.goal.load(Ordering::Relaxed);
+    let started = Instant::now();
+    let (mut flips, mut last_progress) = (0, started);
     while flips < goal {
-        cluster.linger(LOOK_TIME, keys, wrong)?;
-        let now = tally.flips.load(Ordering::Relaxed);
+        group.wait_and_sample(CHECK_INTERVAL, keys, violations)?;
+        let now = counters.flips.load(Ordering::Relaxed);
         if now > flips {
-            (flips, moved) = (now, Instant::now());
-            announce(&format!("{flips} of {goal} bits"));
-        } else if moved.elapsed() > STILL_TIME_MAX {
-            return Err(BenchError::Violated(format!(
+            (flips, last_progress) = (now, Instant::now());
+            print_status(&format!("{flips} of {goal} bits"));
+        } else if last_progress.elapsed() > STALL_TIME_MAX {
+            return Err(BenchError::Violation(format!(
                 "the links transfer nothing after {flips} flips"
             )));
         }
     }
-    let time = begun.elapsed();
+    let time = started.elapsed();
     writers.stop();
-    cluster.await_followed()?;
-    wrong.extend(cluster.await_equal(keys)?);
-    let shown = cluster.read(cluster.primary, 0..keys)?;
+    group.await_followed()?;
+    violations.extend(group.await_equal(keys)?);
+    let observed = group.read(group.primary, 0..keys)?;
     let mut paused = writers.pause();
-    let judgement = paused.judge(&shown);
-    wrong.extend(judgement.stories.into_iter().chain(judgement.wrong).chain(paused.take().1));
+    let discrepancies = paused.check_records(&observed);
+    violations.extend(
+        discrepancies
+            .lost_histories
+            .into_iter()
+            .chain(discrepancies.violations)
+            .chain(paused.take().1),
+    );
     Ok(time)
 }
 
@@ -306,10 +330,10 @@ const PAUSE_FIRST: u32 = 4;
 /// The bits after the frame's header: position, length, and the header of the first record.
 const FRONT_BITS: u32 = 64 * 8;
 /// Longer than the timeout of a link.
-const NOTICE_TIME_MAX: Duration = Duration::from_secs(3);
-const LOOK_TIME: Duration = Duration::from_millis(250);
-const WRONG_TOLD: usize = 10;
-const STILL_TIME_MAX: Duration = Duration::from_secs(30);
+const DETECTION_TIME_MAX: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const REPORTED_MAX: usize = 10;
+const STALL_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -317,9 +341,9 @@ mod tests {
 
     use super::*;
 
-    fn tally(goal: u64) -> Arc<Tally> {
+    fn counters(goal: u64) -> Arc<FlipCounters> {
         let none = || AtomicU64::new(0);
-        Arc::new(Tally {
+        Arc::new(FlipCounters {
             goal: AtomicU64::new(goal),
             flips: none(),
             connections: none(),
@@ -327,16 +351,16 @@ mod tests {
         })
     }
 
-    fn frame(kind: FrameKind) -> Piece {
+    fn frame(kind: FrameKind) -> ProxyChunk {
         let mut bytes = Vec::new();
         push(&mut bytes, kind, 0, 0, b"some payload");
-        Piece { bytes, is_frame: true }
+        ProxyChunk { bytes, is_frame: true }
     }
 
     #[test]
     fn one_bit_at_a_time_is_flipped_until_it_is_detected() {
-        let tally = tally(2);
-        let [mut to_primary, mut to_replica] = handlers(&tally)();
+        let counters = counters(2);
+        let [mut to_primary, mut to_replica] = handlers(&counters)();
         (1..PAUSE_FIRST).for_each(|_| {
             assert_eq!(
                 to_replica.handle(frame(FrameKind::Welcome)),
@@ -344,10 +368,10 @@ mod tests {
             )
         });
         let mut send = |flags| {
-            let mut piece = frame(FrameKind::Records);
-            piece.bytes[5] = flags;
-            let whole = piece.bytes.clone();
-            let sent = to_replica.handle(piece);
+            let mut chunk = frame(FrameKind::Records);
+            chunk.bytes[5] = flags;
+            let whole = chunk.bytes.clone();
+            let sent = to_replica.handle(chunk);
             sent.iter().zip(&whole).map(|(sent, was)| (sent ^ was).count_ones()).sum::<u32>()
         };
         assert_eq!(
@@ -360,7 +384,7 @@ mod tests {
         to_primary.handle(frame(FrameKind::Nack));
         let more: u32 = (0..10).map(|_| send(0)).sum();
         assert_eq!(more, 0, "the replica discards data until the batch is repeated");
-        let turned: u32 = (0..20)
+        let flipped: u32 = (0..20)
             .map(|_| {
                 to_primary.handle(frame(FrameKind::Ack));
                 send(FLAG_REWOUND)
@@ -368,11 +392,11 @@ mod tests {
             .sum();
         to_primary.end();
         to_replica.end();
-        let sum = |of: fn(&Count) -> &AtomicU64| {
-            tally.counts.iter().map(|count| of(count).load(Ordering::Relaxed)).sum::<u64>()
+        let sum = |of: fn(&FlipOutcomes) -> &AtomicU64| {
+            counters.counts.iter().map(|count| of(count).load(Ordering::Relaxed)).sum::<u64>()
         };
         assert_eq!((sum(|count| &count.flips), sum(|count| &count.nacked)), (2, 1));
-        assert_eq!((sum(|count| &count.ended), tally.unseen()), (1, 0));
-        assert!(turned <= 1, "the other flip may be in the other direction");
+        assert_eq!((sum(|count| &count.ended), counters.unseen()), (1, 0));
+        assert!(flipped <= 1, "the other flip may be in the other direction");
     }
 }

@@ -18,33 +18,33 @@ use rustix::process::{Pid, test_kill_process};
 use crate::error::BenchError;
 
 /// The network. Its namespaces are removed when it is dropped.
-pub struct Network {
+pub struct VirtualNetwork {
     switch: String,
     count: usize,
 }
 
-impl Network {
+impl VirtualNetwork {
     /// Creates the namespaces of `count` nodes. Requires root. A process can have one network at a
     /// time.
-    pub fn new(count: usize) -> Result<Network, BenchError> {
+    pub fn new(count: usize) -> Result<VirtualNetwork, BenchError> {
         remove_leftovers();
-        let network = Network { switch: format!("{PREFIX}{}", std::process::id()), count };
-        let Network { switch, .. } = &network;
+        let network = VirtualNetwork { switch: format!("{PREFIX}{}", std::process::id()), count };
+        let VirtualNetwork { switch, .. } = &network;
         ip(&[], &format!("netns add {switch}"))?;
         ip(&["-n", switch], "link add switch type bridge\nlink set switch up")?;
-        for place in 0..count {
-            let name = network.name(place);
+        for index in 0..count {
+            let name = network.name(index);
             ip(&[], &format!("netns add {name}"))?;
             let cable = format!(
-                "link add port{place} type veth peer name inside address {} netns {name}",
-                mac(place)
+                "link add port{index} type veth peer name inside address {} netns {name}",
+                mac(index)
             );
-            let plug = format!("link set port{place} master switch up");
+            let plug = format!("link set port{index} master switch up");
             ip(&["-n", switch], &format!("{cable}\n{plug}"))?;
-            let address = format!("addr add {}/24 dev inside", network.host(place));
+            let address = format!("addr add {}/24 dev inside", network.host(index));
             ip(&["-n", &name], &format!("{address}\nlink set inside up\nlink set lo up"))?;
         }
-        (0..count).try_for_each(|place| network.set_sending(place, true))?;
+        (0..count).try_for_each(|index| network.set_sending(index, true))?;
         Ok(network)
     }
 
@@ -53,64 +53,64 @@ impl Network {
         if !rustix::process::geteuid().is_root() {
             return Err(BenchError::Usage("network namespaces need root".to_string()));
         }
-        Network::new(1).map(drop)
+        VirtualNetwork::new(1).map(drop)
     }
 
     /// Name of a node's namespace for `ip netns`.
-    pub fn name(&self, place: usize) -> String {
-        format!("{}-{place}", self.switch)
+    pub fn name(&self, index: usize) -> String {
+        format!("{}-{index}", self.switch)
     }
 
     /// IP address of a node.
-    pub fn host(&self, place: usize) -> String {
-        format!("10.213.0.{}", place + 1)
+    pub fn host(&self, index: usize) -> String {
+        format!("10.213.0.{}", index + 1)
     }
 
     /// Sets a node's port on the switch up or down, like plugging or pulling its cable.
-    pub fn set_connected(&self, place: usize, is_connected: bool) -> Result<(), BenchError> {
+    pub fn set_connected(&self, index: usize, is_connected: bool) -> Result<(), BenchError> {
         let state = if is_connected { "up" } else { "down" };
-        ip(&["-n", &self.switch], &format!("link set port{place} {state}"))
+        ip(&["-n", &self.switch], &format!("link set port{index} {state}"))
     }
 
     /// Sets whether the packets that a node sends arrive. It receives packets in any case.
-    pub fn set_sending(&self, place: usize, is_sending: bool) -> Result<(), BenchError> {
-        let others = (0..self.count).filter(|other| *other != place);
-        self.set_neighbours(place, others.map(|other| (other, is_sending)))
+    pub fn set_sending(&self, index: usize, is_sending: bool) -> Result<(), BenchError> {
+        let others = (0..self.count).filter(|other| *other != index);
+        self.set_neighbours(index, others.map(|other| (other, is_sending)))
     }
 
     /// Sets whether a node receives packets. The packets that it sends arrive in any case.
-    pub fn set_receiving(&self, place: usize, is_receiving: bool) -> Result<(), BenchError> {
-        let mut others = (0..self.count).filter(|other| *other != place);
-        others.try_for_each(|other| self.set_neighbours(other, [(place, is_receiving)]))
+    pub fn set_receiving(&self, index: usize, is_receiving: bool) -> Result<(), BenchError> {
+        let mut others = (0..self.count).filter(|other| *other != index);
+        others.try_for_each(|other| self.set_neighbours(other, [(index, is_receiving)]))
     }
 
     /// Sets a node's ARP entries for other nodes. An unreachable node gets a MAC address that no
     /// interface has.
     fn set_neighbours(
         &self,
-        place: usize,
+        index: usize,
         others: impl IntoIterator<Item = (usize, bool)>,
     ) -> Result<(), BenchError> {
         let mut lines = String::new();
         for (other, is_reachable) in others {
-            let mac = mac(if is_reachable { other } else { NOBODY });
+            let mac = mac(if is_reachable { other } else { UNUSED_INDEX });
             let host = self.host(other);
             writeln!(lines, "neigh replace {host} lladdr {mac} dev inside nud permanent")
                 .expect("writing to a String can't fail");
         }
-        ip(&["-n", &self.name(place)], &lines)
+        ip(&["-n", &self.name(index)], &lines)
     }
 }
 
-impl Drop for Network {
+impl Drop for VirtualNetwork {
     fn drop(&mut self) {
         remove(&self.switch);
     }
 }
 
 /// The MAC address of a node's interface.
-fn mac(place: usize) -> String {
-    format!("02:00:00:00:00:{place:02x}")
+fn mac(index: usize) -> String {
+    format!("02:00:00:00:00:{index:02x}")
 }
 
 /// Removes the networks of processes that were killed.
@@ -140,7 +140,7 @@ fn namespaces() -> impl Iterator<Item = String> {
 
 /// Runs several commands of `ip`, one per line.
 fn ip(options: &[&str], lines: &str) -> Result<(), BenchError> {
-    let failed = || BenchError::machine("cannot run ip");
+    let failed = || BenchError::os_error("cannot run ip");
     let mut child = Command::new("ip")
         .args(options)
         .args(["-batch", "-"])
@@ -156,8 +156,8 @@ fn ip(options: &[&str], lines: &str) -> Result<(), BenchError> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(BenchError::Usage(format!("`ip {}` failed: {said}", lines.trim().replace('\n', "; "))))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    Err(BenchError::Usage(format!("`ip {}` failed: {stderr}", lines.trim().replace('\n', "; "))))
 }
 
 /// The prefix of the names of all namespaces.
@@ -165,7 +165,7 @@ const PREFIX: &str = "ringbench";
 /// Where `ip` keeps the names of network namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// An index that no node has.
-const NOBODY: usize = 0xff;
+const UNUSED_INDEX: usize = 0xff;
 
 #[cfg(test)]
 mod tests {
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
 
     /// A socket in the namespace of a node.
-    fn socket(network: &Network, place: usize) -> UdpSocket {
-        let (path, host) = (Path::new(NAMESPACES).join(network.name(place)), network.host(place));
+    fn socket(network: &VirtualNetwork, index: usize) -> UdpSocket {
+        let (path, host) = (Path::new(NAMESPACES).join(network.name(index)), network.host(index));
         let open = move || {
             let namespace = File::open(path).unwrap();
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
@@ -192,8 +192,8 @@ mod tests {
 
     /// Whether a packet arrives. A loss can only be inferred from a timeout.
     fn arrives(from: &UdpSocket, to: &UdpSocket, expected: bool) -> bool {
-        let patience = Duration::from_millis(if expected { 10_000 } else { 50 });
-        to.set_read_timeout(Some(patience)).unwrap();
+        let timeout = Duration::from_millis(if expected { 10_000 } else { 50 });
+        to.set_read_timeout(Some(timeout)).unwrap();
         // Without a cable, sending may fail.
         let _ = from.send_to(b"x", to.local_addr().unwrap());
         to.recv(&mut [0; 8]).is_ok()
@@ -201,11 +201,11 @@ mod tests {
 
     #[test]
     fn links_can_be_cut_in_each_direction() {
-        if let Err(error) = Network::check() {
+        if let Err(error) = VirtualNetwork::check() {
             return eprintln!("skipped: {error}");
         }
-        let network = Network::new(3).unwrap();
-        let [first, second] = [0, 1].map(|place| socket(&network, place));
+        let network = VirtualNetwork::new(3).unwrap();
+        let [first, second] = [0, 1].map(|index| socket(&network, index));
         let expect = |there: bool, back: bool| {
             assert_eq!(arrives(&first, &second, there), there);
             assert_eq!(arrives(&second, &first, back), back);

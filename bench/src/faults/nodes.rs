@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::network::Network;
-use crate::admin::{Admin, LOOK_PAUSE, number};
-use crate::child::Server;
+use super::network::VirtualNetwork;
+use crate::admin::{Admin, POLL_INTERVAL, number};
+use crate::child::ServerProcess;
 use crate::error::BenchError;
-use crate::proxy::Proxy;
-use crate::target::Target;
+use crate::proxy::FaultProxy;
+use crate::target::ServerAddress;
 
 /// How a node is started and restarted.
-pub struct Start<'a> {
+pub struct NodeLaunch<'a> {
     /// The program.
     pub ringcached: &'a Path,
     /// Folder for its sockets and its log.
@@ -35,15 +35,15 @@ pub struct Start<'a> {
     /// The CPUs that the node is pinned to; empty if it is not pinned.
     pub cpus: &'a [usize],
     /// The network of the nodes, if they have one, and the index of this node in it.
-    pub network: Option<(&'a Network, usize)>,
+    pub network: Option<(&'a VirtualNetwork, usize)>,
 }
 
 /// A `ringcached` process with its arguments, so that it can be restarted.
-pub struct Node {
+pub struct NodeProcess {
     program: PathBuf,
     arguments: Vec<String>,
     cpus: Vec<usize>,
-    target: Target,
+    target: ServerAddress,
     log: PathBuf,
     host: String,
     /// The node's admin socket.
@@ -51,30 +51,30 @@ pub struct Node {
     /// Number of workers.
     pub workers: u32,
     /// The proxy through which the node connects to others; `None` in a network or a cluster.
-    pub proxy: Option<Proxy>,
-    server: Option<Server>,
+    pub proxy: Option<FaultProxy>,
+    server: Option<ServerProcess>,
     is_stopped: bool,
 }
 
-impl Node {
+impl NodeProcess {
     /// Starts a node. It replicates the one at `source`, if there is one, through `proxy`.
     /// Call this only from the main thread.
     pub fn start(
-        start: Start<'_>,
-        proxy: Option<Proxy>,
+        start: NodeLaunch<'_>,
+        proxy: Option<FaultProxy>,
         source: Option<&str>,
-    ) -> Result<Node, BenchError> {
-        let Start { ringcached, folder, name, workers, flags, port, cpus, network } = start;
+    ) -> Result<NodeProcess, BenchError> {
+        let NodeLaunch { ringcached, folder, name, workers, flags, port, cpus, network } = start;
         let file = |kind: &str| folder.join(format!("{name}.{kind}"));
-        let host = network.map_or("127.0.0.1".to_string(), |(network, place)| network.host(place));
+        let host = network.map_or("127.0.0.1".to_string(), |(network, index)| network.host(index));
         let (socket, admin) = (file("socket"), file("admin"));
         let (target, listen) = match port {
-            Some(port) => (Target::Tcp(([127, 0, 0, 1], port).into()), format!("-p {port}")),
-            None => (Target::Unix(socket.clone()), format!("-s {}", socket.display())),
+            Some(port) => (ServerAddress::Tcp(([127, 0, 0, 1], port).into()), format!("-p {port}")),
+            None => (ServerAddress::Unix(socket.clone()), format!("-s {}", socket.display())),
         };
         // The nodes share a secret, because a replication port that others can reach requires one.
         let secret = folder.join("secret");
-        fs::write(&secret, "campaign").map_err(BenchError::machine("cannot write a secret"))?;
+        fs::write(&secret, "campaign").map_err(BenchError::os_error("cannot write a secret"))?;
         let flags_of_all = format!(
             "{listen} -l {host} -t {workers} -m {MEMORY_MIB} -c 256 -v --admin-socket {} \
              --replication-secret {}",
@@ -84,12 +84,12 @@ impl Node {
         let mut arguments: Vec<String> = flags_of_all.split(' ').map(str::to_string).collect();
         arguments.extend(flags);
         let mut program = ringcached.to_path_buf();
-        if let Some((network, place)) = network {
+        if let Some((network, index)) = network {
             program = PathBuf::from("ip");
-            let inside = ["netns", "exec", &network.name(place), &ringcached.display().to_string()];
+            let inside = ["netns", "exec", &network.name(index), &ringcached.display().to_string()];
             arguments.splice(0..0, inside.map(str::to_string));
         }
-        let mut node = Node {
+        let mut node = NodeProcess {
             program,
             arguments,
             cpus: cpus.to_vec(),
@@ -112,26 +112,27 @@ impl Node {
         if let Some(source) = source {
             arguments.extend(["--replica-of".to_string(), self.address_for(source)]);
         }
-        let failed = BenchError::machine("cannot write a log");
+        let failed = BenchError::os_error("cannot write a log");
         let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         // With the old socket file, the new process would seem to be ready immediately.
-        if let Target::Unix(socket) = &self.target {
+        if let ServerAddress::Unix(socket) = &self.target {
             let _ = fs::remove_file(socket);
         }
-        let server = Server::start_at(self.target(), &self.program, &arguments, &self.cpus, log)?;
+        let server =
+            ServerProcess::start_at(self.target(), &self.program, &arguments, &self.cpus, log)?;
         self.server = Some(server);
         // The admin socket opens slightly later than the port for clients.
-        let begun = Instant::now();
-        while self.admin.status().is_err() && begun.elapsed() < START_TIME_MAX {
-            std::thread::sleep(LOOK_PAUSE);
+        let started = Instant::now();
+        while self.admin.status().is_err() && started.elapsed() < START_TIME_MAX {
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Tells the node to replicate the one at `source`.
     pub fn follow(&mut self, source: &str) -> Result<(), BenchError> {
-        let way = self.address_for(source);
-        self.admin.replicate(&way)
+        let address = self.address_for(source);
+        self.admin.replicate(&address)
     }
 
     fn address_for(&self, source: &str) -> String {
@@ -169,7 +170,7 @@ impl Node {
     }
 
     /// Whether the process is neither killed nor suspended.
-    pub fn is_awake(&self) -> bool {
+    pub fn can_reply(&self) -> bool {
         self.server.is_some() && !self.is_stopped
     }
 
@@ -179,7 +180,7 @@ impl Node {
     }
 
     /// The address for clients.
-    pub fn target(&self) -> Target {
+    pub fn target(&self) -> ServerAddress {
         self.target.clone()
     }
 
@@ -266,7 +267,7 @@ impl NodeLog {
     }
 
     /// Attempts to receive slots that had to be restarted, by cause.
-    pub fn failed_receipts(&self) -> BTreeMap<String, u64> {
+    pub fn failed_move_attempts(&self) -> BTreeMap<String, u64> {
         let mut causes = BTreeMap::new();
         for line in self.0.lines() {
             if let Some((_, cause)) = line.split_once("cannot receive slots yet: ") {
@@ -324,7 +325,7 @@ mod tests {
         );
         let expected = ReceivedSlots { slots: 7..=9, bytes: 80, seconds: 0.25, ended: 3723.5 };
         assert_eq!(log.received_slots(), [expected]);
-        assert_eq!(log.failed_receipts(), BTreeMap::from([("too slow".to_string(), 1)]));
+        assert_eq!(log.failed_move_attempts(), BTreeMap::from([("too slow".to_string(), 1)]));
         assert!(
             NodeLog("thread 'x' panicked at a.rs:1:\nwhy\n".to_string())
                 .panic()

@@ -4,12 +4,12 @@ use std::fmt;
 
 use clap::ValueEnum;
 
-use crate::proxy::Disturbance;
+use crate::proxy::LinkFault;
 use crate::random::Random;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
+pub enum FaultKind {
     /// Kill the primary with SIGKILL, promote the most advanced replica, and let the others
     /// replicate it
     KillPrimary,
@@ -38,15 +38,15 @@ pub enum Kind {
     Mixed,
 }
 
-impl Kind {
+impl FaultKind {
     /// The disturbance of the links, if this fault is one.
-    pub fn disturbance(self) -> Option<Disturbance> {
+    pub fn disturbance(self) -> Option<LinkFault> {
         Some(match self {
-            Kind::Delay => Disturbance::Delay,
-            Kind::Reorder => Disturbance::Reorder,
-            Kind::Duplicate => Disturbance::Duplicate,
-            Kind::Truncate => Disturbance::Truncate,
-            Kind::Flip => Disturbance::Flip,
+            FaultKind::Delay => LinkFault::Delay,
+            FaultKind::Reorder => LinkFault::Reorder,
+            FaultKind::Duplicate => LinkFault::Duplicate,
+            FaultKind::Truncate => LinkFault::Truncate,
+            FaultKind::Flip => LinkFault::Flip,
             _ => return None,
         })
     }
@@ -59,7 +59,7 @@ impl Kind {
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum WriteMode {
     /// Immediately.
     Async,
     /// As soon as one replica has it.
@@ -68,26 +68,26 @@ pub enum Mode {
     All,
 }
 
-impl Mode {
+impl WriteMode {
     /// The value for `--replication-mode`.
     pub fn name(self) -> &'static str {
         match self {
-            Mode::Async => "async",
-            Mode::SemiSync => "semi-sync:1",
-            Mode::All => "all",
+            WriteMode::Async => "async",
+            WriteMode::SemiSync => "semi-sync:1",
+            WriteMode::All => "all",
         }
     }
 }
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct FaultPlan {
     /// The fault to inject.
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// The seed that determines everything else.
     pub seed: u64,
     /// When writes are acknowledged.
-    pub mode: Mode,
+    pub mode: WriteMode,
     /// Number of workers of each node. The first node starts as the primary.
     pub workers: Vec<u32>,
     /// Whether links compress their batches.
@@ -98,18 +98,19 @@ pub struct Plan {
     pub faults: u32,
 }
 
-impl Plan {
+impl FaultPlan {
     /// The plan for this seed.
-    pub fn new(kind: Kind, seed: u64) -> Plan {
+    pub fn new(kind: FaultKind, seed: u64) -> FaultPlan {
         let mut random = Random::new(seed);
         let mode = match random.below(4) {
-            0 if kind != Kind::Depose => Mode::Async,
-            0 | 1 => Mode::SemiSync,
-            _ => Mode::All,
+            0 if kind != FaultKind::Depose => WriteMode::Async,
+            0 | 1 => WriteMode::SemiSync,
+            _ => WriteMode::All,
         };
-        let alone = kind == Kind::Namespace || kind == Kind::Depose && mode == Mode::SemiSync;
+        let alone = kind == FaultKind::Namespace
+            || kind == FaultKind::Depose && mode == WriteMode::SemiSync;
         let nodes = if alone { 2 } else { 2 + random.below(2) };
-        Plan {
+        FaultPlan {
             kind,
             seed,
             mode,
@@ -125,9 +126,9 @@ impl Plan {
     /// while enough other replicas still follow it.
     pub fn may_depose(&self) -> bool {
         match self.mode {
-            Mode::Async => false,
-            Mode::SemiSync => self.workers.len() == 2,
-            Mode::All => true,
+            WriteMode::Async => false,
+            WriteMode::SemiSync => self.workers.len() == 2,
+            WriteMode::All => true,
         }
     }
 
@@ -137,9 +138,9 @@ impl Plan {
     }
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for FaultPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Plan { kind, seed, mode, workers, compress, writers, faults } = self;
+        let FaultPlan { kind, seed, mode, workers, compress, writers, faults } = self;
         write!(
             f,
             "{} seed {seed}: {}, workers {workers:?}, compress {compress}, {writers} writers, \
@@ -156,14 +157,17 @@ mod tests {
 
     #[test]
     fn plans_depend_only_on_the_seed_and_cover_all_modes() {
-        let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(Kind::KillPrimary, seed)).collect();
-        for mode in [Mode::Async, Mode::SemiSync, Mode::All] {
+        let plans: Vec<FaultPlan> =
+            (0..200).map(|seed| FaultPlan::new(FaultKind::KillPrimary, seed)).collect();
+        for mode in [WriteMode::Async, WriteMode::SemiSync, WriteMode::All] {
             assert!(plans.iter().any(|plan| plan.mode == mode), "{mode:?}");
         }
         for plan in &plans {
-            assert_eq!(plan.to_string(), Plan::new(plan.kind, plan.seed).to_string());
+            assert_eq!(plan.to_string(), FaultPlan::new(plan.kind, plan.seed).to_string());
         }
-        assert!(plans.iter().any(|plan| plan.mode == Mode::SemiSync && plan.workers.len() == 3));
-        assert!((0..200).all(|seed| Plan::new(Kind::Depose, seed).may_depose()));
+        assert!(
+            plans.iter().any(|plan| plan.mode == WriteMode::SemiSync && plan.workers.len() == 3)
+        );
+        assert!((0..200).all(|seed| FaultPlan::new(FaultKind::Depose, seed).may_depose()));
     }
 }

@@ -1,12 +1,12 @@
 //! Keys and values that identify their write. A value is computed from its key and its number
 //! alone, so every byte of it can be checked on any node.
 
-use super::ledger::{State, StoredValue};
+use super::ledger::{ModelState, StoredValue};
 use crate::random::Random;
 
 /// A record as a node returned it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct FetchedRecord {
     /// The value.
     pub value: Vec<u8>,
     /// Client flags.
@@ -21,19 +21,19 @@ pub fn key(number: u32) -> String {
 }
 
 /// Whether the key is a counter.
-pub fn is_counted(number: u32) -> bool {
-    number.is_multiple_of(COUNTED_ONE_IN)
+pub fn is_counter(number: u32) -> bool {
+    number.is_multiple_of(COUNTER_ONE_IN)
 }
 
-/// Maps each `place` to the number of a different key that is not a counter.
-pub fn uncounted(place: u32) -> u32 {
-    1 + place * COUNTED_ONE_IN
+/// Maps each `index` to the number of a different key that is not a counter.
+pub fn value_key_number(index: u32) -> u32 {
+    1 + index * COUNTER_ONE_IN
 }
 
-/// The value and the flags of `what` under key `number`.
-pub fn render(number: u32, what: StoredValue) -> (Vec<u8>, u32) {
-    let StoredValue::Value(written) = what else {
-        let StoredValue::Count(count) = what else { unreachable!("there are two variants") };
+/// The value and the flags of `stored` under key `number`.
+pub fn render(number: u32, stored: StoredValue) -> (Vec<u8>, u32) {
+    let StoredValue::Value(written) = stored else {
+        let StoredValue::Counter(count) = stored else { unreachable!("there are two variants") };
         return (count.to_string().into_bytes(), COUNT_FLAGS);
     };
     let mut random = Random::new(written << 20 ^ u64::from(number));
@@ -56,36 +56,40 @@ pub fn render(number: u32, what: StoredValue) -> (Vec<u8>, u32) {
 
 /// Identifies the value that a node returned for key `number`, and checks every byte. Returns an
 /// error if no client wrote this value.
-pub fn recognize(number: u32, shown: Option<&Shown>) -> Result<State, String> {
-    let Some(shown) = shown else { return Ok(State::Absent) };
-    let what = if is_counted(number) { counted(&shown.value) } else { written(&shown.value) };
-    let begin = &shown.value[..shown.value.len().min(40)];
-    let strange = || {
+pub fn identify(number: u32, observed: Option<&FetchedRecord>) -> Result<ModelState, String> {
+    let Some(observed) = observed else { return Ok(ModelState::Absent) };
+    let stored = if is_counter(number) {
+        parse_counter(&observed.value)
+    } else {
+        parse_value_number(&observed.value)
+    };
+    let begin = &observed.value[..observed.value.len().min(40)];
+    let invalid = || {
         format!(
             "{} has the value {:?}, which no client wrote",
             key(number),
             begin.escape_ascii().to_string()
         )
     };
-    let what = what.ok_or_else(strange)?;
-    if render(number, what) != (shown.value.clone(), shown.flags) {
-        return Err(format!("{} has {what:?} with wrong bytes or flags", key(number)));
+    let stored = stored.ok_or_else(invalid)?;
+    if render(number, stored) != (observed.value.clone(), observed.flags) {
+        return Err(format!("{} has {stored:?} with wrong bytes or flags", key(number)));
     }
-    Ok(State::Holds { what, expires: shown.expires })
+    Ok(ModelState::Present { stored, expires: observed.expires })
 }
 
-fn counted(value: &[u8]) -> Option<StoredValue> {
-    std::str::from_utf8(value).ok()?.trim_end().parse().ok().map(StoredValue::Count)
+fn parse_counter(value: &[u8]) -> Option<StoredValue> {
+    std::str::from_utf8(value).ok()?.trim_end().parse().ok().map(StoredValue::Counter)
 }
 
 /// Parses the number between the first two `|` of a value.
-fn written(value: &[u8]) -> Option<StoredValue> {
+fn parse_value_number(value: &[u8]) -> Option<StoredValue> {
     let number = value.split(|byte| *byte == b'|').nth(1)?;
     std::str::from_utf8(number).ok()?.parse().ok().map(StoredValue::Value)
 }
 
 /// One in this many keys is a counter.
-const COUNTED_ONE_IN: u32 = 8;
+const COUNTER_ONE_IN: u32 = 8;
 const COUNT_FLAGS: u32 = 7;
 /// One in this many values is large enough to need its own run of memory and its own batch.
 const LARGE_ONE_IN: u64 = 600;
@@ -99,21 +103,27 @@ mod tests {
 
     #[test]
     fn every_byte_of_a_value_is_checked() {
-        for (number, what) in [
-            (8, StoredValue::Count(70)),
+        for (number, stored) in [
+            (8, StoredValue::Counter(70)),
             (9, StoredValue::Value(1)),
             (9, StoredValue::Value(2 * LARGE_ONE_IN)),
         ] {
-            let (value, flags) = render(number, what);
-            let good = Shown { value, flags, expires: 5 };
-            assert_eq!(recognize(number, Some(&good)), Ok(State::Holds { what, expires: 5 }));
-            let other = if is_counted(number) { number + 1 } else { number + 8 };
-            assert!(recognize(other, Some(&good)).is_err(), "the value of another key");
-            assert!(recognize(number, Some(&Shown { flags: flags ^ 1, ..good.clone() })).is_err());
+            let (value, flags) = render(number, stored);
+            let good = FetchedRecord { value, flags, expires: 5 };
+            assert_eq!(
+                identify(number, Some(&good)),
+                Ok(ModelState::Present { stored, expires: 5 })
+            );
+            let other = if is_counter(number) { number + 1 } else { number + 8 };
+            assert!(identify(other, Some(&good)).is_err(), "the value of another key");
+            assert!(
+                identify(number, Some(&FetchedRecord { flags: flags ^ 1, ..good.clone() }))
+                    .is_err()
+            );
             let mut damaged = good.clone();
             *damaged.value.last_mut().unwrap() ^= 0x80;
-            assert!(recognize(number, Some(&damaged)).is_err());
+            assert!(identify(number, Some(&damaged)).is_err());
         }
-        assert_eq!(recognize(9, None), Ok(State::Absent));
+        assert_eq!(identify(9, None), Ok(ModelState::Absent));
     }
 }

@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::client::{NodeConnection, append, unix_millis};
-use super::ledger::{ClientOperation, History, HistoryMatch, Outcome, State, StoredValue};
-use super::records::{Shown, is_counted, key, recognize};
+use super::client::{OperationClient, append, unix_millis};
+use super::ledger::{
+    ClientOperation, History, HistoryMatch, ModelState, OperationOutcome, StoredValue,
+};
+use super::records::{FetchedRecord, identify, is_counter, key};
 use crate::random::Random;
-use crate::target::Target;
+use crate::target::ServerAddress;
 
 /// All writers of a run.
 pub struct Writers {
@@ -21,34 +23,34 @@ pub struct Writers {
 
 struct Shared {
     /// Addresses of the nodes that accept writes. They change together with `epoch`.
-    targets: Mutex<Vec<Target>>,
+    targets: Mutex<Vec<ServerAddress>>,
     epoch: AtomicU64,
     is_paused: AtomicBool,
-    is_over: AtomicBool,
+    should_stop: AtomicBool,
     /// Whether nodes replace each other while clients write.
     may_fail_over: bool,
     /// Number of values written so far, which makes each value unique.
     written: AtomicU64,
-    ledgers: Vec<Mutex<Ledger>>,
+    ledgers: Vec<Mutex<WriterLedger>>,
 }
 
 /// The operations of one writer.
-pub struct Ledger {
+pub struct WriterLedger {
     first_key: u32,
     histories: Vec<History>,
     /// Number of operations by outcome.
-    pub count: Count,
+    pub count: OutcomeCounts,
     /// Unexpected replies.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 /// Number of operations by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct OutcomeCounts {
     /// Acknowledged.
     pub acked: u64,
     /// In doubt.
-    pub doubt: u64,
+    pub in_doubt: u64,
     /// Refused.
     pub refused: u64,
     /// Without a reply.
@@ -57,42 +59,47 @@ pub struct Count {
 
 /// Missing and wrong values of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Judgement {
+pub struct Discrepancies {
     /// When the missing operations were acknowledged, in Unix milliseconds.
     pub lost: Vec<u64>,
     /// The histories of the keys with lost operations, as text.
-    pub stories: Vec<String>,
+    pub lost_histories: Vec<String>,
     /// Keys with values that they never had.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 impl Writers {
     /// Starts `count` writers, which write to the primary at `target`.
-    pub fn start(count: u32, target: Target, seed: u64) -> Writers {
+    pub fn start(count: u32, target: ServerAddress, seed: u64) -> Writers {
         Writers::start_at(count, vec![target], seed, false)
     }
 
     /// Starts `count` writers, which write to the nodes of a cluster. The cluster may replace nodes
     /// at any time.
-    pub fn start_in_cluster(count: u32, targets: Vec<Target>, seed: u64) -> Writers {
+    pub fn start_in_cluster(count: u32, targets: Vec<ServerAddress>, seed: u64) -> Writers {
         Writers::start_at(count, targets, seed, true)
     }
 
-    fn start_at(count: u32, targets: Vec<Target>, seed: u64, may_fail_over: bool) -> Writers {
-        let ledgers = (0..count).map(|writer| Mutex::new(Ledger::new(writer * KEYS)));
+    fn start_at(
+        count: u32,
+        targets: Vec<ServerAddress>,
+        seed: u64,
+        may_fail_over: bool,
+    ) -> Writers {
+        let ledgers = (0..count).map(|writer| Mutex::new(WriterLedger::new(writer * KEYS)));
         let shared = Arc::new(Shared {
             targets: Mutex::new(targets),
             epoch: AtomicU64::new(1),
             is_paused: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
             may_fail_over,
             written: AtomicU64::new(0),
             ledgers: ledgers.collect(),
         });
-        let threads = (0..count as usize).map(|place| {
+        let threads = (0..count as usize).map(|index| {
             let shared = Arc::clone(&shared);
-            let random = Random::new(seed ^ (place as u64 + 1) << 32);
-            let writer = Writer { shared, place, random, node: place, talk: None };
+            let random = Random::new(seed ^ (index as u64 + 1) << 32);
+            let writer = Writer { shared, index, random, node: index, connection: None };
             std::thread::spawn(move || writer.run())
         });
         Writers { threads: threads.collect(), shared }
@@ -104,15 +111,15 @@ impl Writers {
     }
 
     /// Pauses all writers until the result is dropped.
-    pub fn pause(&self) -> Paused<'_> {
+    pub fn pause(&self) -> PausedWriters<'_> {
         self.shared.is_paused.store(true, Ordering::SeqCst);
         let ledgers = self.shared.ledgers.iter().map(lock).collect();
-        Paused { shared: &self.shared, ledgers }
+        PausedWriters { shared: &self.shared, ledgers }
     }
 
     /// Stops all writers. Their ledgers remain.
     pub fn stop(&mut self) {
-        self.shared.is_over.store(true, Ordering::SeqCst);
+        self.shared.should_stop.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             thread.join().expect("a writer does not panic");
         }
@@ -121,61 +128,61 @@ impl Writers {
 
 impl Drop for Writers {
     fn drop(&mut self) {
-        self.shared.is_over.store(true, Ordering::SeqCst);
+        self.shared.should_stop.store(true, Ordering::SeqCst);
     }
 }
 
 /// The ledgers of all writers, which are paused.
-pub struct Paused<'w> {
+pub struct PausedWriters<'w> {
     shared: &'w Shared,
-    ledgers: Vec<MutexGuard<'w, Ledger>>,
+    ledgers: Vec<MutexGuard<'w, WriterLedger>>,
 }
 
-impl Paused<'_> {
+impl PausedWriters<'_> {
     /// Directs all writers to the node at `target`, which is the new primary.
-    pub fn aim(&mut self, target: Target) {
+    pub fn redirect(&mut self, target: ServerAddress) {
         *lock(&self.shared.targets) = vec![target];
         self.shared.epoch.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Records the outcome of a `flush_all`. It must come from the current primary, not from
     /// another one after a failure.
-    pub fn note_flush(&mut self, outcome: Outcome) {
+    pub fn record_flush(&mut self, outcome: OperationOutcome) {
         let now = unix_millis() / 1000;
         for ledger in &mut self.ledgers {
-            let Ledger { histories, wrong, .. } = &mut **ledger;
-            let noted = histories
+            let WriterLedger { histories, violations, .. } = &mut **ledger;
+            let recorded = histories
                 .iter_mut()
-                .map(|history| history.note(ClientOperation::Flush, outcome, now));
-            wrong.extend(noted.filter_map(Result::err));
+                .map(|history| history.record(ClientOperation::Flush, outcome, now));
+            violations.extend(recorded.filter_map(Result::err));
         }
     }
 
     /// Compares the values that a node returned with the histories, and restarts each history at
     /// its value.
-    pub fn judge(&mut self, shown: &[(u32, Option<Shown>)]) -> Judgement {
+    pub fn check_records(&mut self, observed: &[(u32, Option<FetchedRecord>)]) -> Discrepancies {
         let now = unix_millis() / 1000;
-        let mut judgement = Judgement::default();
-        for (number, shown) in shown {
+        let mut discrepancies = Discrepancies::default();
+        for (number, observed) in observed {
             let ledger = &mut self.ledgers[(number / KEYS) as usize];
-            let place = (number - ledger.first_key) as usize;
-            let history = &mut ledger.histories[place];
-            match recognize(*number, shown.as_ref()) {
-                Err(strange) => judgement.wrong.push(strange),
+            let index = (number - ledger.first_key) as usize;
+            let history = &mut ledger.histories[index];
+            match identify(*number, observed.as_ref()) {
+                Err(invalid) => discrepancies.violations.push(invalid),
                 Ok(state) => {
                     match history.compare(state, now) {
-                        HistoryMatch::Whole => {}
-                        HistoryMatch::Behind(lost) => {
-                            let what = if state == State::Absent { "gone" } else { "old" };
-                            judgement.stories.push(format!(
-                                "{} is {what}: {state:?}; {}",
+                        HistoryMatch::UpToDate => {}
+                        HistoryMatch::Stale(lost) => {
+                            let problem = if state == ModelState::Absent { "gone" } else { "old" };
+                            discrepancies.lost_histories.push(format!(
+                                "{} is {problem}: {state:?}; {}",
                                 key(*number),
                                 history.describe()
                             ));
-                            judgement.lost.extend(lost);
+                            discrepancies.lost.extend(lost);
                         }
-                        HistoryMatch::Never => {
-                            judgement.wrong.push(format!(
+                        HistoryMatch::NeverWritten => {
+                            discrepancies.violations.push(format!(
                                 "{} has the state {state:?}, which it never had: {}",
                                 key(*number),
                                 history.describe()
@@ -186,57 +193,63 @@ impl Paused<'_> {
                 }
             }
         }
-        judgement
+        discrepancies
     }
 
     /// Returns and resets the counts of operations and the unexpected replies.
-    pub fn take(&mut self) -> (Count, Vec<String>) {
-        let mut sum = Count::default();
-        let mut wrong = Vec::new();
+    pub fn take(&mut self) -> (OutcomeCounts, Vec<String>) {
+        let mut sum = OutcomeCounts::default();
+        let mut violations = Vec::new();
         for ledger in &mut self.ledgers {
-            let Count { acked, doubt, refused, unanswered } = std::mem::take(&mut ledger.count);
+            let OutcomeCounts { acked, in_doubt, refused, unanswered } =
+                std::mem::take(&mut ledger.count);
             sum.acked += acked;
-            sum.doubt += doubt;
+            sum.in_doubt += in_doubt;
             sum.refused += refused;
             sum.unanswered += unanswered;
-            wrong.append(&mut ledger.wrong);
+            violations.append(&mut ledger.violations);
         }
-        (sum, wrong)
+        (sum, violations)
     }
 }
 
-impl Drop for Paused<'_> {
+impl Drop for PausedWriters<'_> {
     fn drop(&mut self) {
         self.shared.is_paused.store(false, Ordering::SeqCst);
     }
 }
 
-impl Ledger {
-    fn new(first_key: u32) -> Ledger {
-        let histories = vec![History::new(State::Absent); KEYS as usize];
-        Ledger { first_key, histories, count: Count::default(), wrong: Vec::new() }
+impl WriterLedger {
+    fn new(first_key: u32) -> WriterLedger {
+        let histories = vec![History::new(ModelState::Absent); KEYS as usize];
+        WriterLedger {
+            first_key,
+            histories,
+            count: OutcomeCounts::default(),
+            violations: Vec::new(),
+        }
     }
 
-    fn note(
+    fn record(
         &mut self,
         number: u32,
         operation: ClientOperation,
-        outcome: Outcome,
+        outcome: OperationOutcome,
         may_fail_over: bool,
     ) {
         let count = match outcome {
-            Outcome::Acked(..) => &mut self.count.acked,
-            Outcome::Doubt => &mut self.count.doubt,
-            Outcome::Refused => &mut self.count.refused,
-            Outcome::Unanswered => &mut self.count.unanswered,
+            OperationOutcome::Acked(..) => &mut self.count.acked,
+            OperationOutcome::InDoubt => &mut self.count.in_doubt,
+            OperationOutcome::Refused => &mut self.count.refused,
+            OperationOutcome::Unanswered => &mut self.count.unanswered,
         };
         *count += 1;
         let history = &mut self.histories[(number - self.first_key) as usize];
         if may_fail_over {
             history.allow_failover();
         }
-        if let Err(wrong) = history.note(operation, outcome, unix_millis() / 1000) {
-            self.wrong.push(format!("{}: {wrong}; {}", key(number), history.describe()));
+        if let Err(violation) = history.record(operation, outcome, unix_millis() / 1000) {
+            self.violations.push(format!("{}: {violation}; {}", key(number), history.describe()));
         }
     }
 }
@@ -244,23 +257,23 @@ impl Ledger {
 /// One client.
 struct Writer {
     shared: Arc<Shared>,
-    place: usize,
+    index: usize,
     random: Random,
     /// Selects one of the targets.
     node: usize,
     /// The connection, with the epoch of its target.
-    talk: Option<(u64, NodeConnection)>,
+    connection: Option<(u64, OperationClient)>,
 }
 
 impl Writer {
     fn run(mut self) {
         let shared = Arc::clone(&self.shared);
-        while !shared.is_over.load(Ordering::SeqCst) {
+        while !shared.should_stop.load(Ordering::SeqCst) {
             if shared.is_paused.load(Ordering::SeqCst) {
                 std::thread::sleep(PAUSE);
                 continue;
             }
-            let mut ledger = lock(&shared.ledgers[self.place]);
+            let mut ledger = lock(&shared.ledgers[self.index]);
             if shared.is_paused.load(Ordering::SeqCst) {
                 continue;
             }
@@ -272,34 +285,35 @@ impl Writer {
     }
 
     /// Sends one batch. Returns false if there was no reply, or if a write was refused.
-    fn write_some(&mut self, ledger: &mut Ledger) -> bool {
+    fn write_some(&mut self, ledger: &mut WriterLedger) -> bool {
         let epoch = self.shared.epoch.load(Ordering::SeqCst);
-        let known = self.talk.take().filter(|(of, _)| *of == epoch).map(|(_, talk)| talk);
-        let Some(mut talk) = known.or_else(|| self.connect()) else { return false };
+        let known =
+            self.connection.take().filter(|(of, _)| *of == epoch).map(|(_, connection)| connection);
+        let Some(mut connection) = known.or_else(|| self.connect()) else { return false };
         let may_fail_over = self.shared.may_fail_over;
         let batch = self.batch(ledger.first_key);
         let mut requests = Vec::new();
         batch.iter().for_each(|(number, operation)| append(&mut requests, *number, *operation));
         let mut done = 0;
         let mut refused = 0;
-        let result = talk.send(&requests).and_then(|()| {
+        let result = connection.send(&requests).and_then(|()| {
             for (number, operation) in &batch {
-                match talk.receive(*number, *operation)? {
+                match connection.receive(*number, *operation)? {
                     Ok(outcome) => {
-                        refused += usize::from(outcome == Outcome::Refused);
-                        ledger.note(*number, *operation, outcome, may_fail_over);
+                        refused += usize::from(outcome == OperationOutcome::Refused);
+                        ledger.record(*number, *operation, outcome, may_fail_over);
                     }
-                    Err(wrong) => ledger.wrong.push(wrong),
+                    Err(violation) => ledger.violations.push(violation),
                 }
                 done += 1;
             }
             Ok::<(), io::Error>(())
         });
         batch[done..].iter().for_each(|(number, operation)| {
-            ledger.note(*number, *operation, Outcome::Unanswered, may_fail_over)
+            ledger.record(*number, *operation, OperationOutcome::Unanswered, may_fail_over)
         });
         if result.is_ok() {
-            self.talk = Some((epoch, talk));
+            self.connection = Some((epoch, connection));
         } else if may_fail_over {
             // The node may have passed operations on to another one, which still executes them.
             std::thread::sleep(FORWARDED_TIME_MAX);
@@ -308,10 +322,10 @@ impl Writer {
     }
 
     /// Connects to a node. If that fails, the next call tries another one.
-    fn connect(&mut self) -> Option<NodeConnection> {
+    fn connect(&mut self) -> Option<OperationClient> {
         let targets = lock(&self.shared.targets).clone();
         let target = &targets[self.node % targets.len()];
-        let connected = NodeConnection::connect(target, ANSWER_TIME_MAX).ok();
+        let connected = OperationClient::connect(target, REPLY_TIME_MAX).ok();
         if connected.is_none() {
             self.node += 1;
         }
@@ -332,13 +346,13 @@ impl Writer {
             _ => now + 2 + u64::from(self.random.below(3)),
         };
         let written = || self.shared.written.fetch_add(1, Ordering::Relaxed) + 1;
-        let operation = match (self.random.below(100), is_counted(number)) {
+        let operation = match (self.random.below(100), is_counter(number)) {
             (0..12, _) => ClientOperation::Delete,
             (12..22, _) => ClientOperation::Touch(expires),
             (22..30, _) => ClientOperation::Read,
-            (30..80, true) => ClientOperation::Count(1 + u64::from(self.random.below(5))),
+            (30..80, true) => ClientOperation::Incr(1 + u64::from(self.random.below(5))),
             (_, true) => ClientOperation::Set(
-                StoredValue::Count(u64::from(self.random.below(1_000))),
+                StoredValue::Counter(u64::from(self.random.below(1_000))),
                 expires,
             ),
             (_, false) => ClientOperation::Set(StoredValue::Value(written()), expires),
@@ -357,7 +371,7 @@ const KEYS: u32 = 1_200;
 /// Maximum number of operations in flight.
 const BATCH_MAX: u32 = 40;
 /// Longer than any node is stopped.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
+const REPLY_TIME_MAX: Duration = Duration::from_secs(8);
 /// A pause between two batches, because the nodes need most of the CPU time.
 const BATCH_PAUSE: Duration = Duration::from_micros(200);
 const PAUSE: Duration = Duration::from_millis(1);

@@ -4,11 +4,11 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 
 /// The operations of an ideal cache. Times are in seconds.
-pub trait Ideal {
+pub trait IdealCache {
     /// Whether the key exists and has not expired.
     fn get(&mut self, key: u32, now: u32) -> bool;
-    /// Stores a key whose record needs `bytes` and expires at `end`.
-    fn set(&mut self, key: u32, bytes: u64, end: u32);
+    /// Stores a key whose record needs `bytes` and expires at `expires`.
+    fn set(&mut self, key: u32, bytes: u64, expires: u32);
     /// Deletes a key.
     fn delete(&mut self, key: u32);
     /// Number of stored keys.
@@ -16,12 +16,12 @@ pub trait Ideal {
 }
 
 #[derive(Clone, Copy)]
-struct Kept {
+struct Entry {
     bytes: u64,
-    end: u32,
+    expires: u32,
     /// The sequence number of the key's newest queue entry. Older entries of the same key are
     /// stale.
-    ticket: u64,
+    sequence: u64,
     frequency: u8,
     is_main: bool,
 }
@@ -30,52 +30,60 @@ struct Kept {
 pub struct Lru {
     bytes_max: u64,
     bytes: u64,
-    kept: HashMap<u32, Kept>,
+    entries: HashMap<u32, Entry>,
     queue: VecDeque<(u32, u64)>,
-    tickets: u64,
+    last_sequence: u64,
 }
 
 impl Lru {
     /// An empty cache with this capacity.
     pub fn new(bytes_max: u64) -> Lru {
-        Lru { bytes_max, bytes: 0, kept: HashMap::new(), queue: VecDeque::new(), tickets: 0 }
+        Lru {
+            bytes_max,
+            bytes: 0,
+            entries: HashMap::new(),
+            queue: VecDeque::new(),
+            last_sequence: 0,
+        }
     }
 }
 
-impl Ideal for Lru {
+impl IdealCache for Lru {
     fn get(&mut self, key: u32, now: u32) -> bool {
-        let Some(kept) = self.kept.get_mut(&key).filter(|kept| kept.end > now) else {
+        let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.expires > now) else {
             return false;
         };
-        self.tickets += 1;
-        kept.ticket = self.tickets;
-        self.queue.push_back((key, self.tickets));
+        self.last_sequence += 1;
+        entry.sequence = self.last_sequence;
+        self.queue.push_back((key, self.last_sequence));
         true
     }
 
-    fn set(&mut self, key: u32, bytes: u64, end: u32) {
+    fn set(&mut self, key: u32, bytes: u64, expires: u32) {
         self.delete(key);
-        self.tickets += 1;
-        self.kept
-            .insert(key, Kept { bytes, end, ticket: self.tickets, frequency: 0, is_main: false });
-        self.queue.push_back((key, self.tickets));
+        self.last_sequence += 1;
+        self.entries.insert(
+            key,
+            Entry { bytes, expires, sequence: self.last_sequence, frequency: 0, is_main: false },
+        );
+        self.queue.push_back((key, self.last_sequence));
         self.bytes += bytes;
         while self.bytes > self.bytes_max {
-            let (oldest, ticket) = self.queue.pop_front().expect("every stored key is queued");
-            if self.kept.get(&oldest).is_some_and(|kept| kept.ticket == ticket) {
+            let (oldest, sequence) = self.queue.pop_front().expect("every stored key is queued");
+            if self.entries.get(&oldest).is_some_and(|entry| entry.sequence == sequence) {
                 self.delete(oldest);
             }
         }
     }
 
     fn delete(&mut self, key: u32) {
-        if let Some(kept) = self.kept.remove(&key) {
-            self.bytes -= kept.bytes;
+        if let Some(entry) = self.entries.remove(&key) {
+            self.bytes -= entry.bytes;
         }
     }
 
     fn records(&self) -> u64 {
-        self.kept.len() as u64
+        self.entries.len() as u64
     }
 }
 
@@ -84,11 +92,11 @@ impl Ideal for Lru {
 pub struct S3Fifo {
     bytes_max: u64,
     bytes: [u64; 2],
-    kept: HashMap<u32, Kept>,
+    entries: HashMap<u32, Entry>,
     queues: [VecDeque<(u32, u64)>; 2],
     ghosts: HashSet<u32>,
     ghost_order: VecDeque<u32>,
-    tickets: u64,
+    last_sequence: u64,
 }
 
 impl S3Fifo {
@@ -97,26 +105,26 @@ impl S3Fifo {
         S3Fifo {
             bytes_max,
             bytes: [0; 2],
-            kept: HashMap::new(),
+            entries: HashMap::new(),
             queues: [VecDeque::new(), VecDeque::new()],
             ghosts: HashSet::new(),
             ghost_order: VecDeque::new(),
-            tickets: 0,
+            last_sequence: 0,
         }
     }
 
-    fn enqueue(&mut self, key: u32, kept: Kept) {
-        self.tickets += 1;
-        self.bytes[usize::from(kept.is_main)] += kept.bytes;
-        self.queues[usize::from(kept.is_main)].push_back((key, self.tickets));
-        self.kept.insert(key, Kept { ticket: self.tickets, ..kept });
+    fn enqueue(&mut self, key: u32, entry: Entry) {
+        self.last_sequence += 1;
+        self.bytes[usize::from(entry.is_main)] += entry.bytes;
+        self.queues[usize::from(entry.is_main)].push_back((key, self.last_sequence));
+        self.entries.insert(key, Entry { sequence: self.last_sequence, ..entry });
     }
 
     fn remember(&mut self, key: u32) {
         if self.ghosts.insert(key) {
             self.ghost_order.push_back(key);
         }
-        while self.ghost_order.len() > self.kept.len() {
+        while self.ghost_order.len() > self.entries.len() {
             let oldest = self.ghost_order.pop_front().expect("the ghost queue is not empty");
             self.ghosts.remove(&oldest);
         }
@@ -124,51 +132,53 @@ impl S3Fifo {
 
     fn evict_one(&mut self) {
         let is_main = self.bytes[0] * 10 <= self.bytes_max;
-        let Some((key, ticket)) = self.queues[usize::from(is_main)].pop_front() else {
+        let Some((key, sequence)) = self.queues[usize::from(is_main)].pop_front() else {
             let (key, _) =
                 self.queues[usize::from(!is_main)].pop_front().expect("every stored key is queued");
             return self.delete(key);
         };
-        let Some(kept) = self.kept.get(&key).copied().filter(|kept| kept.ticket == ticket) else {
+        let Some(entry) =
+            self.entries.get(&key).copied().filter(|entry| entry.sequence == sequence)
+        else {
             return;
         };
         self.delete(key);
-        match (is_main, kept.frequency) {
+        match (is_main, entry.frequency) {
             (false, 0) => self.remember(key),
-            (false, _) => self.enqueue(key, Kept { is_main: true, frequency: 0, ..kept }),
+            (false, _) => self.enqueue(key, Entry { is_main: true, frequency: 0, ..entry }),
             (true, 0) => {}
-            (true, frequency) => self.enqueue(key, Kept { frequency: frequency - 1, ..kept }),
+            (true, frequency) => self.enqueue(key, Entry { frequency: frequency - 1, ..entry }),
         }
     }
 }
 
-impl Ideal for S3Fifo {
+impl IdealCache for S3Fifo {
     fn get(&mut self, key: u32, now: u32) -> bool {
-        let Some(kept) = self.kept.get_mut(&key).filter(|kept| kept.end > now) else {
+        let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.expires > now) else {
             return false;
         };
-        kept.frequency = (kept.frequency + 1).min(3);
+        entry.frequency = (entry.frequency + 1).min(3);
         true
     }
 
-    fn set(&mut self, key: u32, bytes: u64, end: u32) {
+    fn set(&mut self, key: u32, bytes: u64, expires: u32) {
         let is_main =
-            self.kept.get(&key).is_some_and(|kept| kept.is_main) || self.ghosts.contains(&key);
+            self.entries.get(&key).is_some_and(|entry| entry.is_main) || self.ghosts.contains(&key);
         self.delete(key);
-        self.enqueue(key, Kept { bytes, end, ticket: 0, frequency: 0, is_main });
+        self.enqueue(key, Entry { bytes, expires, sequence: 0, frequency: 0, is_main });
         while self.bytes[0] + self.bytes[1] > self.bytes_max {
             self.evict_one();
         }
     }
 
     fn delete(&mut self, key: u32) {
-        if let Some(kept) = self.kept.remove(&key) {
-            self.bytes[usize::from(kept.is_main)] -= kept.bytes;
+        if let Some(entry) = self.entries.remove(&key) {
+            self.bytes[usize::from(entry.is_main)] -= entry.bytes;
         }
     }
 
     fn records(&self) -> u64 {
-        self.kept.len() as u64
+        self.entries.len() as u64
     }
 }
 
@@ -191,7 +201,7 @@ mod tests {
     /// A scan of keys that never repeat must not evict keys that were requested twice.
     #[test]
     fn s3_fifo_survives_a_scan_and_lru_does_not() {
-        let survivors = |cache: &mut dyn Ideal| {
+        let survivors = |cache: &mut dyn IdealCache| {
             (0..50).for_each(|key| cache.set(key, 1, NEVER));
             (0..50).for_each(|key| assert!(cache.get(key, 0)));
             (1000..2000).for_each(|key| cache.set(key, 1, NEVER));
@@ -203,7 +213,7 @@ mod tests {
 
     #[test]
     fn both_policies_respect_memory_and_expiry() {
-        let caches: [&mut dyn Ideal; 2] = [&mut Lru::new(100), &mut S3Fifo::new(100)];
+        let caches: [&mut dyn IdealCache; 2] = [&mut Lru::new(100), &mut S3Fifo::new(100)];
         for cache in caches {
             (0..100).for_each(|key| cache.set(key, 7, 50));
             assert_eq!(cache.records(), 14);

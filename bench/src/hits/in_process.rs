@@ -9,8 +9,8 @@ use ringcache_engine::{
 
 use crate::error::BenchError;
 use crate::hits::ReplayResult;
-use crate::hits::ideal::Ideal;
-use crate::trace::{Action, Replay, Request};
+use crate::hits::ideal::IdealCache;
+use crate::trace::{Replay, TraceAction, TraceRequest};
 
 /// Replays against the engine.
 pub fn replay_engine(
@@ -21,21 +21,21 @@ pub fn replay_engine(
     let options = EngineOptions { memory_bytes, shards, ..EngineOptions::default() };
     let (engine, shards) = Engine::open(&options, 1)
         .map_err(|error| BenchError::Usage(format!("cannot open the engine: {error}")))?;
-    let mut node = Node { reader: engine.reader(), shards, key: Vec::new() };
+    let mut cache = EngineCache { reader: engine.reader(), shards, key: Vec::new() };
     let mut result = ReplayResult::default();
     for (at, request) in replay.requests.iter().enumerate() {
         let now = now(replay, at);
-        node.request(replay, request, now, &mut result);
+        cache.request(replay, request, now, &mut result);
         if at % REQUESTS_PER_TURN == 0 {
-            node.end_turn(now);
+            cache.end_turn(now);
         }
     }
-    result.records = node.shards.iter().map(|shard| engine.stats(shard.id()).items).sum();
+    result.records = cache.shards.iter().map(|shard| engine.stats(shard.id()).items).sum();
     Ok(result)
 }
 
 /// Replays against an ideal cache.
-pub fn replay_ideal(replay: &Replay, mut cache: impl Ideal) -> ReplayResult {
+pub fn replay_ideal(replay: &Replay, mut cache: impl IdealCache) -> ReplayResult {
     let mut result = ReplayResult::default();
     let mut key = Vec::new();
     for (at, request) in replay.requests.iter().enumerate() {
@@ -43,16 +43,16 @@ pub fn replay_ideal(replay: &Replay, mut cache: impl Ideal) -> ReplayResult {
         replay.append_key(request.key, &mut key);
         let now = now(replay, at).seconds.0;
         let bytes = (key.len() + request.value_bytes as usize) as u64 + IDEAL_OVERHEAD_BYTES;
-        let end = if request.ttl_seconds == 0 { u32::MAX } else { now + request.ttl_seconds };
+        let expires = if request.ttl_seconds == 0 { u32::MAX } else { now + request.ttl_seconds };
         match request.action {
-            Action::Get | Action::Read => {
+            TraceAction::Get | TraceAction::Read => {
                 if result.count(request.action, cache.get(request.key, now)) {
-                    cache.set(request.key, bytes, end);
+                    cache.set(request.key, bytes, expires);
                 }
             }
-            Action::Set => cache.set(request.key, bytes, end),
-            Action::Touch => _ = cache.get(request.key, now),
-            Action::Delete => cache.delete(request.key),
+            TraceAction::Set => cache.set(request.key, bytes, expires),
+            TraceAction::Touch => _ = cache.get(request.key, now),
+            TraceAction::Delete => cache.delete(request.key),
         }
     }
     result.records = cache.records();
@@ -60,29 +60,35 @@ pub fn replay_ideal(replay: &Replay, mut cache: impl Ideal) -> ReplayResult {
 }
 
 /// The engine, used as a worker uses it.
-struct Node {
+struct EngineCache {
     reader: Reader,
     shards: Vec<Shard>,
     key: Vec<u8>,
 }
 
-impl Node {
-    fn request(&mut self, replay: &Replay, request: &Request, now: Now, result: &mut ReplayResult) {
+impl EngineCache {
+    fn request(
+        &mut self,
+        replay: &Replay,
+        request: &TraceRequest,
+        now: Now,
+        result: &mut ReplayResult,
+    ) {
         self.key.clear();
         replay.append_key(request.key, &mut self.key);
         let hash = KeyHash::of(&self.key);
         match request.action {
-            Action::Get | Action::Read => {
+            TraceAction::Get | TraceAction::Read => {
                 if result.count(request.action, self.get(hash, now)) {
                     self.set(hash, request, now, result);
                 }
             }
-            Action::Set => self.set(hash, request, now, result),
-            Action::Touch => {
+            TraceAction::Set => self.set(hash, request, now, result),
+            TraceAction::Touch => {
                 let touch = Op::Touch { expiry: expiry(request, now), fetches: false };
                 self.apply(hash, touch, now, result);
             }
-            Action::Delete => self.apply(hash, Op::Delete(Delete::default()), now, result),
+            TraceAction::Delete => self.apply(hash, Op::Delete(Delete::default()), now, result),
         }
     }
 
@@ -95,7 +101,7 @@ impl Node {
         matches!(lookup, Lookup::Hit(_))
     }
 
-    fn set(&mut self, hash: KeyHash, request: &Request, now: Now, result: &mut ReplayResult) {
+    fn set(&mut self, hash: KeyHash, request: &TraceRequest, now: Now, result: &mut ReplayResult) {
         let value = &VALUE[..request.value_bytes as usize];
         self.apply(hash, Op::Store(Store::set(value, 0, expiry(request, now))), now, result);
     }
@@ -122,7 +128,7 @@ impl Node {
     }
 }
 
-fn expiry(request: &Request, now: Now) -> Expiry {
+fn expiry(request: &TraceRequest, now: Now) -> Expiry {
     match request.ttl_seconds {
         0 => Expiry::NEVER,
         seconds => Expiry::at(Seconds(now.seconds.0 + seconds)),
@@ -146,16 +152,16 @@ static VALUE: [u8; 1 << 20] = [b'v'; 1 << 20];
 mod tests {
     use super::*;
     use crate::hits::ideal::{Lru, S3Fifo};
-    use crate::twitter::Cluster;
+    use crate::twitter::TwitterCluster;
 
     /// Goal: if everything fits, all three caches miss the same requests: the first one for each
     /// key, and those after an expiry.
     #[test]
     fn with_room_for_everything_only_first_requests_miss() {
-        let mut replay = Replay::from_cluster(Cluster::find(4).unwrap(), 500, 20_000);
+        let mut replay = Replay::from_cluster(TwitterCluster::find(4).unwrap(), 500, 20_000);
         replay.requests.iter_mut().for_each(|request| {
             request.ttl_seconds = 0;
-            request.action = Action::Get;
+            request.action = TraceAction::Get;
         });
         let (keys, _) = replay.footprint();
         let memory = 64 << 20;
@@ -173,8 +179,8 @@ mod tests {
 
     #[test]
     fn expired_records_miss() {
-        let mut replay = Replay::from_cluster(Cluster::find(35).unwrap(), 1, 3060 * 200);
-        replay.requests.iter_mut().for_each(|request| request.action = Action::Get);
+        let mut replay = Replay::from_cluster(TwitterCluster::find(35).unwrap(), 1, 3060 * 200);
+        replay.requests.iter_mut().for_each(|request| request.action = TraceAction::Get);
         let misses = replay_engine(&replay, 64 << 20, 1).unwrap().misses;
         assert_eq!(misses, 4, "200 seconds of one key that lives for 60");
         assert_eq!(replay_ideal(&replay, Lru::new(64 << 20)).misses, 4);

@@ -8,17 +8,21 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use crate::child::Server;
-use crate::client::{Client, append_set, not_a_reply};
+use crate::child::ServerProcess;
+use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::hits::ReplayResult;
 use crate::process::resident_bytes;
-use crate::reply::Piece;
-use crate::trace::{Action, Replay, Request};
+use crate::reply::ReplyPart;
+use crate::trace::{Replay, TraceAction, TraceRequest};
 
 /// Replays against a server that was just started. `speed` is relative to the recorded rate.
-pub fn replay(server: &Server, replay: &Replay, speed: f64) -> Result<ReplayResult, BenchError> {
-    let mut client = Client::connect(server.target())?;
+pub fn replay(
+    server: &ServerProcess,
+    replay: &Replay,
+    speed: f64,
+) -> Result<ReplayResult, BenchError> {
+    let mut client = BlockingClient::connect(server.target())?;
     let mut batches = Batches { replay, at: 0, speed };
     let mut batch = Batch::default();
     let mut result = ReplayResult::default();
@@ -50,8 +54,8 @@ struct Batch {
     keys: HashSet<u32>,
     /// Sets, touches and deletes. They are sent first, so that long replies only arrive after
     /// everything is sent.
-    writes: Vec<Request>,
-    gets: Vec<Request>,
+    writes: Vec<TraceRequest>,
+    gets: Vec<TraceRequest>,
     message: Vec<u8>,
 }
 
@@ -65,11 +69,15 @@ impl Batches<'_> {
             if !batch.keys.insert(request.key) {
                 break;
             }
-            let request =
-                Request { ttl_seconds: faster(request.ttl_seconds, self.speed), ..*request };
+            let request = TraceRequest {
+                ttl_seconds: scale_ttl(request.ttl_seconds, self.speed),
+                ..*request
+            };
             match request.action {
-                Action::Get | Action::Read => batch.gets.push(request),
-                Action::Set | Action::Touch | Action::Delete => batch.writes.push(request),
+                TraceAction::Get | TraceAction::Read => batch.gets.push(request),
+                TraceAction::Set | TraceAction::Touch | TraceAction::Delete => {
+                    batch.writes.push(request)
+                }
             }
             self.at += 1;
         }
@@ -82,7 +90,7 @@ impl Batch {
     /// gets.
     fn exchange(
         &mut self,
-        client: &mut Client,
+        client: &mut BlockingClient,
         replay: &Replay,
         result: &mut ReplayResult,
     ) -> Result<(), BenchError> {
@@ -90,28 +98,28 @@ impl Batch {
         let writes = self.writes.len();
         let (mut done, mut is_hit) = (0, false);
         self.writes.clear();
-        let (gets, owed) = (&self.gets, &mut self.writes);
-        client.exchange(&self.message, writes + gets.len(), |piece| {
+        let (gets, refills) = (&self.gets, &mut self.writes);
+        client.exchange(&self.message, writes + gets.len(), |part| {
             if done < writes {
-                let Piece::Line(line) = piece else { return Err(not_a_reply("set", piece)) };
+                let ReplyPart::Line(line) = part else { return Err(unexpected_reply("set", part)) };
                 let is_done = matches!(line, b"STORED" | b"TOUCHED" | b"DELETED" | b"NOT_FOUND");
                 result.refused += u64::from(!is_done);
                 done += 1;
                 return Ok(true);
             }
             let request = gets[done - writes];
-            match piece {
-                Piece::Value { data, .. } if data.len() == request.value_bytes as usize => {
+            match part {
+                ReplyPart::Value { data, .. } if data.len() == request.value_bytes as usize => {
                     is_hit = true
                 }
-                Piece::Line(b"END") => {
+                ReplyPart::Line(b"END") => {
                     if result.count(request.action, is_hit) {
-                        owed.push(Request { action: Action::Set, ..request });
+                        refills.push(TraceRequest { action: TraceAction::Set, ..request });
                     }
                     (done, is_hit) = (done + 1, false);
                     return Ok(true);
                 }
-                _ => return Err(not_a_reply("get", piece)),
+                _ => return Err(unexpected_reply("get", part)),
             }
             Ok(false)
         })
@@ -124,16 +132,18 @@ impl Batch {
             key.clear();
             replay.append_key(request.key, &mut key);
             match request.action {
-                Action::Set => {
+                TraceAction::Set => {
                     let value = &VALUE[..request.value_bytes as usize];
                     append_set(&mut self.message, &key, request.ttl_seconds, value);
                 }
-                Action::Get | Action::Read => append_line(&mut self.message, b"get ", &key),
-                Action::Touch => {
+                TraceAction::Get | TraceAction::Read => {
+                    append_line(&mut self.message, b"get ", &key)
+                }
+                TraceAction::Touch => {
                     key.extend_from_slice(format!(" {}", request.ttl_seconds).as_bytes());
                     append_line(&mut self.message, b"touch ", &key);
                 }
-                Action::Delete => append_line(&mut self.message, b"delete ", &key),
+                TraceAction::Delete => append_line(&mut self.message, b"delete ", &key),
             }
         }
     }
@@ -147,7 +157,7 @@ fn append_line(out: &mut Vec<u8>, command: &[u8], key: &[u8]) {
 
 /// Divides a time to live by the speed of the replay. The result has a minimum, because servers
 /// measure time in whole seconds.
-fn faster(ttl_seconds: u32, speed: f64) -> u32 {
+fn scale_ttl(ttl_seconds: u32, speed: f64) -> u32 {
     if ttl_seconds == 0 {
         return 0;
     }
@@ -159,9 +169,9 @@ fn wait_until(due: Instant) {
     std::thread::sleep(due.saturating_duration_since(Instant::now()));
 }
 
-fn check_speed(reached: f64, asked: f64) -> Result<(), BenchError> {
-    if reached < asked * SPEED_REACHED_MIN {
-        return Err(BenchError::Rate { asked, reached });
+fn check_speed(reached: f64, requested: f64) -> Result<(), BenchError> {
+    if reached < requested * SPEED_REACHED_MIN {
+        return Err(BenchError::RateNotReached { requested, reached });
     }
     Ok(())
 }
@@ -179,11 +189,11 @@ static VALUE: [u8; 1 << 20] = [b'v'; 1 << 20];
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::twitter::Cluster;
+    use crate::twitter::TwitterCluster;
 
     #[test]
     fn a_batch_contains_each_key_once() {
-        let replay = Replay::from_cluster(Cluster::find(4).unwrap(), 100, 2000);
+        let replay = Replay::from_cluster(TwitterCluster::find(4).unwrap(), 100, 2000);
         let mut batches = Batches { replay: &replay, at: 0, speed: 20.0 };
         let mut batch = Batch::default();
         let mut keys = Vec::new();
@@ -193,21 +203,21 @@ mod tests {
             assert_eq!(sent.len(), batch.keys.len());
             keys.extend(sent);
         }
-        let mut asked: Vec<u32> = replay.requests.iter().map(|request| request.key).collect();
-        asked.sort_unstable();
+        let mut requested: Vec<u32> = replay.requests.iter().map(|request| request.key).collect();
+        requested.sort_unstable();
         keys.sort_unstable();
-        assert_eq!(keys, asked, "every request is sent once");
+        assert_eq!(keys, requested, "every request is sent once");
     }
 
     #[test]
     fn scaled_times_to_live_stay_within_their_limits() {
-        assert_eq!([0, 60, 600, 30].map(|ttl| faster(ttl, 20.0)), [0, 3, 30, 3]);
-        assert_eq!(faster(93 * 86_400, 1.0), RELATIVE_SECONDS_MAX);
+        assert_eq!([0, 60, 600, 30].map(|ttl| scale_ttl(ttl, 20.0)), [0, 3, 30, 3]);
+        assert_eq!(scale_ttl(93 * 86_400, 1.0), RELATIVE_SECONDS_MAX);
     }
 
     #[test]
     fn a_replay_that_is_too_slow_has_no_result() {
         assert!(check_speed(96.0, 100.0).is_ok());
-        assert!(matches!(check_speed(94.0, 100.0), Err(BenchError::Rate { .. })));
+        assert!(matches!(check_speed(94.0, 100.0), Err(BenchError::RateNotReached { .. })));
     }
 }

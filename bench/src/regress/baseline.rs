@@ -14,7 +14,7 @@ use crate::error::BenchError;
 /// The whole file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Baseline {
+pub struct BaselineFile {
     /// Instructions per operation, under callgrind.
     pub instructions: Section,
     /// Ratios of ringcached to the floor.
@@ -73,7 +73,7 @@ pub struct ComparedRow {
 
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum GateVerdict {
     /// Worse by more than is allowed.
     Worse,
     /// Within the tolerance.
@@ -82,12 +82,12 @@ pub enum Verdict {
     Better,
 }
 
-impl Baseline {
+impl BaselineFile {
     /// Reads the file.
-    pub fn read(path: &Path) -> Result<Baseline, BenchError> {
+    pub fn read(path: &Path) -> Result<BaselineFile, BenchError> {
         let unusable = |reason: String| BenchError::Baseline { path: path.to_path_buf(), reason };
         let text = std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
-        let baseline: Baseline =
+        let baseline: BaselineFile =
             serde_json::from_str(&text).map_err(|error| unusable(error.to_string()))?;
         for (name, section) in baseline.sections() {
             section.check().map_err(|reason| unusable(format!("{name}: {reason}")))?;
@@ -99,7 +99,7 @@ impl Baseline {
     pub fn write(&self, path: &Path) -> Result<(), BenchError> {
         let text =
             serde_json::to_string_pretty(self).expect("strings and numbers are always written");
-        std::fs::write(path, text + "\n").map_err(BenchError::machine("cannot write the baseline"))
+        std::fs::write(path, text + "\n").map_err(BenchError::os_error("cannot write the baseline"))
     }
 
     fn sections(&self) -> [(&'static str, &Section); 3] {
@@ -131,7 +131,7 @@ impl Section {
         made_with: &BTreeMap<String, String>,
         name: &str,
         measured: f64,
-    ) -> Option<Verdict> {
+    ) -> Option<GateVerdict> {
         let row = ComparedRow { name: name.to_string(), measured, baseline: *self.rows.get(name)? };
         Some(row.verdict(self.tolerance_of(made_with)))
     }
@@ -184,12 +184,12 @@ impl Section {
 
 impl Comparison {
     /// The result for one row.
-    pub fn verdict(&self, row: &ComparedRow) -> Verdict {
+    pub fn verdict(&self, row: &ComparedRow) -> GateVerdict {
         row.verdict(self.tolerance)
     }
 
     /// The rows with this result.
-    pub fn with(&self, verdict: Verdict) -> impl Iterator<Item = &ComparedRow> {
+    pub fn with(&self, verdict: GateVerdict) -> impl Iterator<Item = &ComparedRow> {
         self.rows.iter().filter(move |row| self.verdict(row) == verdict)
     }
 }
@@ -201,11 +201,13 @@ impl ComparedRow {
     }
 
     /// Without a tolerance, nothing is compared, and all figures count as the same.
-    fn verdict(&self, tolerance: Option<f64>) -> Verdict {
+    fn verdict(&self, tolerance: Option<f64>) -> GateVerdict {
         match tolerance {
-            Some(tolerance) if self.change() > tolerance => Verdict::Worse,
-            Some(tolerance) if self.measured * (1.0 + tolerance) < self.baseline => Verdict::Better,
-            _ => Verdict::Same,
+            Some(tolerance) if self.change() > tolerance => GateVerdict::Worse,
+            Some(tolerance) if self.measured * (1.0 + tolerance) < self.baseline => {
+                GateVerdict::Better
+            }
+            _ => GateVerdict::Same,
         }
     }
 }
@@ -240,7 +242,7 @@ mod tests {
         }
     }
 
-    fn verdicts(compared: &Comparison) -> Vec<Verdict> {
+    fn verdicts(compared: &Comparison) -> Vec<GateVerdict> {
         compared.rows.iter().map(|row| compared.verdict(row)).collect()
     }
 
@@ -249,10 +251,10 @@ mod tests {
         let verdicts_of = |get, set| {
             verdicts(&section().compare(&measurement(&[("set", set), ("get", get)])).unwrap())
         };
-        assert_eq!(verdicts_of(102.9, 200.0), [Verdict::Same, Verdict::Same]);
-        assert_eq!(verdicts_of(103.1, 200.0), [Verdict::Same, Verdict::Worse]);
-        assert_eq!(verdicts_of(97.2, 206.1), [Verdict::Worse, Verdict::Same]);
-        assert_eq!(verdicts_of(97.0, 190.0), [Verdict::Better, Verdict::Better]);
+        assert_eq!(verdicts_of(102.9, 200.0), [GateVerdict::Same, GateVerdict::Same]);
+        assert_eq!(verdicts_of(103.1, 200.0), [GateVerdict::Same, GateVerdict::Worse]);
+        assert_eq!(verdicts_of(97.2, 206.1), [GateVerdict::Worse, GateVerdict::Same]);
+        assert_eq!(verdicts_of(97.0, 190.0), [GateVerdict::Better, GateVerdict::Better]);
     }
 
     #[test]
@@ -269,7 +271,7 @@ mod tests {
         elsewhere.made_with = names(&[("rustc", "1.96.0"), ("valgrind", "3.20")]);
         let mut section = section();
         let compared = section.compare(&elsewhere).unwrap();
-        assert_eq!(verdicts(&compared), [Verdict::Same, Verdict::Worse]);
+        assert_eq!(verdicts(&compared), [GateVerdict::Same, GateVerdict::Worse]);
         let expected = [
             "rustc: 1.95.0 in the baseline, 1.96.0 here",
             "valgrind: nothing in the baseline, 3.20 here",
@@ -277,7 +279,10 @@ mod tests {
         assert_eq!(compared.differences, expected);
         section.tolerance_elsewhere = None;
         let compared = section.compare(&elsewhere).unwrap();
-        assert_eq!((verdicts(&compared), compared.differences.len()), (vec![Verdict::Same; 2], 2));
+        assert_eq!(
+            (verdicts(&compared), compared.differences.len()),
+            (vec![GateVerdict::Same; 2], 2)
+        );
     }
 
     #[test]
@@ -290,7 +295,10 @@ mod tests {
             [("delete".to_string(), 0.1235), ("set".to_string(), 1235.0)].into()
         );
         assert_eq!(section.tolerance, 0.03);
-        assert_eq!(verdicts(&section.compare(&measured).unwrap()), [Verdict::Same, Verdict::Same]);
+        assert_eq!(
+            verdicts(&section.compare(&measured).unwrap()),
+            [GateVerdict::Same, GateVerdict::Same]
+        );
     }
 
     #[test]
@@ -299,11 +307,12 @@ mod tests {
             std::env::temp_dir().join(format!("ringbench-baseline-{}.json", std::process::id()));
         let error_of = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            Baseline::read(&path).unwrap_err().to_string()
+            BaselineFile::read(&path).unwrap_err().to_string()
         };
-        let whole = Baseline { instructions: section(), floor: section(), memcached: section() };
+        let whole =
+            BaselineFile { instructions: section(), floor: section(), memcached: section() };
         whole.write(&path).unwrap();
-        assert_eq!(Baseline::read(&path).unwrap(), whole);
+        assert_eq!(BaselineFile::read(&path).unwrap(), whole);
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(error_of("").contains("--record"));
         assert!(error_of("{}").contains("instructions"));
@@ -311,6 +320,6 @@ mod tests {
         assert!(error_of(&text.replace("0.03", "-0.03")).contains("valid tolerance"));
         assert!(error_of(&text.replace("100.0", "0.0")).contains("valid figure for get"));
         std::fs::remove_file(&path).unwrap();
-        assert!(matches!(Baseline::read(&path), Err(BenchError::Baseline { .. })));
+        assert!(matches!(BaselineFile::read(&path), Err(BenchError::Baseline { .. })));
     }
 }

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::baseline::{Baseline, Measurement, Section, Verdict};
+use super::baseline::{BaselineFile, GateVerdict, Measurement, Section};
 use crate::compare;
-use crate::compare::row::{Outcome, Row};
-use crate::compare::setup::{Program, Setup, Site};
+use crate::compare::row::{Row, RowOutcome};
+use crate::compare::setup::{Program, ProgramArgs, Setup};
 use crate::error::BenchError;
 
 /// The figures of both sections.
@@ -21,12 +21,12 @@ pub struct Ratios {
 }
 
 /// The setup for this gate, with its short rounds.
-pub fn setup(site: &Site) -> Result<Setup, BenchError> {
-    site.setup(ROUND_TIME, ROUNDS)
+pub fn setup(programs: &ProgramArgs) -> Result<Setup, BenchError> {
+    programs.setup(ROUND_TIME, ROUNDS)
 }
 
 /// Measures every row, and those that are worse than `baseline` allows a second time.
-pub fn measure(setup: &Setup, baseline: &Baseline) -> Result<Ratios, BenchError> {
+pub fn measure(setup: &Setup, baseline: &BaselineFile) -> Result<Ratios, BenchError> {
     let memcached = version(&setup.versions()?, Program::Memcached);
     let mut ratios = Ratios {
         floor: Measurement { made_with: named("processor", processor()), rows: Vec::new() },
@@ -46,17 +46,17 @@ pub fn measure(setup: &Setup, baseline: &Baseline) -> Result<Ratios, BenchError>
 
 /// One ratio of a row.
 #[derive(Clone, Debug, PartialEq)]
-struct Figure {
+struct TimedRatio {
     name: String,
     to: Program,
     value: f64,
 }
 
-fn measure_row(row: &Row, setup: &Setup) -> Result<Vec<Figure>, BenchError> {
+fn measure_row(row: &Row, setup: &Setup) -> Result<Vec<TimedRatio>, BenchError> {
     match (row.measure)(setup)? {
-        Outcome::Skipped(reason) => Err(BenchError::Usage(format!("{}: {reason}", row.name))),
-        Outcome::Found(finding) => {
-            let ratios = finding
+        RowOutcome::Skipped(reason) => Err(BenchError::Usage(format!("{}: {reason}", row.name))),
+        RowOutcome::Measured(row_result) => {
+            let ratios = row_result
                 .ratios
                 .iter()
                 .filter_map(|ratio| figure(row.name, &ratio.name, ratio.value));
@@ -67,7 +67,7 @@ fn measure_row(row: &Row, setup: &Setup) -> Result<Vec<Figure>, BenchError> {
 
 /// Parses a ratio's name. Returns `None` unless the gate compares it. The gate compares CPU time,
 /// which a busy machine affects least, and the median latency.
-fn figure(row: &str, ratio: &str, value: f64) -> Option<Figure> {
+fn figure(row: &str, ratio: &str, value: f64) -> Option<TimedRatio> {
     let (name, servers) = ratio.split_once(", ")?;
     if !COMPARED.contains(&name) {
         return None;
@@ -75,21 +75,21 @@ fn figure(row: &str, ratio: &str, value: f64) -> Option<Figure> {
     let other = servers.strip_prefix(Program::Ringcached.name())?.strip_prefix('/')?;
     let to =
         [Program::Floor, Program::Memcached].into_iter().find(|program| program.name() == other)?;
-    Some(Figure { name: format!("{row} {name}"), to, value })
+    Some(TimedRatio { name: format!("{row} {name}"), to, value })
 }
 
-fn is_worse(found: &[Figure], ratios: &Ratios, baseline: &Baseline) -> bool {
+fn is_worse(found: &[TimedRatio], ratios: &Ratios, baseline: &BaselineFile) -> bool {
     found.iter().any(|figure| {
         let (section, made_with): (&Section, _) = match figure.to {
             Program::Floor => (&baseline.floor, &ratios.floor.made_with),
             _ => (&baseline.memcached, &ratios.memcached.made_with),
         };
-        section.verdict(made_with, &figure.name, figure.value) == Some(Verdict::Worse)
+        section.verdict(made_with, &figure.name, figure.value) == Some(GateVerdict::Worse)
     })
 }
 
-fn better_of(first: &[Figure], second: &[Figure]) -> Vec<Figure> {
-    let better = |(first, second): (&Figure, &Figure)| Figure {
+fn better_of(first: &[TimedRatio], second: &[TimedRatio]) -> Vec<TimedRatio> {
+    let better = |(first, second): (&TimedRatio, &TimedRatio)| TimedRatio {
         value: first.value.min(second.value),
         ..first.clone()
     };
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(compare::chosen(&ROWS.map(str::to_string)).unwrap().len(), ROWS.len());
         let found = figure("depth1", "CPU per key, ringcached/floor", 1.5);
         let expected =
-            Figure { name: "depth1 CPU per key".to_string(), to: Program::Floor, value: 1.5 };
+            TimedRatio { name: "depth1 CPU per key".to_string(), to: Program::Floor, value: 1.5 };
         assert_eq!(found, Some(expected));
         let found = figure("latency", "p50, ringcached/memcached", 1.0).unwrap();
         assert_eq!((found.name.as_str(), found.to), ("latency p50", Program::Memcached));
@@ -153,8 +153,11 @@ mod tests {
     #[test]
     fn the_better_of_two_measurements_counts() {
         let figures = |cpu, p50| {
-            let figure =
-                |name: &str, value| Figure { name: name.to_string(), to: Program::Floor, value };
+            let figure = |name: &str, value| TimedRatio {
+                name: name.to_string(),
+                to: Program::Floor,
+                value,
+            };
             vec![figure("cpu", cpu), figure("p50", p50)]
         };
         assert_eq!(better_of(&figures(1.0, 4.0), &figures(2.0, 3.0)), figures(1.0, 3.0));

@@ -5,16 +5,16 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::nodes::{COPY_TIME_MAX, Node};
+use super::nodes::{COPY_TIME_MAX, PinnedNode};
 use crate::admin::number;
 use crate::compare::requests::sets;
 use crate::compare::rounds::median;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
-use crate::driver::Idle;
+use crate::driver::IdleStrategy;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::load::{Plan, measure};
+use crate::folder::TempFolder;
+use crate::load::{LoadPlan, measure};
 use crate::mix::{Mix, Operation};
 use crate::process::{pin_thread, prefault_memory};
 use crate::values::Sizes;
@@ -35,48 +35,48 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// One timed copy.
-struct Copied {
+struct CopyResult {
     seconds: f64,
     sent_bytes: f64,
     record_bytes: f64,
 }
 
-fn copy(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
-    let folder = Folder::new("replicate")?;
-    let primary = Node::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
-    let mut plan = Plan { rate: Some(RATE), idle: Idle::Sleeps, ..sets(setup) };
+fn copy(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
+    let folder = TempFolder::new("replicate")?;
+    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+    let mut plan = LoadPlan { rate: Some(RATE), idle: IdleStrategy::Sleep, ..sets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
     plan.workload.keys = u32::try_from(COPY_BYTES / (value_bytes + OVERHEAD_BYTES))
         .expect("the number of keys fits 32 bits");
     primary.fill(&plan)?;
     plan.workload.mix = Mix::only(Operation::Get);
-    let living_bytes = number(&primary.admin.status()?, "record_bytes") as f64;
+    let live_bytes = number(&primary.admin.status()?, "record_bytes") as f64;
 
-    let (mut copies, mut reused, mut kept) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut copies, mut reused, mut fresh) = (Vec::new(), Vec::new(), Vec::new());
     let (mut before, mut during) = (Vec::new(), Vec::new());
     for _ in 0..setup.rounds {
-        reused.push(tcp_copy([setup.server_cpu, setup.client_cpu], living_bytes as usize, false)?);
-        prefault_memory(living_bytes as usize * 3 / 2)?;
-        kept.push(tcp_copy([setup.server_cpu, setup.client_cpu], living_bytes as usize, true)?);
+        reused.push(tcp_copy([setup.server_cpu, setup.client_cpu], live_bytes as usize, false)?);
+        prefault_memory(live_bytes as usize * 3 / 2)?;
+        fresh.push(tcp_copy([setup.server_cpu, setup.client_cpu], live_bytes as usize, true)?);
         let copied = timed_copy(setup, &folder, &primary)?;
-        plan.length = Duration::from_secs_f64(copied.seconds.max(0.1) * LOADED_SHARE);
+        plan.duration = Duration::from_secs_f64(copied.seconds.max(0.1) * LOADED_SHARE);
         let loaded = loaded_copy(setup, &folder, &primary, &plan)?;
         before.push(loaded.before);
         during.push(loaded.during);
         copies.push(copied);
     }
-    let of_copies = |figure: fn(&Copied) -> f64| median(copies.iter().map(figure).collect());
+    let of_copies = |figure: fn(&CopyResult) -> f64| median(copies.iter().map(figure).collect());
     let seconds = of_copies(|copied| copied.seconds);
-    let (reused, kept) = (median(reused), median(kept));
+    let (reused, fresh) = (median(reused), median(fresh));
     let (before, during) = (median(before), median(during));
     let line = |name: &str, seconds: f64| {
-        (name.to_string(), vec![seconds, living_bytes / seconds / 1e6, f64::NAN])
+        (name.to_string(), vec![seconds, live_bytes / seconds / 1e6, f64::NAN])
     };
     let p99 = |name: &str, p99: f64| (name.to_string(), vec![f64::NAN, f64::NAN, p99]);
     let lines = vec![
         line("full copy", seconds),
         line("TCP, one buffer", reused),
-        line("TCP, fresh memory", kept),
+        line("TCP, fresh memory", fresh),
         p99("GET before", before),
         p99("GET during", during),
     ];
@@ -84,21 +84,25 @@ fn copy(setup: &Setup, value_bytes: usize) -> Result<Outcome, BenchError> {
     let ratios = vec![
         ratio("bytes/s, full copy/TCP into one buffer", reused / seconds, Some(Goal::AtLeast(0.6))),
         ratio("GET p99, during/before", during / before, Some(Goal::AtMost(2.0))),
-        ratio("bytes/s, full copy/TCP into fresh memory", kept / seconds, None),
-        ratio("bytes sent/live bytes", of_copies(|copied| copied.sent_bytes) / living_bytes, None),
+        ratio("bytes/s, full copy/TCP into fresh memory", fresh / seconds, None),
+        ratio("bytes sent/live bytes", of_copies(|copied| copied.sent_bytes) / live_bytes, None),
         ratio(
             "bytes of records/live bytes",
-            of_copies(|copied| copied.record_bytes) / living_bytes,
+            of_copies(|copied| copied.record_bytes) / live_bytes,
             None,
         ),
     ];
     let table = Table { columns: vec!["seconds", "MB/s", "p99 us"], lines };
-    Ok(Outcome::Found(Finding { table, ratios, ..Finding::default() }))
+    Ok(RowOutcome::Measured(RowResult { table, ratios, ..RowResult::default() }))
 }
 
 /// Starts an empty replica and measures its full copy, without other load.
-fn timed_copy(setup: &Setup, folder: &Folder, primary: &Node) -> Result<Copied, BenchError> {
-    let replica = Node::empty(setup, folder, MEMORY_MIB, false)?;
+fn timed_copy(
+    setup: &Setup,
+    folder: &TempFolder,
+    primary: &PinnedNode,
+) -> Result<CopyResult, BenchError> {
+    let replica = PinnedNode::empty(setup, folder, MEMORY_MIB, false)?;
     let address = primary.admin.replication_address()?;
     prefault_memory(COPY_BYTES * 3 / 2)?;
     let start = Instant::now();
@@ -108,11 +112,11 @@ fn timed_copy(setup: &Setup, folder: &Folder, primary: &Node) -> Result<Copied, 
     let link = primary.admin.link()?.unwrap_or_default();
     let [sent_bytes, record_bytes] =
         ["sent_bytes", "record_bytes"].map(|name| number(&link, name) as f64);
-    Ok(Copied { seconds, sent_bytes, record_bytes })
+    Ok(CopyResult { seconds, sent_bytes, record_bytes })
 }
 
 /// The p99 latency of gets before and during a copy, in microseconds.
-struct Loaded {
+struct CopyLatency {
     before: f64,
     during: f64,
 }
@@ -120,13 +124,13 @@ struct Loaded {
 /// Measures the load before and during a copy. Fails if the copy ends before the load.
 fn loaded_copy(
     setup: &Setup,
-    folder: &Folder,
-    primary: &Node,
-    plan: &Plan,
-) -> Result<Loaded, BenchError> {
+    folder: &TempFolder,
+    primary: &PinnedNode,
+    plan: &LoadPlan,
+) -> Result<CopyLatency, BenchError> {
     // The client shares a CPU with the replica, so the replica runs at low priority. Otherwise, the
     // client's waiting would look like latency of the primary.
-    let replica = Node::empty(setup, folder, MEMORY_MIB, true)?;
+    let replica = PinnedNode::empty(setup, folder, MEMORY_MIB, true)?;
     let address = primary.admin.replication_address()?;
     std::thread::sleep(QUIET_TIME);
     // A warm-up run, because the host may have lent unused memory and CPU time to others.
@@ -138,24 +142,24 @@ fn loaded_copy(
         replica.admin.replicate(&address)?;
         let measured = load.join().expect("the load does not panic")?;
         if replica.admin.link()?.is_none_or(|link| number(&link, "copies") > 0) {
-            return Err(BenchError::Violated(
+            return Err(BenchError::Violation(
                 "the copy was not in progress during the load".to_string(),
             ));
         }
         replica.admin.await_copy(COPY_TIME_MAX)?;
-        Ok(Loaded { before, during: measured.percentile_us(99.0) })
+        Ok(CopyLatency { before, during: measured.percentile_us(99.0) })
     })
 }
 
 /// Sends `bytes` over one TCP connection, from a thread on `sender_cpu` to one on `receiver_cpu`.
-/// Returns the duration in seconds. The receiver reuses one buffer, or, with `keeps`, stores all
-/// bytes in new memory.
+/// Returns the duration in seconds. The receiver reuses one buffer, or, with `keeps_data`, stores
+/// all bytes in new memory.
 pub fn tcp_copy(
     [sender_cpu, receiver_cpu]: [usize; 2],
     bytes: usize,
-    keeps: bool,
+    keeps_data: bool,
 ) -> Result<f64, BenchError> {
-    let failed = || BenchError::machine("a plain TCP copy failed");
+    let failed = || BenchError::os_error("a plain TCP copy failed");
     let listener = TcpListener::bind("127.0.0.1:0").map_err(failed())?;
     let address = listener.local_addr().map_err(failed())?;
     std::thread::scope(|scope| {
@@ -174,13 +178,13 @@ pub fn tcp_copy(
         let receiver = scope.spawn(move || -> Result<f64, BenchError> {
             pin_thread(&[receiver_cpu])?;
             let (mut stream, _) = listener.accept().map_err(failed())?;
-            let mut room = vec![0; if keeps { bytes } else { CHUNK_BYTES }];
+            let mut buffer = vec![0; if keeps_data { bytes } else { CHUNK_BYTES }];
             let (start, mut received) = (Instant::now(), 0);
             while received < bytes {
-                let from = if keeps { received } else { 0 };
-                let to = (from + CHUNK_BYTES).min(room.len());
-                match stream.read(&mut room[from..to]).map_err(failed())? {
-                    0 => return Err(BenchError::Died { source: None }),
+                let from = if keeps_data { received } else { 0 };
+                let to = (from + CHUNK_BYTES).min(buffer.len());
+                match stream.read(&mut buffer[from..to]).map_err(failed())? {
+                    0 => return Err(BenchError::Disconnected { source: None }),
                     length => received += length,
                 }
             }

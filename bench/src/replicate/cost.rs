@@ -1,17 +1,17 @@
 //! Rows for the cost of a connected replica: the primary's CPU per SET, and the latency of a SET
 //! that waits for the replica.
 
-use super::nodes::{COPY_TIME_MAX, Node};
-use crate::child::Server;
-use crate::client::Client;
+use super::nodes::{COPY_TIME_MAX, PinnedNode};
+use crate::child::ServerProcess;
+use crate::client::BlockingClient;
 use crate::compare::requests::sets;
 use crate::compare::rounds::{Contender, ContenderResult, Figure, measure_alternately, table};
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult};
 use crate::compare::setup::{Program, Setup};
-use crate::driver::Idle;
+use crate::driver::IdleStrategy;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::load::{Plan, measure, preload};
+use crate::folder::TempFolder;
+use crate::load::{LoadPlan, measure, preload};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[
@@ -32,15 +32,15 @@ pub const ROWS: &[Row] = &[
 /// same build differ by more than the effect. The replica runs at low priority. If it took the
 /// client's CPU, the primary would receive fewer requests per turn, which affects the cost per
 /// request more than replication does.
-fn cpu(setup: &Setup) -> Result<Outcome, BenchError> {
-    let folder = Folder::new("replicate")?;
-    let plan = Plan { depth: 16, ..sets(setup) };
+fn cpu(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let folder = TempFolder::new("replicate")?;
+    let plan = LoadPlan { depth: 16, ..sets(setup) };
     let plain = Contender::start(setup, Program::Ringcached, &setup.launch(), &plan)?;
-    let primary = Node::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
     preload(primary.target(), &plan)?;
     let address = primary.admin.replication_address()?;
-    let replica = Node::empty(setup, &folder, MEMORY_MIB, true)?;
-    let load = |server: &Server| measure(server.target(), &plan, Some(server.pid()));
+    let replica = PinnedNode::empty(setup, &folder, MEMORY_MIB, true)?;
+    let load = |server: &ServerProcess| measure(server.target(), &plan, Some(server.pid()));
     let mut results = ["replica", "no replica", "replication off"].map(ContenderResult::new);
     let (mut applied, mut written) = (0, 0);
     for _ in 0..setup.rounds {
@@ -60,23 +60,29 @@ fn cpu(setup: &Setup) -> Result<Outcome, BenchError> {
         ratio(&results, Figure::Throughput, 1, None),
     ];
     let notes = vec![format!("the replica applied {applied} records of {written} writes")];
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
         ratios,
         notes,
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
-fn latency(setup: &Setup) -> Result<Outcome, BenchError> {
-    let folder = Folder::new("replicate")?;
-    let plan = Plan { rate: Some(RATE), idle: Idle::Sleeps, ..sets(setup) };
-    let pair = |name: &str, mode: &str| -> Result<(Contender, Node), BenchError> {
+fn latency(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let folder = TempFolder::new("replicate")?;
+    let plan = LoadPlan { rate: Some(RATE), idle: IdleStrategy::Sleep, ..sets(setup) };
+    let pair = |name: &str, mode: &str| -> Result<(Contender, PinnedNode), BenchError> {
         let primary =
-            Node::primary(setup, &folder, name, MEMORY_MIB, &["--replication-mode", mode])?;
+            PinnedNode::primary(setup, &folder, name, MEMORY_MIB, &["--replication-mode", mode])?;
         let address = primary.admin.replication_address()?;
-        let replica =
-            Node::replica(setup, &folder, &format!("{name}-replica"), &address, MEMORY_MIB, &[])?;
+        let replica = PinnedNode::replica(
+            setup,
+            &folder,
+            &format!("{name}-replica"),
+            &address,
+            MEMORY_MIB,
+            &[],
+        )?;
         preload(primary.target(), &plan)?;
         Ok((
             Contender { name: name.to_string(), server: primary.server, plan: plan.clone() },
@@ -84,15 +90,15 @@ fn latency(setup: &Setup) -> Result<Outcome, BenchError> {
         ))
     };
     let (sync, _its_replica) = pair("semi-sync", "semi-sync")?;
-    let (lax, _other_replica) = pair("async", "async")?;
-    let results = measure_alternately(&[sync, lax], setup.rounds)?;
+    let (asynchronous, _other_replica) = pair("async", "async")?;
+    let results = measure_alternately(&[sync, asynchronous], setup.rounds)?;
     let ratios = vec![
         ratio(&results, Figure::P99, 1, Some(Goal::AtMost(3.0))),
         ratio(&results, Figure::P50, 1, None),
         ratio(&results, Figure::Cpu, 1, None),
     ];
     let curves = results.iter().map(ContenderResult::latency_curve).collect();
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
         ratios,
         curves,
@@ -101,8 +107,8 @@ fn latency(setup: &Setup) -> Result<Outcome, BenchError> {
 }
 
 /// Number of records that clients have stored, including the warm-up.
-fn written_to(primary: &Node) -> Result<u64, BenchError> {
-    Client::connect(primary.target())?.stat("cmd_set")
+fn written_to(primary: &PinnedNode) -> Result<u64, BenchError> {
+    BlockingClient::connect(primary.target())?.stat("cmd_set")
 }
 
 fn ratio(results: &[ContenderResult], figure: Figure, other: usize, goal: Option<Goal>) -> Ratio {

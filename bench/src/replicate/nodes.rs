@@ -4,15 +4,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::admin::{Admin, number};
-use crate::child::Server;
+use crate::child::ServerProcess;
 use crate::compare::setup::Setup;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::load::{Plan, preload};
-use crate::target::Target;
+use crate::folder::TempFolder;
+use crate::load::{LoadPlan, preload};
+use crate::target::ServerAddress;
 
 /// How a node is started.
-pub struct Start<'a> {
+pub struct PinnedLaunch<'a> {
     /// Name of the node, used for its files. Must be unique among the running nodes.
     pub name: &'a str,
     /// CPU of the node.
@@ -22,20 +22,24 @@ pub struct Start<'a> {
     /// Whether it runs at the lowest priority.
     pub is_low_priority: bool,
     /// Additional arguments.
-    pub more: &'a [&'a str],
+    pub extra_arguments: &'a [&'a str],
 }
 
 /// A running node with one worker.
-pub struct Node {
+pub struct PinnedNode {
     /// The process, which is killed when dropped.
-    pub server: Server,
+    pub server: ServerProcess,
     /// The node's admin socket.
     pub admin: Admin,
 }
 
-impl Node {
+impl PinnedNode {
     /// Starts a node. Call this only from the main thread.
-    pub fn start(setup: &Setup, folder: &Folder, start: &Start<'_>) -> Result<Node, BenchError> {
+    pub fn start(
+        setup: &Setup,
+        folder: &TempFolder,
+        start: &PinnedLaunch<'_>,
+    ) -> Result<PinnedNode, BenchError> {
         let file = |kind: &str| folder.path().join(format!("{}.{kind}", start.name));
         let socket = file("socket");
         let line = format!(
@@ -51,39 +55,49 @@ impl Node {
         let mut arguments: Vec<&str> =
             if start.is_low_priority { idle_priority.to_vec() } else { Vec::new() };
         arguments.extend(line.split(' '));
-        arguments.extend(start.more);
+        arguments.extend(start.extra_arguments);
         let path = if start.is_low_priority { Path::new("chrt") } else { &setup.ringcached };
-        let server = Server::start(path, &arguments, &[start.cpu])?;
-        Ok(Node { server, admin: Admin::new(socket) })
+        let server = ServerProcess::start(path, &arguments, &[start.cpu])?;
+        Ok(PinnedNode { server, admin: Admin::new(socket) })
     }
 
     /// Starts a primary on the servers' CPU.
     pub fn primary(
         setup: &Setup,
-        folder: &Folder,
+        folder: &TempFolder,
         name: &str,
         memory_mib: usize,
-        more: &[&str],
-    ) -> Result<Node, BenchError> {
-        let more = [&["--replication-port", "-1"], more].concat();
-        let start =
-            Start { name, cpu: setup.server_cpu, memory_mib, is_low_priority: false, more: &more };
-        Node::start(setup, folder, &start)
+        extra_arguments: &[&str],
+    ) -> Result<PinnedNode, BenchError> {
+        let extra_arguments = [&["--replication-port", "-1"], extra_arguments].concat();
+        let start = PinnedLaunch {
+            name,
+            cpu: setup.server_cpu,
+            memory_mib,
+            is_low_priority: false,
+            extra_arguments: &extra_arguments,
+        };
+        PinnedNode::start(setup, folder, &start)
     }
 
     /// Starts a replica of `source` on the client's CPU, and waits until its copy is complete.
     pub fn replica(
         setup: &Setup,
-        folder: &Folder,
+        folder: &TempFolder,
         name: &str,
         source: &str,
         memory_mib: usize,
-        more: &[&str],
-    ) -> Result<Node, BenchError> {
-        let more = [&["--replica-of", source], more].concat();
-        let start =
-            Start { name, cpu: setup.client_cpu, memory_mib, is_low_priority: false, more: &more };
-        let node = Node::start(setup, folder, &start)?;
+        extra_arguments: &[&str],
+    ) -> Result<PinnedNode, BenchError> {
+        let extra_arguments = [&["--replica-of", source], extra_arguments].concat();
+        let start = PinnedLaunch {
+            name,
+            cpu: setup.client_cpu,
+            memory_mib,
+            is_low_priority: false,
+            extra_arguments: &extra_arguments,
+        };
+        let node = PinnedNode::start(setup, folder, &start)?;
         node.admin.await_copy(COPY_TIME_MAX)?;
         Ok(node)
     }
@@ -91,19 +105,19 @@ impl Node {
     /// Starts an empty node on the client's CPU, which can then be told to replicate another one.
     pub fn empty(
         setup: &Setup,
-        folder: &Folder,
+        folder: &TempFolder,
         memory_mib: usize,
-        gives_way: bool,
-    ) -> Result<Node, BenchError> {
-        let more = &["--replication-port", "-1"];
-        let start = Start {
+        is_low_priority: bool,
+    ) -> Result<PinnedNode, BenchError> {
+        let extra_arguments = &["--replication-port", "-1"];
+        let start = PinnedLaunch {
             name: "replica",
             cpu: setup.client_cpu,
             memory_mib,
-            is_low_priority: gives_way,
-            more,
+            is_low_priority,
+            extra_arguments,
         };
-        Node::start(setup, folder, &start)
+        PinnedNode::start(setup, folder, &start)
     }
 
     /// Records that this replica has received over its newest link.
@@ -112,12 +126,12 @@ impl Node {
     }
 
     /// Stores the keys of `plan`.
-    pub fn fill(&self, plan: &Plan) -> Result<(), BenchError> {
+    pub fn fill(&self, plan: &LoadPlan) -> Result<(), BenchError> {
         preload(self.target(), plan)
     }
 
     /// The address for clients.
-    pub fn target(&self) -> &Target {
+    pub fn target(&self) -> &ServerAddress {
         self.server.target()
     }
 }

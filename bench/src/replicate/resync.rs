@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use super::nodes::Node;
-use crate::admin::{LOOK_PAUSE, number};
-use crate::client::{Client, append_set, not_a_reply};
+use super::nodes::PinnedNode;
+use crate::admin::{POLL_INTERVAL, number};
+use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::compare::requests::sets;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
 use crate::encoder::value_key;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::proxy::Proxy;
-use crate::reply::Piece;
+use crate::folder::TempFolder;
+use crate::proxy::FaultProxy;
+use crate::reply::ReplyPart;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
@@ -22,14 +22,14 @@ pub const ROWS: &[Row] = &[Row {
     measure: resync,
 }];
 
-fn resync(setup: &Setup) -> Result<Outcome, BenchError> {
-    let folder = Folder::new("replicate")?;
-    let primary = Node::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+fn resync(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let folder = TempFolder::new("replicate")?;
+    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
     let mut plan = sets(setup);
     plan.workload.keys = KEYS;
     primary.fill(&plan)?;
-    let proxy = Proxy::start(&primary.admin.replication_address()?)?;
-    let replica = Node::replica(setup, &folder, "replica", proxy.address(), MEMORY_MIB, &[])?;
+    let proxy = FaultProxy::start(&primary.admin.replication_address()?)?;
+    let replica = PinnedNode::replica(setup, &folder, "replica", proxy.address(), MEMORY_MIB, &[])?;
 
     let mut lines = Vec::new();
     for round in 0..setup.rounds {
@@ -41,13 +41,13 @@ fn resync(setup: &Setup) -> Result<Outcome, BenchError> {
         proxy.reconnect();
         let healed = Instant::now();
         let [_, last] = &values;
-        while !shows(&replica, last)? {
+        while !has_value(&replica, last)? {
             if healed.elapsed() > RESYNC_TIME_MAX {
-                return Err(BenchError::Violated(
+                return Err(BenchError::Violation(
                     "the replica did not catch up with the primary".to_string(),
                 ));
             }
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let seconds = healed.elapsed().as_secs_f64();
         let status = primary.admin.status()?;
@@ -65,29 +65,33 @@ fn resync(setup: &Setup) -> Result<Outcome, BenchError> {
         goal: Some(Goal::AtMost(1.05)),
     }];
     let columns = vec!["bytes changed", "bytes sent", "seconds", "full copies"];
-    Ok(Outcome::Found(Finding { table: Table { columns, lines }, ratios, ..Finding::default() }))
+    Ok(RowOutcome::Measured(RowResult {
+        table: Table { columns, lines },
+        ratios,
+        ..RowResult::default()
+    }))
 }
 
 /// Stores `value` under the keys that change.
-fn write(node: &Node, value: &str) -> Result<(), BenchError> {
-    let mut client = Client::connect(node.target())?;
+fn write(node: &PinnedNode, value: &str) -> Result<(), BenchError> {
+    let mut client = BlockingClient::connect(node.target())?;
     let keys: Vec<u32> = (0..CHANGED).collect();
     for keys in keys.chunks(BATCH_KEYS) {
         let mut requests = Vec::new();
         keys.iter()
             .for_each(|key| append_set(&mut requests, &value_key(*key), 0, value.as_bytes()));
-        client.exchange(&requests, keys.len(), |piece| match piece {
-            Piece::Line(b"STORED") => Ok(true),
-            other => Err(not_a_reply("set", other)),
+        client.exchange(&requests, keys.len(), |part| match part {
+            ReplyPart::Line(b"STORED") => Ok(true),
+            other => Err(unexpected_reply("set", other)),
         })?;
     }
     Ok(())
 }
 
 /// Whether every key that changes has `value`.
-fn shows(node: &Node, value: &str) -> Result<bool, BenchError> {
-    let mut client = Client::connect(node.target())?;
-    let mut right = 0;
+fn has_value(node: &PinnedNode, value: &str) -> Result<bool, BenchError> {
+    let mut client = BlockingClient::connect(node.target())?;
+    let mut matching = 0;
     let keys: Vec<u32> = (0..CHANGED).collect();
     // Starts at the end, because the last keys are the last to arrive.
     for keys in keys.rchunks(BATCH_KEYS) {
@@ -97,14 +101,14 @@ fn shows(node: &Node, value: &str) -> Result<bool, BenchError> {
             request.extend_from_slice(&value_key(*key));
         }
         request.extend_from_slice(b"\r\n");
-        let wanted = right + keys.len();
-        client.exchange(&request, 1, |piece| {
-            if let Piece::Value { data, .. } = piece {
-                right += usize::from(data == value.as_bytes());
+        let wanted = matching + keys.len();
+        client.exchange(&request, 1, |part| {
+            if let ReplyPart::Value { data, .. } = part {
+                matching += usize::from(data == value.as_bytes());
             }
-            Ok(piece == Piece::Line(b"END"))
+            Ok(part == ReplyPart::Line(b"END"))
         })?;
-        if right < wanted {
+        if matching < wanted {
             return Ok(false);
         }
     }

@@ -3,15 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::nodes::Node;
+use super::nodes::PinnedNode;
 use crate::admin::number;
 use crate::compare::requests::sets;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
-use crate::driver::Reading;
+use crate::driver::ReplyMode;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::load::{Plan, measure};
+use crate::folder::TempFolder;
+use crate::load::{LoadPlan, measure};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
@@ -21,21 +21,21 @@ pub const ROWS: &[Row] = &[Row {
     measure: storm,
 }];
 
-fn storm(setup: &Setup) -> Result<Outcome, BenchError> {
-    let folder = Folder::new("replicate")?;
-    let primary = Node::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
-    let mut plan = Plan { depth: 64, reading: Reading::Blind, ..sets(setup) };
+fn storm(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let folder = TempFolder::new("replicate")?;
+    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+    let mut plan = LoadPlan { depth: 64, reply_mode: ReplyMode::Blind, ..sets(setup) };
     plan.workload.keys = KEYS;
     primary.fill(&plan)?;
     let address = primary.admin.replication_address()?;
     let mut lines = Vec::new();
     for round in 0..setup.rounds {
-        let is_over = AtomicBool::new(false);
+        let should_stop = AtomicBool::new(false);
         let figures = std::thread::scope(|scope| {
-            let load = scope.spawn(|| load_until(&is_over, &primary, &plan));
+            let load = scope.spawn(|| load_until(&should_stop, &primary, &plan));
             std::thread::sleep(WARM_UP);
             let copied = copy(setup, &folder, &primary, &address);
-            is_over.store(true, Ordering::Relaxed);
+            should_stop.store(true, Ordering::Relaxed);
             let rate = load.join().expect("the load does not panic")?;
             let (seconds, copies, sent_bytes) = copied?;
             Ok::<_, BenchError>(vec![rate, seconds, copies, sent_bytes])
@@ -49,13 +49,21 @@ fn storm(setup: &Setup) -> Result<Outcome, BenchError> {
         goal: Some(Goal::AtLeast(f64::from(setup.rounds))),
     }];
     let columns = vec!["SET/s", "seconds", "full copies", "bytes sent"];
-    Ok(Outcome::Found(Finding { table: Table { columns, lines }, ratios, ..Finding::default() }))
+    Ok(RowOutcome::Measured(RowResult {
+        table: Table { columns, lines },
+        ratios,
+        ..RowResult::default()
+    }))
 }
 
-/// Repeats the load until `is_over` is set. Returns the lowest rate.
-fn load_until(is_over: &AtomicBool, primary: &Node, plan: &Plan) -> Result<f64, BenchError> {
+/// Repeats the load until `should_stop` is set. Returns the lowest rate.
+fn load_until(
+    should_stop: &AtomicBool,
+    primary: &PinnedNode,
+    plan: &LoadPlan,
+) -> Result<f64, BenchError> {
     let mut lowest = f64::INFINITY;
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         lowest = lowest.min(measure(primary.target(), plan, None)?.rate());
     }
     Ok(lowest)
@@ -65,13 +73,13 @@ fn load_until(is_over: &AtomicBool, primary: &Node, plan: &Plan) -> Result<f64, 
 /// bytes sent.
 fn copy(
     setup: &Setup,
-    folder: &Folder,
-    primary: &Node,
+    folder: &TempFolder,
+    primary: &PinnedNode,
     address: &str,
 ) -> Result<(f64, f64, f64), BenchError> {
-    let began = Instant::now();
-    let replica = Node::replica(setup, folder, "replica", address, MEMORY_MIB, &[])?;
-    let seconds = began.elapsed().as_secs_f64();
+    let started = Instant::now();
+    let replica = PinnedNode::replica(setup, folder, "replica", address, MEMORY_MIB, &[])?;
+    let seconds = started.elapsed().as_secs_f64();
     let link = primary.admin.link()?.unwrap_or_default();
     let copies = replica.admin.link()?.map_or(0, |link| number(&link, "copies"));
     Ok((seconds, copies as f64, number(&link, "sent_bytes") as f64))

@@ -5,14 +5,14 @@ use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::nodes::{COPY_TIME_MAX, Node};
+use super::nodes::{COPY_TIME_MAX, PinnedNode};
 use crate::admin::number;
 use crate::compare::requests::sets;
-use crate::compare::row::{Finding, Goal, Outcome, Ratio, Row, Table};
+use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
 use crate::error::BenchError;
-use crate::folder::Folder;
-use crate::load::{Plan, measure};
+use crate::folder::TempFolder;
+use crate::load::{LoadPlan, measure};
 use crate::process::resident_bytes;
 
 /// The rows that this module measures.
@@ -23,16 +23,17 @@ pub const ROWS: &[Row] = &[Row {
     measure: window,
 }];
 
-fn window(setup: &Setup) -> Result<Outcome, BenchError> {
-    let folder = Folder::new("replicate")?;
+fn window(setup: &Setup) -> Result<RowOutcome, BenchError> {
+    let folder = TempFolder::new("replicate")?;
     // The primary must not close the link during the measurement.
-    let patience = ["--replication-timeout-ms", "600000"];
-    let primary = Node::primary(setup, &folder, "primary", MEMORY_MIB, &patience)?;
-    let mut plan = Plan { depth: 16, ..sets(setup) };
+    let timeout_flags = ["--replication-timeout-ms", "600000"];
+    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &timeout_flags)?;
+    let mut plan = LoadPlan { depth: 16, ..sets(setup) };
     plan.workload.keys = KEYS;
     primary.fill(&plan)?;
     let address = primary.admin.replication_address()?;
-    let replica = Node::replica(setup, &folder, "replica", &address, MEMORY_MIB, &patience)?;
+    let replica =
+        PinnedNode::replica(setup, &folder, "replica", &address, MEMORY_MIB, &timeout_flags)?;
     let load = || measure(primary.target(), &plan, None).map(drop);
     // Afterwards, the primary has allocated all memory that the load itself needs.
     load()?;
@@ -71,27 +72,27 @@ fn window(setup: &Setup) -> Result<Outcome, BenchError> {
         format!("evictions: {}", number(&primary.admin.status()?, "evictions")),
     ];
     let columns = vec!["grown, running", "grown, stopped", "in sockets", "of the window"];
-    Ok(Outcome::Found(Finding {
+    Ok(RowOutcome::Measured(RowResult {
         table: Table { columns, lines },
         ratios,
         notes,
-        ..Finding::default()
+        ..RowResult::default()
     }))
 }
 
-fn signal(node: &Node, signal: Signal) -> Result<(), BenchError> {
+fn signal(node: &PinnedNode, signal: Signal) -> Result<(), BenchError> {
     let pid = i32::try_from(node.server.pid())
         .ok()
         .and_then(Pid::from_raw)
         .expect("a process id is positive");
-    kill_process(pid, signal).map_err(BenchError::machine("cannot signal a replica"))
+    kill_process(pid, signal).map_err(BenchError::os_error("cannot signal a replica"))
 }
 
 /// Bytes in the socket buffers of connections to `address`: sent but not acknowledged, or received
 /// but not read.
 fn queued_bytes(address: &str) -> Result<u64, BenchError> {
     let sockets = fs::read_to_string("/proc/net/tcp")
-        .map_err(BenchError::machine("cannot read the state of sockets from /proc"))?;
+        .map_err(BenchError::os_error("cannot read the state of sockets from /proc"))?;
     let port = address
         .rsplit_once(':')
         .and_then(|(_, port)| port.parse().ok())
@@ -103,12 +104,12 @@ fn queued_bytes(address: &str) -> Result<u64, BenchError> {
 /// the state, and both queues.
 fn queued(line: &str, port: u16) -> Option<u64> {
     let mut fields = line.split_ascii_whitespace().skip(1);
-    let mut is_of =
+    let mut has_port =
         || fields.next().is_some_and(|address| address.ends_with(&format!(":{port:04X}")));
-    let (is_local, is_other) = (is_of(), is_of());
-    let (waiting_to_go, waiting_to_be_taken) = fields.nth(1)?.split_once(':')?;
+    let (is_local, is_other) = (has_port(), has_port());
+    let (send_queue, receive_queue) = fields.nth(1)?.split_once(':')?;
     let bytes = |field| u64::from_str_radix(field, 16).ok();
-    (is_local || is_other).then_some(bytes(waiting_to_go)? + bytes(waiting_to_be_taken)?)
+    (is_local || is_other).then_some(bytes(send_queue)? + bytes(receive_queue)?)
 }
 
 const KEYS: u32 = 1_000_000;

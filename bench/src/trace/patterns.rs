@@ -5,7 +5,7 @@
 //! it. Except for the hot set, a record of a pattern is not stored again after a miss.
 
 use crate::random::{Random, standard_normal};
-use crate::trace::{Action, Request};
+use crate::trace::{TraceAction, TraceRequest};
 
 /// One access pattern.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -117,7 +117,7 @@ impl Pattern {
     }
 
     /// The pattern's requests for a cache of `memory_bytes` and values of `value_bytes` on average.
-    pub fn requests(&self, memory_bytes: u64, value_bytes: u32) -> Vec<Request> {
+    pub fn requests(&self, memory_bytes: u64, value_bytes: u32) -> Vec<TraceRequest> {
         let turnover = (memory_bytes / u64::from(value_bytes + RECORD_OVERHEAD_BYTES)) as u32;
         let mut sequence = Sequence {
             turnover,
@@ -137,7 +137,7 @@ struct Sequence {
     value_bytes: u32,
     random: Random,
     next_key: u32,
-    requests: Vec<Request>,
+    requests: Vec<TraceRequest>,
 }
 
 impl Sequence {
@@ -149,7 +149,11 @@ impl Sequence {
         let first = self.next_key;
         self.next_key += steps;
         for step in 0..steps {
-            self.push(phase, if phase.is_aside { Action::Get } else { Action::Set }, first + step);
+            self.push(
+                phase,
+                if phase.is_aside { TraceAction::Get } else { TraceAction::Set },
+                first + step,
+            );
             let reads = if matches!(phase.after_read, AfterRead::Refresh | AfterRead::Touch) {
                 3
             } else {
@@ -161,32 +165,32 @@ impl Sequence {
                 }
             }
             if phase.rewrite_every > 0 && step.is_multiple_of(phase.rewrite_every) {
-                self.push(phase, Action::Set, step / phase.rewrite_every % hot);
+                self.push(phase, TraceAction::Set, step / phase.rewrite_every % hot);
             }
             for _ in 0..phase.hot_gets {
                 // The lower of two random numbers, so that some keys are requested far more often.
                 let key = self.random.below(hot).min(self.random.below(hot));
-                self.push(phase, Action::Get, key);
+                self.push(phase, TraceAction::Get, key);
             }
         }
     }
 
     fn read(&mut self, phase: &Phase, key: u32, is_read_again: bool) {
-        self.push(phase, if phase.is_aside { Action::Get } else { Action::Read }, key);
+        self.push(phase, if phase.is_aside { TraceAction::Get } else { TraceAction::Read }, key);
         match phase.after_read {
-            AfterRead::Delete => self.push(phase, Action::Delete, key),
-            AfterRead::Refresh if is_read_again => self.push(phase, Action::Set, key),
-            AfterRead::Touch if is_read_again => self.push(phase, Action::Touch, key),
+            AfterRead::Delete => self.push(phase, TraceAction::Delete, key),
+            AfterRead::Refresh if is_read_again => self.push(phase, TraceAction::Set, key),
+            AfterRead::Touch if is_read_again => self.push(phase, TraceAction::Touch, key),
             AfterRead::Nothing | AfterRead::Refresh | AfterRead::Touch => {}
         }
     }
 
-    fn push(&mut self, phase: &Phase, action: Action, key: u32) {
+    fn push(&mut self, phase: &Phase, action: TraceAction, key: u32) {
         let factor =
             if phase.is_mixed { (standard_normal(u64::from(key)) - 0.5).exp() } else { 1.0 };
         let value_bytes = (f64::from(self.value_bytes) * factor).clamp(1.0, 500_000.0) as u32;
         let ttl_seconds = if phase.has_ttls { TTLS[key as usize % TTLS.len()] } else { 0 };
-        self.requests.push(Request { key, value_bytes, ttl_seconds, action });
+        self.requests.push(TraceRequest { key, value_bytes, ttl_seconds, action });
     }
 }
 
@@ -207,17 +211,18 @@ mod tests {
         let turnover = (1 << 20) / (1000 + RECORD_OVERHEAD_BYTES);
         let stored: Vec<u32> = requests
             .iter()
-            .filter(|request| request.action == Action::Set)
+            .filter(|request| request.action == TraceAction::Set)
             .map(|request| request.key)
             .collect();
         let read: Vec<u32> = requests
             .iter()
-            .filter(|request| request.action == Action::Read)
+            .filter(|request| request.action == TraceAction::Read)
             .map(|request| request.key)
             .collect();
         assert_eq!(stored.len() as u32, 4 * turnover);
         assert_eq!(read, stored[..stored.len() - (turnover / 5) as usize]);
-        let first = requests.iter().position(|request| request.action == Action::Read).unwrap();
+        let first =
+            requests.iter().position(|request| request.action == TraceAction::Read).unwrap();
         assert_eq!(first as u32, turnover / 5 + 1, "the delay is a fifth of a turnover");
     }
 }

@@ -2,7 +2,7 @@
 
 use porcupine_rs::{Model, Operation, check_operations};
 
-use super::{Action, RegisterOperation};
+use super::{RegisterAction, RegisterOperation};
 
 #[derive(Clone)]
 struct Register;
@@ -18,7 +18,7 @@ impl Model for Register {
 
     fn step(state: &Self::State, operation: &Self::Op) -> (bool, Self::State) {
         let value = Some(operation.value);
-        (operation.action != Action::Read || *state == value, value)
+        (operation.action != RegisterAction::Read || *state == value, value)
     }
 }
 
