@@ -57,7 +57,7 @@ impl ComparedNode for LocalNode {
     fn digests(
         &mut self,
         cut: &Cut,
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<SlotDigests, VerifyError> {
         // Digests take long and are not urgent. The priority is not lowered earlier, because urgent
         // commands use the functions above too.
@@ -75,7 +75,7 @@ impl ComparedNode for LocalNode {
                     (cursor, digests, is_done)
                 };
                 (cursor, digests, is_done) = self.tasks.run_on(shard, step)?;
-                tell(all.records() + digests.records())?;
+                on_progress(all.records() + digests.records())?;
             }
             all.merge(&digests);
         }
@@ -86,10 +86,10 @@ impl ComparedNode for LocalNode {
         &mut self,
         slots: &SlotSet,
         range: HashRange,
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<Option<List>, VerifyError> {
         let mut all = Vec::new();
-        let is_whole = self.scan(slots, range, tell, |batch| {
+        let is_whole = self.scan(slots, range, on_progress, |batch| {
             all.extend(batch);
             all.len() <= VERIFY_LIST_RECORDS_MAX
         })?;
@@ -99,10 +99,10 @@ impl ComparedNode for LocalNode {
     fn read_keys(
         &mut self,
         hashes: &[KeyHash],
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<List, VerifyError> {
         if self.seed != HashSeed::own() {
-            return self.look_through_slots(hashes, tell);
+            return self.look_through_slots(hashes, on_progress);
         }
         let shards = self.tasks.workers();
         let mut by_shard = vec![Vec::new(); usize::from(shards)];
@@ -117,7 +117,7 @@ impl ComparedNode for LocalNode {
                     (from + looked_at, all)
                 };
                 (from, all) = self.tasks.run_on(shard, step)?;
-                tell(0)?;
+                on_progress(0)?;
             }
         }
         Ok(all)
@@ -127,17 +127,17 @@ impl ComparedNode for LocalNode {
         &mut self,
         seed: HashSeed,
         traces: &[KeyTrace],
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<(), VerifyError> {
         if seed != HashSeed::own() {
-            return self.repeat_for_other(seed, traces, tell);
+            return self.repeat_for_other(seed, traces, on_progress);
         }
         for shard in 0..self.tasks.workers() {
             for mut trace in traces.iter().copied() {
                 while !self.repeat_step(shard, &mut trace)? {
-                    tell(0)?;
+                    on_progress(0)?;
                 }
-                tell(0)?;
+                on_progress(0)?;
             }
         }
         Ok(())
@@ -165,7 +165,7 @@ impl LocalNode {
         &self,
         slots: &SlotSet,
         range: HashRange,
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
         mut take: impl FnMut(List) -> bool,
     ) -> Result<bool, VerifyError> {
         let slots = Arc::new(slots.clone());
@@ -184,7 +184,7 @@ impl LocalNode {
                 if !take(batch) {
                     return Ok(false);
                 }
-                tell(0)?;
+                on_progress(0)?;
             }
         }
         Ok(true)
@@ -195,12 +195,12 @@ impl LocalNode {
     fn look_through_slots(
         &self,
         hashes: &[KeyHash],
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<List, VerifyError> {
         let (mut slots, mut all) = (SlotSet::default(), Vec::new());
         hashes.iter().for_each(|hash| slots.insert(hash.slot()));
         let hashes: HashSet<KeyHash> = hashes.iter().copied().collect();
-        self.scan(&slots, HashRange::WHOLE, tell, |batch| {
+        self.scan(&slots, HashRange::WHOLE, on_progress, |batch| {
             all.extend(batch.into_iter().filter(|record| hashes.contains(&record.hash)));
             true
         })?;
@@ -211,7 +211,7 @@ impl LocalNode {
         &self,
         seed: HashSeed,
         traces: &[KeyTrace],
-        tell: ProgressCallback<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<(), VerifyError> {
         let traces: Arc<[KeyTrace]> = traces.into();
         for shard in 0..self.tasks.workers() {
@@ -223,7 +223,7 @@ impl LocalNode {
                     (cursor, is_done)
                 };
                 (cursor, is_done) = self.tasks.run_on(shard, step)?;
-                tell(0)?;
+                on_progress(0)?;
             }
         }
         Ok(())

@@ -230,8 +230,8 @@ fn protocol_flags() -> [Arg; 11] {
             "max-reqs-per-event",
             'R',
             "num",
-            "requests of one connection before other connections are served (default: 16 KiB of \
-             them)",
+            "requests of one connection before other connections are served \
+             (default: 16 KiB of them)",
         ),
         switch("disable-cas", 'C', "return 0 as every CAS unique"),
         with_value(
@@ -303,8 +303,8 @@ fn operator_flags() -> [Arg; 6] {
         long_only(
             "scrub-seconds",
             "num",
-            "check all memory for corrupted records once in this many seconds; 0 is off (default: \
-             86400)",
+            "check all memory for corrupted records once in this many seconds; 0 is off \
+             (default: 86400)",
         ),
         long_only(
             "hash-seed",

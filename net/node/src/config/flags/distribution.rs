@@ -21,15 +21,15 @@ pub(super) fn replication_flags() -> [Arg; 7] {
         long_only(
             "peer",
             "addr",
-            "HOST:PORT of the replication port of another node that accepts writes; can be \
-             repeated",
+            "HOST:PORT of the replication port of another node that accepts writes; \
+             can be repeated",
         )
         .action(ArgAction::Append),
         long_only(
             "replication-mode",
             "mode",
-            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all (default: \
-             async)",
+            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all \
+             (default: async)",
         ),
         long_only("sync-timeout-ms", "num", "how long a write waits for replicas (default: 1000)"),
         long_only(
@@ -74,8 +74,8 @@ pub(super) fn link_flags() -> [Arg; 11] {
         long_only(
             "on-new-history",
             "what",
-            "if the primary has restarted empty: keep this node's records, or copy it (default: \
-             keep)",
+            "if the primary has restarted empty: keep this node's records, or copy it \
+             (default: keep)",
         ),
         file("node-file", "stores the node's ID between starts"),
         long_only(
