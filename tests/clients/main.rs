@@ -4,25 +4,16 @@
 //! Node go to the folder in `RINGCACHE_PEERS`, by default `target/peers`. A missing client is
 //! reported, and is an error in CI. `docs/clients.md` lists the tested versions.
 
-/// Starts and stops servers, and talks to them.
-#[path = "../e2e/server.rs"]
-mod server;
-
-/// Test certificates and TLS clients.
-#[path = "../e2e/certificates.rs"]
-#[allow(dead_code, reason = "each test binary that includes this file uses its own part of it")]
-mod certificates;
 /// Runs a test against a cluster of three nodes.
 mod cluster;
 /// Rust crates.
 mod crates;
-/// Ports that a test must know before its server starts.
-#[path = "../e2e/ports.rs"]
-mod ports;
 /// Clients in other languages, each with a script that uses it.
 mod scripts;
 /// The clients' own test suites, unchanged.
 mod suites;
+
+use ringcache_test_support::{certificates, ports, server};
 
 use std::path::PathBuf;
 

@@ -18,20 +18,16 @@ mod binary;
 mod commands;
 /// Known differences, by name.
 mod exceptions;
-/// Writes and reads frames.
-#[path = "../e2e/frames.rs"]
-mod frames;
 /// The possible lengths of numbers that became shorter.
 mod padding;
 /// Random numbers from a seed.
 mod random;
 /// Compares replies.
 mod replies;
-/// Starts and stops servers, and talks to them.
-#[path = "../e2e/server.rs"]
-mod server;
 /// Reduces a difference to the few commands that cause it.
 mod shrink;
+
+use ringcache_test_support::{frames, server};
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -4,16 +4,8 @@
 //! bytes are those of memcached 1.6.45. If a stock memcached is installed, every transcript is also
 //! run against it.
 
-/// Starts and stops servers, and talks to them.
-mod server;
 /// Requests and their expected replies, over every transport and in fragments of every size.
 mod transcript;
-
-/// Frames of the binary protocol.
-mod frames;
-
-/// Test certificates and TLS clients.
-mod certificates;
 
 /// The admin socket and `ringctl`.
 mod admin;
@@ -73,8 +65,6 @@ mod panic;
 mod peers;
 /// Manual moves of slots, and automatic balancing by load.
 mod placement;
-/// Ports that a test must know before its server starts.
-mod ports;
 /// A proxy that cuts links and corrupts their data.
 mod proxy;
 /// `ringctl` from another machine.
@@ -108,3 +98,5 @@ mod verify;
 mod warm_restart;
 /// Streams of events, and counts per prefix of keys.
 mod watch;
+
+use ringcache_test_support::{certificates, frames, ports, server};

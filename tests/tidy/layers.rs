@@ -58,7 +58,9 @@ fn crates_below_the_worker_know_only_the_engine() {
             let manifest =
                 fs::read_to_string(path.join("Cargo.toml")).expect("a crate has a manifest");
             let siblings = manifest.lines().filter(|line| line.starts_with("ringcache-"));
-            let siblings = siblings.filter(|line| !line.starts_with("ringcache-engine "));
+            let allowed = ["ringcache-engine ", "ringcache-test-support "];
+            let siblings =
+                siblings.filter(|line| !allowed.iter().any(|name| line.starts_with(name)));
             siblings.map(|line| format!("{}: {line}", path.display())).collect::<Vec<_>>()
         },
     ));

@@ -4,16 +4,14 @@
 //! Each tool is tested if it is installed; `.ci/run peers` installs them. For the Prometheus
 //! exporter and mtop, the tests check the names of the statistics that they read.
 
-/// Starts and stops servers, and talks to them.
-#[path = "../e2e/server.rs"]
-mod server;
-
 /// Debian's package of memcached: its configuration file and the script that starts it.
 mod debian;
 /// The tools of libmemcached.
 mod libmemcached;
 /// The proxy nutcracker, also called twemproxy.
 mod nutcracker;
+
+use ringcache_test_support::server;
 
 use std::collections::HashMap;
 use std::path::Path;

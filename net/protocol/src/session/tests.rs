@@ -35,9 +35,6 @@ mod cluster;
 mod datagram;
 mod dumps;
 mod errors;
-/// Writes and reads binary frames. The end-to-end tests use the same file.
-#[path = "../../../../tests/e2e/frames.rs"]
-mod frames;
 mod gate;
 mod limits;
 mod meta;
@@ -47,6 +44,8 @@ mod ordering;
 mod text;
 mod upstream;
 mod watching;
+
+use ringcache_test_support::frames;
 
 const FRAGMENTS: [usize; 6] = [usize::MAX, 100, 10, 5, 2, 1];
 const SHARDS: [u16; 3] = [1, 2, 4];

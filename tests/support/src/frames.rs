@@ -1,6 +1,4 @@
 //! Frames of the binary protocol, as a client writes and reads them.
-#![allow(dead_code, reason = "several tests share this file, and none needs all of it")]
-
 use std::fmt;
 
 /// Length of a header.

@@ -4,9 +4,6 @@
 //! Each server listens on loopback, on a port that the kernel chose or on a Unix socket in its own
 //! directory, so tests run in parallel. Dropping the value stops the server by its process id.
 
-#![allow(dead_code, reason = "each test binary that includes this file uses its own part of it")]
-
-#[path = "stream.rs"]
 mod stream;
 
 use std::fs;
@@ -406,14 +403,21 @@ impl Connection {
 /// The server under test: the binary just built, or the one in `RINGCACHE_TEST_SERVER`, so that the
 /// transcripts can test another server.
 pub fn ringcached_path() -> PathBuf {
-    std::env::var_os("RINGCACHE_TEST_SERVER")
-        .unwrap_or_else(|| env!("CARGO_BIN_EXE_ringcached").into())
-        .into()
+    std::env::var_os("RINGCACHE_TEST_SERVER").map_or_else(|| built("ringcached"), PathBuf::from)
 }
 
 /// The operator's tool, built with the server.
 pub fn ringctl_path() -> PathBuf {
-    env!("CARGO_BIN_EXE_ringctl").into()
+    built("ringctl")
+}
+
+/// A program that Cargo has built for this test. Older versions of Cargo do not set the variable at
+/// run time; they put programs into the parent of the test's folder.
+fn built(name: &str) -> PathBuf {
+    let test = std::env::current_exe().expect("Linux has /proc/self/exe");
+    let folder = test.parent().expect("a file is in a folder");
+    std::env::var_os(format!("CARGO_BIN_EXE_{name}"))
+        .map_or_else(|| folder.with_file_name(name), PathBuf::from)
 }
 
 /// Runs `ringcached` until it exits, for flags that it answers or refuses. Kills it if it starts to

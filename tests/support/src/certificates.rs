@@ -27,6 +27,7 @@ pub struct Authority {
 
 /// A certificate with its key.
 pub struct Identity {
+    /// The certificate in DER format.
     pub certificate: CertificateDer<'static>,
     pem: String,
     key: KeyPair,
