@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use crate::replication::await_that;
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, ringctl_path};
+use crate::wait::await_that;
 
 /// A server with an admin socket for `ringctl`.
 pub struct ServerWithAdmin {

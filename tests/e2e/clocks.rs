@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::ports::free_port;
-use crate::replication::await_that;
 use crate::server::{Connection, Directory, Server, ringctl_path};
+use crate::wait::await_that;
 
 /// Errors of a clock in seconds: an hour and two days, in both directions.
 const STEPS: [i64; 4] = [3600, -3600, 172_800, -172_800];

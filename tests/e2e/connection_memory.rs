@@ -1,8 +1,8 @@
 //! The memory of all connections together is limited, and clients that use little of it are not
 //! affected.
 
-use crate::replication::await_that;
 use crate::server::{Connection, Server};
+use crate::wait::await_that;
 
 const MEMORY_MIB: u64 = 64;
 const FLAGS: [&str; 6] = ["-m", "64", "-t", "2", "-c", "4000"];

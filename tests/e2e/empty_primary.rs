@@ -2,8 +2,9 @@
 //! no records would be lost, no decision is needed.
 
 use crate::proxy::Proxy;
-use crate::replication::{Node, await_complete_copy, await_equal, await_that, write_some};
+use crate::replication::{Node, await_complete_copy, await_equal, write_some};
 use crate::server::Directory;
+use crate::wait::await_that;
 
 /// A primary with a fixed address, and a replica that has all its records.
 struct Pair {

@@ -7,8 +7,9 @@ use serde_json::Value;
 use crate::admin::text;
 use crate::certificates::Authority;
 use crate::proxy::Proxy;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_equal, write_some};
 use crate::server::REPLY_TIMEOUT;
+use crate::wait::await_that;
 
 /// Waits until a node's log has all of these words on one line.
 fn await_log(node: &Node, words: &[&str]) {

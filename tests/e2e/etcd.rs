@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::certificates::Authority;
 use crate::cluster::{Nodes, status};
-use crate::http::await_value;
 use crate::server::{Directory, peer_program, run_ringcached};
+use crate::wait::{await_that, await_value};
 
 /// Longest wait for a change. A passing test waits for some seconds at most.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -127,14 +127,6 @@ impl Drop for EtcdServer {
 
 fn free_ports() -> [u16; 2] {
     [(); 2].map(|()| crate::ports::free_port())
-}
-
-fn await_that(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Goal: nodes that only have the address of etcd form a cluster, and rejoin it after a restart

@@ -3,7 +3,8 @@
 
 use crate::admin::text;
 use crate::cluster::Nodes;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_equal, write_some};
+use crate::wait::await_that;
 
 const TOO_FEW: &str = "SERVER_ERROR not enough replicas are connected: nothing was written";
 

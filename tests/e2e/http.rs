@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,8 +9,9 @@ use ringcache_http::limits::CONNECTIONS_MAX;
 
 use crate::admin::text;
 use crate::certificates::Authority;
-use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
+use crate::cluster::{Nodes, status};
 use crate::server::{REPLY_TIMEOUT, Server};
+use crate::wait::await_value;
 
 /// The HTTP port of a server that was started with `--http -1`.
 pub fn http_port(server: &Server) -> u16 {
@@ -39,22 +39,6 @@ pub fn exchange(port: u16, request: &str) -> (u16, String) {
 pub fn get(server: &Server, path: &str, headers: &[&str]) -> (u16, String) {
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     exchange(http_port(server), &format!("GET {path} HTTP/1.0\r\n{headers}\r\n"))
-}
-
-/// Repeats `read` until its result satisfies the condition, and returns that result.
-pub fn await_value<T: std::fmt::Debug>(
-    mut read: impl FnMut() -> T,
-    condition: impl Fn(&T) -> bool,
-) -> T {
-    let deadline = Instant::now() + 2 * CHANGE_TIMEOUT;
-    loop {
-        let value = read();
-        if condition(&value) {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out; the last value was {value:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// Waits until `/readyz` succeeds.

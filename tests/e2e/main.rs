@@ -99,4 +99,4 @@ mod warm_restart;
 /// Streams of events, and counts per prefix of keys.
 mod watch;
 
-use ringcache_test_support::{certificates, frames, ports, server};
+use ringcache_test_support::{certificates, frames, ports, server, wait};

@@ -1,8 +1,8 @@
 //! The meta commands (memcached's protocol.txt, "Meta Commands").
 
-use crate::replication::await_that;
 use crate::server::Server;
 use crate::transcript::{Transcript, play_everywhere, play_on_memcached};
+use crate::wait::await_that;
 
 #[test]
 fn replies_to_meta_commands_match_memcached() {

@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 
 use crate::admin::text;
 use crate::cluster::Nodes;
-use crate::http::{await_ready, await_value, exchange, get, http_port};
+use crate::http::{await_ready, exchange, get, http_port};
 use crate::server::{Connection, Directory, Server, peer_program};
+use crate::wait::await_value;
 
 const RULES: &str = include_str!("../../docs/monitoring/rules.yml");
 const DASHBOARD: &str = include_str!("../../docs/monitoring/grafana.json");

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use crate::cluster::{Nodes, status};
 use crate::moves::{fill, read_filled};
-use crate::replication::await_that;
 use crate::server::Directory;
+use crate::wait::await_that;
 
 const KEYS: u64 = 300;
 

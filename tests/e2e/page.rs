@@ -11,10 +11,11 @@ use ringcache_replication::wire::greeting::{Hello, Purpose};
 
 use crate::admin::{ServerWithAdmin, text};
 use crate::cluster::Nodes;
-use crate::http::{await_value, get};
+use crate::http::get;
 use crate::server::{
     Directory, Server, peer_program, ringcached_path, ringctl_path, run_within, skip,
 };
+use crate::wait::await_value;
 
 /// `tests/page/page.js` has the steps.
 #[test]

@@ -4,7 +4,8 @@
 use crate::admin::text;
 use crate::ports::free_port;
 use crate::proxy::Proxy;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_equal, write_some};
+use crate::wait::await_that;
 
 fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
     [(); COUNT].map(|()| free_port())

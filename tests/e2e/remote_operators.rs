@@ -12,8 +12,9 @@ use serde_json::Value;
 use crate::admin::{admitted_operators, text};
 use crate::certificates::Authority;
 use crate::ports::free_port;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_equal, write_some};
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringctl_path};
+use crate::wait::await_that;
 
 /// Runs `ringctl` for the node with that replication port.
 fn ringctl(port: u16, arguments: &[&str]) -> Output {

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::admin::{ServerWithAdmin, text};
 use crate::ports::free_port;
 use crate::proxy::Proxy;
-use crate::server::{Connection, REPLY_TIMEOUT};
+use crate::server::Connection;
+use crate::wait::await_that;
 
 const REPLICA: &str = "SERVER_ERROR this node is a replica: write to its primary";
 
@@ -89,15 +90,6 @@ impl Node {
         };
         let lines = dump.lines().filter(|line| line.starts_with("key="));
         lines.map(|line| (field(line, "key"), (field(line, "cas"), field(line, "exp")))).collect()
-    }
-}
-
-/// Waits until `condition` returns true.
-pub fn await_that(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {REPLY_TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

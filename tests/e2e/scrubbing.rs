@@ -6,8 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::admin::{ServerWithAdmin, text};
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_equal, write_some};
 use crate::server::{Directory, Server};
+use crate::wait::await_that;
 
 /// The value that [`damage`] searches for.
 pub const VALUE: &str = "nobody else has such bytes";

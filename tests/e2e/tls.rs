@@ -11,22 +11,8 @@ use rustls::version;
 
 use crate::certificates::{Authority, TlsSettings};
 use crate::frames::{Frame, code};
-use crate::server::{Address, Connection, REPLY_TIMEOUT, Server, run_ringcached};
-
-fn wait_for(what: &str, server: &Server, condition: impl Fn() -> bool) {
-    wait_until(what, server, || condition().then_some(()));
-}
-
-fn wait_until<T>(what: &str, server: &Server, attempt: impl Fn() -> Option<T>) -> T {
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    loop {
-        if let Some(outcome) = attempt() {
-            return outcome;
-        }
-        assert!(Instant::now() < deadline, "{what}: {}", server.stderr());
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
+use crate::server::{Address, Connection, Server, run_ringcached};
+use crate::wait::{await_some, await_that};
 
 #[test]
 fn every_protocol_works_with_both_tls_versions() {
@@ -118,7 +104,7 @@ fn certificates_of_clients() {
             }
         }
         if mode > 0 {
-            wait_for("the refusal is not reported", &server, || {
+            await_that("the refusal is reported", || {
                 server.stderr().contains("TLS handshake failed")
             });
         }
@@ -155,7 +141,7 @@ fn new_certificates_apply_to_new_connections() {
     };
     let by_signal: fn(&Server, &Authority) = |server, _| {
         server.signal("HUP");
-        wait_for("SIGHUP has no effect", server, || server.stderr().contains("certificates read"));
+        await_that("SIGHUP takes effect", || server.stderr().contains("certificates read"));
     };
     for refresh in [by_command, by_signal] {
         let next = authority.sign();
@@ -173,7 +159,7 @@ fn new_certificates_apply_to_new_connections() {
     let refused = old.ask("refresh_certs");
     assert!(refused.starts_with("Error loading the certificate chain: "), "{refused}");
     server.signal("HUP");
-    wait_for("an invalid file is not reported", &server, || {
+    await_that("the invalid file is reported", || {
         server.stderr().contains("the previous certificates stay in use")
     });
     let mut new = authority.client().connect(server.port());
@@ -219,15 +205,13 @@ fn plain_text_and_tls_on_the_wrong_port_are_refused() {
     let mut text = Connection::open(&Address::Tcp(([127, 0, 0, 1], encrypted).into())).unwrap();
     text.send("get a\r\n");
     assert_eq!(text.receive_to_end(), b"", "plain text gets no reply");
-    wait_for("plain text is not reported", &server, || {
+    await_that("plain text is reported", || {
         server.stderr().contains("the received data is not TLS")
     });
 
     let mut other = authority.client().connect(plain);
     assert!(other.try_ask("mn").is_err());
-    wait_for("TLS is not reported", &server, || {
-        server.stderr().contains("TLS on a port without TLS")
-    });
+    await_that("TLS is reported", || server.stderr().contains("TLS on a port without TLS"));
     assert_eq!(established.ask("mn"), "MN", "other connections are not affected");
     assert_eq!(established.stat("stats", "ssl_handshake_errors").as_deref(), Some("1"));
 }
@@ -257,17 +241,17 @@ fn an_invalid_tls_record_ends_only_its_connection() {
     torn.socket().write_all(&[0x17, 3, 3, 0, 32, 7, 7]).unwrap();
     drop(torn);
 
-    wait_for("the corrupted record is not reported", &server, || {
+    await_that("the corrupted record is reported", || {
         server.stderr().contains("TLS connection failed")
     });
     assert_eq!(established.ask("get a"), "VALUE a 0 1");
     established.receive(8);
     let stat = |name| authority.client().connect(server.port()).stat("stats", name);
     assert_eq!(stat("ssl_proto_errors").as_deref(), Some("1"));
-    wait_for("half of a ClientHello is not counted", &server, || {
+    await_that("half of a ClientHello is counted", || {
         stat("ssl_handshake_errors").as_deref() == Some("1")
     });
-    wait_for("closed connections are still counted", &server, || {
+    await_that("closed connections are no longer counted", || {
         stat("curr_connections").as_deref() == Some("2")
     });
 }
@@ -282,7 +266,7 @@ fn limits_hold_for_encrypted_connections() {
     };
     // The probe that waits for the server may still be counted.
     let pair = || connect().and_then(|one| Some((one, connect()?)));
-    let (mut one, mut two) = wait_until("there is no room for two", &server, pair);
+    let (mut one, mut two) = await_some("there is room for two", pair);
     assert!(connect().is_none(), "there is room for more");
     let since = Instant::now();
     while since.elapsed() < Duration::from_millis(4500) {
@@ -291,7 +275,7 @@ fn limits_hold_for_encrypted_connections() {
     }
     assert_eq!(two.receive_to_end(), b"", "idle for too long");
     assert_eq!(one.stat("stats", "idle_kicks").as_deref(), Some("1"));
-    wait_until("there is no room again", &server, connect);
+    await_some("there is room again", connect);
 }
 
 /// Goal: `-R` counts the requests per receive, not per TLS record.

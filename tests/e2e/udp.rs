@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::frames::{Frame, code};
 use crate::ports::free_port;
-use crate::replication::await_that;
 use crate::server::{REPLY_TIMEOUT, Server, run_ringcached};
+use crate::wait::await_that;
 
 /// A reply counts as absent if nothing arrives for this long.
 const SILENCE: Duration = Duration::from_millis(300);

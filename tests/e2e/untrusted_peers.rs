@@ -15,8 +15,9 @@ use ringcache_replication::wire::message::{FollowRequest, Welcome};
 
 use crate::admin::text;
 use crate::ports::free_port;
-use crate::replication::{Node, await_equal, await_that, write_some};
+use crate::replication::{Node, await_equal, write_some};
 use crate::server::{Directory, Server, ringcached_path, run_ringcached};
+use crate::wait::await_that;
 
 /// Bytes that a hostile peer sends for each kind of frame.
 const FLOOD_BYTES: usize = 48 << 20;

@@ -2,8 +2,9 @@
 //! needs a full copy, and no record is lost.
 
 use crate::proxy::Proxy;
-use crate::replication::{Node, await_complete_copy, await_equal, await_that, write_some};
+use crate::replication::{Node, await_complete_copy, await_equal, write_some};
 use crate::server::Directory;
+use crate::wait::await_that;
 
 /// A node with a memory file and a fixed address.
 struct PersistentNode {

@@ -7,8 +7,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::replication::await_that;
 use crate::server::{Connection, REPLY_TIMEOUT, Server};
+use crate::wait::{await_that, await_value};
 
 /// Starts a node whose upstream is the server on `port`, and waits until they are connected.
 fn start_with_upstream(port: u16, flags: &[&str]) -> Server {
@@ -22,11 +22,7 @@ fn start_with_upstream(port: u16, flags: &[&str]) -> Server {
 }
 
 fn await_stat(server: &Server, name: &str, value: u64) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while server.stat_number(name) != value {
-        assert!(Instant::now() < deadline, "{name} is {}, not {value}", server.stat_number(name));
-        thread::sleep(Duration::from_millis(5));
-    }
+    await_value(|| (name, server.stat_number(name)), |(_, now)| *now == value);
 }
 
 /// Sends a request, and receives the reply up to `end`.

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
-use crate::replication::await_that;
 use crate::server::{Address, Connection, REPLY_TIMEOUT, Server};
+use crate::wait::await_that;
 
 /// The next event without its time and number.
 fn event(watcher: &mut Connection) -> String {

@@ -10,3 +10,4 @@ pub mod certificates;
 pub mod frames;
 pub mod ports;
 pub mod server;
+pub mod wait;
