@@ -249,9 +249,10 @@ fn unread_small_replies_are_not_buffered() {
 
 #[test]
 fn idle_connections_are_closed_after_the_timeout() {
-    let server = Server::ringcached(&["-o", "idle_timeout=1"]);
+    let server = Server::ringcached(&["-o", "idle_timeout=1000,relaxed_privileges"]);
     let mut connection = server.connect();
     assert_eq!(connection.ask("mn"), "MN");
+    server.connect().send("debugtime 1001\r\n");
     assert_eq!(connection.receive_to_end(), b"");
     assert!(server.stat_number("idle_kicks") >= 1);
 }

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use rustls::version;
 
@@ -181,16 +180,17 @@ fn refresh_certs_delays_no_other_client() {
     assert!(Command::new("mkfifo").arg(&path).status().expect("coreutils are installed").success());
     let _silent =
         File::options().read(true).write(true).open(&path).expect("both ends of the pipe");
-    operator.send("refresh_certs\r\n");
-    operator.socket().set_nonblocking(true).expect("an open socket");
-    let mut is_pending = || operator.socket().peek(&mut [0]).is_err();
-    let answers = (0..).take_while(|_| client.ask("mn") == "MN" && is_pending()).count();
-    assert!(answers > 10, "{answers} requests were answered in the meantime");
-    operator.socket().set_nonblocking(false).expect("an open socket");
-    assert!(operator.ask("mn").starts_with("Error loading the certificate chain: "));
-    let mut rest = operator.receive(4);
-    rest.truncate(2);
-    assert_eq!(rest, b"MN", "the connection continues");
+    // A busy machine may be too slow in one attempt. A blocked worker is too slow in all of them.
+    await_that("more than 10 requests are answered during a reload", || {
+        operator.send("refresh_certs\r\n");
+        operator.socket().set_nonblocking(true).expect("an open socket");
+        let mut is_pending = || operator.socket().peek(&mut [0]).is_err();
+        let answers = (0..).take_while(|_| client.ask("mn") == "MN" && is_pending()).count();
+        operator.socket().set_nonblocking(false).expect("an open socket");
+        assert!(operator.ask("mn").starts_with("Error loading the certificate chain: "));
+        assert_eq!(operator.receive(4), b"MN\r\n", "the connection continues");
+        answers > 10
+    });
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn an_invalid_tls_record_ends_only_its_connection() {
 #[test]
 fn limits_hold_for_encrypted_connections() {
     let authority = Authority::new();
-    let server = authority.server("idle_timeout=3", &["-c", "2"]);
+    let server = authority.server("idle_timeout=1000,relaxed_privileges", &["-c", "2"]);
     let connect = || {
         let mut connection = authority.client().connect(server.port());
         connection.try_ask("mn").is_ok().then_some(connection)
@@ -268,10 +268,8 @@ fn limits_hold_for_encrypted_connections() {
     let pair = || connect().and_then(|one| Some((one, connect()?)));
     let (mut one, mut two) = await_some("there is room for two", pair);
     assert!(connect().is_none(), "there is room for more");
-    let since = Instant::now();
-    while since.elapsed() < Duration::from_millis(4500) {
-        assert_eq!(one.ask("mn"), "MN");
-        std::thread::sleep(Duration::from_millis(100));
+    for _ in 0..4 {
+        assert_eq!(one.ask("debugtime 300"), "OK");
     }
     assert_eq!(two.receive_to_end(), b"", "idle for too long");
     assert_eq!(one.stat("stats", "idle_kicks").as_deref(), Some("1"));

@@ -150,7 +150,7 @@ fn evictions_are_streamed() {
 
 #[test]
 fn connection_events_include_the_reason_of_the_close() {
-    let server = Server::ringcached(&["-t", "2", "-o", "idle_timeout=1"]);
+    let server = Server::ringcached(&["-t", "2", "-o", "idle_timeout=1000,relaxed_privileges"]);
     let mut watcher = server.connect();
     await_that("the probe that waited for the server is closed", || {
         watcher.stat("stats", "curr_connections").as_deref() == Some("1")
@@ -165,8 +165,9 @@ fn connection_events_include_the_reason_of_the_close() {
     let closed = event(&mut watcher);
     assert!(closed.starts_with("type=conn_close rip="), "{closed}");
     assert!(closed.ends_with(&format!(" transport=tcp reason=normal cfd={socket}")), "{closed}");
-    let _idle = server.connect();
+    let mut idle = server.connect();
     event(&mut watcher);
+    idle.send("debugtime 1001\r\n");
     assert!(event(&mut watcher).contains(" reason=idle_timeout "));
     assert_eq!(server.connect().ask("mn"), "MN", "the watcher was idle too, and is still there");
     assert!(event(&mut watcher).starts_with("type=conn_new"));
