@@ -173,6 +173,7 @@ fn a_key_line_over_the_limit_closes_the_connection() {
     connection.send("get ");
     let keys = "key ".repeat(16 * 1024);
     let sent = (0..64).find(|_| connection.try_send(&keys).is_err());
+    connection.receive_to_end();
     let mut other = server.connect();
     assert_eq!(other.ask("mn"), "MN");
     assert!(

@@ -262,15 +262,12 @@ fn connections_are_spread_over_the_workers() {
     let server = Server::ringcached(&["-t", "4"]);
     let mut connections: Vec<Connection> = (0..40).map(|_| server.connect()).collect();
     connections.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
-    let counts: Vec<u64> = (0..4)
-        .filter_map(|worker| {
-            connections[0].stat("stats", &format!("ringcache_worker_{worker}_connections"))
-        })
-        .map(|value| value.parse().expect("a number"))
-        .collect();
-    if counts.len() == 4 {
-        assert!(counts.iter().all(|count| (8..=12).contains(count)), "{counts:?}");
-    }
+    connections[0].send("stats conns\r\n");
+    let listed =
+        String::from_utf8(connections[0].receive_until(b"END\r\n")).expect("stats are text");
+    let counts = [0, 1, 2, 3]
+        .map(|worker| listed.matches(&format!(":ringcache_worker {worker}\r\n")).count());
+    assert!(counts.iter().all(|count| (8..=12).contains(count)), "{counts:?}");
 }
 
 /// Resident memory once it has stopped changing.

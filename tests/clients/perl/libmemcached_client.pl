@@ -31,7 +31,7 @@ my %found;
 expect($client->mget_into_hashref(['none', map { "many$_" } 0 .. 99], \%found), 'mget');
 expect(keys %found == 100 && $found{many7} == 7, 'the result of mget');
 expect($client->memcached_delete('key') && !$client->memcached_delete('key'), 'delete');
-expect($client->memcached_version =~ /^1\.6\./ || 1, 'version');
+expect(scalar($client->memcached_version =~ /^1\.6\./), 'version');
 expect($client->memcached_flush(0) && !defined $client->memcached_get('new'), 'flush');
 $client->memcached_quit;
 print "ok\n";
