@@ -11,7 +11,7 @@ use rustls::version;
 use crate::certificates::{Authority, TlsSettings};
 use crate::frames::{Frame, code};
 use crate::server::{Address, Connection, Server, run_ringcached};
-use crate::wait::{await_some, await_that};
+use crate::wait::{await_some, await_that, await_value};
 
 #[test]
 fn every_protocol_works_with_both_tls_versions() {
@@ -387,4 +387,18 @@ fn invalid_configurations_are_refused() {
     }
     let output = run_ringcached(&["--enable-ssl", "--version"]);
     assert_eq!((output.status.code(), output.stdout), (Some(0), b"memcached 1.6.45\n".to_vec()));
+}
+
+/// Goal: a client that never reads cannot hide memory in encrypted replies.
+#[test]
+fn an_encrypted_send_counts_as_held_memory() {
+    const VALUE_BYTES: usize = 15_000_000;
+    let authority = Authority::new();
+    let server = authority.server("ssl_wbuf_size=16384", &["-m", "1024", "-I", "16m"]);
+    let [mut reader, mut observer] = [(); 2].map(|()| authority.client().connect(server.port()));
+    let set = format!("set large 0 0 {VALUE_BYTES}\r\n{}", "x".repeat(VALUE_BYTES));
+    assert_eq!(observer.ask(&set), "STORED");
+    reader.send("get large\r\n");
+    let held = || observer.stat("stats", "ringcache_held_buffer_bytes")?.parse::<usize>().ok();
+    await_value(held, |bytes| *bytes >= Some(VALUE_BYTES));
 }

@@ -31,20 +31,29 @@ impl Worker {
                 self.send_encrypted(connection_id);
             } else if let Some(outgoing) = connection.output.take() {
                 let prompt = connection.sends_promptly(outgoing.left());
-                let sending = if prompt { HeldMemory::default() } else { held_by(&outgoing) };
-                connection.send_in_flight = Some(self.driver.send(
-                    connection_id,
-                    connection.socket.as_fd(),
-                    outgoing,
-                    prompt,
-                ));
-                self.note_sending(connection_id, sending);
+                self.start_send(connection_id, outgoing, prompt);
             }
         }
         self.schedule.unsent = unsent;
         if let Some(datagrams) = &mut self.datagrams {
             datagrams.start_sends(&mut self.driver);
         }
+    }
+
+    /// Starts a send to a client. Unless it is `prompt`, it may wait for the client to read, so its
+    /// memory counts towards the limits of connections.
+    #[inline]
+    pub(super) fn start_send(
+        &mut self,
+        connection_id: ConnectionId,
+        outgoing: Box<Outgoing>,
+        prompt: bool,
+    ) {
+        let connection = self.connections.find(connection_id).expect("the caller has found it");
+        let sending = if prompt { HeldMemory::default() } else { held_by(&outgoing) };
+        connection.send_in_flight =
+            Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, prompt));
+        self.note_sending(connection_id, sending);
     }
 
     /// Handles the completion of a send. Data that did not fit into the socket buffer is sent again
@@ -83,10 +92,7 @@ impl Worker {
         }
         connection.reads_slowly = outgoing.left() > 0;
         if outgoing.left() > 0 {
-            let sending = held_by(&outgoing);
-            connection.send_in_flight =
-                Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, false));
-            return self.note_sending(connection_id, sending);
+            return self.start_send(connection_id, outgoing, false);
         }
         self.spare.put(outgoing);
         self.note_sending(connection_id, HeldMemory::default());

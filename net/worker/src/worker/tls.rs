@@ -210,8 +210,7 @@ impl Worker {
         // The worker must notice the end of this send if another one follows.
         let prompt =
             !is_exhausted && !connection.has_unsent() && connection.sends_promptly(outgoing.left());
-        connection.send_in_flight =
-            Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, prompt));
+        self.start_send(connection_id, outgoing, prompt);
         if is_exhausted {
             self.end_input(connection_id);
         }
