@@ -74,19 +74,20 @@ impl Worker {
             || self.queues.has_work()
     }
 
-    /// The longest sleep if something must be checked without an event. The first reason that
-    /// applies decides.
+    /// The time until something must be checked without an event; `None` if nothing must.
     fn sleep_limit(&self, shard_has_work: bool) -> Option<Duration> {
         let waits_for_state =
-            || self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
-        let has_watchers = || !self.schedule.watching.is_empty();
-        let mesh_pause = self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE);
-        mesh_pause
-            .or_else(|| shard_has_work.then_some(MAINTENANCE_PAUSE))
-            .or_else(|| self.holders_pause())
-            .or_else(|| waits_for_state().then_some(STATE_CHECK_PAUSE))
-            .or_else(|| self.next_timeout())
-            .or_else(|| has_watchers().then_some(Duration::from_millis(WATCH_PAUSE_MILLIS)))
+            self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
+        let has_watchers = !self.schedule.watching.is_empty();
+        let limits = [
+            self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE),
+            shard_has_work.then_some(MAINTENANCE_PAUSE),
+            self.holders_pause(),
+            waits_for_state.then_some(STATE_CHECK_PAUSE),
+            self.next_timeout(),
+            has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS)),
+        ];
+        limits.into_iter().flatten().min()
     }
 
     /// The time until a delayed reply, a fetch from the upstream or a forwarded command times out.
