@@ -20,6 +20,8 @@ pub const ROWS: &[Row] = &[Row {
 fn remote(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let mut launch = setup.launch();
     launch.threads = 2;
+    // The client computes the shard of each key.
+    launch.ringcached_arguments.extend(["--hash-seed", "0"].map(String::from));
     launch.cpus = vec![setup.server_cpu, setup.client_cpu];
     let server = setup.start(Program::Ringcached, &launch)?;
     store(server.target())?;
