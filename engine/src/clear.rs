@@ -14,7 +14,7 @@
 //! A follower that is not connected at this time needs a full copy: see [`Shard::cleared`].
 
 use crate::hash::SlotSpan;
-use crate::marks::Part;
+use crate::marks::SourceShard;
 use crate::shard::{Shard, SlotClear};
 use crate::slot_cursor::SlotCursor;
 use crate::version::Version;
@@ -23,7 +23,7 @@ use crate::version::Version;
 #[derive(Clone, Debug)]
 pub struct ClearCursor {
     slots: SlotSpan,
-    part: Part,
+    part: SourceShard,
     version: Option<Version>,
     keys: SlotCursor,
 }
@@ -32,12 +32,12 @@ impl ClearCursor {
     /// Starts clearing slots on this node's own initiative.
     pub fn new(slots: SlotSpan) -> Self {
         let keys = SlotCursor::new(slots.first, slots.last);
-        Self { slots, part: Part::WHOLE, version: None, keys }
+        Self { slots, part: SourceShard::WHOLE, version: None, keys }
     }
 
     /// Clears slots because the node that this one follows has done so. Only keys in `part`, the
     /// shard that the link replicates, are removed.
-    pub fn following(clear: SlotClear, part: Part) -> Self {
+    pub fn following(clear: SlotClear, part: SourceShard) -> Self {
         Self { part, version: Some(clear.version), ..Self::new(clear.slots) }
     }
 }

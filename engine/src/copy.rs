@@ -13,7 +13,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::limits::{MARKS_PER_STEP, SWEEP_KEYS};
-use crate::marks::{CopyMark, Marks, Part};
+use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -96,7 +96,12 @@ impl Shard {
     /// Removes the records of `part` that lack the mark, and makes followers of this node start
     /// over. Each call removes up to 256 keys, or scans up to 4,096 buckets. Returns true when no
     /// such record is left. Records written after the sweep began may be removed or kept.
-    pub fn sweep_unmarked(&mut self, cursor: &mut SweepCursor, mark: CopyMark, part: Part) -> bool {
+    pub fn sweep_unmarked(
+        &mut self,
+        cursor: &mut SweepCursor,
+        mark: CopyMark,
+        part: SourceShard,
+    ) -> bool {
         if self.owner.has_only_copied(part, mark) {
             cursor.0 = SlotCursor::ended();
         }

@@ -4,8 +4,8 @@
 //! Each live record is hashed to 64 bits from its key's hash, version, checksum and expiry. A
 //! slot's digest is the sum of these hashes and the number of records. It does not depend on the
 //! order of records or on shards, and digests of different shards can be added. For slots that
-//! differ, [`Shard::slot_list`] lists the records; [`Shard::look`] checks individual keys again.
-//! Checksums are recomputed from the bytes, so corrupted memory shows up as a difference.
+//! differ, [`Shard::slot_list`] lists the records; [`Shard::digest_keys`] checks individual keys
+//! again. Checksums are recomputed from the bytes, so corrupted memory shows up as a difference.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -259,7 +259,7 @@ impl Shard {
     /// Appends the live records and tombstones of the keys with these hashes to `out`, and returns
     /// how many hashes were processed: up to 2,048, or fewer once 256 KiB of records were read.
     /// Cost: a lookup per hash, and a checksum of each record.
-    pub fn look(&self, hashes: &[KeyHash], now: Now, out: &mut Vec<RecordDigest>) -> usize {
+    pub fn digest_keys(&self, hashes: &[KeyHash], now: Now, out: &mut Vec<RecordDigest>) -> usize {
         let (owner, shared) = (&self.owner, &*self.shared);
         let index = &owner.part(shared).index;
         let mut bytes = 0;

@@ -64,19 +64,19 @@ pub use engine::{Engine, OpenError};
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;
 pub use log::{LargeRecord, LogCursor, LogStep};
-pub use marks::{CopyMark, Part};
+pub use marks::{CopyMark, SourceShard};
 pub use metadata::{LoadRefusal, LoadSummary};
 pub use reader::{
     Candidate, Lookup, Miss, PinnedValue, PrefetchedBucket, Reader, RecordRef, SleepingReader,
     Token,
 };
 pub use record::{
-    RecordContent, RecordError, RecordHead, RecordKind, RecordParts, date_head, date_records,
-    record_bytes, tombstone_of,
+    RecordContent, RecordError, RecordHead, RecordKind, RecordParts, head_to_unix_time,
+    record_bytes, records_to_unix_time, tombstone_of,
 };
 pub use shard::{
-    BackupTimes, ClockGap, Damaged, Evicted, InstallMode, Installed, KeyHistory, LostRecord,
-    Receive, RemovalCause, ScrubCursor, ScrubProgress, Shard, SlotClear,
+    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, InstallMode, InstallOutcome,
+    KeyHistory, LostRecord, Receive, RemovalCause, ScrubCursor, ScrubProgress, Shard, SlotClear,
 };
 pub use shared::EngineOptions;
 pub use slot_cursor::SlotCursor;

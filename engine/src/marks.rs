@@ -20,7 +20,7 @@ impl CopyMark {
 /// The keys of one shard of the sending node, whose number of shards may differ from the
 /// receiver's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct SourceShard {
     /// The hash seed of the sending node, which determines the shard of a key.
     pub seed: HashSeed,
     /// Number of shards of the sending node.
@@ -29,16 +29,16 @@ pub struct Part {
     pub shard: ShardId,
 }
 
-impl Part {
+impl SourceShard {
     /// All keys.
-    pub const WHOLE: Part = Part { seed: HashSeed(0), shards: 1, shard: ShardId(0) };
+    pub const WHOLE: SourceShard = SourceShard { seed: HashSeed(0), shards: 1, shard: ShardId(0) };
 
-    /// Whether no key can be in both parts.
-    pub(crate) fn is_disjoint_from(self, other: Part) -> bool {
+    /// Whether no key can belong to both shards.
+    pub(crate) fn is_disjoint_from(self, other: SourceShard) -> bool {
         (self.seed, self.shards) == (other.seed, other.shards) && self.shard != other.shard
     }
 
-    /// Returns a function that checks whether a key belongs to this part.
+    /// Returns a function that checks whether a key belongs to this shard.
     pub(crate) fn filter(self) -> impl Fn(&[u8]) -> bool {
         let hasher = KeyHasher::new(self.seed);
         move |key| self.shards == 1 || hasher.hash(key).shard(self.shards) == self.shard

@@ -22,7 +22,7 @@ use crate::version::Version;
 /// after the turn has ended; an idle worker must therefore call [`Reader::sleep`].
 ///
 /// For a batch of reads, call [`Reader::prefetch_bucket`] for every key, then [`Reader::probe`],
-/// [`Reader::prefetch_record`] and [`Reader::resolve`], so that cache misses overlap.
+/// [`Reader::prefetch_record`] and [`Reader::compare`], so that cache misses overlap.
 /// [`Reader::get`] does a single lookup.
 ///
 /// ```
@@ -149,7 +149,7 @@ impl Reader {
     /// from the bucket. This worker must not write between [`Reader::probe`] and this call, or the
     /// result may predate that write.
     #[inline]
-    pub fn resolve<'r>(
+    pub fn compare<'r>(
         &'r self,
         candidate: Candidate<'r>,
         hash: KeyHash,
@@ -356,12 +356,12 @@ impl<'r> RecordRef<'r> {
     /// which have their own run, can be pinned, and at most a [quarter](PINNED_SHARE) of the node's
     /// memory.
     pub fn pin(&self) -> Option<PinnedValue> {
-        if self.has_to_wait() { None } else { self.pin_always() }
+        if self.is_pin_limit_reached() { None } else { self.pin_always() }
     }
 
     /// Whether the value is large enough to be pinned but the limit for pinned memory is reached.
     /// Cost: up to four loads.
-    pub fn has_to_wait(&self) -> bool {
+    pub fn is_pin_limit_reached(&self) -> bool {
         let bytes = self.view.total() as u64;
         let slab = (self.view.location().offset() / self.shared.slab_bytes) as usize;
         let pinned = self.shared.pinned.load(Ordering::Relaxed);

@@ -42,7 +42,7 @@ pub use head::RecordHead;
 pub(crate) use integrity::PartialChecksum;
 pub(crate) use received::{ParsedRecord, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
-pub use unix_time::{date_head, date_records};
+pub use unix_time::{head_to_unix_time, records_to_unix_time};
 
 /// Size of the header: the bytes before the optional fields.
 pub(crate) const HEADER_BYTES: usize = 28;

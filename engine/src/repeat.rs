@@ -44,9 +44,9 @@ impl Shard {
     }
 
     /// Like [`Shard::repeat`], for keys that a node with another hash seed has lost. `cursor` must
-    /// come from [`SlotCursor::as_on`] with that seed. Scans all keys of this shard, 4,096 buckets
-    /// per call. Returns true at the end.
-    pub fn repeat_for_other(
+    /// come from [`SlotCursor::with_seed`] with that seed. Scans all keys of this shard, 4,096
+    /// buckets per call. Returns true at the end.
+    pub fn repeat_with_seed(
         &mut self,
         cursor: &mut SlotCursor,
         traces: &[KeyTrace],

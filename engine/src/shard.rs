@@ -39,10 +39,10 @@ use std::sync::atomic::Ordering;
 
 pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
-pub use damage::{Damaged, LostRecord};
-pub use install::{BackupTimes, ClockGap, InstallMode, Installed};
+pub use damage::{CorruptionReport, LostRecord};
+pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub use receive::Receive;
-pub use removals::{Evicted, KeyHistory, RemovalCause};
+pub use removals::{EvictedRecord, KeyHistory, RemovalCause};
 pub use scrub::{ScrubCursor, ScrubProgress};
 
 use crate::hash::{KeyHash, ShardId};
@@ -202,7 +202,7 @@ impl Shard {
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
     /// that other shards don't wait for it to evict.
-    pub fn rest(&mut self) {
+    pub fn mark_idle(&mut self) {
         self.owner.part(&self.shared).is_drained.store(true, Ordering::Relaxed);
     }
 
@@ -217,7 +217,7 @@ impl Shard {
     /// Whether the memory limit is exceeded or writes wait for memory. In that case no worker
     /// should sleep, because its shard may be the one that has to evict.
     #[inline]
-    pub fn needs_others(&self) -> bool {
+    pub fn is_memory_short(&self) -> bool {
         let pool = &self.shared.pool;
         self.shared.options.evictions && (pool.left() == 0 || pool.demand() != 0)
     }

@@ -44,7 +44,7 @@ impl SlotCursor {
 
     /// Interprets slots and ranges by the hashes of a node with this seed. If this node's seed
     /// differs, so does the order of its index, and the cursor scans all keys.
-    pub fn as_on(self, seed: HashSeed) -> Self {
+    pub fn with_seed(self, seed: HashSeed) -> Self {
         if seed == HashSeed::own() {
             return self;
         }
@@ -86,7 +86,7 @@ impl SlotCursor {
 
     /// Appends small live records to `out`, and adds large ones to `large` without copying their
     /// values. Stops when both contain `bytes` in total; otherwise like [`SlotCursor::visit`].
-    pub fn hand_out(
+    pub fn read_pinned(
         &mut self,
         shard: &Shard,
         now: Now,

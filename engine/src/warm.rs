@@ -45,7 +45,7 @@ pub enum StartOutcome {
     /// Without records, because the saved memory can't be used.
     Refused(LoadRefusal),
     /// With the saved records.
-    Adopted(LoadSummary),
+    Loaded(LoadSummary),
 }
 
 /// Why the metadata can't be saved.
@@ -85,7 +85,7 @@ impl Engine {
                             .counters
                             .lost_before_start
                             .set(metadata.lost + loaded.lost);
-                        return Ok((engine, shards, StartOutcome::Adopted(loaded)));
+                        return Ok((engine, shards, StartOutcome::Loaded(loaded)));
                     }
                     Err(refusal) => StartOutcome::Refused(refusal),
                 }

@@ -6,7 +6,7 @@ mod harness;
 use harness::Node;
 use ringcache_engine::{
     Authority, CopyMark, EngineOptions, Expiry, HashSeed, KeyHash, LogCursor, LogStep, Lookup, Op,
-    Part, ShardId, Store, SweepCursor, Version,
+    ShardId, SourceShard, Store, SweepCursor, Version,
 };
 
 const KEYS: u32 = 50_000;
@@ -36,13 +36,13 @@ fn source() -> (Node, Vec<u8>) {
     (source, log)
 }
 
-fn begin(node: &mut Node, part: Part, mark: CopyMark) {
+fn begin(node: &mut Node, part: SourceShard, mark: CopyMark) {
     node.shards[0].begin_copy(mark, AUTHORITY);
     node.shards[0].prepare_copy(part, mark, u64::from(KEYS));
 }
 
 /// Sweeps, and returns the number of steps.
-fn sweep(node: &mut Node, part: Part, mark: CopyMark) -> u32 {
+fn sweep(node: &mut Node, part: SourceShard, mark: CopyMark) -> u32 {
     let mut cursor = SweepCursor::default();
     (1..).find(|_| node.shards[0].sweep_unmarked(&mut cursor, mark, part)).expect("a sweep ends")
 }
@@ -55,7 +55,7 @@ fn has(node: &Node, key: &str) -> bool {
 fn the_index_has_its_size_before_the_first_record() {
     let (mut source, log) = source();
     let mut target = node();
-    begin(&mut target, Part::WHOLE, CopyMark::FIRST);
+    begin(&mut target, SourceShard::WHOLE, CopyMark::FIRST);
     target.shards[0].maintain(target.now);
     let before = target.engine.stats(ShardId(0)).index_buckets;
     target.install(&log, Some(CopyMark::FIRST));
@@ -77,7 +77,7 @@ fn the_prepared_index_is_limited_by_the_memory() {
     let (_source, log) = source();
     let mut target = node();
     target.shards[0].begin_copy(CopyMark::FIRST, AUTHORITY);
-    target.shards[0].prepare_copy(Part::WHOLE, CopyMark::FIRST, u64::MAX);
+    target.shards[0].prepare_copy(SourceShard::WHOLE, CopyMark::FIRST, u64::MAX);
     assert!(target.engine.memory_used() <= 32 << 20, "half of the memory is left for records");
     target.install(&log, Some(CopyMark::FIRST));
     target.shards[0].maintain(target.now);
@@ -88,14 +88,14 @@ fn the_prepared_index_is_limited_by_the_memory() {
 fn no_sweep_is_needed_if_only_the_copy_has_written() {
     let (_source, log) = source();
     let mut target = node();
-    begin(&mut target, Part::WHOLE, CopyMark::FIRST);
+    begin(&mut target, SourceShard::WHOLE, CopyMark::FIRST);
     target.install(&log, Some(CopyMark::FIRST));
-    assert_eq!(sweep(&mut target, Part::WHOLE, CopyMark::FIRST), 1);
+    assert_eq!(sweep(&mut target, SourceShard::WHOLE, CopyMark::FIRST), 1);
     assert_eq!(target.engine.stats(ShardId(0)).items, u64::from(KEYS));
     // The next copy, which is empty, replaces these records.
     let next = CopyMark::FIRST.next();
-    begin(&mut target, Part::WHOLE, next);
-    assert!(sweep(&mut target, Part::WHOLE, next) > 1);
+    begin(&mut target, SourceShard::WHOLE, next);
+    assert!(sweep(&mut target, SourceShard::WHOLE, next) > 1);
     assert_eq!(target.engine.stats(ShardId(0)).items, 0);
 }
 
@@ -130,12 +130,12 @@ fn other_writes_during_a_copy_are_swept() {
     ];
     for write in writes {
         let mut target = node();
-        begin(&mut target, Part::WHOLE, mark);
+        begin(&mut target, SourceShard::WHOLE, mark);
         let end = records_until(&log, half);
         target.install(&log[..end], Some(mark));
         write(&mut target);
         target.install(&log[end..], Some(mark));
-        assert!(sweep(&mut target, Part::WHOLE, mark) > 1);
+        assert!(sweep(&mut target, SourceShard::WHOLE, mark) > 1);
         assert_eq!(target.engine.stats(ShardId(0)).items, u64::from(KEYS));
         assert!(
             ["a client's", "a backup's", "a former copy's"].iter().all(|key| !has(&target, key))
@@ -157,7 +157,7 @@ fn records_until(log: &[u8], at: usize) -> usize {
 fn parts_are_copied_in_parallel_and_a_restarted_one_is_swept() {
     let mut target = node();
     let parts =
-        [0, 1].map(|shard| Part { seed: HashSeed::own(), shards: 2, shard: ShardId(shard) });
+        [0, 1].map(|shard| SourceShard { seed: HashSeed::own(), shards: 2, shard: ShardId(shard) });
     let marks = [CopyMark::FIRST, CopyMark::FIRST.next()];
     let (_source, log) = source();
     let (mut at, mut streams) = (0, [Vec::new(), Vec::new()]);

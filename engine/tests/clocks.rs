@@ -6,7 +6,7 @@ mod harness;
 use harness::{Node, Random, seeds};
 use ringcache_engine::{
     Authority, BackupTimes, ClockGap, CopyMark, Delete, EngineOptions, Expiry, InstallMode,
-    LogCursor, LogStep, Now, Op, Seconds, Store, Version, date_records,
+    LogCursor, LogStep, Now, Op, Seconds, Store, Version, records_to_unix_time,
 };
 
 const DAY_MILLIS: i64 = 86_400_000;
@@ -75,8 +75,10 @@ impl SkewedNode {
             &mut ringcache_engine::Shard,
             &[u8],
             Now,
-        )
-            -> Result<(ringcache_engine::Installed, usize), ringcache_engine::RecordError>,
+        ) -> Result<
+            (ringcache_engine::InstallOutcome, usize),
+            ringcache_engine::RecordError,
+        >,
     ) {
         while !records.is_empty() {
             let total = ringcache_engine::record_bytes(records).expect("a whole record");
@@ -213,7 +215,7 @@ fn client_changes_win_over_a_backup() {
         for shard in &mut node.node.shards {
             LogCursor::new(Version::ZERO).read(shard, taken, 1 << 20, &mut backup);
         }
-        date_records(&mut backup, None, taken);
+        records_to_unix_time(&mut backup, None, taken);
         let restore = |node: &mut SkewedNode| {
             node.install(&backup, |shard, bytes, now| {
                 let times = BackupTimes { taken: taken.wall, flush: None };

@@ -9,8 +9,9 @@ use harness::memory::{flip, in_file, is_intact, record_offsets};
 use harness::{Node, Random, seeds, wire_bytes};
 use ringcache_engine::{
     Arithmetic, Authority, ClockGap, CopyMark, Delete, Engine, EngineOptions, Expiry, InstallMode,
-    Installed, KeyHash, LogCursor, LogStep, LostRecord, MemoryFile, Now, Op, Part, RecordError,
-    ScrubCursor, SlotCursor, Status, Store, StoreMode, SweepCursor, Version, record_bytes,
+    InstallOutcome, KeyHash, LogCursor, LogStep, LostRecord, MemoryFile, Now, Op, RecordError,
+    ScrubCursor, SlotCursor, SourceShard, Status, Store, StoreMode, SweepCursor, Version,
+    record_bytes,
 };
 
 const KEYS: u64 = 500;
@@ -195,7 +196,7 @@ impl Link {
         }
         if let Some(mark) = mark {
             let mut cursor = SweepCursor::default();
-            while !target.shards[0].sweep_unmarked(&mut cursor, mark, Part::WHOLE) {}
+            while !target.shards[0].sweep_unmarked(&mut cursor, mark, SourceShard::WHOLE) {}
         }
         source.shards[0].set_followed(Some(self.cursor.followed()));
     }
@@ -212,7 +213,7 @@ fn install(target: &mut Node, mut bytes: &[u8], mark: Option<CopyMark>) {
         };
         let total = match installed {
             Ok((installed, total)) => {
-                assert!(installed != Installed::NoMemory);
+                assert!(installed != InstallOutcome::NoMemory);
                 total
             }
             Err(RecordError::Checksum | RecordError::Version(_)) => {
@@ -258,7 +259,7 @@ fn primary_and_replica_are_equal_after_corruption() {
                     while !primary.shards[0].repeat(&mut lost.trace, primary.now) {}
                 } else {
                     let (mut cursor, traces) = (SlotCursor::all(), [lost.trace]);
-                    while !primary.shards[0].repeat_for_other(&mut cursor, &traces, primary.now) {}
+                    while !primary.shards[0].repeat_with_seed(&mut cursor, &traces, primary.now) {}
                 }
                 repeated += 1;
             }

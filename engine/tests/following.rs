@@ -6,8 +6,8 @@ mod harness;
 
 use harness::{Model, Node, Random, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
-    Authority, CopyMark, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op, Part,
-    Seconds, Shard, Store, SweepCursor, Version, Write,
+    Authority, CopyMark, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op, Seconds,
+    Shard, SourceShard, Store, SweepCursor, Version, Write,
 };
 
 /// A link from one shard: a cursor, and the last acknowledged state of it, from which the link
@@ -54,7 +54,7 @@ impl Follower {
         let keys = source.shards.iter().map(Shard::keys).sum::<u64>() / target.shards.len() as u64;
         for shard in &mut target.shards {
             shard.begin_copy(self.mark, authority);
-            shard.prepare_copy(Part::WHOLE, self.mark, keys);
+            shard.prepare_copy(SourceShard::WHOLE, self.mark, keys);
         }
     }
 
@@ -117,7 +117,7 @@ impl Follower {
         }
         for shard in &mut target.shards {
             let mut cursor = SweepCursor::default();
-            while !shard.sweep_unmarked(&mut cursor, self.mark, Part::WHOLE) {}
+            while !shard.sweep_unmarked(&mut cursor, self.mark, SourceShard::WHOLE) {}
         }
         self.copying = false;
     }

@@ -106,7 +106,7 @@ fn a_restart_with_more_shards_completes() {
     });
     let (outcome, loaded, is_stored) =
         receiver.recv_timeout(Duration::from_secs(60)).expect("the restart completes");
-    assert!(matches!(outcome, StartOutcome::Adopted(_)), "{outcome:?}");
+    assert!(matches!(outcome, StartOutcome::Loaded(_)), "{outcome:?}");
     assert!(loaded > 6_000 && is_stored, "{loaded} records were loaded");
 }
 

@@ -5,8 +5,8 @@ mod harness;
 
 use harness::Node;
 use ringcache_engine::{
-    ClearCursor, Delete, EngineOptions, Expiry, HashSeed, KeyHash, LogCursor, LogStep, Op, Part,
-    ShardId, Slot, SlotSpan, Store, Version,
+    ClearCursor, Delete, EngineOptions, Expiry, HashSeed, KeyHash, LogCursor, LogStep, Op, ShardId,
+    Slot, SlotSpan, SourceShard, Store, Version,
 };
 
 const MOVING: SlotSpan = SlotSpan { first: Slot(3000), last: Slot(9000) };
@@ -33,7 +33,7 @@ fn clear(node: &mut Node, cursor: &ClearCursor) {
 fn follow(links: &mut [LogCursor], source: &mut Node, target: &mut Node) {
     let shards = links.len() as u16;
     for (at, link) in links.iter_mut().enumerate() {
-        let part = Part { seed: HashSeed::own(), shards, shard: ShardId(at as u16) };
+        let part = SourceShard { seed: HashSeed::own(), shards, shard: ShardId(at as u16) };
         let mut is_end = false;
         while !is_end {
             while let Some(slot_clear) = link.next_clear(&mut source.shards[at]) {

@@ -86,7 +86,7 @@ impl Node {
     fn turn(&mut self) {
         self.now = Now::from_unix_millis(self.now.unix_millis + 1);
         for number in 0..self.workers.len() {
-            let is_needed = self.workers.iter().any(|worker| worker.shard.needs_others());
+            let is_needed = self.workers.iter().any(|worker| worker.shard.is_memory_short());
             let worker = &mut self.workers[number];
             if worker.writes.is_empty() && !worker.has_background_work && !is_needed {
                 drop(worker.reader.sleep());

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use ringcache_engine::{
     Authority, BackupTimes, ClockGap, CopyMark, Delete, Engine, EngineOptions, Expiry, InstallMode,
-    Installed, KeyHash, LogCursor, LogStep, Lookup, Now, Op, Part, Reader, RecordError, Seconds,
-    Shard, Slot, SlotCursor, Status, Store, SweepCursor, Version, Write,
+    InstallOutcome, KeyHash, LogCursor, LogStep, Lookup, Now, Op, Reader, RecordError, Seconds,
+    Shard, Slot, SlotCursor, SourceShard, Status, Store, SweepCursor, Version, Write,
 };
 
 const NOW: Now = Now::from_unix_millis(1_800_000_000_000);
@@ -56,13 +56,16 @@ impl Node {
         while !bytes.is_empty() {
             let (mut installed, total) =
                 self.shards[0].install(bytes, NOW).expect("an intact record");
-            if let Installed::ElsewhereHere(shard) = installed {
+            if let InstallOutcome::WrongShard(shard) = installed {
                 installed = self.shards[usize::from(shard.0)]
                     .install(bytes, NOW)
                     .expect("an intact record")
                     .0;
             }
-            assert!(matches!(installed, Installed::Applied | Installed::Older), "{installed:?}");
+            assert!(
+                matches!(installed, InstallOutcome::Applied | InstallOutcome::Older),
+                "{installed:?}"
+            );
             self.reader.end_turn();
             bytes = &bytes[total..];
             records += 1;
@@ -266,7 +269,7 @@ fn a_mark_is_freed_in_steps_before_it_is_used_again() {
     assert!(steps >= 9, "{steps} steps for 20,000 records");
     target.shards[0].begin_copy(mark, authority);
     let mut cursor = SweepCursor::default();
-    while !target.shards[0].sweep_unmarked(&mut cursor, mark, Part::WHOLE) {}
+    while !target.shards[0].sweep_unmarked(&mut cursor, mark, SourceShard::WHOLE) {}
     assert_eq!(
         (0..20_000).find(|key| target.value(&name(*key)).is_some()),
         None,
@@ -286,7 +289,7 @@ fn verified_records_keep_their_checksums() {
     let (mut records, mut large) = (Vec::new(), Vec::new());
     let mut cursor = SlotCursor::new(Slot(0), LAST_SLOT);
     while !cursor.is_done() {
-        cursor.hand_out(&source.shards[0], NOW, 4_000, &mut records, &mut large);
+        cursor.read_pinned(&source.shards[0], NOW, 4_000, &mut records, &mut large);
     }
     assert_eq!(large.len(), 1, "the large value is pinned, not copied");
     records.extend_from_slice(&large[0].head);
@@ -296,7 +299,7 @@ fn verified_records_keep_their_checksums() {
     let (mut rest, times) = (&records[..], BackupTimes { taken: NOW.wall, flush: None });
     while !rest.is_empty() {
         let (installed, total) = target.shards[0].restore(rest, times, NOW).expect("records");
-        assert_eq!(installed, Installed::Applied);
+        assert_eq!(installed, InstallOutcome::Applied);
         target.reader.end_turn();
         rest = &rest[total..];
     }

@@ -97,7 +97,7 @@ fn digests_show_differences_but_not_the_number_of_shards() {
             .map(|(_, digest)| digest.records);
         assert_eq!(Some(list.iter().filter(|record| !record.is_tombstone).count() as u64), count);
         let mut seen = Vec::new();
-        one.shards[0].look(&[KeyHash(0), hash], one.now, &mut seen);
+        one.shards[0].digest_keys(&[KeyHash(0), hash], one.now, &mut seen);
         assert_eq!(seen, [*listed]);
     }
 }
@@ -138,7 +138,7 @@ fn a_lookup_by_hash_is_bounded_by_bytes() {
     }
     let (mut seen, mut steps) = (Vec::new(), Vec::new());
     while seen.len() < hashes.len() {
-        steps.push(node.shards[0].look(&hashes[seen.len()..], node.now, &mut seen));
+        steps.push(node.shards[0].digest_keys(&hashes[seen.len()..], node.now, &mut seen));
     }
     assert_eq!(steps, [3, 3, 3, 3, 3, 3, 2]);
 }
@@ -189,7 +189,7 @@ fn cleaning_does_not_hide_corruption() {
         "the cleaner moved it"
     );
     let mut seen = Vec::new();
-    node.shards[0].look(&[KeyHash::of(b"victim")], node.now, &mut seen);
+    node.shards[0].digest_keys(&[KeyHash::of(b"victim")], node.now, &mut seen);
     let [record] = seen[..] else { panic!("nothing had to be evicted") };
     assert!(record.is_damaged);
 }
@@ -211,7 +211,7 @@ fn a_node_lists_its_records_by_the_hashes_of_another() {
         for range in HashRange::parts(3) {
             let before = all.len();
             for shard in &node.shards {
-                let mut cursor = SlotCursor::within(range).as_on(seed);
+                let mut cursor = SlotCursor::within(range).with_seed(seed);
                 while !shard.slot_list(&mut cursor, &slots, node.now, &mut all) {}
             }
             assert!(all[before..].iter().all(|record| range.has(record.hash)));

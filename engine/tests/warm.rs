@@ -195,7 +195,7 @@ fn restart(node: Node, options: &EngineOptions, keys: u64, seed: u64) -> Node {
     let before: Vec<_> = (0..keys).map(|number| node.get(&name(number))).collect();
     let (node, outcome) = Node::start(options, node.stop(), true);
     let present = before.iter().flatten().count() as u64;
-    let StartOutcome::Adopted(loaded) = outcome else { panic!("seed {seed}: {outcome:?}") };
+    let StartOutcome::Loaded(loaded) = outcome else { panic!("seed {seed}: {outcome:?}") };
     assert_eq!((loaded.records, node.items()), (present, present), "seed {seed}");
     for (number, visible) in before.into_iter().enumerate() {
         assert_eq!(node.get(&name(number as u64)), visible, "seed {seed}, key{number}");
@@ -250,7 +250,7 @@ fn versions_ascend_across_restarts_although_the_clock_went_back() {
     let mut stopped = node.stop();
     stopped.3 = Now::from_unix_millis(START - 86_400_000);
     let (mut node, outcome) = Node::start(&options, stopped, true);
-    assert!(matches!(outcome, StartOutcome::Adopted(_)));
+    assert!(matches!(outcome, StartOutcome::Loaded(_)));
     assert!(node.set(b"new", b"v") > before);
 }
 
@@ -281,7 +281,7 @@ fn records_that_expire_during_a_restart_are_dropped() {
     let mut stopped = node.stop();
     stopped.3 = Now::from_unix_millis(START + 6_000);
     let (node, outcome) = Node::start(&options, stopped, true);
-    let StartOutcome::Adopted(loaded) = outcome else { panic!("{outcome:?}") };
+    let StartOutcome::Loaded(loaded) = outcome else { panic!("{outcome:?}") };
     assert_eq!((loaded.records, loaded.expired, node.items()), (1, 1, 1));
     assert!(node.get(b"short").is_none() && node.get(b"long").is_some());
 }
@@ -299,7 +299,7 @@ fn a_restart_may_change_the_memory_limit() {
     let node = restart(node, &with(4 << 20), 5_000, 0);
     let (mut node, outcome) = Node::start(&with(512 << 10), node.stop(), true);
     assert!(
-        matches!(outcome, StartOutcome::Adopted(loaded) if loaded.records == 5_000),
+        matches!(outcome, StartOutcome::Loaded(loaded) if loaded.records == 5_000),
         "{outcome:?}"
     );
     for _ in 0..10_000 {

@@ -66,7 +66,7 @@ fn keys_after_restart(change: impl Fn(&mut Vec<u8>) -> Option<HashSeed>) -> u32 
     assert_eq!(Engine::seed_in(&metadata), seed);
     let (engine, _, outcome) =
         Engine::open_in_file(&options, 1, memory(2), Some(&metadata), now).expect("memory");
-    assert!(matches!(outcome, StartOutcome::Adopted(_)), "{outcome:?}");
+    assert!(matches!(outcome, StartOutcome::Loaded(_)), "{outcome:?}");
     let reader = engine.reader();
     let is_found = |key: &[u8; 4]| matches!(reader.get(KeyHash::of(key), key, now), Lookup::Hit(_));
     (0..KEYS).map(u32::to_le_bytes).filter(is_found).count() as u32

@@ -27,7 +27,7 @@ pub fn open(
     let metadata = saved.map(|saved| saved.metadata.as_slice());
     let (engine, shards, outcome) =
         Engine::open_in_file(options, 1, mapped, metadata, now).expect("memory in a file");
-    let is_expected = matches!(outcome, StartOutcome::Adopted(_)) == saved.is_some();
+    let is_expected = matches!(outcome, StartOutcome::Loaded(_)) == saved.is_some();
     assert!(is_expected, "unexpected start outcome: {outcome:?}");
     (memory, engine, shards)
 }

@@ -10,15 +10,15 @@ const EXPIRY: std::ops::Range<usize> = super::EXPIRY_AT as usize..super::EXPIRY_
 /// pending delayed flush; no value expires later. The conversion stops at the first invalid record;
 /// the caller must verify the records when it writes them to a file. Cost: one header read per
 /// record.
-pub fn date_records(records: &mut [u8], flush: Option<Expiry>, now: Now) {
+pub fn records_to_unix_time(records: &mut [u8], flush: Option<Expiry>, now: Now) {
     let mut at = 0;
     while at < records.len() {
         let Ok(received) = parse_without_checksum(&records[at..]) else { return };
         let (kind, total) = (received.draft.kind, received.total);
         if kind == RecordKind::Touch {
-            date_touch(&mut records[at..at + total], now);
+            touch_to_unix_time(&mut records[at..at + total], now);
         } else {
-            date_head(
+            head_to_unix_time(
                 &mut records[at..at + total],
                 flush.filter(|_| kind == RecordKind::Value),
                 now,
@@ -28,8 +28,8 @@ pub fn date_records(records: &mut [u8], flush: Option<Expiry>, now: Now) {
     }
 }
 
-/// Like [`date_records`], for the head of one large record: its bytes before the value.
-pub fn date_head(head: &mut [u8], flush: Option<Expiry>, now: Now) {
+/// Like [`records_to_unix_time`], for the head of one large record: its bytes before the value.
+pub fn head_to_unix_time(head: &mut [u8], flush: Option<Expiry>, now: Now) {
     let bits = u32::from_le_bytes(head[EXPIRY].try_into().expect("four bytes"));
     let expiry = unix(Expiry::from_bits(bits), now);
     let capped = match flush.map(|flush| unix(flush, now)) {
@@ -40,17 +40,17 @@ pub fn date_head(head: &mut [u8], flush: Option<Expiry>, now: Now) {
 }
 
 /// Rewrites the record, because its checksum covers the expiry times in the value of a touch.
-fn date_touch(record: &mut [u8], now: Now) {
+fn touch_to_unix_time(record: &mut [u8], now: Now) {
     let before = record.to_vec();
     let draft = parse_without_checksum(&before).expect("the caller parsed this record").draft;
     let Some(change) = ExpiryChange::of(draft.value[0]) else { return };
-    let dated = ExpiryChange {
+    let converted = ExpiryChange {
         before: unix(change.before, now),
         expiry: unix(change.expiry, now),
         ..change
     }
     .to_bytes();
-    Draft { value: [&dated, &[]], expiry: unix(draft.expiry, now), crc: None, ..draft }
+    Draft { value: [&converted, &[]], expiry: unix(draft.expiry, now), crc: None, ..draft }
         .fill(record);
 }
 

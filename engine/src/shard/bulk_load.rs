@@ -7,7 +7,7 @@
 
 use crate::index::{buckets_for, table_bytes};
 use crate::limits::GROWTH_STRIDE;
-use crate::marks::{CopyMark, Marks, Part};
+use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::HEADER_BYTES;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -28,7 +28,7 @@ pub(crate) struct BulkLoad {
 }
 
 struct BulkCopy {
-    part: Part,
+    part: SourceShard,
     mark: CopyMark,
     is_done: bool,
 }
@@ -48,7 +48,7 @@ impl Shard {
     /// Prepares the shard for the copy of `part` with this mark and about `keys` keys. Call it
     /// before the first record is installed. If the shard is nearly empty, this costs the
     /// allocation of an index, about 1 ms per million keys.
-    pub fn prepare_copy(&mut self, part: Part, mark: CopyMark, keys: u64) {
+    pub fn prepare_copy(&mut self, part: SourceShard, mark: CopyMark, keys: u64) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let is_empty = owner.index.keys() == 0;
         let bulk_load = &mut owner.bulk_load;
@@ -120,7 +120,7 @@ impl Owner {
     }
 
     /// Whether all records of `part` are known to have this mark.
-    pub(crate) fn has_only_copied(&self, part: Part, mark: CopyMark) -> bool {
+    pub(crate) fn has_only_copied(&self, part: SourceShard, mark: CopyMark) -> bool {
         let is_this_copy = |copy: &BulkCopy| copy.part == part && copy.mark == mark;
         self.bulk_load.changes == self.log.changes && self.bulk_load.copies.iter().any(is_this_copy)
     }

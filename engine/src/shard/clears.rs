@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::hash::SlotSpan;
 use crate::limits::CLEARS_MAX;
-use crate::marks::Part;
+use crate::marks::SourceShard;
 use crate::record::RecordView;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -66,7 +66,7 @@ pub(crate) struct Clears {
 struct ClearEntry {
     number: u64,
     clear: SlotClear,
-    part: Part,
+    part: SourceShard,
     /// Records before this point of the log were cleared.
     log_end: LogEnd,
 }
@@ -88,7 +88,13 @@ impl Clears {
 
     /// Adds a clear. Returns false if there were too many, and the oldest was forgotten although
     /// followers may need it.
-    fn add(&mut self, clear: SlotClear, part: Part, slabs: &Slabs, followed: Version) -> bool {
+    fn add(
+        &mut self,
+        clear: SlotClear,
+        part: SourceShard,
+        slabs: &Slabs,
+        followed: Version,
+    ) -> bool {
         // A follower that skips the older of two clears removes the same keys.
         self.recent.retain(|old| {
             let is_done = old.clear.version <= followed && old.log_end.is_gone(slabs);
@@ -118,7 +124,12 @@ impl Shard {
 impl Owner {
     /// Records that all records of `part` in some slots have been removed. `version` is that of the
     /// clear in the log that this node follows, if it follows one.
-    pub(crate) fn note_cleared(&mut self, slots: SlotSpan, part: Part, version: Option<Version>) {
+    pub(crate) fn note_cleared(
+        &mut self,
+        slots: SlotSpan,
+        part: SourceShard,
+        version: Option<Version>,
+    ) {
         let version = version.unwrap_or_else(|| self.clock.next(0));
         self.clock.observe(version);
         let clear = SlotClear { slots, version };

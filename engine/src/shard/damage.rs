@@ -28,7 +28,7 @@ use crate::write::Write;
 
 /// A report of corrupted memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damaged {
+pub struct CorruptionReport {
     /// Byte offset in the node's memory, and in its memory file if there is one.
     pub offset: u64,
     /// The live record that was lost; `None`: the record was dead, or is not known yet.
@@ -52,7 +52,7 @@ pub(super) struct Damage {
     /// The current evacuation.
     evacuation: Option<Evacuation>,
     /// Reports that [`Shard::take_damaged`] has not returned yet.
-    found: Vec<Damaged>,
+    found: Vec<CorruptionReport>,
 }
 
 /// A scan of the index for live records in these slabs.
@@ -66,7 +66,7 @@ impl Shard {
     /// [`ShardStats`](crate::ShardStats) counts all of them. Reads of the lost records miss.
     /// Followers of a primary may have an older record of the key, or none: a delete makes them
     /// consistent. A replica can ask its primary to [repeat](Shard::repeat) the record.
-    pub fn take_damaged(&mut self) -> Vec<Damaged> {
+    pub fn take_damaged(&mut self) -> Vec<CorruptionReport> {
         std::mem::take(&mut self.owner.damage.found)
     }
 }
@@ -83,7 +83,7 @@ impl Owner {
             self.reclaimer.job = None;
         }
         self.part(shared).counters.damaged_slabs.add(1);
-        self.note_damage(Damaged { offset, lost: None });
+        self.note_damage(CorruptionReport { offset, lost: None });
         if state == SlabState::Held {
             // Its records are no longer reliable for followers, and retiring the slab invalidates
             // their positions.
@@ -128,7 +128,7 @@ impl Owner {
         is_intact
     }
 
-    fn note_damage(&mut self, damaged: Damaged) {
+    fn note_damage(&mut self, damaged: CorruptionReport) {
         if self.damage.found.len() < DAMAGED_MAX {
             self.damage.found.push(damaged);
         }
@@ -219,7 +219,7 @@ impl Owner {
             // This loss will not be reported, so followers would not learn of it.
             self.invalidate_positions();
         }
-        self.note_damage(Damaged { offset: location.offset(), lost: Some(lost) });
+        self.note_damage(CorruptionReport { offset: location.offset(), lost: Some(lost) });
     }
 
     /// Retires an emptied slab. Changes in it that followers have not read are lost.

@@ -24,7 +24,7 @@ pub use mode::{BackupTimes, ClockGap, InstallMode};
 
 /// The result of installing a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Installed {
+pub enum InstallOutcome {
     /// The record was stored, or its change was applied.
     Applied,
     /// The shard already has this version or a newer one.
@@ -37,13 +37,17 @@ pub enum Installed {
     /// turn.
     TryAgain,
     /// The key belongs to another shard of this node.
-    ElsewhereHere(crate::hash::ShardId),
+    WrongShard(crate::hash::ShardId),
 }
 
 impl Shard {
     /// Installs the record at the start of `bytes`, and returns the result and the record's length.
     /// A corrupted record changes nothing. Cost: that of a set, plus a checksum.
-    pub fn install(&mut self, bytes: &[u8], now: Now) -> Result<(Installed, usize), RecordError> {
+    pub fn install(
+        &mut self,
+        bytes: &[u8],
+        now: Now,
+    ) -> Result<(InstallOutcome, usize), RecordError> {
         self.install_as(parse(bytes)?, InstallMode::default(), now)
     }
 
@@ -54,7 +58,7 @@ impl Shard {
         bytes: &[u8],
         mode: InstallMode,
         now: Now,
-    ) -> Result<(Installed, usize), RecordError> {
+    ) -> Result<(InstallOutcome, usize), RecordError> {
         self.install_as(parse(bytes)?, mode, now)
     }
 
@@ -66,7 +70,7 @@ impl Shard {
         bytes: &[u8],
         times: BackupTimes,
         now: Now,
-    ) -> Result<(Installed, usize), RecordError> {
+    ) -> Result<(InstallOutcome, usize), RecordError> {
         self.install_as(parse_without_checksum(bytes)?, InstallMode::of_backup(times, now), now)
     }
 
@@ -75,7 +79,7 @@ impl Shard {
         received: ParsedRecord<'_>,
         mode: InstallMode,
         now: Now,
-    ) -> Result<(Installed, usize), RecordError> {
+    ) -> Result<(InstallOutcome, usize), RecordError> {
         let ParsedRecord { mut draft, total } = received;
         let (owner, shared) = (&mut self.owner, &*self.shared);
         if !draft.version.is_possible() {
@@ -110,18 +114,18 @@ impl Owner {
         draft: &Draft<'_>,
         mode: InstallMode,
         now: Now,
-    ) -> Installed {
+    ) -> InstallOutcome {
         let hash = KeyHash::of(draft.key);
         let home = hash.shard(shared.options.shards);
         if home != self.shard_id() {
-            return Installed::ElsewhereHere(home);
+            return InstallOutcome::WrongShard(home);
         }
         if draft.kind == RecordKind::Tombstone && tombstone_cause(draft.token) == TOKEN_EVICTED {
             self.part(shared).counters.evicted_by_peers.add(1);
         }
         self.clock.observe(draft.version);
         if draft.version <= self.flushed(shared) {
-            return Installed::Older;
+            return InstallOutcome::Older;
         }
         if let Some(place) = self.find(shared, hash, draft.key) {
             let view = RecordView::at(&shared.arena, place.location);
@@ -129,11 +133,13 @@ impl Owner {
             // If the clock of the backed-up node was ahead, versions in the backup can be in the
             // future. Anything that clients have written here is newer.
             if mode.is_backup && !is_restored && draft.version.unix_millis() > now.unix_millis {
-                return Installed::Older;
+                return InstallOutcome::Older;
             }
             match compare(view, draft, mode.copy, self.exchanged.is_some()) {
-                RelativeAge::Same if mode.is_backup && !is_restored => return Installed::Older,
-                RelativeAge::Newer => return Installed::Older,
+                RelativeAge::Same if mode.is_backup && !is_restored => {
+                    return InstallOutcome::Older;
+                }
+                RelativeAge::Newer => return InstallOutcome::Older,
                 RelativeAge::Same => {
                     view.set_mark(mode.copy.map_or(view.mark(), |mark| mark.0));
                     return self.install_expiry(shared, draft.key, view, draft.expiry, now);
@@ -161,18 +167,18 @@ impl Owner {
         hash: KeyHash,
         draft: &Draft<'_>,
         now: Now,
-    ) -> Installed {
+    ) -> InstallOutcome {
         let room = self.make_room(shared, draft.shape().total(), draft.expiry, now);
         match room.and_then(|()| self.put(shared, hash, draft, now)) {
-            Ok(_) => return Installed::Applied,
-            Err(Shortage::Temporary) => return Installed::TryAgain,
+            Ok(_) => return InstallOutcome::Applied,
+            Err(Shortage::Temporary) => return InstallOutcome::TryAgain,
             Err(Shortage::Permanent) => self.part(shared).counters.no_memory.add(1),
         }
         if let Some(place) = self.find(shared, hash, draft.key) {
             self.remove_key(shared, place);
         }
         self.forget(draft.version);
-        Installed::NoMemory
+        InstallOutcome::NoMemory
     }
 
     /// Installs a record that expired in transit. It still deletes older records. If changes are
@@ -184,20 +190,20 @@ impl Owner {
         hash: KeyHash,
         draft: &Draft<'_>,
         now: Now,
-    ) -> Installed {
+    ) -> InstallOutcome {
         let present = self.find(shared, hash, draft.key);
         let is_recent = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
         if shared.options.log_changes && (present.is_some() || is_recent) {
             let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
             let tombstone =
                 Draft { token, mark, ..Draft::tombstone(draft.version, draft.key, now) };
-            if self.replace(shared, hash, &tombstone, now) == Installed::TryAgain {
-                return Installed::TryAgain;
+            if self.replace(shared, hash, &tombstone, now) == InstallOutcome::TryAgain {
+                return InstallOutcome::TryAgain;
             }
         } else if let Some(place) = present {
             self.remove_key(shared, place);
         }
-        Installed::Expired
+        InstallOutcome::Expired
     }
 
     /// A touch applies only to the version that it names; other versions have their own expiry.
@@ -207,7 +213,7 @@ impl Owner {
         draft: &Draft<'_>,
         mode: InstallMode,
         now: Now,
-    ) -> Result<Installed, RecordError> {
+    ) -> Result<InstallOutcome, RecordError> {
         let change =
             ExpiryChange::of(draft.value[0]).ok_or(RecordError::Kind(RecordKind::Touch as u8))?;
         let before = mode.expiry(change.before, now);
@@ -216,7 +222,7 @@ impl Owner {
         let hash = KeyHash::of(draft.key);
         let home = hash.shard(shared.options.shards);
         if home != self.shard_id() {
-            return Ok(Installed::ElsewhereHere(home));
+            return Ok(InstallOutcome::WrongShard(home));
         }
         self.clock.observe(draft.version);
         let place = self.find(shared, hash, draft.key);
@@ -224,21 +230,21 @@ impl Owner {
         let is_client_write =
             |view: RecordView<'_>| mode.is_backup && view.token() & TOKEN_RESTORED == 0;
         if view.is_some_and(|view| view.version() > change.version || is_client_write(view)) {
-            return Ok(Installed::Older);
+            return Ok(InstallOutcome::Older);
         }
         let is_target = |view: &RecordView<'_>| {
             view.version() == change.version && view.kind() == RecordKind::Value
         };
         if let Some(view) = view.filter(is_target)
             && self.install_expiry(shared, draft.key, view, change.expiry, now)
-                == Installed::Applied
+                == InstallOutcome::Applied
         {
-            return Ok(Installed::Applied);
+            return Ok(InstallOutcome::Applied);
         }
         // The record arrives with its new expiry, or after this touch. Followers may already have
         // the old one.
         self.forward_touch(shared, draft.key, change, now);
-        Ok(Installed::Older)
+        Ok(InstallOutcome::Older)
     }
 
     /// Updates the expiry of a record that is already present, and logs a touch for followers.
@@ -249,16 +255,16 @@ impl Owner {
         view: RecordView<'_>,
         expiry: Expiry,
         now: Now,
-    ) -> Installed {
+    ) -> InstallOutcome {
         let change = ExpiryChange { version: view.version(), before: view.expiry(), expiry };
         if change.before == expiry || view.kind() == RecordKind::Tombstone {
-            return Installed::Older;
+            return InstallOutcome::Older;
         }
         view.set_expiry(expiry);
         let id = self.slab_of(shared, view.location());
         self.widen_expiry(id, expiry);
         self.forward_touch(shared, key, change, now);
-        Installed::Applied
+        InstallOutcome::Applied
     }
 
     /// Logs a received touch for followers of this node. If several nodes accept writes, touches
@@ -274,7 +280,7 @@ impl Owner {
         shared: &Shared,
         draft: &Draft<'_>,
         mode: InstallMode,
-    ) -> Result<Installed, RecordError> {
+    ) -> Result<InstallOutcome, RecordError> {
         let bytes: &[u8; 8] =
             draft.value[0].try_into().map_err(|_| RecordError::Kind(RecordKind::Flush as u8))?;
         let version = Version(u64::from_le_bytes(*bytes));
@@ -288,7 +294,11 @@ impl Owner {
         {
             shared.pending_flush.request(draft.version, draft.expiry);
         }
-        Ok(if self.raise_flushed(shared, version) { Installed::Applied } else { Installed::Older })
+        Ok(if self.raise_flushed(shared, version) {
+            InstallOutcome::Applied
+        } else {
+            InstallOutcome::Older
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use crate::hash::KeyHash;
 use crate::marks::Marks;
 use crate::metadata::{LoadRefusal, LoadSummary, ShardMetadata, SlabForm, SlabMetadata};
 use crate::record::{Location, ParsedRecord, RecordKind, RecordView, parse_without_checksum};
-use crate::shard::install::{InstallMode, Installed};
+use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -124,17 +124,19 @@ impl Shard {
             let installed =
                 self.owner.install_value(shared, &received.draft, InstallMode::default(), now);
             return Ok(match installed {
-                Installed::TryAgain if *waits_left > 0 => {
+                InstallOutcome::TryAgain if *waits_left > 0 => {
                     *waits_left -= 1;
                     self.maintain_or_pause(now);
                     continue;
                 }
-                Installed::Applied => {
+                InstallOutcome::Applied => {
                     LoadSummary { records: 1, bytes: received.total as u64, ..nothing }
                 }
-                Installed::Expired => LoadSummary { expired: 1, ..nothing },
-                Installed::NoMemory | Installed::TryAgain => LoadSummary { lost: 1, ..nothing },
-                Installed::Older | Installed::ElsewhereHere(_) => nothing,
+                InstallOutcome::Expired => LoadSummary { expired: 1, ..nothing },
+                InstallOutcome::NoMemory | InstallOutcome::TryAgain => {
+                    LoadSummary { lost: 1, ..nothing }
+                }
+                InstallOutcome::Older | InstallOutcome::WrongShard(_) => nothing,
             });
         }
     }

@@ -50,7 +50,7 @@ pub enum KeyHistory<'s> {
 
 /// A live record that was evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Evicted {
+pub struct EvictedRecord {
     /// The key.
     pub key: Box<[u8]>,
     /// Whether it was fetched since it was stored.
@@ -68,7 +68,7 @@ pub(super) struct Removals {
     /// Oldest first. The ring's memory is only touched as it fills.
     ring: VecDeque<Removal>,
     /// Records evicted since the last [`Shard::take_evicted`]; `None` if they are not collected.
-    evicted: Option<Vec<Evicted>>,
+    evicted: Option<Vec<EvictedRecord>>,
 }
 
 struct Removal {
@@ -120,7 +120,7 @@ impl Shard {
 
     /// Returns the records evicted since the last call, at most
     /// [`EVICTED_MAX`].
-    pub fn take_evicted(&mut self) -> Vec<Evicted> {
+    pub fn take_evicted(&mut self) -> Vec<EvictedRecord> {
         self.owner.removals.evicted.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -173,7 +173,7 @@ impl Owner {
         if let Some(evicted) =
             self.removals.evicted.as_mut().filter(|evicted| evicted.len() < EVICTED_MAX)
         {
-            evicted.push(Evicted {
+            evicted.push(EvictedRecord {
                 key: view.key().into(),
                 fetched: view.fetched(),
                 expiry: view.expiry(),

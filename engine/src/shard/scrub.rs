@@ -26,7 +26,7 @@ pub struct ScrubProgress {
 impl Shard {
     /// Verifies the checksum of a key's record, which the caller suspects to be corrupted. On a
     /// mismatch its slab is emptied as in [`Shard::scrub_step`]. Cost: one pass over the record.
-    pub fn examine(&mut self, key: &[u8]) {
+    pub fn verify_key(&mut self, key: &[u8]) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let Some(place) = owner.find(shared, KeyHash::of(key), key) else { return };
         owner.is_intact_at(shared, place.location);

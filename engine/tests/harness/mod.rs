@@ -7,8 +7,9 @@ pub mod memory;
 use std::collections::HashMap;
 
 use ringcache_engine::{
-    ClockGap, CopyMark, Delete, Engine, EngineOptions, Expiry, InstallMode, Installed, KeyHash,
-    LargeRecord, Lookup, Now, Op, Outcome, Reader, Seconds, Shard, Status, Store, StoreMode, Write,
+    ClockGap, CopyMark, Delete, Engine, EngineOptions, Expiry, InstallMode, InstallOutcome,
+    KeyHash, LargeRecord, Lookup, Now, Op, Outcome, Reader, Seconds, Shard, Status, Store,
+    StoreMode, Write,
 };
 
 pub const START: u64 = 1_800_000_000_000;
@@ -123,7 +124,7 @@ impl Node {
     pub fn install(&mut self, mut bytes: &[u8], mark: Option<CopyMark>) {
         while !bytes.is_empty() {
             let (installed, total) = self.install_one(0, bytes, mark);
-            if let Installed::ElsewhereHere(shard) = installed {
+            if let InstallOutcome::WrongShard(shard) = installed {
                 self.install_one(usize::from(shard.0), bytes, mark);
             }
             self.reader.end_turn();
@@ -136,7 +137,7 @@ impl Node {
         shard: usize,
         bytes: &[u8],
         mark: Option<CopyMark>,
-    ) -> (Installed, usize) {
+    ) -> (InstallOutcome, usize) {
         let shard = &mut self.shards[shard];
         let installed = match mark {
             Some(mark) => shard.install_in_mode(

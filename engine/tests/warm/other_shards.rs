@@ -46,7 +46,7 @@ fn other_shards_continue_the_clock_and_a_pending_flush() {
     }
     let (mut node, outcome) = Node::start(&with(2), node.stop(), true);
     assert!(
-        matches!(outcome, StartOutcome::Adopted(loaded) if loaded.records == 100),
+        matches!(outcome, StartOutcome::Loaded(loaded) if loaded.records == 100),
         "{outcome:?}"
     );
     assert!((0..1000u32).all(|number| node.set(format!("new{number}").as_bytes(), b"v") > before));
@@ -75,7 +75,7 @@ fn a_restart_into_less_memory_evicts() {
     let mut node = Node::open(&with(1, 8 << 20));
     (0..50_000u64).for_each(|number| _ = node.set(format!("key{number}").as_bytes(), &[b'v'; 100]));
     let (node, outcome) = Node::start(&with(2, 2 << 20), node.stop(), true);
-    assert!(matches!(outcome, StartOutcome::Adopted(_)), "{outcome:?}");
+    assert!(matches!(outcome, StartOutcome::Loaded(_)), "{outcome:?}");
     assert!(node.engine.memory_used() <= 2 << 20, "{}", node.engine.memory_used());
     assert!(node.items() > 8_000, "{}", node.items());
 }
@@ -96,7 +96,7 @@ fn shards_evict_for_each_other_while_they_load() {
         keys.take(4_000).for_each(|key| _ = node.set(&key, &[b'v'; 20_000]));
     }
     let (node, outcome) = Node::start(&with(2, 96), node.stop(), true);
-    let StartOutcome::Adopted(loaded) = outcome else { panic!("{outcome:?}") };
+    let StartOutcome::Loaded(loaded) = outcome else { panic!("{outcome:?}") };
     let items: Vec<u64> =
         node.shards.iter().map(|shard| node.engine.stats(shard.id()).items).collect();
     assert_eq!(

@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Authority, InstallMode, Part, ShardId, Version};
+use ringcache_engine::{Authority, InstallMode, ShardId, SourceShard, Version};
 
 use crate::counters::ReceiverCounters;
 use crate::history::{Progress, ReplicationState, ShardOffset};
@@ -54,7 +54,7 @@ pub enum ReceiverEvent {
 /// another shard has finished a job, call [`LogReceiver::handle_done`]. After the link has ended,
 /// [`LogReceiver::into_progress`] returns the state from which the next link resumes.
 pub struct LogReceiver {
-    part: Part,
+    part: SourceShard,
     /// Both ends accept writes: there is no sweep, and the newer version wins.
     is_peer: bool,
     /// This node is a primary that imports slots from the other node. An import has no sweep.
@@ -130,7 +130,7 @@ impl LogReceiver {
     /// `value_bytes_max` bytes, the record is not installed and its key is deleted.
     #[expect(clippy::too_many_arguments, reason = "called once, with all parts of a link")]
     pub fn new(
-        part: Part,
+        part: SourceShard,
         mut request: FollowRequest,
         progress: Progress,
         value_bytes_max: u32,

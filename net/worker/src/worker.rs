@@ -238,7 +238,7 @@ impl Worker {
         self.start_sends();
         self.drop_blocked_resumes();
         let shard_has_work = self.local.shard.maintain(self.local.now);
-        if self.local.shard.needs_others() {
+        if self.local.shard.is_memory_short() {
             self.wake_others();
         }
         self.flush_outbox();

@@ -81,7 +81,7 @@ fn backup(compresses: bool) -> Vec<u8> {
         let mut cursor = SlotCursor::new(Slot(0), last);
         while !cursor.is_done() {
             let (mut records, mut large) = (Vec::new(), Vec::new());
-            cursor.hand_out(shard, NOW, 900, &mut records, &mut large);
+            cursor.read_pinned(shard, NOW, 900, &mut records, &mut large);
             if !records.is_empty() {
                 writer.records(number, &records).expect("writable");
             }

@@ -35,7 +35,7 @@ fuzz_target!(|data: &[u8]| {
         0 => {
             let (node, outcome) = Node::start(&options, file, data);
             assert!(
-                !matches!(outcome, StartOutcome::Adopted(_)) || data == metadata,
+                !matches!(outcome, StartOutcome::Loaded(_)) || data == metadata,
                 "{outcome:?}"
             );
             node.check();

@@ -65,7 +65,7 @@ impl ComparedNode for LocalNode {
         let cut = Arc::new(cut.clone());
         let mut all = SlotDigests::default();
         for shard in 0..self.tasks.workers() {
-            let (mut cursor, mut is_done) = (SlotCursor::all().as_on(self.seed), false);
+            let (mut cursor, mut is_done) = (SlotCursor::all().with_seed(self.seed), false);
             let mut digests = SlotDigests::default();
             while !is_done {
                 let cut = Arc::clone(&cut);
@@ -113,7 +113,8 @@ impl ComparedNode for LocalNode {
             while from < hashes.len() {
                 let hashes = Arc::clone(&hashes);
                 let step = move |context: &mut ShardContext<'_>| {
-                    let looked_at = context.shard.look(&hashes[from..], context.now, &mut all);
+                    let looked_at =
+                        context.shard.digest_keys(&hashes[from..], context.now, &mut all);
                     (from + looked_at, all)
                 };
                 (from, all) = self.tasks.run_on(shard, step)?;
@@ -170,7 +171,7 @@ impl LocalNode {
     ) -> Result<bool, VerifyError> {
         let slots = Arc::new(slots.clone());
         for shard in 0..self.tasks.workers() {
-            let (mut cursor, mut is_done) = (SlotCursor::within(range).as_on(self.seed), false);
+            let (mut cursor, mut is_done) = (SlotCursor::within(range).with_seed(self.seed), false);
             while !is_done {
                 let slots = Arc::clone(&slots);
                 let step = move |context: &mut ShardContext<'_>| {
@@ -215,11 +216,11 @@ impl LocalNode {
     ) -> Result<(), VerifyError> {
         let traces: Arc<[KeyTrace]> = traces.into();
         for shard in 0..self.tasks.workers() {
-            let (mut cursor, mut is_done) = (SlotCursor::all().as_on(seed), false);
+            let (mut cursor, mut is_done) = (SlotCursor::all().with_seed(seed), false);
             while !is_done {
                 let traces = Arc::clone(&traces);
                 let step = move |context: &mut ShardContext<'_>| {
-                    let is_done = context.shard.repeat_for_other(&mut cursor, &traces, context.now);
+                    let is_done = context.shard.repeat_with_seed(&mut cursor, &traces, context.now);
                     (cursor, is_done)
                 };
                 (cursor, is_done) = self.tasks.run_on(shard, step)?;

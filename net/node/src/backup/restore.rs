@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
-    BackupTimes, Expiry, Installed, Now, RecordHead, RecordKind, Seconds, Shard,
+    BackupTimes, Expiry, InstallOutcome, Now, RecordHead, RecordKind, Seconds, Shard,
 };
 use ringcache_worker::channel::{self, Receiver, RecvTimeoutError, SyncSender};
 use ringcache_worker::clock::Clock;
@@ -48,13 +48,13 @@ impl RestoreCounts {
         self.refused += other.refused;
     }
 
-    fn count(&mut self, installed: Installed) {
+    fn count(&mut self, installed: InstallOutcome) {
         match installed {
-            Installed::Applied => self.applied += 1,
-            Installed::Older => self.older += 1,
-            Installed::Expired => self.expired += 1,
-            Installed::NoMemory | Installed::TryAgain => self.no_memory += 1,
-            Installed::ElsewhereHere(shard) => panic!("misrouted a record of shard {}", shard.0),
+            InstallOutcome::Applied => self.applied += 1,
+            InstallOutcome::Older => self.older += 1,
+            InstallOutcome::Expired => self.expired += 1,
+            InstallOutcome::NoMemory | InstallOutcome::TryAgain => self.no_memory += 1,
+            InstallOutcome::WrongShard(shard) => panic!("misrouted a record of shard {}", shard.0),
         }
     }
 }
@@ -161,7 +161,7 @@ pub fn into_shards(
                             batch.install_all(shard, clock, &mut counts);
                         }
                     });
-                    shard.rest();
+                    shard.mark_idle();
                     counts
                 };
                 let started = thread.spawn_scoped(scope, own);
@@ -318,7 +318,7 @@ impl Batch {
                 break;
             }
             let installed = shard.restore(&bytes[offset as usize..], self.times, now);
-            if let Ok((Installed::TryAgain, _)) = installed {
+            if let Ok((InstallOutcome::TryAgain, _)) = installed {
                 break;
             }
             self.next += 1;

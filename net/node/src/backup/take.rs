@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{
-    Engine, LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, date_head,
-    date_records,
+    Engine, LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, head_to_unix_time,
+    records_to_unix_time,
 };
 use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clock::Clock;
@@ -260,15 +260,15 @@ impl WalkStep {
     fn run(mut self, context: &mut ShardContext<'_>) -> Self {
         self.read(context);
         let (flush, now) = (context.shard.pending_flush(), context.now);
-        date_records(&mut self.records, flush, now);
-        self.large.iter_mut().for_each(|large| date_head(&mut large.head, flush, now));
+        records_to_unix_time(&mut self.records, flush, now);
+        self.large.iter_mut().for_each(|large| head_to_unix_time(&mut large.head, flush, now));
         self
     }
 
     fn read(&mut self, context: &mut ShardContext<'_>) {
         self.end = match &mut self.walk {
             Walk::Slots(cursor, start) => {
-                cursor.hand_out(
+                cursor.read_pinned(
                     context.shard,
                     context.now,
                     BACKUP_STEP_BYTES,
@@ -342,7 +342,7 @@ impl RunningBackup<'_> {
             if let FileFault::Memory { key } = &fault {
                 // Removes the corrupted record, so that the next attempt succeeds.
                 let key = key.clone();
-                self.tasks.run_on(shard, move |context| context.shard.examine(&key))?;
+                self.tasks.run_on(shard, move |context| context.shard.verify_key(&key))?;
             }
             return Err(BackupError::at(self.path)(fault));
         }

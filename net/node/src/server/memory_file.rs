@@ -125,7 +125,7 @@ impl LockedMemoryFile {
         hash_seed::set(seed, saved);
         let (engine, shards, outcome) =
             Engine::open_in_file(options, options.shards, memory, saved, clock.now())?;
-        let is_loaded = matches!(outcome, StartOutcome::Adopted(_));
+        let is_loaded = matches!(outcome, StartOutcome::Loaded(_));
         log_outcome(&path, outcome);
         let replication_state = replication_state.filter(|_| is_loaded).unwrap_or_default();
         Ok(InitialState {
@@ -177,8 +177,8 @@ fn log_outcome(path: &Path, outcome: StartOutcome) {
                 "cannot use the records in the memory file: the cache starts empty"
             );
         }
-        StartOutcome::Adopted(adopted) => {
-            let (records, bytes, expired) = (adopted.records, adopted.bytes, adopted.expired);
+        StartOutcome::Loaded(loaded) => {
+            let (records, bytes, expired) = (loaded.records, loaded.bytes, loaded.expired);
             tracing::info!(
                 %file,
                 records,

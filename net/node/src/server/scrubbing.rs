@@ -17,8 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{
-    Damaged, Delete, HashSeed, KeyHash, KeyTrace, Lookup, LostRecord, Op, ScrubCursor, ShardId,
-    ShardStats, Write,
+    CorruptionReport, Delete, HashSeed, KeyHash, KeyTrace, Lookup, LostRecord, Op, ScrubCursor,
+    ShardId, ShardStats, Write,
 };
 use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
@@ -209,8 +209,8 @@ fn pause(pass: Duration, bytes: u64) -> Duration {
 
 /// Logs the offsets of corrupted memory. If the same offset appears repeatedly, a memory module is
 /// probably defective.
-fn log_damage(shard: u16, found: &[Damaged]) {
-    for Damaged { offset, lost } in found.iter().take(SCRUB_LINES_MAX) {
+fn log_damage(shard: u16, found: &[CorruptionReport]) {
+    for CorruptionReport { offset, lost } in found.iter().take(SCRUB_LINES_MAX) {
         let offset = format_args!("{offset:#x}");
         match lost {
             None => tracing::error!(shard, offset, "checksum mismatch: corrupted record in memory"),

@@ -212,7 +212,7 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
             }
             let candidate = stage.candidate(read, read_context.reader);
             let found =
-                read_context.reader.resolve(candidate, read.hash, read.key, read_context.now);
+                read_context.reader.compare(candidate, read.hash, read.key, read_context.now);
             if matches!(found, Lookup::Miss(_)) && read_context.asks_for(read.hash, read.key) {
                 self.answered += 1;
                 return Err(ReplyDelay::Cold(*read));
@@ -221,7 +221,7 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
                 && record.value().len() >= PINNED_VALUE_BYTES_MIN
                 && read_context.may_wait
                 && read.reply.has_value()
-                && record.has_to_wait()
+                && record.is_pin_limit_reached()
             {
                 let read = *read;
                 self.give_up();

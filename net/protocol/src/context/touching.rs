@@ -30,7 +30,7 @@ impl<'r> CommandContext<'_, '_, 'r> {
             return false;
         };
         self.waits_for_sends =
-            record.value().len() >= PINNED_VALUE_BYTES_MIN && record.has_to_wait();
+            record.value().len() >= PINNED_VALUE_BYTES_MIN && record.is_pin_limit_reached();
         self.waits_for_sends
     }
 

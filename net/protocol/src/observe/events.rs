@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::Write;
 use std::net::SocketAddr;
 
-use ringcache_engine::{Evicted, Lookup, Miss, Now, Outcome, Status, Store, StoreMode};
+use ringcache_engine::{EvictedRecord, Lookup, Miss, Now, Outcome, Status, Store, StoreMode};
 
 use super::Streams;
 use crate::dump::push_encoded;
@@ -43,7 +43,7 @@ pub enum WatchEvent<'e> {
         outcome: &'e Outcome,
     },
     /// A record was evicted.
-    Evict(&'e Evicted, Now),
+    Evict(&'e EvictedRecord, Now),
     /// A connection was opened.
     Open(Peer),
     /// A connection was closed.

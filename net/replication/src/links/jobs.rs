@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use ringcache_engine::{
-    ClearCursor, CopyMark, InstallMode, Installed, KeyHash, Part, RecordError, ShardId, SlotClear,
-    SweepCursor, Version,
+    ClearCursor, CopyMark, InstallMode, InstallOutcome, KeyHash, RecordError, ShardId, SlotClear,
+    SourceShard, SweepCursor, Version,
 };
 
 use super::{Endpoint, LinkContext, LinkMessage, WorkerLinks};
@@ -45,7 +45,7 @@ impl Shards for LinkShards<'_, '_> {
         &mut self,
         bytes: &[u8],
         mode: InstallMode,
-    ) -> Result<(Installed, usize), RecordError> {
+    ) -> Result<(InstallOutcome, usize), RecordError> {
         self.context.shard.install_in_mode(bytes, mode, self.context.moment.now)
     }
 
@@ -59,7 +59,7 @@ impl Shards for LinkShards<'_, '_> {
         self.run_on_all(id, || ShardWork::BeginCopy { copy, cursor: SweepCursor::default() });
     }
 
-    fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, id: JobId) {
+    fn sweep(&mut self, part: SourceShard, mark: CopyMark, position: Version, id: JobId) {
         self.run_on_all(id, || ShardWork::Sweep {
             part,
             mark,
@@ -68,7 +68,7 @@ impl Shards for LinkShards<'_, '_> {
         });
     }
 
-    fn clear(&mut self, part: Part, clear: SlotClear, id: JobId) {
+    fn clear(&mut self, part: SourceShard, clear: SlotClear, id: JobId) {
         self.context.host.note_full_copy();
         self.run_on_all(id, || ShardWork::Clear(ClearCursor::following(clear, part)));
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{HashSeed, Part, ShardId};
+use ringcache_engine::{HashSeed, ShardId, SourceShard};
 
 use super::owner::LinkOwner;
 use super::{Endpoint, Link, TableEntry, WorkerLinks};
@@ -181,7 +181,8 @@ impl WorkerLinks {
             counters: Arc::clone(&counters),
         };
         // The seed of the source is known when it has accepted the link.
-        let part = Part { seed: HashSeed::own(), shards: peer.shards, shard: ShardId(shard) };
+        let part =
+            SourceShard { seed: HashSeed::own(), shards: peer.shards, shard: ShardId(shard) };
         let timeout = self.replication.options.timeout;
         let receiver = LogReceiver::new(
             part,

@@ -6,7 +6,7 @@
 //! prefetched.
 
 use ringcache_engine::{
-    InstallMode, Installed, Now, RecordError, RecordHead, Version, tombstone_of,
+    InstallMode, InstallOutcome, Now, RecordError, RecordHead, Version, tombstone_of,
 };
 
 use crate::counters::ReceiverCounters;
@@ -99,7 +99,7 @@ impl Batch {
             self.reached = reached;
             let rest = &records[self.at..];
             match shards.install(rest, mode) {
-                Ok((Installed::TryAgain, _)) => return BatchProgress::Partial,
+                Ok((InstallOutcome::TryAgain, _)) => return BatchProgress::Partial,
                 Ok((installed, total)) => {
                     note_installed(installed, &rest[..total], counters, for_others);
                     self.at += total;
@@ -123,18 +123,18 @@ impl Batch {
 }
 
 fn note_installed(
-    installed: Installed,
+    installed: InstallOutcome,
     record: &[u8],
     counters: &ReceiverCounters,
     for_others: &mut [Vec<u8>],
 ) {
     match installed {
-        Installed::ElsewhereHere(shard) => {
+        InstallOutcome::WrongShard(shard) => {
             for_others[usize::from(shard.0)].extend_from_slice(record)
         }
-        Installed::Applied => counters.applied.add(1),
-        Installed::Older | Installed::Expired => counters.older.add(1),
-        Installed::NoMemory | Installed::TryAgain => counters.no_memory.add(1),
+        InstallOutcome::Applied => counters.applied.add(1),
+        InstallOutcome::Older | InstallOutcome::Expired => counters.older.add(1),
+        InstallOutcome::NoMemory | InstallOutcome::TryAgain => counters.no_memory.add(1),
     }
 }
 
@@ -169,8 +169,8 @@ mod tests {
     use std::sync::Arc;
 
     use ringcache_engine::{
-        CopyMark, Engine, EngineOptions, Expiry, InstallMode, Installed, KeyHash, LogCursor,
-        LogStep, Now, Op, Part, RecordError, RecordHead, ShardId, SlotClear, Status, Store,
+        CopyMark, Engine, EngineOptions, Expiry, InstallMode, InstallOutcome, KeyHash, LogCursor,
+        LogStep, Now, Op, RecordError, RecordHead, ShardId, SlotClear, SourceShard, Status, Store,
         Version, Write,
     };
 
@@ -215,7 +215,7 @@ mod tests {
             &mut self,
             bytes: &[u8],
             _: InstallMode,
-        ) -> Result<(Installed, usize), RecordError> {
+        ) -> Result<(InstallOutcome, usize), RecordError> {
             let head = RecordHead::verify(bytes)?;
             let calls = self.0.get_mut();
             assert!(calls.prefetched.contains(&head.hash()), "a record that was not prefetched");
@@ -223,9 +223,9 @@ mod tests {
             calls.installed.push(head.hash());
             let shard = head.hash().shard(2);
             let installed = if shard == ShardId(0) {
-                Installed::Applied
+                InstallOutcome::Applied
             } else {
-                Installed::ElsewhereHere(shard)
+                InstallOutcome::WrongShard(shard)
             };
             Ok((installed, head.total))
         }
@@ -238,11 +238,11 @@ mod tests {
             unreachable!("a batch begins no copy");
         }
 
-        fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: JobId) {
+        fn sweep(&mut self, _: SourceShard, _: CopyMark, _: Version, _: JobId) {
             unreachable!("a batch sweeps nothing");
         }
 
-        fn clear(&mut self, _: Part, _: SlotClear, _: JobId) {
+        fn clear(&mut self, _: SourceShard, _: SlotClear, _: JobId) {
             unreachable!("a batch clears no slots");
         }
 

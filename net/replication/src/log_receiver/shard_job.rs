@@ -2,8 +2,8 @@
 
 use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
-    Authority, ClearCursor, CopyMark, InstallMode, Installed, Now, Part, Shard, SweepCursor,
-    Version,
+    Authority, ClearCursor, CopyMark, InstallMode, InstallOutcome, Now, Shard, SourceShard,
+    SweepCursor, Version,
 };
 
 /// Identifies a link of a worker. The generation distinguishes links that used the same index in
@@ -46,7 +46,7 @@ pub struct ShardJob {
 #[derive(Clone, Copy, Debug)]
 pub struct NewCopy {
     /// The keys that the copy covers.
-    pub part: Part,
+    pub part: SourceShard,
     /// The mark for its records.
     pub mark: CopyMark,
     /// The source whose flushes apply from now on.
@@ -77,7 +77,7 @@ pub enum ShardWork {
     /// Remove the records that a full copy did not include.
     Sweep {
         /// The keys that the copy covers.
-        part: Part,
+        part: SourceShard,
         /// The mark of its records.
         mark: CopyMark,
         /// The position of the copy.
@@ -120,9 +120,9 @@ impl ShardJob {
                         return false;
                     }
                     match shard.install_in_mode(&records[*at..], *mode, now) {
-                        Ok((Installed::TryAgain, _)) => return false,
+                        Ok((InstallOutcome::TryAgain, _)) => return false,
                         Ok((installed, total)) => {
-                            self.no_memory += u64::from(installed == Installed::NoMemory);
+                            self.no_memory += u64::from(installed == InstallOutcome::NoMemory);
                             *at += total;
                         }
                         // The link's worker has checked the length of each record.

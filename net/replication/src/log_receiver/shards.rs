@@ -1,7 +1,8 @@
 //! The interface between a [`LogReceiver`](super::LogReceiver) and the shards of its node.
 
 use ringcache_engine::{
-    CopyMark, InstallMode, Installed, KeyHash, Part, RecordError, ShardId, SlotClear, Version,
+    CopyMark, InstallMode, InstallOutcome, KeyHash, RecordError, ShardId, SlotClear, SourceShard,
+    Version,
 };
 
 use crate::history::HistoryId;
@@ -28,7 +29,7 @@ pub trait Shards {
         &mut self,
         bytes: &[u8],
         mode: InstallMode,
-    ) -> Result<(Installed, usize), RecordError>;
+    ) -> Result<(InstallOutcome, usize), RecordError>;
 
     /// Sends records to another shard. When it has installed them,
     /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be called with
@@ -43,12 +44,12 @@ pub trait Shards {
     /// Removes the keys of `part` that do not have `mark` from every shard, after a full copy that
     /// ended at `position`. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be
     /// called with `id` for each.
-    fn sweep(&mut self, part: Part, mark: CopyMark, position: Version, id: JobId);
+    fn sweep(&mut self, part: SourceShard, mark: CopyMark, position: Version, id: JobId);
 
     /// Removes the keys of `part` in some slots from every shard, before any record that is
     /// installed later. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be
     /// called with `id` for each shard.
-    fn clear(&mut self, part: Part, clear: SlotClear, id: JobId);
+    fn clear(&mut self, part: SourceShard, clear: SlotClear, id: JobId);
 
     /// Returns a mark that no recent full copy has used.
     fn next_mark(&mut self) -> CopyMark;

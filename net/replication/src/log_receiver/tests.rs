@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
-    CopyMark, HashSeed, InstallMode, Installed, Now, Part, RecordError, ShardId, SlotClear, Version,
+    CopyMark, HashSeed, InstallMode, InstallOutcome, Now, RecordError, ShardId, SlotClear,
+    SourceShard, Version,
 };
 
 use super::{FollowRequest, FrameKind, LinkError, LogReceiver, Moment, Progress, Shards, frame};
@@ -32,8 +33,12 @@ impl Shards for FullShard {
         true
     }
 
-    fn install(&mut self, _: &[u8], _: InstallMode) -> Result<(Installed, usize), RecordError> {
-        Ok((Installed::TryAgain, 0))
+    fn install(
+        &mut self,
+        _: &[u8],
+        _: InstallMode,
+    ) -> Result<(InstallOutcome, usize), RecordError> {
+        Ok((InstallOutcome::TryAgain, 0))
     }
 
     fn send_records(&mut self, _: ShardId, _: Vec<u8>, _: InstallMode, _: JobId) {
@@ -44,11 +49,11 @@ impl Shards for FullShard {
         unreachable!("the link has no full copy")
     }
 
-    fn sweep(&mut self, _: Part, _: CopyMark, _: Version, _: JobId) {
+    fn sweep(&mut self, _: SourceShard, _: CopyMark, _: Version, _: JobId) {
         unreachable!("the link has no full copy")
     }
 
-    fn clear(&mut self, _: Part, _: SlotClear, _: JobId) {
+    fn clear(&mut self, _: SourceShard, _: SlotClear, _: JobId) {
         unreachable!("no frame clears slots")
     }
 
@@ -69,7 +74,7 @@ fn moment() -> Moment {
 
 /// Creates a receiver whose link was accepted without a full copy.
 fn following() -> LogReceiver {
-    let part = Part { seed: HashSeed::own(), shards: 1, shard: ShardId(0) };
+    let part = SourceShard { seed: HashSeed::own(), shards: 1, shard: ShardId(0) };
     let request = FollowRequest::default();
     let timeout = Duration::from_secs(1);
     let out = &mut SendBuffer::default();
