@@ -19,7 +19,7 @@ const UNSAFE_FILES: [&str; 12] = [
     "net/uring/src/driver/uring.rs",
     "net/uring/src/driver/uring/buffers.rs",
     "net/uring/src/driver/uring/datagrams.rs",
-    "net/uring/src/driver/uring/flights.rs",
+    "net/uring/src/driver/uring/in_flight.rs",
     "net/uring/src/sys.rs",
     "net/uring/src/sys/process.rs",
     "net/uring/src/queue.rs",

@@ -13,8 +13,8 @@ use crate::reply::{FORBIDDEN, OK, ReadContext, UNKNOWN, Verb, refused};
 use crate::wire::line::{self, CommandLine, Tokens, is_noreply};
 
 pub mod binary;
-pub mod elsewhere;
 pub mod meta;
+pub mod routing;
 pub mod stats;
 pub mod text;
 
@@ -41,7 +41,7 @@ pub fn run_line<'i>(
         return Flow::Wait;
     }
     if context.session.cluster.is_some()
-        && let Some(flow) = elsewhere::forward_line(context, verb, command)
+        && let Some(flow) = routing::forward_line(context, verb, command)
     {
         return flow;
     }

@@ -12,7 +12,7 @@ use ringcache_engine::Outcome;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, KEY_BYTES_MAX};
 use ringcache_engine::send_buffer::SendBuffer;
 
-use crate::command::elsewhere;
+use crate::command::routing;
 use crate::context::{CommandContext, Flow, Login};
 use crate::reply::ReadContext;
 
@@ -144,7 +144,7 @@ fn run_request<'i>(
         return Flow::Wait;
     }
     if context.session.cluster.is_some()
-        && let Some(flow) = elsewhere::forward_request(context, request)
+        && let Some(flow) = routing::forward_request(context, request)
     {
         return flow;
     }

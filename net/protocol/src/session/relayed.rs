@@ -7,7 +7,7 @@ use ringcache_engine::{KeyHash, Outcome, ShardId, SlotSpan};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
-use crate::command::elsewhere::{is_forwarded_line, is_forwarded_request};
+use crate::command::routing::{is_forwarded_line, is_forwarded_request};
 use crate::command::{binary, text};
 use crate::context::{CommandContext, Flow, SessionContext};
 use crate::forward::{DISCARD, ForwardError};

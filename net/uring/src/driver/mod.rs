@@ -6,7 +6,7 @@
 
 mod datagram;
 mod outgoing;
-mod places;
+mod request_table;
 mod support;
 mod tag;
 mod uring;

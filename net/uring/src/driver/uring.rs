@@ -12,7 +12,7 @@
 
 pub(super) mod buffers;
 mod datagrams;
-mod flights;
+mod in_flight;
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,7 +26,7 @@ use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{CompletionQueue, IoUring, SubmissionQueue, Submitter, cqueue, opcode};
 use ringcache_engine::IncomingRecord;
 
-use super::places::Places;
+use super::request_table::Places;
 use super::tag::Tag;
 use super::{Completion, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine, Wait};
 use crate::connection::ConnectionId;
@@ -35,7 +35,7 @@ use crate::wakers::Wakers;
 pub use buffers::Chunk;
 use buffers::{BUFFER_GROUP, Buffering, ReceiveBuffers};
 use datagrams::DatagramRing;
-use flights::{Flight, IncomingValue};
+use in_flight::{Flight, IncomingValue};
 
 /// The io_uring ring of one worker, which stays on the thread that created it. Queue requests, call
 /// [`Driver::submit`], and read their completions with [`Driver::take`].
