@@ -7,7 +7,7 @@ use crate::{Source, code_lines, report, root, sources};
 
 /// Crates whose root lists their layers in its first code block. Each line of the block begins with
 /// the names of a layer's modules. The root is `lib.rs`, or `main.rs` in a crate without a library.
-const LAYERED: [&str; 9] = [
+const LAYERED: [&str; 10] = [
     "bench/src/",
     "engine/src/",
     "net/bridge/src/",
@@ -16,6 +16,7 @@ const LAYERED: [&str; 9] = [
     "net/node/src/",
     "net/protocol/src/",
     "net/replication/src/",
+    "net/uring/src/",
     "net/worker/src/",
 ];
 

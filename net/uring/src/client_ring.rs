@@ -1,9 +1,9 @@
-//! The ring of a load generator's thread: multishot receives into provided buffers, at most one
-//! send in flight per connection, one system call per turn. It transports bytes; a
+//! The io_uring ring of one thread of the load generator: multishot receives into provided buffers,
+//! at most one send in flight per connection, one system call per turn. It transports bytes; a
 //! [`StreamHandler`] encodes and decodes them.
 //!
-//! It shares no code with [`driver`](crate::driver): a change of the server's ring must not change
-//! the client that measures it, or a comparison of two versions would measure both.
+//! It shares no code with [`driver`](crate::driver): otherwise a change to the server's ring would
+//! also change the client that measures it, and distort comparisons between versions.
 //!
 //! The kernel reads `Connection::in_flight` while a send is in flight and writes to
 //! `BufferPool::memory` while a receive is armed. Both are freed only after the ring has been
@@ -20,23 +20,23 @@ use io_uring::types::{BufRingEntry, CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, squeue};
 use memmap2::MmapMut;
 
-/// Handles the data of connections: receives bytes and appends the bytes to send.
+/// The protocol side of a [`ClientRing`]: consumes received bytes and produces the bytes to send.
 pub trait StreamHandler {
-    /// `bytes` arrived on `connection`. What is appended to `output` is sent at the end of the
+    /// Handles bytes received on `connection`. Bytes appended to `output` are sent in the next
     /// turn.
     fn handle_bytes(&mut self, connection: usize, bytes: &[u8], output: &mut Vec<u8>);
 
-    /// `connection` was closed by the other side (`None`) or ended with an error. Nothing more is
-    /// sent or received on it, and its number may be reused.
+    /// Handles the end of `connection`; `error` is `None` if the other side closed it. Nothing more
+    /// is sent or received on it, and its number may be reused.
     fn handle_close(&mut self, connection: usize, error: Option<io::Error>);
 }
 
 /// How long a turn may sleep when nothing has happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TurnWait {
-    /// Not at all.
+    /// Do not sleep.
     Poll,
-    /// At most this long.
+    /// Sleep for at most this time.
     AtMost(Duration),
 }
 
@@ -45,9 +45,9 @@ pub struct ClientRing {
     uring: IoUring,
     buffers: BufferPool,
     connections: Vec<Connection>,
-    /// Numbers of connections that have ended completely.
+    /// Numbers of closed connections without operations in flight, for reuse.
     vacant: Vec<usize>,
-    /// Connections with output that has not been offered to the kernel.
+    /// Connections with output that has not been submitted yet.
     unsent: VecDeque<usize>,
     /// The completions of one turn, copied so that their handlers can submit new operations.
     completions: Vec<cqueue::Entry>,
@@ -56,9 +56,9 @@ pub struct ClientRing {
 
 struct Connection {
     socket: Option<OwnedFd>,
-    /// Being filled by the peer.
+    /// The buffer that the handler appends to.
     output: Vec<u8>,
-    /// Being read by the kernel while `sending`; not touched meanwhile.
+    /// The buffer that the kernel reads. It must not change while `sending` is set.
     in_flight: Vec<u8>,
     sent_bytes: usize,
     sending: bool,
@@ -67,8 +67,8 @@ struct Connection {
 }
 
 impl ClientRing {
-    /// A ring for about `connections` sockets. Fails if io_uring is forbidden, or older than Linux
-    /// 6.1.
+    /// Creates a ring whose buffers are sized for `connections` sockets. Fails if io_uring is
+    /// forbidden, or older than Linux 6.1.
     pub fn new(connections: usize) -> io::Result<ClientRing> {
         let uring = IoUring::builder()
             .setup_single_issuer()
@@ -105,7 +105,7 @@ impl ClientRing {
         Ok(number)
     }
 
-    /// Accepts every connection that arrives on `listener` from now on.
+    /// Starts accepting all connections that arrive on `listener`.
     pub fn listen(&mut self, listener: OwnedFd) -> io::Result<()> {
         self.listener = Some(listener);
         self.accept()
@@ -121,15 +121,15 @@ impl ClientRing {
         }
     }
 
-    /// Sends pending output, sleeps as `wait` allows, and passes all received data to `peer`. Needs
-    /// one system call.
-    pub fn turn(&mut self, wait: TurnWait, peer: &mut impl StreamHandler) -> io::Result<()> {
+    /// Sends pending output, sleeps as `wait` allows, and passes all received data to `handler`.
+    /// Costs one system call.
+    pub fn turn(&mut self, wait: TurnWait, handler: &mut impl StreamHandler) -> io::Result<()> {
         self.send_output()?;
         self.enter(wait)?;
         let mut completions = std::mem::take(&mut self.completions);
         completions.extend(self.uring.completion());
         for completion in &completions {
-            self.handle_completion(completion, peer)?;
+            self.handle_completion(completion, handler)?;
         }
         completions.clear();
         self.completions = completions;
@@ -163,12 +163,12 @@ impl ClientRing {
     fn handle_completion(
         &mut self,
         completion: &cqueue::Entry,
-        peer: &mut impl StreamHandler,
+        handler: &mut impl StreamHandler,
     ) -> io::Result<()> {
         let number = (completion.user_data() & u64::from(u32::MAX)) as usize;
         match completion.user_data() >> 32 {
-            RECEIVED => self.handle_received(number, completion, peer),
-            SENT => self.handle_sent(number, completion.result(), peer),
+            RECEIVED => self.handle_received(number, completion, handler),
+            SENT => self.handle_sent(number, completion.result(), handler),
             ACCEPTED => self.handle_accepted(completion),
             tag => unreachable!("no operation is submitted with tag {tag}"),
         }
@@ -178,22 +178,22 @@ impl ClientRing {
         &mut self,
         number: usize,
         completion: &cqueue::Entry,
-        peer: &mut impl StreamHandler,
+        handler: &mut impl StreamHandler,
     ) -> io::Result<()> {
         let more = cqueue::more(completion.flags());
         self.connections[number].receiving = more;
-        let received = match outcome(completion.result()) {
+        let received = match to_io_result(completion.result()) {
             Ok(received) => received,
-            Err(error) if error.raw_os_error() == Some(NO_BUFFERS) || is_interrupted(&error) => {
+            Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) || is_interrupted(&error) => {
                 return self.receive(number);
             }
             Err(error) => {
-                self.close(number, Some(error), peer);
+                self.close(number, Some(error), handler);
                 return Ok(());
             }
         };
         if received == 0 {
-            self.close(number, None, peer);
+            self.close(number, None, handler);
             return Ok(());
         }
         let buffer =
@@ -201,7 +201,11 @@ impl ClientRing {
         let connection = &mut self.connections[number];
         if !connection.closed {
             let was_empty = connection.output.is_empty();
-            peer.handle_bytes(number, self.buffers.bytes(buffer, received), &mut connection.output);
+            handler.handle_bytes(
+                number,
+                self.buffers.bytes(buffer, received),
+                &mut connection.output,
+            );
             if was_empty && !connection.output.is_empty() {
                 self.unsent.push_back(number);
             }
@@ -214,15 +218,15 @@ impl ClientRing {
         &mut self,
         number: usize,
         result: i32,
-        peer: &mut impl StreamHandler,
+        handler: &mut impl StreamHandler,
     ) -> io::Result<()> {
         let connection = &mut self.connections[number];
         connection.sending = false;
-        match outcome(result) {
+        match to_io_result(result) {
             Ok(sent) => connection.sent_bytes += sent,
             Err(error) if is_interrupted(&error) => {}
             Err(error) => {
-                self.close(number, Some(error), peer);
+                self.close(number, Some(error), handler);
                 return Ok(());
             }
         }
@@ -238,7 +242,7 @@ impl ClientRing {
 
     fn handle_accepted(&mut self, completion: &cqueue::Entry) -> io::Result<()> {
         let more = cqueue::more(completion.flags());
-        let accepted = outcome(completion.result())?;
+        let accepted = to_io_result(completion.result())?;
         let descriptor = i32::try_from(accepted).expect("descriptors fit an i32");
         // SAFETY: the kernel has just created this descriptor for this completion. Nothing else
         // owns it.
@@ -247,10 +251,10 @@ impl ClientRing {
         if more { Ok(()) } else { self.accept() }
     }
 
-    fn close(&mut self, number: usize, error: Option<io::Error>, peer: &mut impl StreamHandler) {
+    fn close(&mut self, number: usize, error: Option<io::Error>, handler: &mut impl StreamHandler) {
         if !self.connections[number].closed {
             self.connections[number].closed = true;
-            peer.handle_close(number, error);
+            handler.handle_close(number, error);
         }
         self.vacate(number);
     }
@@ -361,7 +365,7 @@ impl Connection {
 struct BufferPool {
     memory: Option<MmapMut>,
     count: u16,
-    /// Number of entries queued so far, modulo 2^16. `publish` shows it to the kernel.
+    /// Number of entries queued so far, modulo 2^16. `publish` makes it visible to the kernel.
     tail: u16,
 }
 
@@ -389,8 +393,8 @@ impl BufferPool {
         Ok(pool)
     }
 
-    /// The first `length` bytes of a buffer that the kernel has filled and that was not returned
-    /// yet.
+    /// The first `length` bytes of a buffer that the kernel has filled and that has not been
+    /// released yet.
     fn bytes(&self, buffer: u16, length: usize) -> &[u8] {
         assert!(buffer < self.count && length <= BUFFER_BYTES, "the kernel stays within the pool");
         let start = ENTRIES_BYTES_MAX + usize::from(buffer) * BUFFER_BYTES;
@@ -399,14 +403,14 @@ impl BufferPool {
 
     /// Returns a buffer to the kernel, which may write to it after the next `publish`.
     fn release(&mut self, buffer: u16) {
-        assert!(buffer < self.count, "only buffers of this pool come back");
+        assert!(buffer < self.count, "only buffers of this pool are released");
         let address =
             self.memory()[ENTRIES_BYTES_MAX + usize::from(buffer) * BUFFER_BYTES..].as_ptr().addr();
         let position = usize::from(self.tail & (self.count - 1));
         let memory = self.memory.as_mut().expect("the pool is only leaked on drop");
         // SAFETY: `position` is below `count`, so the entry is inside the mapping, aligned to 16
-        // bytes. The kernel does not read it before `publish` shows it, and `resv` of entry 0 (the
-        // tail) is not among the fields set here.
+        // bytes. The kernel does not read it before `publish`, and `resv` of entry 0 (the tail) is
+        // not among the fields set here.
         let entry = unsafe { &mut *memory.as_mut_ptr().cast::<BufRingEntry>().add(position) };
         entry.set_addr(u64::try_from(address).expect("addresses fit a u64"));
         entry.set_len(u32::try_from(BUFFER_BYTES).expect("a small constant"));
@@ -414,7 +418,7 @@ impl BufferPool {
         self.tail = self.tail.wrapping_add(1);
     }
 
-    /// Shows the queued buffers to the kernel.
+    /// Makes the released buffers available to the kernel.
     fn publish(&mut self) {
         let memory = self.memory.as_mut().expect("the pool is only leaked on drop");
         // SAFETY: the mapping starts with the entries, whose first one holds the tail; it is 2-byte
@@ -434,7 +438,7 @@ impl BufferPool {
     }
 }
 
-fn outcome(result: i32) -> io::Result<usize> {
+fn to_io_result(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }
 
@@ -443,19 +447,16 @@ fn is_interrupted(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::Interrupted
 }
 
-/// Whether `enter` returned for a reason that is no failure: its timeout, a signal, or completions
-/// that must be taken first.
+/// Whether `enter` returned for a harmless reason: a timeout, a signal, or a full completion queue.
 fn is_temporary(error: &io::Error) -> bool {
-    const TIMER_EXPIRED: i32 = 62;
-    matches!(error.raw_os_error(), Some(TIMER_EXPIRED))
+    matches!(error.raw_os_error(), Some(libc::ETIME))
         || matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::ResourceBusy)
 }
 
 const SUBMISSIONS: u32 = 1024;
 const BUFFER_BYTES: usize = 16 * 1024;
-/// Room for 1024 entries of 16 bytes; a whole number of pages.
+/// Space for 1024 entries of 16 bytes; a whole number of pages.
 const ENTRIES_BYTES_MAX: usize = 1024 * size_of::<BufRingEntry>();
-const NO_BUFFERS: i32 = 105;
 
 const RECEIVED: u64 = 0;
 const SENT: u64 = 1;

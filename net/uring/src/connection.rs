@@ -1,10 +1,12 @@
-//! Names of the connections that requests to the kernel are about.
+//! Identifiers that tie a request to the kernel, and its completion, to a connection.
 
-/// Identifies a session on its worker. The generation distinguishes sessions that used the same
-/// place.
+/// Identifies a connection, a datagram or a relayed command within its worker. The generation
+/// distinguishes successive users of the same index, so that a late completion is not applied to a
+/// new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionId {
-    /// Index in the worker's table of connections.
+    /// Index in the worker's table of connections. For anything but a client, one high bit selects
+    /// another table.
     pub connection: u32,
     /// Number of sessions that have used this index.
     pub generation: u32,
@@ -34,14 +36,14 @@ impl ConnectionId {
         Self { connection: bits as u32, generation: (bits >> 32) as u32 }
     }
 
-    /// Creates the id of the datagram at index `place`.
-    pub fn of_datagram(place: u32, generation: u32) -> Self {
-        Self { connection: DATAGRAM_BIT | place, generation }
+    /// Creates the id of the datagram at index `index`.
+    pub fn of_datagram(index: u32, generation: u32) -> Self {
+        Self { connection: DATAGRAM_BIT | index, generation }
     }
 
-    /// Creates the id of the replication link at index `place`.
-    pub fn of_link(place: u32, generation: u32) -> Self {
-        Self { connection: LINK_BIT | place, generation }
+    /// Creates the id of the replication link at index `index`.
+    pub fn of_link(index: u32, generation: u32) -> Self {
+        Self { connection: LINK_BIT | index, generation }
     }
 
     /// Creates the id of the worker's connection to its upstream.
@@ -49,17 +51,17 @@ impl ConnectionId {
         Self { connection: UPSTREAM_BIT, generation }
     }
 
-    /// Creates the id of the connection for forwarded commands at index `place`.
-    pub fn of_forward(place: u32, generation: u32) -> Self {
-        Self { connection: FORWARD_BIT | place, generation }
+    /// Creates the id of the connection for forwarded commands at index `index`.
+    pub fn of_forward(index: u32, generation: u32) -> Self {
+        Self { connection: FORWARD_BIT | index, generation }
     }
 
-    /// Creates the id of the relayed command at index `place`.
-    pub fn of_relay(place: u32, generation: u32) -> Self {
-        Self { connection: RELAY_BIT | place, generation }
+    /// Creates the id of the relayed command at index `index`.
+    pub fn of_relay(index: u32, generation: u32) -> Self {
+        Self { connection: RELAY_BIT | index, generation }
     }
 
-    /// Whether this is a connection to another node or to the upstream instead of a client.
+    /// Whether this is a connection to another node or to the upstream, rather than to a client.
     #[inline]
     pub fn is_own(self) -> bool {
         self.connection & (LINK_BIT | UPSTREAM_BIT | FORWARD_BIT) != 0
@@ -77,7 +79,7 @@ impl ConnectionId {
         (self.connection & FORWARD_BIT != 0).then_some(self.connection & !FORWARD_BIT)
     }
 
-    /// Whether this is a datagram or a relayed command instead of a client.
+    /// Whether this is a datagram or a relayed command, rather than a connection.
     #[inline]
     pub fn is_request(self) -> bool {
         self.connection & (DATAGRAM_BIT | RELAY_BIT) != 0

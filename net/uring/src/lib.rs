@@ -1,9 +1,19 @@
 //! The interface to the kernel: io_uring rings, sockets, system calls, and the queue between two
 //! workers.
 //!
-//! All unsafe code of a node is here or in the engine. Nothing here decides what a node does.
-//! `driver` turns requests and completions into Rust values. `wakers` and `sleep_flag` let a worker
-//! sleep in its ring without missing a message. `client_ring` is for the load generator.
+//! All unsafe code of a node is here or in the engine. This crate provides mechanisms only: its
+//! callers decide what to send, when to receive and when to sleep. Start reading at [`driver`].
+//!
+//! The modules are layers. Each one may use only those before it:
+//!
+//! ```text
+//! limits connection    buffer sizes, and the ids of connections
+//! sys                  system calls outside of the ring
+//! queue sleep_flag     lock-free messages between two workers, without lost wake-ups
+//! wakers               waking a worker that sleeps in its ring
+//! driver               the ring of a worker: requests in, completions out
+//! client_ring          the ring of the load generator, independent of the driver
+//! ```
 
 pub mod client_ring;
 pub mod connection;

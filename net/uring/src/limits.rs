@@ -1,9 +1,9 @@
-//! Every limit of the ring in one place, with its unit.
+//! The queue lengths and buffer sizes of a worker's ring.
 
-/// Requests in one submission of a worker's ring; more need several.
+/// Length of the submission queue: the maximum number of requests per system call.
 pub const SUBMISSIONS_MAX: u32 = 512;
 
-/// Completions that a ring holds; more are buffered in the kernel.
+/// Length of the completion queue. The kernel buffers completions that do not fit.
 pub const COMPLETIONS_MAX: u32 = 4096;
 
 /// Number of receive buffers if the kernel consumes them incrementally.
@@ -12,11 +12,12 @@ pub const RECEIVE_BUFFERS: u16 = 64;
 /// Number of receive buffers if each receive uses a whole one.
 pub const RECEIVE_BUFFERS_WHOLE: u16 = 256;
 
-/// Pieces of memory in one send; `UIO_MAXIOV` of the kernel is 1024.
+/// Maximum number of `iovec`s in one send; `UIO_MAXIOV` of the kernel is 1024.
 pub const SEND_PIECES_MAX: usize = 64;
 
-/// Sizes of zero-copy sends. For less, copying is cheaper than pinning the pages. Pinned pages
-/// count towards the limit for locked memory, which is usually 8 MiB.
+/// Sizes of zero-copy sends. Below the minimum, copying is cheaper than pinning the pages. The
+/// maximum exists because pinned pages count towards the limit for locked memory, which is usually
+/// 8 MiB.
 pub const ZERO_COPY_BYTES: std::ops::RangeInclusive<usize> = 16 << 10..=2 << 20;
 
 /// Zero-copy sends of a connection that may wait for their acknowledgement. More are copied.
@@ -25,7 +26,8 @@ pub const ZERO_COPY_SENDS_MAX: usize = 4;
 /// Size of one receive buffer of a ring.
 pub const RECEIVE_BUFFER_BYTES: usize = 16 * 1024;
 
-/// Receive buffer for the next command of a client that stores large values.
+/// Maximum bytes received at once for the next command of a client that stores large values, so
+/// that most of the value bypasses the shared buffers.
 pub const UPLOAD_HEAD_BYTES: u32 = 2048;
 
 /// Maximum bytes of a large value that the kernel copies at once, while other clients wait.

@@ -1,14 +1,14 @@
-//! A bounded lock-free queue with one producer and one consumer, each of which may be on its own
-//! thread.
+//! A bounded lock-free single-producer, single-consumer queue.
 //!
 //! ```text
 //!             head                 tail
 //!               v                    v
-//! slots  [    ][ a  ][ b  ][ c  ][    ][    ][    ][    ]     positions only grow; a slot is `position & mask`
-//!              consumer takes      producer puts
+//! slots  [    ][ a  ][ b  ][ c  ][    ][    ][    ][    ]
+//!              consumer pops       producer pushes
 //! ```
 //!
-//! The contract of the slots:
+//! Positions only grow, and the slot of a position is `position & mask`. The `SAFETY` comments cite
+//! these rules by number:
 //!
 //! 1. Slots `head..tail` hold a message, all others hold none.
 //! 2. Only the producer writes `tail` and the slots outside of `head..tail`.
@@ -34,8 +34,8 @@ struct Slots<T> {
     tail: CachePadded<AtomicUsize>,
 }
 
-// SAFETY: messages move from one thread to another through the slots (so `T: Send`), and by clauses
-// 2 to 4 no slot is ever touched by both sides at once.
+// SAFETY: messages move from one thread to another through the slots (so `T: Send`), and no slot is
+// ever accessed by both sides at once (2 to 4).
 unsafe impl<T: Send> Sync for Slots<T> {}
 // SAFETY: as above; the slots own their messages.
 unsafe impl<T: Send> Send for Slots<T> {}
@@ -79,8 +79,8 @@ impl<T> Producer<T> {
             }
         }
         let slot = &self.shared.slots[self.tail & (capacity - 1)];
-        // SAFETY: the slot is outside of `head..tail` (checked above, `head` only grows), so by
-        // clause 2 it is ours and by clause 1 it holds no message that would be lost.
+        // SAFETY: the slot is outside of `head..tail` (checked above, `head` only grows), so the
+        // producer owns it (2), and it holds no message that would be lost (1).
         slot.with_mut(|slot| unsafe { (*slot).write(message) });
         self.tail = self.tail.wrapping_add(1);
         self.shared.tail.store(self.tail, Ordering::Release);
@@ -95,8 +95,8 @@ impl<T> Consumer<T> {
             return None;
         }
         let slot = &self.shared.slots[self.head & (self.shared.slots.len() - 1)];
-        // SAFETY: the slot is inside of `head..tail`, so by clause 1 it holds a message and by
-        // clause 3 it is ours.
+        // SAFETY: the slot is inside of `head..tail`, so it holds a message (1), and the consumer
+        // owns it (3).
         let message = slot.with_mut(|slot| unsafe { (*slot).assume_init_read() });
         self.head = self.head.wrapping_add(1);
         self.shared.head.store(self.head, Ordering::Release);

@@ -1,8 +1,8 @@
 //! The flag that says whether a worker is asleep, so that others wake it only when necessary.
 //!
-//! The race: a worker finds its queues empty and goes to sleep, while another worker pushes a
-//! message and sees the first one awake. So both sides store first and read second, with a full
-//! fence between:
+//! The protocol prevents a lost wake-up: a worker finds its queues empty and goes to sleep, while
+//! another worker pushes a message and sees the first one awake. So both sides store first and read
+//! second, with a full fence between:
 //!
 //! ```text
 //! sleeper                         sender
@@ -17,8 +17,8 @@
 
 use crate::sync::{AtomicBool, Ordering, fence};
 
-/// Whether a worker sleeps. Each worker has one, on its own cache line, which is written only
-/// around sleep.
+/// Whether a worker sleeps. Each worker has one, on its own cache line, which is written only when
+/// the worker falls asleep or wakes up.
 pub struct SleepFlag {
     asleep: AtomicBool,
 }

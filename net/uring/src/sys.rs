@@ -62,7 +62,7 @@ fn clock(clock: libc::clockid_t) -> libc::timespec {
     // SAFETY: the pointer is valid for writes of one timespec; the kernel fills it when it returns
     // 0.
     let result = unsafe { libc::clock_gettime(clock, time.as_mut_ptr()) };
-    assert_eq!(result, 0, "every Linux has this clock");
+    assert_eq!(result, 0, "every Linux kernel has this clock");
     // SAFETY: the call above succeeded, so both fields have been written.
     unsafe { time.assume_init() }
 }
@@ -97,7 +97,8 @@ pub fn send_now(socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
-/// Receives the available bytes without blocking; 0: the end of the stream.
+/// Receives the available bytes without blocking and returns their number; 0 at the end of the
+/// stream.
 pub fn receive_now(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     // SAFETY: the buffer is valid for writes of its length.
     let received = unsafe {
@@ -119,18 +120,19 @@ impl Poller {
         Ok(Self(unsafe { OwnedFd::from_raw_fd(descriptor) }))
     }
 
-    /// Reports `name` whenever the socket becomes readable or writable.
-    pub fn watch(&self, socket: BorrowedFd<'_>, name: u64) -> io::Result<()> {
-        self.add(socket, name, libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP)
+    /// Reports `token` whenever the socket becomes readable or writable.
+    pub fn watch(&self, socket: BorrowedFd<'_>, token: u64) -> io::Result<()> {
+        self.add(socket, token, libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP)
     }
 
-    /// Reports `name` whenever the eventfd is signalled.
-    pub fn watch_event(&self, event: BorrowedFd<'_>, name: u64) -> io::Result<()> {
-        self.add(event, name, libc::EPOLLIN)
+    /// Reports `token` whenever the eventfd is signalled.
+    pub fn watch_event(&self, event: BorrowedFd<'_>, token: u64) -> io::Result<()> {
+        self.add(event, token, libc::EPOLLIN)
     }
 
-    fn add(&self, socket: BorrowedFd<'_>, name: u64, changes: i32) -> io::Result<()> {
-        let mut event = libc::epoll_event { events: (changes | libc::EPOLLET) as u32, u64: name };
+    fn add(&self, socket: BorrowedFd<'_>, token: u64, interests: i32) -> io::Result<()> {
+        let mut event =
+            libc::epoll_event { events: (interests | libc::EPOLLET) as u32, u64: token };
         let (poller, socket) = (self.0.as_raw_fd(), socket.as_raw_fd());
         // SAFETY: the event is valid for reads.
         checked(unsafe { libc::epoll_ctl(poller, libc::EPOLL_CTL_ADD, socket, &raw mut event) })
@@ -140,26 +142,27 @@ impl Poller {
     /// Stops watching the socket.
     pub fn forget(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         let (poller, socket) = (self.0.as_raw_fd(), socket.as_raw_fd());
-        // SAFETY: no event is needed to take one away.
+        // SAFETY: `EPOLL_CTL_DEL` accepts a null event.
         checked(unsafe {
             libc::epoll_ctl(poller, libc::EPOLL_CTL_DEL, socket, std::ptr::null_mut())
         })
         .map(drop)
     }
 
-    /// Sleeps until a socket is ready or `time` has passed, and appends the names of the ready
+    /// Sleeps until a socket is ready or `time` has passed, and appends the tokens of the ready
     /// ones.
-    pub fn wait(&self, time: Option<Duration>, names: &mut Vec<u64>) -> io::Result<()> {
+    pub fn wait(&self, time: Option<Duration>, tokens: &mut Vec<u64>) -> io::Result<()> {
         let mut events = [const { MaybeUninit::<libc::epoll_event>::uninit() }; 64];
         let millis =
             time.map_or(-1, |time| i32::try_from(time.as_millis() + 1).unwrap_or(i32::MAX));
-        let (poller, most) = (self.0.as_raw_fd(), events.len() as i32);
-        // SAFETY: the pointer is valid for writes of as many events as are given with it.
-        let told =
-            checked(unsafe { libc::epoll_wait(poller, events.as_mut_ptr().cast(), most, millis) })?;
+        let (poller, capacity) = (self.0.as_raw_fd(), events.len() as i32);
+        // SAFETY: the pointer is valid for writes of `capacity` events.
+        let ready = checked(unsafe {
+            libc::epoll_wait(poller, events.as_mut_ptr().cast(), capacity, millis)
+        })?;
         // SAFETY: the kernel has filled as many events as it returned.
-        names.extend(
-            events[..told as usize].iter().map(|event| unsafe { event.assume_init_ref() }.u64),
+        tokens.extend(
+            events[..ready as usize].iter().map(|event| unsafe { event.assume_init_ref() }.u64),
         );
         Ok(())
     }
@@ -167,7 +170,8 @@ impl Poller {
 
 /// Lowers the priority of this thread (`nice`, 0 to 19).
 pub fn yield_processor(nice: i32) {
-    // SAFETY: no pointers. On Linux this is about the calling thread; a refusal changes nothing.
+    // SAFETY: no pointers. On Linux this affects only the calling thread; a refusal changes
+    // nothing.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) };
 }
 
@@ -191,11 +195,11 @@ pub fn listen_tcp(address: &SocketAddr, backlog: u32) -> io::Result<OwnedFd> {
     // SAFETY: just opened, owned by nobody else.
     let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
     if address.is_ipv6() {
-        switch_on(&socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY)?;
+        enable_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY)?;
     }
-    switch_on(&socket, libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
-    switch_on(&socket, libc::SOL_SOCKET, libc::SO_KEEPALIVE)?;
-    switch_on(&socket, libc::IPPROTO_TCP, libc::TCP_NODELAY)?;
+    enable_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
+    enable_option(&socket, libc::SOL_SOCKET, libc::SO_KEEPALIVE)?;
+    enable_option(&socket, libc::IPPROTO_TCP, libc::TCP_NODELAY)?;
     bind(&socket, address)?;
     listen(&socket, backlog)?;
     Ok(socket)
@@ -208,9 +212,9 @@ pub fn listen(socket: &OwnedFd, backlog: u32) -> io::Result<()> {
     checked(unsafe { libc::listen(socket.as_raw_fd(), backlog) }).map(drop)
 }
 
-/// Creates a bound UDP socket. `is_shared`: join other sockets with the same address, over which
-/// the kernel distributes datagrams by their source. Pass `false` for the first one, which could
-/// otherwise join another process's socket.
+/// Creates a bound UDP socket. With `is_shared`, it joins the other sockets on the same address
+/// (`SO_REUSEPORT`), and the kernel distributes datagrams among them by source. Pass `false` for
+/// the first socket, which could otherwise join those of another process.
 pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: no pointers; on success the descriptor is new and ours.
@@ -219,14 +223,14 @@ pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
     // SAFETY: just opened, owned by nobody else.
     let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
     if address.is_ipv6() {
-        switch_on(&socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY)?;
+        enable_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY)?;
     }
     if is_shared {
-        switch_on(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
+        enable_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
     }
     bind(&socket, address)?;
     // Lets further sockets join this one.
-    switch_on(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
+    enable_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
     Ok(socket)
 }
 
@@ -236,7 +240,7 @@ fn bind(socket: &OwnedFd, address: &SocketAddr) -> io::Result<()> {
     checked(unsafe { libc::bind(socket.as_raw_fd(), raw.as_ptr(), raw.bytes()) }).map(drop)
 }
 
-fn switch_on(socket: &OwnedFd, level: i32, option: i32) -> io::Result<()> {
+fn enable_option(socket: &OwnedFd, level: i32, option: i32) -> io::Result<()> {
     let on: libc::c_int = 1;
     set_option(socket.as_fd(), level, option, &on)
 }
@@ -249,17 +253,17 @@ fn set_option<T>(socket: BorrowedFd<'_>, level: i32, option: i32, value: &T) -> 
     checked(result).map(drop)
 }
 
-/// Breaks a TCP connection if the other end does not acknowledge data for `time`, or accepts none.
-/// By default, the kernel tries again for about 15 minutes, with longer and longer pauses.
+/// Aborts a TCP connection if sent data stays unacknowledged, or the peer's window stays closed,
+/// for `time` (`TCP_USER_TIMEOUT`). By default, the kernel retransmits for about 15 minutes.
 pub fn set_acknowledge_timeout(socket: BorrowedFd<'_>, time: Duration) -> io::Result<()> {
     let millis = libc::c_uint::try_from(time.as_millis()).unwrap_or(libc::c_uint::MAX);
     set_option(socket, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, &millis)
 }
 
-/// Lets the kernel discard unsent data when the socket is closed, and reset the connection.
+/// Makes closing the socket discard unsent data and reset the connection.
 pub fn reset_on_close(socket: BorrowedFd<'_>) -> io::Result<()> {
-    let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-    set_option(socket, libc::SOL_SOCKET, libc::SO_LINGER, &at_once)
+    let linger = libc::linger { l_onoff: 1, l_linger: 0 };
+    set_option(socket, libc::SOL_SOCKET, libc::SO_LINGER, &linger)
 }
 
 /// Sets the umask and returns the previous one.
@@ -273,7 +277,7 @@ pub fn mask_new_files(mask: u32) -> u32 {
 pub struct Limit {
     /// The current (soft) limit.
     pub now: u64,
-    /// The maximum (hard limit) without privileges.
+    /// The hard limit, which only a privileged process can raise.
     pub most: u64,
 }
 
@@ -306,26 +310,26 @@ pub fn limit(resource: Resource) -> io::Result<Limit> {
     Ok(Limit { now: raw.rlim_cur, most: raw.rlim_max })
 }
 
-/// Raises the soft limit of `resource` to at least `least`. Only root can exceed the hard limit.
-pub fn raise_limit(resource: Resource, least: u64) -> io::Result<()> {
+/// Raises the soft limit of `resource` to at least `minimum`. Only root can exceed the hard limit.
+pub fn raise_limit(resource: Resource, minimum: u64) -> io::Result<()> {
     let limit = limit(resource)?;
-    if limit.now >= least {
+    if limit.now >= minimum {
         return Ok(());
     }
-    let raw = libc::rlimit { rlim_cur: least, rlim_max: limit.most.max(least) };
+    let raw = libc::rlimit { rlim_cur: minimum, rlim_max: limit.most.max(minimum) };
     // SAFETY: the pointer is valid for reads of one rlimit.
     checked(unsafe { libc::setrlimit(resource.number(), &raw const raw) }).map(drop)
 }
 
 /// Makes the kernel's table of open files large enough for `count` of them. If a process with
-/// several threads enlarges it later, the thread that opens the file stops for 10 to 20 ms. Best
+/// several threads enlarges it later, the thread that opens the file stalls for 10 to 20 ms. Best
 /// effort.
 pub fn reserve_files(count: u64) {
     let Ok(highest) = libc::c_int::try_from(count.saturating_sub(1)) else { return };
     // SAFETY: the call has no pointers. It duplicates an open descriptor to a free number.
     let copy = unsafe { libc::fcntl(libc::STDERR_FILENO, libc::F_DUPFD_CLOEXEC, highest) };
     if copy >= 0 {
-        // SAFETY: nobody else knows this descriptor.
+        // SAFETY: just opened, owned by nobody else.
         drop(unsafe { OwnedFd::from_raw_fd(copy) });
     }
 }
@@ -465,26 +469,26 @@ mod tests {
     fn connection() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
         let address = listener.local_addr().expect("it is bound");
-        let dialled = TcpStream::connect(address).expect("it listens");
-        (dialled, listener.accept().expect("a client has connected").0)
+        let client = TcpStream::connect(address).expect("it listens");
+        (client, listener.accept().expect("a client has connected").0)
     }
 
     #[test]
     fn a_reset_reaches_the_other_end() {
-        let (dialled, mut accepted) = connection();
-        reset_on_close(dialled.as_fd()).expect("every socket has this option");
-        drop(dialled);
+        let (client, mut accepted) = connection();
+        reset_on_close(client.as_fd()).expect("every socket has this option");
+        drop(client);
         let error = accepted.read(&mut [0]).expect_err("not the regular end of the stream");
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
 
     #[test]
     fn a_connection_ends_if_data_is_not_acknowledged() {
-        let (mut dialled, _accepted) = connection();
-        set_acknowledge_timeout(dialled.as_fd(), Duration::from_millis(100)).expect("it is TCP");
-        dialled.set_write_timeout(Some(Duration::from_secs(20))).expect("a positive time");
+        let (mut client, _accepted) = connection();
+        set_acknowledge_timeout(client.as_fd(), Duration::from_millis(100)).expect("it is TCP");
+        client.set_write_timeout(Some(Duration::from_secs(20))).expect("a positive time");
         let error = loop {
-            if let Err(error) = dialled.write_all(&[0; 64 * 1024]) {
+            if let Err(error) = client.write_all(&[0; 64 * 1024]) {
                 break error;
             }
         };

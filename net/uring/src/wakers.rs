@@ -23,9 +23,9 @@ struct Waker {
 }
 
 impl Wakers {
-    /// Creates the wake-ups of `workers` workers.
+    /// Creates one eventfd and one sleep flag per worker.
     ///
-    /// Errors: the kernel provides no eventfd.
+    /// Errors: an eventfd cannot be created.
     pub fn new(workers: u16) -> io::Result<Self> {
         let waker = || -> io::Result<_> {
             let event = sys::event()?;

@@ -1,4 +1,4 @@
-//! Tests of the ring with a peer that echoes everything.
+//! Tests of the ring with a handler that echoes everything.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -6,11 +6,11 @@ use std::os::unix::net::UnixStream;
 use super::*;
 
 /// Echoes every byte, and records the end of the connection.
-struct Mirror {
+struct Echo {
     closed: bool,
 }
 
-impl StreamHandler for Mirror {
+impl StreamHandler for Echo {
     fn handle_bytes(&mut self, _connection: usize, bytes: &[u8], output: &mut Vec<u8>) {
         output.extend_from_slice(bytes);
     }
@@ -21,7 +21,7 @@ impl StreamHandler for Mirror {
 }
 
 #[test]
-fn mirrors_more_bytes_than_all_buffers_hold() {
+fn echoes_more_bytes_than_all_buffers_hold() {
     let (near, far) = UnixStream::pair().unwrap();
     let total = 4 << 20;
     let client = std::thread::spawn(move || {
@@ -37,9 +37,9 @@ fn mirrors_more_bytes_than_all_buffers_hold() {
     });
     let mut ring = ClientRing::new(1).unwrap();
     ring.add(near.into()).unwrap();
-    let mut mirror = Mirror { closed: false };
-    while !mirror.closed {
-        ring.turn(TurnWait::AtMost(Duration::from_secs(5)), &mut mirror).unwrap();
+    let mut echo = Echo { closed: false };
+    while !echo.closed {
+        ring.turn(TurnWait::AtMost(Duration::from_secs(5)), &mut echo).unwrap();
     }
     client.join().unwrap();
 }
@@ -50,5 +50,5 @@ fn drops_with_operations_in_flight() {
     let mut ring = ClientRing::new(1).unwrap();
     let number = ring.add(near.into()).unwrap();
     ring.output(number, |output| output.resize(8 << 20, b'x'));
-    ring.turn(TurnWait::Poll, &mut Mirror { closed: false }).unwrap();
+    ring.turn(TurnWait::Poll, &mut Echo { closed: false }).unwrap();
 }

@@ -1,4 +1,4 @@
-//! A datagram that is being sent.
+//! The reusable buffer of an outgoing UDP datagram.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -18,8 +18,8 @@ pub struct OutgoingDatagram {
 impl OutgoingDatagram {
     /// Creates an empty datagram with capacity for the longest one.
     pub fn new() -> Self {
-        let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        Self { socket: 0, to: nowhere, bytes: Vec::with_capacity(UDP_DATAGRAM_BYTES_MAX) }
+        let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        Self { socket: 0, to: unspecified, bytes: Vec::with_capacity(UDP_DATAGRAM_BYTES_MAX) }
     }
 }
 

@@ -1,8 +1,9 @@
 //! A worker's requests to the kernel, and their completions.
 //!
-//! `uring` is the only driver: one io_uring ring for all sockets of a worker. `tag` maps
-//! completions to requests, `outgoing` holds replies that are being sent, and `support` checks the
-//! kernel.
+//! [`Driver`] owns one io_uring ring for all sockets of a worker and returns each result as a
+//! [`Completion`]. Buffers move into the driver with a request and come back with its completion,
+//! so callers need no unsafe code. [`check`] verifies at startup that the kernel supports all of
+//! this.
 
 mod datagram;
 mod outgoing;
@@ -25,8 +26,8 @@ use ringcache_engine::IncomingRecord;
 
 use crate::connection::ConnectionId;
 
-/// The completion of a request to the kernel. Some requests have several: `more` says that another
-/// one follows without a new request.
+/// The completion of a request to the kernel. A multishot request completes several times; `more`
+/// is set if another completion follows.
 pub enum Completion {
     /// A listener has accepted a connection, or failed to.
     Accepted {
@@ -41,7 +42,7 @@ pub enum Completion {
         connection_id: ConnectionId,
         /// The received bytes, or the reason why there are none.
         received: Received,
-        /// Whether the connection still receives.
+        /// Whether the receive request is still active.
         more: bool,
     },
     /// A part of a large value has been received.
@@ -55,7 +56,7 @@ pub enum Completion {
     Sent {
         /// The connection.
         connection_id: ConnectionId,
-        /// The replies, with the sent bytes already counted.
+        /// The replies, already advanced past the sent bytes.
         outgoing: Box<Outgoing>,
         /// Number of bytes sent, or the kernel's error number.
         result: Result<usize, i32>,
@@ -66,10 +67,10 @@ pub enum Completion {
         socket: u32,
         /// The received bytes, or the reason why there are none.
         received: Received,
-        /// Whether the socket still receives.
+        /// Whether the receive request is still active.
         more: bool,
     },
-    /// A datagram has been sent, or could not be.
+    /// The send of a datagram has completed or failed.
     DatagramSent {
         /// The datagram, for reuse.
         datagram: Box<OutgoingDatagram>,
@@ -94,24 +95,25 @@ pub enum Received {
 
 /// A large value after one part of it was received.
 pub struct ReceivedValue {
-    /// Contains the received bytes, but does not count them yet.
+    /// The record that the bytes were written into. The caller must still advance it past them.
     pub record: Box<IncomingRecord>,
     /// The first bytes after the value.
     pub next: [u8; 2],
-    /// Number of bytes received, including those after the value, or the kernel's error number. 0:
-    /// the peer has closed its sending side.
+    /// Number of bytes received, including those after the value, or the kernel's error number. 0
+    /// means that the peer has closed its sending side.
     pub result: Result<usize, i32>,
 }
 
 /// How long a submission waits for completions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Not at all.
+    /// Do not wait.
     No,
-    /// Until there is a completion other than those of the sends in this submission, or until this
-    /// time has passed. Setting the timer costs more than the rest of the wait.
+    /// Wait until there is a completion other than those of the sends in this submission, or until
+    /// this time has passed. Setting the timer costs more than the rest of the wait.
     UpTo(std::time::Duration),
-    /// As `UpTo`, without a timer for this wait: the alarm ends it at the latest.
+    /// As `UpTo`, but without the cost of a timer: the wait ends at the latest when the alarm of
+    /// [`Driver::set_alarm`] fires.
     Alarm,
 }
 

@@ -1,4 +1,4 @@
-//! Replies of a connection while they are being sent.
+//! The send buffer of a connection, which tracks partial sends.
 
 use ringcache_engine::send_buffer::SendBuffer;
 
@@ -21,18 +21,18 @@ impl Outgoing {
 
     /// Counts `bytes` as sent.
     pub fn advance(&mut self, bytes: usize) {
-        assert!(bytes <= self.left(), "the kernel cannot send more than it received");
+        assert!(bytes <= self.left(), "the kernel cannot send more bytes than were submitted");
         self.sent += bytes;
     }
 
-    /// Empties it for reuse, and frees the memory of long replies.
+    /// Empties the buffer, and shrinks it if long replies have enlarged it.
     pub fn clear(&mut self) {
         self.output.clear();
         self.output.bytes.shrink_to(OUTPUT_BYTES_KEPT);
         self.sent = 0;
     }
 
-    /// Empties it for reuse and keeps its memory, for contents of similar length.
+    /// Empties the buffer but keeps its whole capacity.
     pub fn reuse(&mut self) {
         self.output.clear();
         self.sent = 0;

@@ -1,4 +1,4 @@
-//! Checks that the kernel has what Ringcache needs, and explains what is missing.
+//! Checks at startup that the kernel has the io_uring features that Ringcache needs.
 
 use std::io;
 
@@ -8,13 +8,13 @@ use crate::sys;
 
 /// The first kernel with deferred task work, multishot receive and buffer rings.
 const KERNEL_MIN: (u32, u32) = (6, 1);
-/// glommio requires this much lockable memory.
+/// The lowest RLIMIT_MEMLOCK that glommio, which starts the worker threads, accepts.
 const LOCKED_BYTES_MIN: u64 = 512 * 1024;
 
 /// The reason why this machine cannot run a node, and what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsupportedMachine {
-    /// Older than `KERNEL_MIN`.
+    /// The kernel is older than Linux 6.1.
     #[error(
         "the kernel is {release}, but at least 6.1 is needed for io_uring with deferred task work"
     )]
@@ -22,36 +22,37 @@ pub enum UnsupportedMachine {
         /// The kernel release, as `uname -r` prints it.
         release: String,
     },
-    /// EPERM.
+    /// A seccomp profile or a sysctl forbids io_uring.
     #[error(
-        "io_uring is forbidden here (EPERM): allow io_uring_setup, io_uring_enter and io_uring_register in the \
-         container's seccomp profile, or set kernel.io_uring_disabled to 0"
+        "io_uring is forbidden here (EPERM): allow io_uring_setup, io_uring_enter and \
+         io_uring_register in the container's seccomp profile, or set kernel.io_uring_disabled to 0"
     )]
     Forbidden,
-    /// ENOSYS.
+    /// The system calls of io_uring do not exist.
     #[error(
-        "io_uring does not exist here (ENOSYS): the kernel was built without it (CONFIG_IO_URING), or a sandbox \
-         hides it"
+        "io_uring does not exist here (ENOSYS): the kernel was built without it (CONFIG_IO_URING), \
+         or a sandbox hides it"
     )]
     Missing,
-    /// A low RLIMIT_MEMLOCK.
+    /// RLIMIT_MEMLOCK is too low and cannot be raised.
     #[error(
-        "only {bytes} bytes of memory may be locked, but at least {LOCKED_BYTES_MIN} are needed: raise the limit \
-         (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
+        "only {bytes} bytes of memory may be locked, but at least {LOCKED_BYTES_MIN} are needed: \
+         raise the limit (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
     )]
     LockedMemory {
-        /// The limit.
+        /// The current limit.
         bytes: u64,
     },
-    /// ENOMEM while setting up a ring.
+    /// Setting up a ring failed with ENOMEM.
     #[error(
-        "no memory for a ring: allow more locked memory (ulimit -l 8192 is enough for 4 workers; it counts all processes of the user)"
+        "no memory for a ring: allow more locked memory (ulimit -l 8192 is enough for 4 workers; \
+         it counts all processes of the user)"
     )]
     NoMemory,
     /// The kernel lacks an io_uring operation that Linux 6.1 has.
     #[error("the kernel's io_uring lacks {0}")]
     Operation(&'static str),
-    /// Anything else.
+    /// Setting up a ring failed for another reason.
     #[error("cannot set up a ring: {0}")]
     Other(io::Error),
 }

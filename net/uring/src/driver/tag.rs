@@ -22,11 +22,11 @@ pub enum Tag {
     Send(u32),
     /// Sending the bytes at this index without a copy, which completes twice.
     SendZeroCopy(u32),
-    /// Another worker woke this one.
+    /// Another worker has woken this one.
     Woken,
     /// A thread without a ring has signalled the worker's eventfd.
     Event,
-    /// Waking this worker; completes only if it failed.
+    /// Waking the worker with this number; completes only on failure.
     Wake(u16),
     /// The alarm has fired.
     Alarm,
@@ -39,67 +39,67 @@ pub enum Tag {
 }
 
 /// Upper bound (exclusive) of connection numbers and indexes.
-pub const PLACES_MAX: u32 = 1 << 28;
+pub const INDEXES_MAX: u32 = 1 << 28;
 
 const KIND_SHIFT: u32 = 60;
-const PLACE_SHIFT: u32 = 32;
+const INDEX_SHIFT: u32 = 32;
 
 impl Tag {
     /// Encodes the tag as user data.
     pub fn to_bits(self) -> u64 {
-        let (kind, place, generation) = match self {
+        let (kind, index, generation) = match self {
             Tag::Ignored => (0, 0, 0),
             Tag::Accept(listener) => (1, listener, 0),
             Tag::Receive(connection_id) => (2, connection_id.connection, connection_id.generation),
-            Tag::Send(flight) => (3, flight, 0),
+            Tag::Send(index) => (3, index, 0),
             Tag::Woken => (4, 0, 0),
             Tag::Event => (5, 0, 0),
             Tag::Wake(worker) => (6, u32::from(worker), 0),
             Tag::Alarm => (7, 0, 0),
             Tag::ReceiveDatagrams(socket) => (8, socket, 0),
-            Tag::SendDatagram(flight) => (9, flight, 0),
-            Tag::ReceiveValue(place) => (10, place, 0),
-            Tag::SendZeroCopy(flight) => (11, flight, 0),
+            Tag::SendDatagram(index) => (9, index, 0),
+            Tag::ReceiveValue(index) => (10, index, 0),
+            Tag::SendZeroCopy(index) => (11, index, 0),
         };
-        debug_assert!(place < PLACES_MAX, "places have 28 bits");
-        kind << KIND_SHIFT | u64::from(place) << PLACE_SHIFT | u64::from(generation)
+        debug_assert!(index < INDEXES_MAX, "an index fits into 28 bits");
+        kind << KIND_SHIFT | u64::from(index) << INDEX_SHIFT | u64::from(generation)
     }
 
     /// Decodes the user data of a completion. Panics if [`Tag::to_bits`] did not create it.
     pub fn from_bits(bits: u64) -> Self {
-        let place = (bits >> PLACE_SHIFT) as u32 & (PLACES_MAX - 1);
+        let index = (bits >> INDEX_SHIFT) as u32 & (INDEXES_MAX - 1);
         match bits >> KIND_SHIFT {
             0 => Tag::Ignored,
-            1 => Tag::Accept(place),
-            2 => Tag::Receive(ConnectionId { connection: place, generation: bits as u32 }),
-            3 => Tag::Send(place),
+            1 => Tag::Accept(index),
+            2 => Tag::Receive(ConnectionId { connection: index, generation: bits as u32 }),
+            3 => Tag::Send(index),
             4 => Tag::Woken,
             5 => Tag::Event,
-            6 => Tag::Wake(place as u16),
+            6 => Tag::Wake(index as u16),
             7 => Tag::Alarm,
-            8 => Tag::ReceiveDatagrams(place),
-            9 => Tag::SendDatagram(place),
-            10 => Tag::ReceiveValue(place),
-            11 => Tag::SendZeroCopy(place),
-            kind => panic!("a completion of kind {kind}, which no request has"),
+            8 => Tag::ReceiveDatagrams(index),
+            9 => Tag::SendDatagram(index),
+            10 => Tag::ReceiveValue(index),
+            11 => Tag::SendZeroCopy(index),
+            kind => panic!("completion of unknown kind {kind}"),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{PLACES_MAX, Tag};
+    use super::{INDEXES_MAX, Tag};
     use crate::connection::ConnectionId;
 
     #[test]
     fn every_tag_survives_encoding() {
-        let connection_id = ConnectionId { connection: PLACES_MAX - 1, generation: u32::MAX };
+        let connection_id = ConnectionId { connection: INDEXES_MAX - 1, generation: u32::MAX };
         let tags = [
             Tag::Ignored,
             Tag::Accept(7),
             Tag::Receive(connection_id),
             Tag::Receive(ConnectionId { connection: 0, generation: 1 }),
-            Tag::Send(PLACES_MAX - 1),
+            Tag::Send(INDEXES_MAX - 1),
             Tag::Woken,
             Tag::Event,
             Tag::Wake(255),

@@ -17,13 +17,13 @@ use crate::wakers::Wakers;
 
 const CONNECTION: ConnectionId = ConnectionId { connection: 3, generation: 9 };
 
-struct Bench {
+struct Fixture {
     driver: Driver,
     wakers: Arc<Wakers>,
     completions: VecDeque<Completion>,
 }
 
-impl Bench {
+impl Fixture {
     fn new(buffering: Buffering) -> Self {
         let wakers = Arc::new(Wakers::new(1).expect("eventfds can be created"));
         let driver =
@@ -40,7 +40,7 @@ impl Bench {
             self.driver.submit(Wait::UpTo(Duration::from_millis(100)));
             self.driver.take(&mut self.completions, &self.wakers);
         }
-        panic!("nothing came for ten seconds");
+        panic!("no completion within ten seconds");
     }
 
     /// Receives `bytes` bytes, with as many requests as necessary.
@@ -48,7 +48,7 @@ impl Bench {
         let mut all = Vec::new();
         while all.len() < bytes {
             let Completion::Received { connection_id, received, more } = self.next() else {
-                panic!("only receiving was asked for")
+                panic!("expected a receive completion")
             };
             assert_eq!(connection_id, CONNECTION);
             match received {
@@ -79,9 +79,9 @@ fn pattern(bytes: usize) -> Vec<u8> {
 #[test]
 fn bytes_arrive_in_order_with_every_kind_of_buffer() {
     for buffering in [Buffering::Best, Buffering::Whole] {
-        let mut bench = Bench::new(buffering);
+        let mut fixture = Fixture::new(buffering);
         let (ours, mut theirs) = pair();
-        bench.driver.receive(CONNECTION, ours.as_fd());
+        fixture.driver.receive(CONNECTION, ours.as_fd());
         let all = pattern(20 * RECEIVE_BUFFER_BYTES + 77);
         let sent = all.clone();
         let sender = std::thread::spawn(move || {
@@ -90,59 +90,59 @@ fn bytes_arrive_in_order_with_every_kind_of_buffer() {
             }
             theirs
         });
-        assert_eq!(bench.receive(&ours, all.len()), all, "{buffering:?}");
+        assert_eq!(fixture.receive(&ours, all.len()), all, "{buffering:?}");
         drop(sender.join().expect("the sender does not panic"));
         loop {
-            let Completion::Received { received, more, .. } = bench.next() else {
-                panic!("only receiving")
+            let Completion::Received { received, more, .. } = fixture.next() else {
+                panic!("expected a receive completion")
             };
             if matches!(received, Received::End) {
                 break assert!(!more, "nothing follows the end");
             }
             // The previous loop had just requested another receive.
             assert!(matches!(received, Received::NoBuffer));
-            bench.driver.receive(CONNECTION, ours.as_fd());
+            fixture.driver.receive(CONNECTION, ours.as_fd());
         }
     }
 }
 
 #[test]
 fn receiving_pauses_while_no_buffer_is_free() {
-    let mut bench = Bench::new(Buffering::Whole);
+    let mut fixture = Fixture::new(Buffering::Whole);
     let (ours, mut theirs) = pair();
-    bench.driver.receive(CONNECTION, ours.as_fd());
+    fixture.driver.receive(CONNECTION, ours.as_fd());
     let mut kept = Vec::new();
     let piece = pattern(100);
     for _ in 0..RECEIVE_BUFFERS_WHOLE {
         theirs.write_all(&piece).expect("it fits");
-        let Completion::Received { received: Received::Bytes(chunk), .. } = bench.next() else {
+        let Completion::Received { received: Received::Bytes(chunk), .. } = fixture.next() else {
             panic!("bytes were sent")
         };
         kept.push(chunk);
     }
     theirs.write_all(b"late").expect("it fits");
-    let Completion::Received { received: Received::NoBuffer, more: false, .. } = bench.next()
+    let Completion::Received { received: Received::NoBuffer, more: false, .. } = fixture.next()
     else {
         panic!("every buffer is in use")
     };
     for chunk in kept {
-        assert_eq!(bench.driver.bytes(&chunk), piece);
-        bench.driver.release(chunk);
+        assert_eq!(fixture.driver.bytes(&chunk), piece);
+        fixture.driver.release(chunk);
     }
-    bench.driver.receive(CONNECTION, ours.as_fd());
-    assert_eq!(bench.receive(&ours, 4), b"late");
+    fixture.driver.receive(CONNECTION, ours.as_fd());
+    assert_eq!(fixture.receive(&ours, 4), b"late");
 }
 
 #[test]
-fn a_prompt_send_accepts_what_fits() {
-    let mut bench = Bench::new(Buffering::Best);
+fn a_nonblocking_send_writes_what_fits() {
+    let mut fixture = Fixture::new(Buffering::Best);
     let (ours, mut theirs) = pair();
     let all = pattern(4 << 20);
     let mut outgoing = Box::<Outgoing>::default();
     outgoing.output.push(&all);
-    bench.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
-    let Completion::Sent { connection_id, outgoing, result } = bench.next() else {
-        panic!("a send was asked for")
+    fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
+    let Completion::Sent { connection_id, outgoing, result } = fixture.next() else {
+        panic!("expected a send completion")
     };
     assert_eq!(connection_id, CONNECTION);
     let sent = result.expect("a part fits");
@@ -153,84 +153,88 @@ fn a_prompt_send_accepts_what_fits() {
         theirs.read_exact(&mut read).expect("all is sent");
         read
     });
-    bench.driver.send(CONNECTION, ours.as_fd(), outgoing, false);
-    let Completion::Sent { outgoing, .. } = bench.next() else { panic!("a send was asked for") };
+    fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, false);
+    let Completion::Sent { outgoing, .. } = fixture.next() else {
+        panic!("expected a send completion")
+    };
     assert_eq!(outgoing.left(), 0);
     assert!(reader.join().expect("the reader does not panic") == all, "the bytes are the same");
 }
 
 #[test]
 fn a_failed_send_returns_the_replies() {
-    let mut bench = Bench::new(Buffering::Best);
+    let mut fixture = Fixture::new(Buffering::Best);
     let (ours, theirs) = pair();
     drop(theirs);
     let mut outgoing = Box::<Outgoing>::default();
     outgoing.output.push(b"hello");
-    bench.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
-    let Completion::Sent { outgoing, result, .. } = bench.next() else {
-        panic!("a send was asked for")
+    fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
+    let Completion::Sent { outgoing, result, .. } = fixture.next() else {
+        panic!("expected a send completion")
     };
     assert_eq!((result, outgoing.left()), (Err(libc::EPIPE), 5));
 }
 
 #[test]
 fn a_stopped_request_completes_once_more() {
-    let mut bench = Bench::new(Buffering::Best);
+    let mut fixture = Fixture::new(Buffering::Best);
     let (ours, _theirs) = pair();
-    bench.driver.receive(CONNECTION, ours.as_fd());
-    bench.driver.submit(Wait::No);
-    bench.driver.stop_receiving(CONNECTION);
-    let Completion::Received { received: Received::Canceled, more: false, .. } = bench.next()
+    fixture.driver.receive(CONNECTION, ours.as_fd());
+    fixture.driver.submit(Wait::No);
+    fixture.driver.stop_receiving(CONNECTION);
+    let Completion::Received { received: Received::Canceled, more: false, .. } = fixture.next()
     else {
         panic!("receiving was stopped")
     };
     let mut outgoing = Box::<Outgoing>::default();
     outgoing.output.push(&pattern(4 << 20));
-    let flight = bench.driver.send(CONNECTION, ours.as_fd(), outgoing, false);
-    bench.driver.submit(Wait::No);
-    bench.driver.stop_sending(CONNECTION, flight);
-    let Completion::Sent { .. } = bench.next() else { panic!("the send was stopped") };
+    let index = fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, false);
+    fixture.driver.submit(Wait::No);
+    fixture.driver.stop_sending(CONNECTION, index);
+    let Completion::Sent { .. } = fixture.next() else { panic!("the send was stopped") };
 }
 
 /// A closed client must not cancel the send of another one that has reused its index.
 #[test]
 fn a_cancel_affects_only_its_own_connection() {
-    let mut bench = Bench::new(Buffering::Best);
+    let mut fixture = Fixture::new(Buffering::Best);
     let (ours, mut theirs) = pair();
     let all = pattern(4 << 20);
     let mut outgoing = Box::<Outgoing>::default();
     outgoing.output.push(&all);
-    let flight = bench.driver.send(CONNECTION, ours.as_fd(), outgoing, false);
-    bench.driver.submit(Wait::No);
-    bench
+    let index = fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, false);
+    fixture.driver.submit(Wait::No);
+    fixture
         .driver
-        .stop_sending(ConnectionId { generation: CONNECTION.generation + 1, ..CONNECTION }, flight);
+        .stop_sending(ConnectionId { generation: CONNECTION.generation + 1, ..CONNECTION }, index);
     let reader = std::thread::spawn(move || {
         let mut received = vec![0; 4 << 20];
         theirs.read_exact(&mut received).expect("everything is sent");
         received
     });
-    let Completion::Sent { outgoing, .. } = bench.next() else { panic!("a send was asked for") };
+    let Completion::Sent { outgoing, .. } = fixture.next() else {
+        panic!("expected a send completion")
+    };
     assert_eq!(outgoing.left(), 0);
     assert!(reader.join().expect("the reader does not panic") == all, "the bytes are the same");
 }
 
 #[test]
 fn each_request_accepts_one_connection_until_all_are_canceled() {
-    let mut bench = Bench::new(Buffering::Best);
+    let mut fixture = Fixture::new(Buffering::Best);
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback is available");
     let address = listener.local_addr().expect("it is bound");
-    (0..5).for_each(|_| bench.driver.accept(5, listener.as_fd()));
+    (0..5).for_each(|_| fixture.driver.accept(5, listener.as_fd()));
     let clients: Vec<_> =
         (0..3).map(|_| TcpStream::connect(address).expect("it listens")).collect();
     for _ in &clients {
-        let Completion::Accepted { listener: 5, socket: Ok(_) } = bench.next() else {
-            panic!("three clients came")
+        let Completion::Accepted { listener: 5, socket: Ok(_) } = fixture.next() else {
+            panic!("three clients have connected")
         };
     }
-    bench.driver.stop_accepting(5);
+    fixture.driver.stop_accepting(5);
     for _ in 0..2 {
-        let Completion::Accepted { socket: Err(_), .. } = bench.next() else {
+        let Completion::Accepted { socket: Err(_), .. } = fixture.next() else {
             panic!("accepting was stopped")
         };
     }
@@ -244,9 +248,9 @@ fn a_sleeping_ring_is_woken_by_message_and_by_event() {
         let sleeper = std::thread::spawn(move || {
             let mut driver = Driver::new(sleeper_wakers.event(0)).expect("io_uring is available");
             sleeper_wakers.open(0, driver.ring());
-            let begun = std::time::Instant::now();
+            let start = std::time::Instant::now();
             driver.submit(Wait::UpTo(Duration::from_secs(60)));
-            begun.elapsed()
+            start.elapsed()
         });
         while wakers.ring(0).is_none() {
             std::thread::yield_now();
@@ -270,36 +274,36 @@ fn a_sleeping_ring_is_woken_by_message_and_by_event() {
 
 #[test]
 fn the_alarm_fires_once_each_time_it_is_set() {
-    let mut bench = Bench::new(Buffering::Best);
+    let mut fixture = Fixture::new(Buffering::Best);
     for _ in 0..2 {
-        bench.driver.set_alarm(|| Duration::from_millis(1));
-        bench.driver.set_alarm(|| panic!("it is already set"));
-        bench.driver.submit(Wait::Alarm);
-        bench.driver.take(&mut bench.completions, &bench.wakers);
-        assert!(bench.completions.is_empty(), "no other completion exists");
+        fixture.driver.set_alarm(|| Duration::from_millis(1));
+        fixture.driver.set_alarm(|| panic!("it is already set"));
+        fixture.driver.submit(Wait::Alarm);
+        fixture.driver.take(&mut fixture.completions, &fixture.wakers);
+        assert!(fixture.completions.is_empty(), "no other completion exists");
     }
 }
 
 #[test]
-fn completions_of_prompt_sends_are_not_news() {
-    let mut bench = Bench::new(Buffering::Best);
+fn completions_of_nonblocking_sends_are_not_pending_work() {
+    let mut fixture = Fixture::new(Buffering::Best);
     let (ours, mut theirs) = pair();
-    bench.driver.receive(CONNECTION, ours.as_fd());
+    fixture.driver.receive(CONNECTION, ours.as_fd());
     let mut outgoing = Box::<Outgoing>::default();
     outgoing.output.push(b"hello");
-    bench.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
-    bench.driver.submit(Wait::No);
-    assert!(!bench.driver.has_news(), "the send was expected to complete");
+    fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
+    fixture.driver.submit(Wait::No);
+    assert!(!fixture.driver.has_news(), "the send was expected to complete");
     theirs.write_all(b"hello").expect("it fits");
-    assert!(bench.driver.has_news());
-    bench.driver.submit(Wait::No);
-    assert!(bench.driver.has_news(), "completions stay until they are taken");
-    assert!(matches!(bench.next(), Completion::Sent { result: Ok(5), .. }));
-    assert!(matches!(bench.next(), Completion::Received { .. }));
-    assert!(!bench.driver.has_news());
+    assert!(fixture.driver.has_news());
+    fixture.driver.submit(Wait::No);
+    assert!(fixture.driver.has_news(), "completions stay until they are taken");
+    assert!(matches!(fixture.next(), Completion::Sent { result: Ok(5), .. }));
+    assert!(matches!(fixture.next(), Completion::Received { .. }));
+    assert!(!fixture.driver.has_news());
 }
 
-/// Goal: buffers can be reused as soon as a send has completed. Loopback copies after all, and Unix
+/// Goal: buffers can be reused as soon as a send has completed. Loopback copies anyway, and Unix
 /// sockets refuse zero-copy sends; both then get plain ones.
 #[test]
 fn zero_copy_sends_fall_back_without_losing_a_byte() {
@@ -307,7 +311,7 @@ fn zero_copy_sends_fall_back_without_losing_a_byte() {
     let tcp = TcpStream::connect(listener.local_addr().expect("it is bound")).expect("it listens");
     let (unix, accepted) = (pair(), listener.accept().expect("it was connected").0);
     for (ours, theirs) in [(tcp.into(), OwnedFd::from(accepted)), (unix.0, unix.1.into())] {
-        let (mut bench, state) = (Bench::new(Buffering::Best), Rc::<ZeroCopy>::default());
+        let (mut fixture, state) = (Fixture::new(Buffering::Best), Rc::<ZeroCopy>::default());
         let reader = std::thread::spawn(move || {
             let mut received = vec![];
             std::fs::File::from(theirs).read_to_end(&mut received).map(|_| received)
@@ -316,9 +320,9 @@ fn zero_copy_sends_fall_back_without_losing_a_byte() {
         for piece in all.chunks(300_001) {
             buffer.output.push(piece);
             while buffer.left() > 0 {
-                bench.driver.send_bulk(CONNECTION, ours.as_fd(), buffer, &state);
+                fixture.driver.send_bulk(CONNECTION, ours.as_fd(), buffer, &state);
                 let Completion::Sent { outgoing, result: Ok(_) | Err(libc::EAGAIN), .. } =
-                    bench.next()
+                    fixture.next()
                 else {
                     panic!("the send has failed")
                 };
@@ -329,11 +333,11 @@ fn zero_copy_sends_fall_back_without_losing_a_byte() {
         drop(ours);
         assert!(reader.join().expect("it does not panic").expect("it can read") == all);
         for _ in (0..1000).take_while(|_| state.has_pinned()) {
-            bench.driver.submit(Wait::UpTo(Duration::from_millis(10)));
-            bench.driver.take(&mut bench.completions, &bench.wakers);
+            fixture.driver.submit(Wait::UpTo(Duration::from_millis(10)));
+            fixture.driver.take(&mut fixture.completions, &fixture.wakers);
         }
         buffer.output.push(&all[..300_000]);
-        assert!(!state.has_pinned() && !state.suits(&buffer));
-        assert_eq!(Rc::strong_count(&state), 1, "a flight is left");
+        assert!(!state.has_pinned() && !state.should_use(&buffer));
+        assert_eq!(Rc::strong_count(&state), 1, "a send is still in flight");
     }
 }

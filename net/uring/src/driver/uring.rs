@@ -1,13 +1,14 @@
 //! One io_uring ring for all sockets of a worker, and the memory that the kernel reads and writes.
 //!
 //! The thread that uses the ring creates it (SINGLE_ISSUER), and completions are produced only
-//! inside `enter` (DEFER_TASKRUN), so nothing interrupts a turn. Ownership of memory:
+//! inside `enter` (DEFER_TASKRUN), so nothing interrupts a turn. The `SAFETY` comments cite these
+//! ownership rules by number:
 //!
 //! 1. Receive buffers alternate between the kernel and the worker; see `buffers`.
-//! 2. `flights` owns everything that is being sent until its last completion, and `values` every
+//! 2. `sends` owns everything that is being sent until its last completion, and `values` every
 //!    large value that is being received.
-//! 3. The ring, the receive buffers, the event's counter and the alarm's time are never freed: a
-//!    worker lives as long as the process, and only the kernel knows when its last access was.
+//! 3. The ring, the receive buffers, the eventfd's counter and the alarm's timespec are never
+//!    freed: a worker lives as long as the process, and the kernel may access them at any time.
 #![allow(unsafe_code)]
 
 pub(super) mod buffers;
@@ -26,7 +27,7 @@ use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{CompletionQueue, IoUring, SubmissionQueue, Submitter, cqueue, opcode};
 use ringcache_engine::IncomingRecord;
 
-use super::request_table::Places;
+use super::request_table::RequestTable;
 use super::tag::Tag;
 use super::{Completion, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine, Wait};
 use crate::connection::ConnectionId;
@@ -35,7 +36,7 @@ use crate::wakers::Wakers;
 pub use buffers::Chunk;
 use buffers::{BUFFER_GROUP, Buffering, ReceiveBuffers};
 use datagrams::DatagramRing;
-use in_flight::{Flight, IncomingValue};
+use in_flight::{InFlightSend, IncomingValue};
 
 /// The io_uring ring of one worker, which stays on the thread that created it. Queue requests, call
 /// [`Driver::submit`], and read their completions with [`Driver::take`].
@@ -47,15 +48,15 @@ pub struct Driver {
     /// Requests that did not fit into the submission queue, oldest first.
     postponed: VecDeque<Entry>,
     /// Sends since the last [`Driver::take`] that complete during the submission itself.
-    prompt_sends: usize,
+    nonblocking_sends: usize,
     buffers: ReceiveBuffers<RECEIVE_BUFFER_BYTES>,
     datagrams: Option<Box<DatagramRing>>,
-    flights: Places<Flight>,
-    values: Places<IncomingValue>,
+    sends: RequestTable<InFlightSend>,
+    values: RequestTable<IncomingValue>,
     event: Event,
     alarm: Alarm,
-    /// Whether ring messages can wake other workers; otherwise eventfds do.
-    messages_work: bool,
+    /// Whether `IORING_OP_MSG_RING` can wake other workers. Otherwise their eventfds are used.
+    supports_messages: bool,
 }
 
 /// The pending read of the worker's eventfd, which wakes this ring.
@@ -64,7 +65,7 @@ struct Event {
     counter: *mut u64,
 }
 
-/// The only timer of a ring. It stays set over many turns, which is cheaper than one per wait.
+/// The only timer of a ring. It stays set over many turns, which is cheaper than a timer per wait.
 struct Alarm {
     time: *mut Timespec,
     is_set: bool,
@@ -103,16 +104,16 @@ impl Driver {
             completions,
             ring: descriptor,
             postponed: VecDeque::new(),
-            prompt_sends: 0,
+            nonblocking_sends: 0,
             buffers,
             datagrams: None,
-            flights: Places::default(),
-            values: Places::default(),
+            sends: RequestTable::default(),
+            values: RequestTable::default(),
             event: Event { descriptor: event.as_raw_fd(), counter: Box::leak(Box::new(0)) },
             alarm: Alarm { time: Box::leak(Box::new(Timespec::new())), is_set: false },
-            messages_work: true,
+            supports_messages: true,
         };
-        driver.await_event();
+        driver.read_event();
         Ok(driver)
     }
 
@@ -128,7 +129,7 @@ impl Driver {
         let entry = opcode::Accept::new(Fd(socket.as_raw_fd()), address, length);
         let entry = entry.flags(libc::SOCK_CLOEXEC).build();
         // SAFETY: the entry has no pointers.
-        unsafe { self.ask(entry, Tag::Accept(listener)) }
+        unsafe { self.enqueue(entry, Tag::Accept(listener)) }
     }
 
     /// Cancels all requests of [`Driver::accept`] for this listener. Each of them still completes.
@@ -136,18 +137,19 @@ impl Driver {
         let all = CancelBuilder::user_data(Tag::Accept(listener).to_bits()).all();
         let entry = opcode::AsyncCancel2::new(all).build().flags(Flags::SKIP_SUCCESS);
         // SAFETY: the entry has no pointers.
-        unsafe { self.ask(entry, Tag::Ignored) }
+        unsafe { self.enqueue(entry, Tag::Ignored) }
     }
 
-    /// Receives on `socket` until it fails, ends, is stopped or finds no buffer.
+    /// Starts a multishot receive on `socket`. It stays active until the connection fails or ends,
+    /// the request is cancelled, or the buffers run out.
     pub fn receive(&mut self, connection_id: ConnectionId, socket: BorrowedFd<'_>) {
         let entry = opcode::RecvMulti::new(Fd(socket.as_raw_fd()), BUFFER_GROUP).build();
         // SAFETY: the entry has no pointers; the buffers of the group live forever (3).
-        unsafe { self.ask(entry, Tag::Receive(connection_id)) }
+        unsafe { self.enqueue(entry, Tag::Receive(connection_id)) }
     }
 
-    /// Receives at most `bytes` on `socket`, once: so that a large value after it does not use the
-    /// shared buffers, or that a client which sends fast does not use all of them.
+    /// Receives at most `bytes` on `socket`, once. The limit keeps a large value that follows out
+    /// of the shared buffers, and prevents a fast sender from using all of them.
     pub fn receive_once(
         &mut self,
         connection_id: ConnectionId,
@@ -157,68 +159,71 @@ impl Driver {
         let entry = opcode::Recv::new(Fd(socket.as_raw_fd()), std::ptr::null_mut(), bytes);
         let entry = entry.buf_group(BUFFER_GROUP).build().flags(Flags::BUFFER_SELECT);
         // SAFETY: the entry has no pointers; the buffers of the group live forever (3).
-        unsafe { self.ask(entry, Tag::Receive(connection_id)) }
+        unsafe { self.enqueue(entry, Tag::Receive(connection_id)) }
     }
 
-    /// Receives the next part of a large value. Returns its index.
+    /// Receives the next part of a large value directly into `record`. Returns the index for
+    /// [`Driver::stop_receiving_value`].
     pub fn receive_value(
         &mut self,
         connection_id: ConnectionId,
         socket: BorrowedFd<'_>,
         record: Box<IncomingRecord>,
     ) -> u32 {
-        let (place, value) = self.values.insert(IncomingValue::new(connection_id, record));
+        let (index, value) = self.values.insert(IncomingValue::new(connection_id, record));
         let entry = value.entry(Fd(socket.as_raw_fd()));
-        // SAFETY: the pointers lead into the value and its record, which stay where they are until
-        // the completion (2).
-        unsafe { self.ask(entry, Tag::ReceiveValue(place)) }
-        place
+        // SAFETY: the pointers point into the value and its record, which do not move before the
+        // completion (2).
+        unsafe { self.enqueue(entry, Tag::ReceiveValue(index)) }
+        index
     }
 
     /// Cancels [`Driver::receive_value`], which still completes.
-    pub fn stop_receiving_value(&mut self, place: u32) {
-        self.cancel(Tag::ReceiveValue(place));
+    pub fn stop_receiving_value(&mut self, index: u32) {
+        self.cancel(Tag::ReceiveValue(index));
     }
 
-    /// Cancels [`Driver::receive`], which then completes for the last time, perhaps after others.
+    /// Cancels [`Driver::receive`], which may still deliver data before its final completion.
     pub fn stop_receiving(&mut self, connection_id: ConnectionId) {
         self.cancel(Tag::Receive(connection_id));
     }
 
-    /// Sends the rest of `outgoing`. Returns the index for [`Driver::stop_sending`]. A `prompt`
-    /// send accepts what fits without waiting, and completes during the submission. Any other send
-    /// completes when everything is sent or the connection has failed.
+    /// Sends the rest of `outgoing`. Returns the index for [`Driver::stop_sending`]. A
+    /// `nonblocking` send writes only as much as fits into the socket's buffer, and completes
+    /// during the submission. Any other send completes when everything is sent or the connection
+    /// has failed.
     pub fn send(
         &mut self,
         connection_id: ConnectionId,
         socket: BorrowedFd<'_>,
         outgoing: Box<Outgoing>,
-        prompt: bool,
+        nonblocking: bool,
     ) -> u32 {
-        let (place, flight) = self.flights.insert(Flight::new(connection_id, outgoing));
-        let wait = if prompt { libc::MSG_DONTWAIT } else { libc::MSG_WAITALL };
-        let entry = flight.entry(Fd(socket.as_raw_fd()), wait | libc::MSG_NOSIGNAL);
-        self.prompt_sends += usize::from(prompt);
-        // SAFETY: the pointers lead into the flight, which stays where it is until its completion
+        let (index, send) = self.sends.insert(InFlightSend::new(connection_id, outgoing));
+        let wait = if nonblocking { libc::MSG_DONTWAIT } else { libc::MSG_WAITALL };
+        let entry = send.entry(Fd(socket.as_raw_fd()), wait | libc::MSG_NOSIGNAL);
+        self.nonblocking_sends += usize::from(nonblocking);
+        // SAFETY: the pointers point into a boxed send, which does not move before its completion
         // (2).
-        unsafe { self.ask(entry, Tag::Send(place)) }
-        place
+        unsafe { self.enqueue(entry, Tag::Send(index)) }
+        index
     }
 
-    /// Cancels a send, which still completes, unless another connection has the index by now.
-    pub fn stop_sending(&mut self, connection_id: ConnectionId, flight: u32) {
-        if let Some(found) = self.flights.find(flight)
+    /// Cancels a send, which still completes. Does nothing if another connection has reused the
+    /// index.
+    pub fn stop_sending(&mut self, connection_id: ConnectionId, index: u32) {
+        if let Some(found) = self.sends.find(index)
             && found.connection_id == connection_id
         {
             let tag = if found.zero_copy.is_some() { Tag::SendZeroCopy } else { Tag::Send };
-            self.cancel(tag(flight));
+            self.cancel(tag(index));
         }
     }
 
-    /// Receives datagrams on `socket` number `number` until that fails, is stopped or finds no
-    /// buffer.
+    /// Starts a multishot receive of datagrams on `socket`, whose completions carry `number`. It
+    /// stays active until it fails, it is cancelled, or the buffers run out.
     ///
-    /// Errors: the kernel refuses the buffers, on the first call.
+    /// Errors: the first call registers the buffers, which the kernel may refuse.
     pub fn receive_datagrams(
         &mut self,
         number: u32,
@@ -229,8 +234,8 @@ impl Driver {
             none => none.insert(Box::new(DatagramRing::new(&self.submitter)?)),
         };
         let entry = datagrams.receive(socket);
-        // SAFETY: what the entry points to, and the buffers of its group, live forever (3).
-        unsafe { self.ask(entry, Tag::ReceiveDatagrams(number)) }
+        // SAFETY: the header template and the buffers of the group live forever (3).
+        unsafe { self.enqueue(entry, Tag::ReceiveDatagrams(number)) }
         Ok(())
     }
 
@@ -241,35 +246,36 @@ impl Driver {
 
     /// Source and content of a received datagram; `None` if it was truncated.
     pub fn datagram(&self, chunk: &Chunk) -> Option<(SocketAddr, &[u8])> {
-        self.datagrams.as_ref().expect("something was received").read(chunk)
+        self.datagrams.as_ref().expect("a datagram was received").read(chunk)
     }
 
     /// Returns the buffer of a datagram to the kernel.
     pub fn release_datagram(&mut self, chunk: Chunk) {
-        self.datagrams.as_mut().expect("something was received").release(chunk);
+        self.datagrams.as_mut().expect("a datagram was received").release(chunk);
     }
 
-    /// Sends a datagram. A `prompt` send fails if the socket's buffer is full; any other waits.
+    /// Sends a datagram. A `nonblocking` send fails if the socket's buffer is full; any other
+    /// waits.
     pub fn send_datagram(
         &mut self,
         socket: BorrowedFd<'_>,
         datagram: Box<OutgoingDatagram>,
-        prompt: bool,
+        nonblocking: bool,
     ) {
-        let wait = if prompt { libc::MSG_DONTWAIT } else { 0 };
+        let wait = if nonblocking { libc::MSG_DONTWAIT } else { 0 };
         let datagrams = self.datagrams.as_mut().expect("a reply follows a received datagram");
-        let (place, entry) = datagrams.send(socket, datagram, wait | libc::MSG_NOSIGNAL);
-        self.prompt_sends += usize::from(prompt);
-        // SAFETY: the pointers lead into the flight, which stays where it is until its completion
+        let (index, entry) = datagrams.send(socket, datagram, wait | libc::MSG_NOSIGNAL);
+        self.nonblocking_sends += usize::from(nonblocking);
+        // SAFETY: the pointers point into a boxed send, which does not move before its completion
         // (2).
-        unsafe { self.ask(entry, Tag::SendDatagram(place)) }
+        unsafe { self.enqueue(entry, Tag::SendDatagram(index)) }
     }
 
     /// Closes `socket` with the next submission.
     pub fn close(&mut self, socket: OwnedFd) {
         let entry = opcode::Close::new(Fd(socket.into_raw_fd())).build().flags(Flags::SKIP_SUCCESS);
         // SAFETY: the entry has no pointers.
-        unsafe { self.ask(entry, Tag::Ignored) }
+        unsafe { self.enqueue(entry, Tag::Ignored) }
     }
 
     /// Sets the alarm to fire after `time`, unless it is already set.
@@ -277,32 +283,31 @@ impl Driver {
         if std::mem::replace(&mut self.alarm.is_set, true) {
             return;
         }
-        // SAFETY: the time is never freed (3); the kernel read it when it took the request that has
-        // completed.
+        // SAFETY: the time is never freed (3); the previous timeout has completed, so the kernel no
+        // longer reads it.
         unsafe { *self.alarm.time = Timespec::from(time()) };
         let entry = opcode::Timeout::new(self.alarm.time).build();
-        // SAFETY: the time is never freed (3), and is written only while no request of it is under
-        // way.
-        unsafe { self.ask(entry, Tag::Alarm) }
+        // SAFETY: the time is never freed (3), and is written only while no timeout is in flight.
+        unsafe { self.enqueue(entry, Tag::Alarm) }
     }
 
     /// Wakes `worker` with the next submission, or immediately if rings cannot send messages.
     pub fn wake(&mut self, worker: u16, wakers: &Wakers) {
-        let Some(ring) = wakers.ring(worker).filter(|_| self.messages_work) else {
+        let Some(ring) = wakers.ring(worker).filter(|_| self.supports_messages) else {
             return crate::sys::signal_event(wakers.event(worker));
         };
         let message = opcode::MsgRingData::new(Fd(ring), 0, Tag::Woken.to_bits(), None).build();
         // SAFETY: the entry has no pointers.
-        unsafe { self.ask(message.flags(Flags::SKIP_SUCCESS), Tag::Wake(worker)) }
+        unsafe { self.enqueue(message.flags(Flags::SKIP_SUCCESS), Tag::Wake(worker)) }
     }
 
     #[cfg(test)]
     pub(super) fn never_send_messages(&mut self) {
-        self.messages_work = false;
+        self.supports_messages = false;
     }
 
-    /// Submits all requests, lets the kernel do its deferred work and waits as `wait` says. Costs
-    /// at most one system call.
+    /// Submits all requests, lets the kernel do its deferred work and waits according to `wait`.
+    /// Costs at most one system call.
     pub fn submit(&mut self, wait: Wait) {
         self.buffers.publish();
         self.push_postponed();
@@ -310,20 +315,22 @@ impl Driver {
         let result = match wait {
             // A wait for more completions than the queue holds would never end early.
             Wait::UpTo(time)
-                if self.prompt_sends < COMPLETIONS_MAX as usize / 2
+                if self.nonblocking_sends < COMPLETIONS_MAX as usize / 2
                     && self.postponed.is_empty() =>
             {
                 let time = Timespec::from(time);
-                self.submitter
-                    .submit_with_args(self.prompt_sends + 1, &SubmitArgs::new().timespec(&time))
+                self.submitter.submit_with_args(
+                    self.nonblocking_sends + 1,
+                    &SubmitArgs::new().timespec(&time),
+                )
             }
             Wait::Alarm
-                if self.prompt_sends < COMPLETIONS_MAX as usize / 2
+                if self.nonblocking_sends < COMPLETIONS_MAX as usize / 2
                     && self.postponed.is_empty() =>
             {
-                self.submitter.submit_and_wait(self.prompt_sends + 1)
+                self.submitter.submit_and_wait(self.nonblocking_sends + 1)
             }
-            Wait::No if self.is_quiet() => Ok(0),
+            Wait::No if self.has_nothing_to_submit() => Ok(0),
             _ => self.submitter.submit(),
         };
         self.submissions.sync();
@@ -334,16 +341,17 @@ impl Driver {
         }
     }
 
-    /// Whether there is work other than the completions of prompt sends. Costs no system call.
+    /// Whether completions or deferred task work are pending, not counting the completions of
+    /// non-blocking sends. Costs no system call.
     #[inline]
     pub fn has_news(&mut self) -> bool {
         self.completions.sync();
-        self.completions.len() > self.prompt_sends || self.submissions.taskrun()
+        self.completions.len() > self.nonblocking_sends || self.submissions.taskrun()
     }
 
     /// Moves all available completions into `into`.
     pub fn take(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) {
-        self.prompt_sends = 0;
+        self.nonblocking_sends = 0;
         self.completions.sync();
         while let Some(entry) = self.completions.next() {
             let more = cqueue::more(entry.flags());
@@ -351,14 +359,14 @@ impl Driver {
             let result = u32::try_from(entry.result()).map_err(|_| entry.result().wrapping_neg());
             match Tag::from_bits(entry.user_data()) {
                 Tag::Ignored | Tag::Woken => {}
-                Tag::Event => self.await_event(),
+                Tag::Event => self.read_event(),
                 Tag::Alarm => self.alarm.is_set = false,
                 Tag::Wake(worker) => {
                     tracing::debug!(
                         ?result,
                         "rings cannot send messages; eventfds wake workers instead"
                     );
-                    self.messages_work = false;
+                    self.supports_messages = false;
                     crate::sys::signal_event(wakers.event(worker));
                 }
                 Tag::Accept(listener) => {
@@ -372,16 +380,16 @@ impl Driver {
                     let received = self.buffers.received(result, entry.flags());
                     into.push_back(Completion::Received { connection_id, received, more });
                 }
-                Tag::Send(place) => {
-                    let Flight { connection_id, mut outgoing, .. } = *self.flights.take(place);
+                Tag::Send(index) => {
+                    let InFlightSend { connection_id, mut outgoing, .. } = *self.sends.take(index);
                     let result = result.map(|bytes| bytes as usize);
                     outgoing.advance(result.unwrap_or(0));
                     into.push_back(Completion::Sent { connection_id, outgoing, result });
                 }
-                Tag::SendZeroCopy(place) => into.extend(self.complete_zero_copy(place, &entry)),
-                Tag::ReceiveValue(place) => {
+                Tag::SendZeroCopy(index) => into.extend(self.complete_zero_copy(index, &entry)),
+                Tag::ReceiveValue(index) => {
                     let IncomingValue { connection_id, record, next, .. } =
-                        *self.values.take(place);
+                        *self.values.take(index);
                     let result = result.map(|bytes| bytes as usize);
                     into.push_back(Completion::ReceivedValue {
                         connection_id,
@@ -389,12 +397,12 @@ impl Driver {
                     });
                 }
                 Tag::ReceiveDatagrams(socket) => {
-                    let datagrams = self.datagrams.as_mut().expect("it was requested");
+                    let datagrams = self.datagrams.as_mut().expect("UDP is in use");
                     let received = datagrams.received(result, entry.flags());
                     into.push_back(Completion::Datagram { socket, received, more });
                 }
-                Tag::SendDatagram(place) => {
-                    let datagram = self.datagrams.as_mut().expect("it was requested").sent(place);
+                Tag::SendDatagram(index) => {
+                    let datagram = self.datagrams.as_mut().expect("UDP is in use").sent(index);
                     let result = result.map(|bytes| bytes as usize);
                     into.push_back(Completion::DatagramSent { datagram, result });
                 }
@@ -418,7 +426,7 @@ impl Driver {
         self.buffers.release(chunk);
     }
 
-    fn is_quiet(&self) -> bool {
+    fn has_nothing_to_submit(&self) -> bool {
         self.submissions.is_empty()
             && !self.submissions.taskrun()
             && !self.submissions.cq_overflow()
@@ -427,30 +435,29 @@ impl Driver {
     fn cancel(&mut self, tag: Tag) {
         let entry = opcode::AsyncCancel::new(tag.to_bits()).build().flags(Flags::SKIP_SUCCESS);
         // SAFETY: the entry has no pointers.
-        unsafe { self.ask(entry, Tag::Ignored) }
+        unsafe { self.enqueue(entry, Tag::Ignored) }
     }
 
-    fn await_event(&mut self) {
+    fn read_event(&mut self) {
         let counter_bytes = size_of::<u64>() as u32;
         let entry =
             opcode::Read::new(Fd(self.event.descriptor), self.event.counter.cast(), counter_bytes)
                 .build();
         // SAFETY: the counter is never freed (3) and nothing else accesses it.
-        unsafe { self.ask(entry, Tag::Event) }
+        unsafe { self.enqueue(entry, Tag::Event) }
     }
 
-    /// Queues a request, or keeps it for the next submission if the queue is full.
+    /// Queues a request, or postpones it to the next submission if the queue is full.
     ///
     /// # Safety
     ///
     /// Every pointer in the entry must stay valid until the request's last completion.
-    unsafe fn ask(&mut self, entry: Entry, tag: Tag) {
+    unsafe fn enqueue(&mut self, entry: Entry, tag: Tag) {
         let entry = entry.user_data(tag.to_bits());
         if self.submissions.is_full() {
             self.submit(Wait::No);
         }
-        // SAFETY: the caller's promise; kept entries keep it, because they are pushed or never seen
-        // by the kernel.
+        // SAFETY: the caller guarantees that the pointers stay valid.
         if !self.postponed.is_empty() || unsafe { self.submissions.push(&entry) }.is_err() {
             self.postponed.push_back(entry);
         }
@@ -458,7 +465,7 @@ impl Driver {
 
     fn push_postponed(&mut self) {
         while let Some(entry) = self.postponed.pop_front() {
-            // SAFETY: promised to `ask` when the entry was kept.
+            // SAFETY: the caller of `enqueue` guaranteed that the pointers stay valid.
             if unsafe { self.submissions.push(&entry) }.is_err() {
                 return self.postponed.push_front(entry);
             }
@@ -467,9 +474,9 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// Leaks the memory of requests in flight, which the kernel may still access (3).
+    /// Leaks the memory of requests in flight, which the kernel may still access (2).
     fn drop(&mut self) {
-        mem::forget(mem::take(&mut self.flights));
+        mem::forget(mem::take(&mut self.sends));
         mem::forget(mem::take(&mut self.values));
     }
 }

@@ -2,22 +2,23 @@
 //!
 //! A zero-copy send completes twice: when the socket has accepted the bytes, and when the other end
 //! has acknowledged them. Until then the memory must not change, so the connection continues with
-//! another buffer. The second completion also reports whether the kernel had to copy after all, as
-//! it does on loopback and for some network cards. That costs more than a plain send.
+//! another buffer. The second completion also reports whether the kernel had to copy anyway, as it
+//! does on loopback and for some network cards. That costs more than a plain send.
 
 use std::cell::{Cell, RefCell};
 
 use super::Outgoing;
 use crate::limits::{SEND_PIECES_MAX, ZERO_COPY_BYTES, ZERO_COPY_SENDS_MAX};
 
-/// Plain sends after a refusal. Locked memory may be available again later.
+/// Number of plain sends between a refused zero-copy send and the next attempt. By then, locked
+/// memory may be available again.
 const PAUSE_SENDS: u32 = 1000;
 
 /// The zero-copy state of a connection, which its sends in flight share.
 #[derive(Default)]
 pub struct ZeroCopy {
-    is_useless: Cell<bool>,
-    /// Sends that are plain because the kernel has refused one.
+    is_disabled: Cell<bool>,
+    /// Remaining plain sends before the next zero-copy attempt.
     pause: Cell<u32>,
     /// Sends whose memory the kernel still uses.
     pinned: Cell<usize>,
@@ -33,14 +34,14 @@ impl ZeroCopy {
         self.pinned.get() > 0
     }
 
-    /// The bytes that were sent without a copy since the last call.
+    /// Number of bytes that were sent without a copy since the last call.
     pub fn take_saved_bytes(&self) -> u64 {
         self.saved_bytes.take()
     }
 
     /// Whether to send these bytes without a copy. Call it once per send.
-    pub(super) fn suits(&self, outgoing: &Outgoing) -> bool {
-        !self.is_useless.get()
+    pub(super) fn should_use(&self, outgoing: &Outgoing) -> bool {
+        !self.is_disabled.get()
             && self.pause.replace(self.pause.get().saturating_sub(1)) == 0
             && ZERO_COPY_BYTES.contains(&outgoing.left())
             && self.pinned.get() < ZERO_COPY_SENDS_MAX
@@ -48,9 +49,9 @@ impl ZeroCopy {
     }
 
     /// Handles the first completion, and returns the buffer and the result for the connection. The
-    /// buffer has a copy of what was not sent. If the kernel refuses, because it is too old or
-    /// because of the limit for locked memory, the result asks for another send, which is plain.
-    pub(super) fn note_sent(
+    /// buffer holds a copy of the unsent bytes. If the kernel refused the send, because it is too
+    /// old or locked memory is exhausted, the result is `EAGAIN` and the retry is a plain send.
+    pub(super) fn handle_sent(
         &self,
         sent: &mut Outgoing,
         result: Result<usize, i32>,
@@ -69,10 +70,10 @@ impl ZeroCopy {
     }
 
     /// Handles the second completion: the kernel no longer uses the buffer.
-    pub(super) fn note_released(&self, mut sent: Box<Outgoing>, was_copied: bool) {
+    pub(super) fn handle_released(&self, mut sent: Box<Outgoing>, was_copied: bool) {
         self.pinned.set(self.pinned.get() - 1);
         if was_copied {
-            self.is_useless.set(true);
+            self.is_disabled.set(true);
             return self.spare.borrow_mut().clear();
         }
         self.saved_bytes.set(self.saved_bytes.get() + (sent.output.len() - sent.left()) as u64);
@@ -94,19 +95,19 @@ mod tests {
     #[test]
     fn pinned_buffers_are_limited_and_reused() {
         let (state, mut pinned) = (ZeroCopy::default(), vec![]);
-        assert!(!state.suits(&outgoing(1000)));
-        while state.suits(&outgoing(20_000)) {
+        assert!(!state.should_use(&outgoing(1000)));
+        while state.should_use(&outgoing(20_000)) {
             let mut sent = outgoing(20_000);
-            assert_eq!(state.note_sent(&mut sent, Ok(20_000)).0.left(), 0);
+            assert_eq!(state.handle_sent(&mut sent, Ok(20_000)).0.left(), 0);
             pinned.push(sent);
         }
         assert_eq!(pinned.len(), ZERO_COPY_SENDS_MAX);
-        state.note_released(pinned.remove(0), false);
-        assert!(state.suits(&outgoing(20_000)));
-        let (rest, _) = state.note_sent(&mut outgoing(20_000), Ok(19_998));
+        state.handle_released(pinned.remove(0), false);
+        assert!(state.should_use(&outgoing(20_000)));
+        let (rest, _) = state.handle_sent(&mut outgoing(20_000), Ok(19_998));
         assert!(rest.output.bytes == [30, 31] && rest.output.bytes.capacity() >= 20_000);
-        state.note_released(pinned.remove(0), true);
-        assert!(!state.suits(&outgoing(20_000)));
+        state.handle_released(pinned.remove(0), true);
+        assert!(!state.should_use(&outgoing(20_000)));
         assert_eq!(state.take_saved_bytes(), 20_000);
     }
 }

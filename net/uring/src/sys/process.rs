@@ -1,4 +1,4 @@
-//! The process: its user, its signals, and running as a daemon.
+//! System calls for the whole process: signals, changing the user, and running as a daemon.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -27,20 +27,20 @@ fn awaited_signals() -> libc::sigset_t {
 /// Blocks the awaited signals in this thread and in all threads that it starts later.
 pub fn hold_back_signals() {
     let set = awaited_signals();
-    // SAFETY: the set is initialised, and no old set is asked for.
+    // SAFETY: the set is initialised, and the pointer for the old set may be null.
     let result =
         unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) };
-    assert_eq!(result, 0, "blocking with a valid set can't fail");
+    assert_eq!(result, 0, "blocking a valid set of signals cannot fail");
 }
 
-/// What a signal requests.
+/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// SIGTERM or SIGINT.
     Stop,
     /// SIGUSR1: stop, and keep the memory file for the next start.
     StopAndKeep,
-    /// SIGHUP.
+    /// SIGHUP: reload the files of the configuration.
     Reload,
 }
 
@@ -64,9 +64,10 @@ pub fn request_by_signal(request: Signal) {
         Signal::StopAndKeep => libc::SIGUSR1,
         Signal::Reload => libc::SIGHUP,
     };
-    // SAFETY: a process may send signals to itself, and these ones are only awaited.
+    // SAFETY: a process may send signals to itself, and these are blocked until `sigwait` returns
+    // them.
     let result = unsafe { libc::kill(libc::getpid(), signal) };
-    assert_eq!(result, 0, "a valid signal to the own process can't fail");
+    assert_eq!(result, 0, "sending a valid signal to this process cannot fail");
 }
 
 /// Whether this process runs as root.
@@ -125,7 +126,7 @@ pub fn become_user(user: User) -> io::Result<()> {
 /// The daemon's process. The process that started it waits until [`Daemon::detach`] is called.
 #[derive(Debug)]
 pub struct Daemon {
-    serves: PipeWriter,
+    ready_writer: PipeWriter,
     keeps_output: bool,
 }
 
@@ -133,13 +134,13 @@ pub struct Daemon {
 /// [`Daemon::detach`] is called, or with the exit code of the new one if that exits first. Call it
 /// while there is only one thread.
 pub fn daemonize(keep_directory: bool, keep_output: bool) -> io::Result<Daemon> {
-    let (mut outcome, serves) = io::pipe()?;
-    // SAFETY: there is one thread (the caller's promise is checked by nobody, but a violation loses
-    // threads, not memory safety: the child touches only what it owns).
+    let (mut ready_reader, ready_writer) = io::pipe()?;
+    // SAFETY: the caller guarantees that there is only one thread. Otherwise the child would lack
+    // the other threads, but stay memory safe: it accesses only what it owns.
     let child = checked(unsafe { libc::fork() })?;
     if child != 0 {
-        drop(serves);
-        let is_serving = outcome.read(&mut [0]).is_ok_and(|count| count == 1);
+        drop(ready_writer);
+        let is_serving = ready_reader.read(&mut [0]).is_ok_and(|count| count == 1);
         std::process::exit(if is_serving { 0 } else { exit_code(child) });
     }
     // SAFETY: no pointers.
@@ -147,7 +148,7 @@ pub fn daemonize(keep_directory: bool, keep_output: bool) -> io::Result<Daemon> 
     if !keep_directory {
         std::env::set_current_dir("/")?;
     }
-    Ok(Daemon { serves, keeps_output: keep_output })
+    Ok(Daemon { ready_writer, keeps_output: keep_output })
 }
 
 /// Waits for a child process and returns its exit code; 1 if a signal killed it.
@@ -159,16 +160,16 @@ fn exit_code(child: libc::pid_t) -> i32 {
 }
 
 impl Daemon {
-    /// Closes standard input and output, unless they are kept, and lets the old process exit with
-    /// 0.
+    /// Redirects the standard streams to `/dev/null`, unless `keep_output` was set, and lets the
+    /// old process exit with 0.
     pub fn detach(mut self) -> io::Result<()> {
         if !self.keeps_output {
-            let nothing = File::options().read(true).write(true).open("/dev/null")?;
-            for standard in 0..=2 {
+            let null = File::options().read(true).write(true).open("/dev/null")?;
+            for stream in 0..=2 {
                 // SAFETY: no pointers; both descriptors are open.
-                checked(unsafe { libc::dup2(nothing.as_raw_fd(), standard) })?;
+                checked(unsafe { libc::dup2(null.as_raw_fd(), stream) })?;
             }
         }
-        self.serves.write_all(&[1])
+        self.ready_writer.write_all(&[1])
     }
 }

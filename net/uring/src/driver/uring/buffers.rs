@@ -1,4 +1,5 @@
-//! Receive buffers, and the buffer ring that provides them to the kernel.
+//! Receive buffers, and the buffer ring that provides them to the kernel. The `SAFETY` comments
+//! cite these rules by number:
 //!
 //! 1. A buffer belongs to the kernel from [`ReceiveBuffers::provide`] until a completion names it,
 //!    and then to the worker until [`ReceiveBuffers::release`]. With incremental consumption a
@@ -36,7 +37,7 @@ pub const DATAGRAM_GROUP: u16 = 1;
 const INCREMENTAL: u16 = 2;
 
 /// Received bytes in a buffer. Release it, or the kernel cannot reuse the buffer.
-#[must_use = "a chunk that is not released keeps its buffer from the kernel"]
+#[must_use = "the kernel cannot reuse the buffer until the chunk is released"]
 pub struct Chunk {
     buffer: u16,
     at: u32,
@@ -50,17 +51,18 @@ pub struct ReceiveBuffers<const BYTES: usize> {
     count: u16,
     /// Position after the last buffer returned to the kernel.
     tail: u16,
-    loans: Box<[Loan]>,
+    states: Box<[BufferState]>,
 }
 
 /// The state of a buffer since it was provided to the kernel.
 #[derive(Clone, Copy, Default)]
-struct Loan {
+struct BufferState {
     /// Bytes that the kernel has filled.
     filled: u32,
     /// Chunks that have not been released.
     chunks: u32,
-    /// Whether the kernel has filled it: the buffer returns when its last chunk is released.
+    /// Whether the kernel has finished with the buffer. It is then provided again once its last
+    /// chunk is released.
     finished: bool,
 }
 
@@ -103,7 +105,7 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
             memory: memory.as_mut_ptr(),
             count,
             tail: 0,
-            loans: vec![Loan::default(); usize::from(count)].into(),
+            states: vec![BufferState::default(); usize::from(count)].into(),
         };
         (0..count).for_each(|buffer| buffers.provide(buffer));
         buffers.publish();
@@ -112,18 +114,19 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
 
     /// Provides a buffer to the kernel with the next [`ReceiveBuffers::publish`].
     fn provide(&mut self, buffer: u16) {
-        let place = usize::from(self.tail & (self.count - 1));
-        // SAFETY: the place is below `count`. The kernel reads entries before the published tail
+        let index = usize::from(self.tail & (self.count - 1));
+        // SAFETY: the index is below `count`. The kernel reads entries before the published tail
         // only, and there are as many entries as buffers, so this one is not among them. The
         // mapping is zeroed, hence initialised.
-        let entry = unsafe { &mut *self.entries.add(place) };
+        let entry = unsafe { &mut *self.entries.add(index) };
         entry.set_addr(self.start(buffer) as u64);
         entry.set_len(BYTES as u32);
         entry.set_bid(buffer);
-        self.loans[usize::from(buffer)] = Loan::default();
+        self.states[usize::from(buffer)] = BufferState::default();
         self.tail = self.tail.wrapping_add(1);
     }
 
+    /// Makes the provided buffers available to the kernel.
     pub fn publish(&mut self) {
         // SAFETY: `entries` is the base of the ring, which is initialised.
         let tail = unsafe { BufRingEntry::tail(self.entries) }.cast_mut();
@@ -132,15 +135,16 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
         unsafe { AtomicU16::from_ptr(tail) }.store(self.tail, Ordering::Release);
     }
 
+    /// Interprets the result and flags of a receive completion.
     pub fn received(&mut self, result: Result<u32, i32>, flags: u32) -> Received {
         match (result, cqueue::buffer_select(flags)) {
             (Ok(bytes), Some(buffer)) => {
-                let loan = &mut self.loans[usize::from(buffer)];
-                let at = loan.filled;
-                loan.filled += bytes;
-                assert!(loan.filled as usize <= BYTES, "the kernel cannot write past a buffer");
-                loan.chunks += 1;
-                loan.finished = !cqueue::buffer_more(flags);
+                let state = &mut self.states[usize::from(buffer)];
+                let at = state.filled;
+                state.filled += bytes;
+                assert!(state.filled as usize <= BYTES, "the kernel cannot write past a buffer");
+                state.chunks += 1;
+                state.finished = !cqueue::buffer_more(flags);
                 let chunk = Chunk { buffer, at, bytes };
                 if bytes > 0 {
                     return Received::Bytes(chunk);
@@ -158,8 +162,8 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
 
     pub fn bytes(&self, chunk: &Chunk) -> &[u8] {
         assert!((chunk.at + chunk.bytes) as usize <= BYTES, "checked when it was received");
-        // SAFETY: the range is inside of its buffer, initialised (the mapping is zeroed), and by
-        // clause 1 the worker's until the chunk, which is borrowed here, is released.
+        // SAFETY: the range is inside its buffer and initialised (the mapping is zeroed). It
+        // belongs to the worker until the chunk, which is borrowed here, is released (1).
         unsafe {
             std::slice::from_raw_parts(
                 self.start(chunk.buffer).add(chunk.at as usize),
@@ -184,9 +188,9 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
     }
 
     pub fn release(&mut self, chunk: Chunk) {
-        let loan = &mut self.loans[usize::from(chunk.buffer)];
-        loan.chunks -= 1;
-        if loan.chunks == 0 && loan.finished {
+        let state = &mut self.states[usize::from(chunk.buffer)];
+        state.chunks -= 1;
+        if state.chunks == 0 && state.finished {
             self.provide(chunk.buffer);
         }
     }

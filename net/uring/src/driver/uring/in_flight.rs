@@ -20,7 +20,7 @@ const REPORT_USAGE: u16 = 1 << 3;
 const USAGE_COPIED: i32 = i32::MIN;
 
 /// A send in flight. Boxed, because the kernel has pointers into it.
-pub(super) struct Flight {
+pub(super) struct InFlightSend {
     pub(super) connection_id: ConnectionId,
     pub(super) outgoing: Box<Outgoing>,
     pub(super) zero_copy: Option<Rc<ZeroCopy>>,
@@ -32,13 +32,14 @@ pub(super) struct Flight {
 pub(super) struct IncomingValue {
     pub(super) connection_id: ConnectionId,
     pub(super) record: Box<IncomingRecord>,
-    /// Space for the bytes after the value: in text its line end, which needs no receive then.
+    /// Space for the two bytes after the value. In the text protocol they are its `\r\n`, which
+    /// then needs no separate receive.
     pub(super) next: [u8; 2],
     pub(super) pieces: [libc::iovec; 2],
     pub(super) header: libc::msghdr,
 }
 
-impl Flight {
+impl InFlightSend {
     pub(super) fn new(connection_id: ConnectionId, outgoing: Box<Outgoing>) -> Box<Self> {
         // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
         let header = unsafe { mem::zeroed() };
@@ -49,7 +50,8 @@ impl Flight {
         self.outgoing.left() < self.outgoing.output.len()
     }
 
-    /// The request that sends the rest, with pointers into `self`. One piece needs no header.
+    /// Builds the request that sends the rest, with pointers into `self`. A single piece needs no
+    /// `msghdr`.
     pub(super) fn entry(&mut self, socket: Fd, flags: i32) -> Entry {
         let mut pieces = self.outgoing.pieces();
         let first = pieces.next().unwrap_or_default();
@@ -79,8 +81,8 @@ impl Flight {
 }
 
 impl Driver {
-    /// As [`Driver::send`] without `prompt`, but the kernel reads the bytes where they are if
-    /// `state` says that this helps. The completion then has another buffer.
+    /// As [`Driver::send`] without `nonblocking`, but zero-copy if `state` allows it. The
+    /// completion then returns a different buffer, because the kernel still reads `outgoing`.
     pub fn send_bulk(
         &mut self,
         connection_id: ConnectionId,
@@ -88,36 +90,36 @@ impl Driver {
         outgoing: Box<Outgoing>,
         state: &Rc<ZeroCopy>,
     ) -> u32 {
-        if !state.suits(&outgoing) {
+        if !state.should_use(&outgoing) {
             return self.send(connection_id, socket, outgoing, false);
         }
-        let (place, flight) = self.flights.insert(Flight::new(connection_id, outgoing));
-        flight.zero_copy = Some(Rc::clone(state));
-        let entry = flight.entry(Fd(socket.as_raw_fd()), libc::MSG_WAITALL | libc::MSG_NOSIGNAL);
-        // SAFETY: the pointers lead into the flight. It stays where it is, and its bytes do not
+        let (index, send) = self.sends.insert(InFlightSend::new(connection_id, outgoing));
+        send.zero_copy = Some(Rc::clone(state));
+        let entry = send.entry(Fd(socket.as_raw_fd()), libc::MSG_WAITALL | libc::MSG_NOSIGNAL);
+        // SAFETY: the pointers point into a boxed send. It does not move, and its bytes do not
         // change, until a completion without `more` has arrived.
-        unsafe { self.ask(entry, Tag::SendZeroCopy(place)) }
-        place
+        unsafe { self.enqueue(entry, Tag::SendZeroCopy(index)) }
+        index
     }
 
     /// Handles either completion of a zero-copy send. A send that the kernel refuses has only one.
     pub(super) fn complete_zero_copy(
         &mut self,
-        place: u32,
+        index: u32,
         entry: &cqueue::Entry,
     ) -> Option<Completion> {
-        let flight = self.flights.find(place).expect("a flight stays until its last completion");
-        let state = flight.zero_copy.clone().expect("it has the tag of a zero-copy send");
+        let send = self.sends.find(index).expect("a send is stored until its last completion");
+        let state = send.zero_copy.clone().expect("a zero-copy send has its state");
         let is_notification = cqueue::notif(entry.flags());
         let sent = (!is_notification).then(|| {
             let result = usize::try_from(entry.result()).map_err(|_| -entry.result());
-            let (outgoing, result) = state.note_sent(&mut flight.outgoing, result);
-            Completion::Sent { connection_id: flight.connection_id, outgoing, result }
+            let (outgoing, result) = state.handle_sent(&mut send.outgoing, result);
+            Completion::Sent { connection_id: send.connection_id, outgoing, result }
         });
         if !cqueue::more(entry.flags()) {
             let was_copied =
-                is_notification && flight.has_sent() && entry.result() & USAGE_COPIED != 0;
-            state.note_released(self.flights.take(place).outgoing, was_copied);
+                is_notification && send.has_sent() && entry.result() & USAGE_COPIED != 0;
+            state.handle_released(self.sends.take(index).outgoing, was_copied);
         }
         sent
     }
@@ -125,13 +127,13 @@ impl Driver {
 
 impl IncomingValue {
     pub(super) fn new(connection_id: ConnectionId, record: Box<IncomingRecord>) -> Box<Self> {
-        let nothing = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
+        let empty = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
         // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
         let header = unsafe { mem::zeroed() };
-        Box::new(Self { connection_id, record, next: [0; 2], pieces: [nothing; 2], header })
+        Box::new(Self { connection_id, record, next: [0; 2], pieces: [empty; 2], header })
     }
 
-    /// The request that receives the next part, with pointers into `self` and the record.
+    /// Builds the request that receives the next part, with pointers into `self` and the record.
     pub(super) fn entry(&mut self, socket: Fd) -> Entry {
         let room = self.record.room();
         let bytes = room.len().min(UPLOAD_STEP_BYTES);
