@@ -36,7 +36,7 @@ pub fn run_line<'i>(
         b"mg" => return meta::get::get(context, command),
         _ => {}
     }
-    // Every other command depends on the order or changes data: finish the earlier reads first.
+    // Any other command may change data or write a reply, so the earlier reads must finish first.
     if !context.finish_reads() {
         return Flow::Wait;
     }
@@ -56,7 +56,7 @@ pub fn run_line<'i>(
         b"ms" => meta::set::set(context, command),
         b"md" => meta::delete::delete(context, command),
         b"ma" => meta::arithmetic::arithmetic(context, command),
-        b"mn" => context.answer(meta::NOTHING, line_bytes),
+        b"mn" => context.reply(meta::NOOP_REPLY, line_bytes),
         b"me" => meta::debug::debug(context, command),
         b"gat" => text::get::get_and_touch(context, command, false),
         b"gats" => text::get::get_and_touch(context, command, true),
@@ -73,7 +73,7 @@ pub fn run_line<'i>(
         | b"lru_crawler"
             if !context.session.shared.options.admin_enabled =>
         {
-            context.answer_unless(is_noreply(command.args), FORBIDDEN, line_bytes)
+            context.reply_unless(is_noreply(command.args), FORBIDDEN, line_bytes)
         }
         b"verbosity" => text::admin::verbosity(context, command),
         b"cache_memlimit" => text::admin::cache_memlimit(context, command),
@@ -85,37 +85,38 @@ pub fn run_line<'i>(
         b"lru_crawler" => text::crawler::lru_crawler(context, command),
         b"watch" => text::watch::watch(context, command),
         _ if line::is_http(command.args) => Flow::Close,
-        _ => context.answer_unless(is_noreply(line), UNKNOWN, line_bytes),
+        _ => context.reply_unless(is_noreply(line), UNKNOWN, line_bytes),
     }
 }
 
 /// Encodes the reply to a command that had to wait. `command` is its stored text; see [`Verb`].
 pub fn encode_deferred_reply(
-    due: &ReadyReply,
+    ready: &ReadyReply,
     command: &[u8],
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let (outcome, silent, counters) = (&due.outcome, due.form.silent, read_context.counters);
+    let (outcome, silent, counters) =
+        (&ready.outcome, ready.template.silent, read_context.counters);
     if let Status::Refused(refusal) = outcome.status {
-        return refused::answer(refusal, due.form, command, output);
+        return refused::encode_reply(refusal, ready.template, command, output);
     }
-    match due.form.verb {
-        Verb::Store | Verb::Join | Verb::CompareAndStore => {
-            text::store::answer(outcome, due.form.verb, silent, counters, output);
+    match ready.template.verb {
+        Verb::Store | Verb::Concatenate | Verb::CompareAndStore => {
+            text::store::encode_reply(outcome, ready.template.verb, silent, counters, output);
         }
-        Verb::Delete => text::delete::answer(outcome, silent, counters, output),
-        Verb::Touch => text::touch::answer(outcome, silent, counters, output),
-        Verb::Increment => text::arithmetic::answer(outcome, false, silent, counters, output),
-        Verb::Decrement => text::arithmetic::answer(outcome, true, silent, counters, output),
+        Verb::Delete => text::delete::encode_reply(outcome, silent, counters, output),
+        Verb::Touch => text::touch::encode_reply(outcome, silent, counters, output),
+        Verb::Increment => text::arithmetic::encode_reply(outcome, false, silent, counters, output),
+        Verb::Decrement => text::arithmetic::encode_reply(outcome, true, silent, counters, output),
         Verb::Flush if !silent => output.push(OK),
-        Verb::Flush | Verb::Unasked => {}
+        Verb::Flush | Verb::Internal => {}
         Verb::Get { cas, last } => {
-            text::get::answer_deferred(command, cas, last, read_context, output)
+            text::get::encode_deferred_read(command, cas, last, read_context, output)
         }
-        Verb::MetaRead => meta::get::answer_deferred(command, read_context, output),
+        Verb::MetaRead => meta::get::encode_deferred_read(command, read_context, output),
         Verb::GetAndTouch { cas } => {
-            text::get::answer_touched(command, outcome, cas, read_context, output)
+            text::get::encode_deferred_touch(command, outcome, cas, read_context, output)
         }
         Verb::MetaGet => meta::get::encode_deferred_reply(command, outcome, read_context, output),
         Verb::MetaSet => meta::set::encode_deferred_reply(command, outcome, read_context, output),
@@ -129,7 +130,7 @@ pub fn encode_deferred_reply(
         Verb::BinaryGetAndTouch => {
             binary::touch::encode_deferred_reply(command, outcome, read_context, output)
         }
-        Verb::BinaryGet => binary::get::answer_deferred(command, read_context, output),
+        Verb::BinaryGet => binary::get::encode_deferred_read(command, read_context, output),
         Verb::Forwarded { .. } => output.push(command),
     }
 }

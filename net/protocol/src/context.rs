@@ -1,4 +1,8 @@
-//! What a session can access during a turn.
+//! The state that a session borrows from its worker, and the traits through which it reaches other
+//! workers and replication.
+//!
+//! A worker passes a [`SessionContext`] to every call into a session. The session wraps it in a
+//! [`CommandContext`], which adds the state that the commands of this call share.
 
 use ringcache_engine::{Now, Outcome, Reader, Shard, ShardId, Status, Write, WriteRefusal};
 
@@ -32,7 +36,8 @@ pub struct SessionContext<'a> {
     pub reader: &'a Reader,
     /// Sends writes to other workers.
     pub outbox: &'a mut dyn SendAway,
-    /// Refuses writes to this worker's shard, or delays their outcomes. Usually there is none.
+    /// Refuses writes to this worker's shard, or delays their outcomes. `None` on a node without
+    /// replication.
     pub gate: Option<&'a mut dyn WriteGate>,
     /// Fetches missing keys, if the node has an upstream.
     pub upstream: Option<&'a mut dyn Upstream>,
@@ -54,14 +59,14 @@ pub struct SessionContext<'a> {
 
 /// Sends writes to other workers. Implemented by the mesh, and by tests that have no other workers.
 pub trait SendAway {
-    /// Copies the write into the batch for `shard`. Never fails. `is_noted`: report the executed
-    /// write to observers.
+    /// Copies the write into the batch for `shard`. Never fails. If `is_observed` is set, the write
+    /// is reported to observers once it has been executed.
     fn send_away(
         &mut self,
         shard: ShardId,
         session_id: SessionId,
         write: &Write<'_>,
-        is_noted: bool,
+        is_observed: bool,
     );
 
     /// Sends a step of a dump to the worker of `shard`, which returns it through
@@ -69,9 +74,9 @@ pub trait SendAway {
     fn send_step(&mut self, shard: ShardId, session_id: SessionId, step: Box<DumpStep>);
 }
 
-/// Decides about writes to this worker's shard on behalf of replication.
+/// Lets replication refuse writes to this worker's shard, or delay their outcomes.
 pub trait WriteGate {
-    /// Why writes are refused, if they are.
+    /// The reason why writes are currently refused; `None` if they are accepted.
     fn refusal(&self) -> Option<WriteRefusal>;
 
     /// Executes a write that is not refused. Returns `None` if its outcome must wait for replicas:
@@ -84,17 +89,17 @@ pub trait WriteGate {
     ) -> Option<Outcome>;
 }
 
-/// Where a write was executed.
-pub enum Sent {
+/// The result of [`SessionContext::write_to`].
+pub enum WriteDispatch {
     /// Executed on this worker's shard.
     Done(Outcome),
     /// Sent to another worker, or waiting for replicas; `Session::handle_outcome` gets the outcome.
     /// Outcomes of writes to one shard keep the order of the writes.
-    Away(ShardId),
+    Pending(ShardId),
 }
 
 impl<'a> SessionContext<'a> {
-    /// Borrows what reads need.
+    /// Borrows the state that reads need.
     #[inline]
     pub fn read_context(&self) -> ReadContext<'a> {
         ReadContext {
@@ -109,8 +114,8 @@ impl<'a> SessionContext<'a> {
         }
     }
 
-    /// The observer to report this session's commands to, if anybody watches. Otherwise it costs
-    /// one relaxed load.
+    /// The observer to report this session's commands to. Returns `None`, at the cost of one
+    /// relaxed load, if neither `watch` nor `stats detail` is active.
     #[inline]
     pub fn observer(&self) -> Option<&'a Observer> {
         if self.shared.observers.wanted() == Streams(0) {
@@ -126,34 +131,39 @@ impl<'a> SessionContext<'a> {
         self.shared.observers.observer(worker, self.node.socket(worker, self.session_id))
     }
 
-    /// The reason why this worker's shard refuses writes, for commands that must know before they
-    /// begin. Counts as a refused write.
-    pub fn refuse(&self) -> Option<WriteRefusal> {
+    /// Checks whether this worker's shard refuses writes. If so, counts a refused write and returns
+    /// the reason.
+    pub fn check_refusal(&self) -> Option<WriteRefusal> {
         let refusal = self.gate.as_ref()?.refusal()?;
         self.counters.writes_refused.add(1);
         Some(refusal)
     }
 
     /// Executes a write here or sends it to the shard's worker. A local value is not copied; a
-    /// remote one is copied once, into the batch. `is_noted` as for [`SendAway::send_away`].
+    /// remote one is copied once, into the batch. `is_observed` as for [`SendAway::send_away`].
     #[inline]
-    pub fn write_to(&mut self, owner: ShardId, write: &Write<'_>, is_noted: bool) -> Sent {
+    pub fn write_to(
+        &mut self,
+        owner: ShardId,
+        write: &Write<'_>,
+        is_observed: bool,
+    ) -> WriteDispatch {
         if owner == self.shard.id() {
-            // Both in one branch.
+            // `&` instead of `&&`, so that both checks cost a single branch.
             return if self.gate.is_none() & self.upstream.is_none() {
-                Sent::Done(self.shard.apply(write, self.now))
+                WriteDispatch::Done(self.shard.apply(write, self.now))
             } else {
                 self.write_guarded(write)
             };
         }
-        self.outbox.send_away(owner, self.session_id, write, is_noted);
-        Sent::Away(owner)
+        self.outbox.send_away(owner, self.session_id, write, is_observed);
+        WriteDispatch::Pending(owner)
     }
 
     /// Executes a write on a node that has replicas or an upstream, or is a replica.
-    fn write_guarded(&mut self, write: &Write<'_>) -> Sent {
-        if let Some(refusal) = self.refuse() {
-            return Sent::Done(Outcome::bare(Status::Refused(refusal)));
+    fn write_guarded(&mut self, write: &Write<'_>) -> WriteDispatch {
+        if let Some(refusal) = self.check_refusal() {
+            return WriteDispatch::Done(Outcome::bare(Status::Refused(refusal)));
         }
         if let Some(upstream) = &mut self.upstream {
             upstream.note_write(write.hash, &write.op);
@@ -162,6 +172,6 @@ impl<'a> SessionContext<'a> {
             Some(gate) => gate.apply(self.shard, self.session_id, write),
             None => Some(self.shard.apply(write, self.now)),
         };
-        outcome.map_or(Sent::Away(self.shard.id()), Sent::Done)
+        outcome.map_or(WriteDispatch::Pending(self.shard.id()), WriteDispatch::Done)
     }
 }

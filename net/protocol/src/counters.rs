@@ -1,4 +1,4 @@
-//! Counters of commands, for `stats`.
+//! The per-worker counters of commands that `stats` reports, and their sums.
 
 use ringcache_engine::{Counter, Miss, Status};
 
@@ -7,7 +7,7 @@ macro_rules! command_counters {
     ($($name:ident,)*) => {
         /// Counts the commands of one worker's sessions, named as in memcached.
         #[derive(Debug, Default)]
-        #[expect(missing_docs, reason = "the names are memcached's stats names; docs/monitoring.md explains them")]
+        #[expect(missing_docs, reason = "docs/monitoring.md explains memcached's stats names")]
         pub struct CommandCounters {
             $(pub $name: Counter,)*
         }
@@ -62,7 +62,7 @@ command_counters! {
     writes_refused,
 }
 
-/// What several protocols count in the same way.
+/// Counting rules that all protocols share.
 impl CommandCounters {
     /// Counts a read that found nothing.
     #[inline]

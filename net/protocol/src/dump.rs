@@ -6,7 +6,7 @@
 //!          --- Step, shard 0 -->  ... until that shard is done, then the next one
 //! ```
 //!
-//! Only its worker may walk a shard's index, so each step is sent there. A dump has at most one
+//! Only a shard's own worker may scan its index, so each step is sent there. A dump has at most one
 //! step in flight, and the next one starts after the client has received the lines. A key that
 //! exists during the whole dump is listed exactly once, regardless of concurrent writes.
 
@@ -24,7 +24,7 @@ use crate::wire::number::push_u64;
 
 /// The output format of a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DumpForm {
+pub enum DumpFormat {
     /// `lru_crawler metadump`: one line of metadata per record.
     Metadata,
     /// `lru_crawler mgdump`: the `mg` command that reads the record.
@@ -38,27 +38,27 @@ pub enum DumpForm {
     Sizes,
 }
 
-impl DumpForm {
+impl DumpFormat {
     /// The text before the first line.
     fn head(self) -> &'static [u8] {
         match self {
-            DumpForm::Metadata | DumpForm::MetaGet => b"OK\r\n",
+            DumpFormat::Metadata | DumpFormat::MetaGet => b"OK\r\n",
             _ => b"",
         }
     }
 
     /// The complete reply of an empty dump.
-    pub fn empty(self) -> &'static [u8] {
+    pub fn empty_reply(self) -> &'static [u8] {
         match self {
-            DumpForm::Metadata => b"OK\r\nEND\r\n",
-            DumpForm::MetaGet => b"OK\r\nEN\r\n",
-            DumpForm::Listing { .. } | DumpForm::Sizes => self.end(),
+            DumpFormat::Metadata => b"OK\r\nEND\r\n",
+            DumpFormat::MetaGet => b"OK\r\nEN\r\n",
+            DumpFormat::Listing { .. } | DumpFormat::Sizes => self.end(),
         }
     }
 
     fn end(self) -> &'static [u8] {
         match self {
-            DumpForm::MetaGet => b"EN\r\n",
+            DumpFormat::MetaGet => b"EN\r\n",
             _ => b"END\r\n",
         }
     }
@@ -66,7 +66,7 @@ impl DumpForm {
 
 /// One step of a dump. It is sent to a shard's worker and returned with lines.
 pub struct DumpStep {
-    form: DumpForm,
+    format: DumpFormat,
     /// Whether to show CAS values instead of zeros.
     cas: bool,
     cursor: SlotCursor,
@@ -79,13 +79,13 @@ pub struct DumpStep {
 }
 
 impl DumpStep {
-    fn new(form: DumpForm, cas: bool) -> Self {
-        let records_left = match form {
-            DumpForm::Listing { records_max } if records_max > 0 => records_max,
+    fn new(format: DumpFormat, cas: bool) -> Self {
+        let records_left = match format {
+            DumpFormat::Listing { records_max } if records_max > 0 => records_max,
             _ => u32::MAX,
         };
         Self {
-            form,
+            format,
             cas,
             cursor: whole_shard(),
             lines: Vec::new(),
@@ -109,11 +109,11 @@ impl DumpStep {
     }
 
     fn show(&mut self, record: &RecordRef<'_>, now: Now) {
-        match self.form {
-            DumpForm::Metadata => push_metadata(record, self.cas, now, &mut self.lines),
-            DumpForm::MetaGet => push_meta_get(record.key(), &mut self.lines),
-            DumpForm::Listing { .. } => self.list(record, now),
-            DumpForm::Sizes => {
+        match self.format {
+            DumpFormat::Metadata => push_metadata(record, self.cas, now, &mut self.lines),
+            DumpFormat::MetaGet => push_meta_get(record.key(), &mut self.lines),
+            DumpFormat::Listing { .. } => self.list(record, now),
+            DumpFormat::Sizes => {
                 let class = (record.footprint() as u64).div_ceil(SIZE_CLASS_BYTES);
                 *self.sizes.entry(class).or_default() += 1;
             }
@@ -137,31 +137,31 @@ impl DumpStep {
 
 /// A running dump. It belongs to the session that requested it.
 pub struct Dump {
-    /// The next step; `None` while it is with a shard's worker.
+    /// The next step; `None` while it is in flight.
     step: Option<Box<DumpStep>>,
     shard: u16,
     shards: u16,
-    is_over: bool,
+    is_done: bool,
     _crawl: Option<Crawl>,
 }
 
 impl Dump {
     /// Starts a dump over `shards` shards and writes its first line. Keeps `crawl` until the end.
     pub fn begin(
-        form: DumpForm,
+        format: DumpFormat,
         shards: u16,
         cas: bool,
         crawl: Option<Crawl>,
         output: &mut SendBuffer,
     ) -> Self {
-        output.push(form.head());
-        let step = Some(Box::new(DumpStep::new(form, cas)));
-        Self { step, shard: 0, shards, is_over: false, _crawl: crawl }
+        output.push(format.head());
+        let step = Some(Box::new(DumpStep::new(format, cas)));
+        Self { step, shard: 0, shards, is_done: false, _crawl: crawl }
     }
 
     /// The next step and its shard; `None` while a step is in flight, and at the end.
     pub fn next_step(&mut self) -> Option<(ShardId, Box<DumpStep>)> {
-        if self.is_over {
+        if self.is_done {
             return None;
         }
         self.step.take().map(|step| (ShardId(self.shard), step))
@@ -169,9 +169,9 @@ impl Dump {
 
     /// Accepts a completed step and writes its lines, followed by the end of the reply after the
     /// last step.
-    pub fn take(&mut self, mut step: Box<DumpStep>, output: &mut SendBuffer) {
+    pub fn finish_step(&mut self, mut step: Box<DumpStep>, output: &mut SendBuffer) {
         output.push(&step.lines);
-        if matches!(step.form, DumpForm::Listing { .. }) {
+        if matches!(step.format, DumpFormat::Listing { .. }) {
             step.bytes_left -= step.lines.len();
         }
         step.lines.clear();
@@ -179,8 +179,8 @@ impl Dump {
             for (class, count) in &step.sizes {
                 output.push(format!("STAT {} {count}\r\n", class * SIZE_CLASS_BYTES).as_bytes());
             }
-            output.push(step.form.end());
-            self.is_over = true;
+            output.push(step.format.end());
+            self.is_done = true;
             return;
         }
         if step.cursor.is_done() {
@@ -191,13 +191,13 @@ impl Dump {
     }
 
     /// Whether the complete reply has been written.
-    pub fn is_over(&self) -> bool {
-        self.is_over
+    pub fn is_done(&self) -> bool {
+        self.is_done
     }
 
     /// Whether a step is in flight.
-    pub fn is_away(&self) -> bool {
-        !self.is_over && self.step.is_none()
+    pub fn is_in_flight(&self) -> bool {
+        !self.is_done && self.step.is_none()
     }
 }
 
@@ -205,7 +205,7 @@ fn whole_shard() -> SlotCursor {
     SlotCursor::new(Slot(0), Slot(SLOTS as u16 - 1))
 }
 
-/// The state of the only crawl that may run at once, and the number of crawls so far.
+/// Allows one `lru_crawler` command at a time, and counts the crawls.
 #[derive(Default)]
 pub struct Crawls {
     running: Arc<AtomicBool>,
@@ -263,7 +263,7 @@ fn push_metadata(record: &RecordRef<'_>, cas: bool, now: Now, lines: &mut Vec<u8
     });
     number(lines, b" size=", record.footprint() as u64);
     number(lines, b" flags=", u64::from(record.flags()));
-    // memcached's line ends like this, a space and no carriage return.
+    // As in memcached, the line ends with a space and has no carriage return.
     lines.extend_from_slice(b" \n");
 }
 

@@ -1,7 +1,8 @@
-//! Missing keys that a node reads from its upstream, as far as sessions are concerned.
+//! The interface through which sessions fetch missing keys from the upstream (read-through).
 //!
-//! A session that misses hands a [`FetchRequest`] to the node and keeps a place for the reply. It
-//! gets the request back when the read is complete or has timed out, and reads the key again.
+//! On a miss, a session hands a [`FetchRequest`] to the node and queues a pending reply. The
+//! request comes back when the fetch has completed or timed out, and the session then reads the key
+//! again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,7 +1,7 @@
-//! Commands that another node of a cluster executes.
+//! The interface through which sessions forward commands to other nodes of a cluster.
 //!
-//! A session passes such a command on as the client sent it, and keeps a place for the reply. The
-//! other node executes it with a [`RelayedCommand`](crate::session::relayed::RelayedCommand).
+//! A session forwards a command as the client sent it, and queues a pending reply. The other node
+//! executes it with a [`RelayedCommand`](crate::session::relayed::RelayedCommand).
 
 use ringcache_engine::{Slot, SlotSet};
 
@@ -17,7 +17,7 @@ pub(crate) const DISCARD: &[u8] = b"discard ";
 pub struct ClusterContext<'a> {
     /// The slots that this node serves.
     pub served: &'a SlotSet,
-    /// Passes commands for other slots on.
+    /// Forwards commands for all other slots.
     pub forwarder: &'a mut dyn Forwarder,
     /// The reply to `config get cluster`.
     pub node_list: &'a [u8],
@@ -28,8 +28,8 @@ pub trait Forwarder {
     /// Whether another command may be forwarded in this turn.
     fn has_room(&self) -> bool;
 
-    /// Forwards a command. `Session::handle_forwarded` gets exactly one reply, also if none
-    /// arrives in time.
+    /// Forwards a command. `Session::handle_forwarded` is called exactly once for it, with an error
+    /// if no reply arrives in time.
     fn forward(&mut self, command: &ForwardedCommand<'_>);
 }
 
@@ -43,7 +43,7 @@ pub struct ForwardedCommand<'c> {
     pub target: Target,
     /// Whether it changes nothing, so that it may be executed twice.
     pub is_read: bool,
-    /// The command, in pieces.
+    /// The parts whose concatenation is the command.
     pub parts: &'c [&'c [u8]],
 }
 

@@ -1,17 +1,18 @@
 //! memcached as a state machine: the bytes of a client in, the replies out.
 //!
 //! A [`session`] executes the commands of one connection against the shards of an engine. It has no
-//! socket, thread or clock, and knows neither replication nor the upstream: what it needs from the
-//! node around it are the traits in [`context`], [`fetch`], [`forward`] and [`node_control`].
-//! Behaviour and texts follow memcached 1.6.45; `docs/protocol.md` lists the differences.
+//! socket, thread or clock, and contains no code for replication or the upstream. It reaches the
+//! rest of the node only through the traits in [`context`], [`fetch`], [`forward`] and
+//! [`node_control`]. Behaviour and texts follow memcached 1.6.45; `docs/protocol.md` lists the
+//! differences.
 //!
 //! The modules are layers. Each one may use only those before it:
 //!
 //! ```text
-//! limits counters options tuning node_control wire    settings, counters, and bytes as values
+//! limits counters options tuning node_control wire    settings, counters, and parsing
 //! dump observe fetch forward sampler shared            state outside the shards
-//! reply                                                values as replies
-//! context                                              what a command works with
+//! reply                                                encoding of replies
+//! context                                              the state that commands use
 //! command                                              one file per group of commands
 //! session                                              one connection or datagram
 //! ```

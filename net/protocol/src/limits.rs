@@ -12,7 +12,7 @@ pub const LINE_BYTES_MIN: usize = 4;
 pub const KEY_LINE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of spaces before a `get` that is longer than [`LINE_BYTES_MAX`].
 pub const LEADING_SPACES_MAX: usize = 100;
-/// Most tokens on a meta command's line.
+/// Maximum number of tokens on a meta command's line.
 pub const META_TOKENS_MAX: usize = 20;
 /// Longest opaque of a meta command, including its flag letter.
 pub const OPAQUE_BYTES_MAX: usize = 32;
@@ -32,30 +32,30 @@ pub const ITEM_ENDS_BYTES: u64 = 3;
 /// Smallest value that is pinned in the engine's memory until it is sent, if possible. Copying a
 /// smaller one costs less than tracking it.
 pub const PINNED_VALUE_BYTES_MIN: usize = 16 * 1024;
-/// Concurrent reads of one session; see `context/read_batch.rs`.
+/// Maximum number of reads in one batch; see `context/read_batch.rs`.
 pub const LOOKUP_BATCH: usize = 32;
 /// Number of reads between the prefetch of a piece of memory and its first use.
 pub const LOOKUP_DISTANCE: usize = 8;
 /// Writes of one session that may be in flight to other workers.
 pub const SESSION_WRITES_WAITING_MAX: usize = 1024;
-/// Bytes of keys and values of one session's writes in flight, above which it sends no further one.
+/// A session sends no further write while this many bytes of its keys and values are in flight.
 pub const SESSION_WRITE_BYTES_WAITING_MAX: usize = 1 << 20;
-/// Reads of one session that may wait for its own writes.
+/// Reads of one session that may wait for its own writes, the upstream or another node.
 pub const SESSION_READS_WAITING_MAX: usize = 64;
-/// Expected length of a forwarded reply with a value, until the session has received some.
-pub const FORWARDED_BYTES_AT_FIRST: u32 = 16 * 1024;
+/// Initial estimate of the length of a forwarded reply that has a value.
+pub const FORWARDED_BYTES_INITIAL: u32 = 16 * 1024;
 /// Empty queues of pending replies that a worker keeps for reuse.
-pub const SPARE_WAITING_MAX: usize = 64;
+pub const SPARE_BACKLOGS_MAX: usize = 64;
 /// Pending replies that an empty queue keeps capacity for.
-pub const WAITING_KEPT_ANSWERS: usize = 64;
+pub const BACKLOG_KEPT_REPLIES: usize = 64;
 /// Bytes that each buffer of an empty queue keeps capacity for.
-pub const WAITING_KEPT_BYTES: usize = 16 * 1024;
-/// Buffered input grows in steps of at least this size as it arrives: a declared length reserves no
-/// memory.
-pub const KEPT_INPUT_STEP_BYTES: usize = 64 * 1024;
-/// The capacity of other buffered input is a multiple of this. Many clients may have some, so it
-/// does not double.
-pub const KEPT_INPUT_UNIT_BYTES: usize = 256;
+pub const BACKLOG_KEPT_BYTES: usize = 16 * 1024;
+/// Minimum growth of the input buffer while a command is incomplete. The buffer grows as data
+/// arrives, so a client cannot reserve memory by declaring a length.
+pub const INPUT_STEP_BYTES: usize = 64 * 1024;
+/// In all other cases the input buffer grows to a multiple of this size. Doubling would waste
+/// memory when many clients have buffered input.
+pub const INPUT_UNIT_BYTES: usize = 256;
 /// Smallest argument of `cache_memlimit`, in MiB.
 pub const MEMORY_LIMIT_MIB_MIN: u32 = 8;
 /// Largest argument of `cache_memlimit`, in MiB. A larger one was probably meant in bytes.
@@ -82,7 +82,7 @@ pub const WORKER_LOG_BYTES: usize = 64 * 1024;
 pub const PREFIXES_MAX: usize = 1 << 14;
 /// Prefixes that one step of `stats detail dump` shows: about 10 microseconds per worker.
 pub const PREFIXES_PER_STEP: usize = 128;
-/// Longest reply over UDP: more than the largest value by default.
+/// Longest reply over UDP: twice the default of `-I`.
 pub const UDP_ANSWER_BYTES_MAX: usize = 2 << 20;
 /// Longest datagram that is sent, including its header, as in memcached.
 pub const UDP_DATAGRAM_BYTES_MAX: usize = 1400;

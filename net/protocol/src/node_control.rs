@@ -11,9 +11,9 @@ pub struct SessionId(pub u64);
 
 /// The node as administrative commands see it.
 pub trait NodeControl {
-    /// Appends the complete reply of `stats <what>`. Returns false, and leaves `out` unchanged, if
+    /// Appends the complete reply of `stats <args>`. Returns false, and leaves `out` unchanged, if
     /// there are no such statistics.
-    fn write_stats(&self, what: &[u8], now: Now, out: &mut Vec<u8>) -> bool;
+    fn write_stats(&self, args: &[u8], now: Now, out: &mut Vec<u8>) -> bool;
 
     /// Sets the counters of `stats` to zero.
     fn reset_stats(&self);
@@ -41,7 +41,7 @@ pub trait NodeControl {
     /// Whether the user exists and has this password.
     fn admits(&self, user: &[u8], password: &[u8]) -> bool;
 
-    /// Logs what a client did wrong, at a limited rate.
+    /// Logs a client's error, with a rate limit.
     fn log_misuse(&self, session_id: SessionId, now: Now, misuse: Misuse<'_>);
 
     /// The file descriptor of a session's connection, which `watch` shows as `cfd`. `worker` is the
@@ -70,7 +70,7 @@ impl DelayedReply {
     }
 }
 
-/// What `debugtime` does to the clock.
+/// A change of the clock that `debugtime` requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockChange {
     /// Stop it.
@@ -83,11 +83,11 @@ pub enum ClockChange {
     SetSystemForward(i64),
 }
 
-/// What a client did wrong, for the log.
+/// An error of a client that is worth a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Misuse<'m> {
-    /// It failed to log in, for this reason.
+    /// A login failed for this reason.
     FailedLogin(&'m str),
-    /// It started a TLS handshake on a port without TLS.
+    /// The client started a TLS handshake on a port without TLS.
     UnexpectedTls,
 }

@@ -21,7 +21,7 @@ use events::{Events, FetchResult, WatchEvent};
 use prefixes::{KnownPrefixes, Prefixes};
 pub use prefixes::{PrefixCounts, PrefixDump};
 use watchers::Watchers;
-pub use watchers::{TooMany, Watch, WatchCounts};
+pub use watchers::{TooManyWatchers, Watch, WatchCounts};
 
 /// A set of event streams for `watch`, as bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Streams {
     /// Not a stream: the counters of `stats detail`.
     const DETAIL: Streams = Streams(1 << 31);
 
-    fn meets(self, other: Streams) -> bool {
+    fn intersects(self, other: Streams) -> bool {
         self.0 & other.0 != 0
     }
 }
@@ -53,7 +53,7 @@ pub struct Observers {
     /// The streams that have a watcher, as bits.
     wanted: AtomicU32,
     /// One observer per worker.
-    seats: Box<[CachePadded<Observer>]>,
+    per_worker: Box<[CachePadded<Observer>]>,
     watchers: Watchers,
     known: Arc<KnownPrefixes>,
 }
@@ -66,27 +66,27 @@ pub struct Observer {
     socket: AtomicI32,
     delimiter: u8,
     known: Arc<KnownPrefixes>,
-    noted: Mutex<Noted>,
+    state: Mutex<ObserverState>,
 }
 
-struct Noted {
+struct ObserverState {
     prefixes: Prefixes,
     events: Events,
 }
 
 impl Observers {
-    /// Creates the observers of a node with `workers` workers: none, except for the counters of
-    /// `-D`.
+    /// Creates one observer per worker. Initially no stream is watched, and prefixes are counted
+    /// only with `-D`.
     pub fn new(options: &SessionOptions, workers: u16) -> Self {
         let wanted = if options.detail_enabled { Streams::DETAIL.0 } else { 0 };
         let known = Arc::new(KnownPrefixes::default());
-        let seat = || {
+        let observer = || {
             CachePadded::new(Observer {
                 wanted: AtomicU32::new(wanted),
                 socket: AtomicI32::new(0),
                 delimiter: options.prefix_delimiter,
                 known: Arc::clone(&known),
-                noted: Mutex::new(Noted {
+                state: Mutex::new(ObserverState {
                     prefixes: Prefixes::default(),
                     events: Events::new(options.worker_log_bytes),
                 }),
@@ -94,7 +94,7 @@ impl Observers {
         };
         Self {
             wanted: AtomicU32::new(wanted),
-            seats: (0..workers).map(|_| seat()).collect(),
+            per_worker: (0..workers).map(|_| observer()).collect(),
             watchers: Watchers::new(options.watcher_log_bytes),
             known,
         }
@@ -108,7 +108,7 @@ impl Observers {
 
     /// The observer of `worker`, prepared for a session on the connection with this descriptor.
     pub fn observer(&self, worker: u16, socket: i32) -> &Observer {
-        let observer = &self.seats[usize::from(worker)];
+        let observer = &self.per_worker[usize::from(worker)];
         observer.wanted.store(self.wanted().0, Ordering::Relaxed);
         observer.socket.store(socket, Ordering::Relaxed);
         observer
@@ -116,14 +116,14 @@ impl Observers {
 
     /// Records an event that belongs to no session.
     pub fn note(&self, worker: u16, event: &WatchEvent<'_>) {
-        let observer = &self.seats[usize::from(worker)];
+        let observer = &self.per_worker[usize::from(worker)];
         observer.wanted.store(self.wanted().0, Ordering::Relaxed);
         observer.note(event);
     }
 
     /// Whether any of the streams has a watcher.
     pub fn wants(&self, streams: Streams) -> bool {
-        self.wanted().meets(streams)
+        self.wanted().intersects(streams)
     }
 
     /// Starts or stops counting per prefix (`stats detail on` and `off`).
@@ -145,34 +145,34 @@ impl Observers {
         let prefixes = self.known.next_after(last, PREFIXES_PER_STEP);
         let mut counted: Vec<_> =
             prefixes.into_iter().map(|prefix| (prefix, PrefixCounts::default())).collect();
-        for seat in &self.seats {
-            let noted = seat.noted();
-            counted.iter_mut().for_each(|(prefix, sum)| noted.prefixes.add_to(prefix, sum));
+        for observer in &self.per_worker {
+            let state = observer.state();
+            counted.iter_mut().for_each(|(prefix, sum)| state.prefixes.add_to(prefix, sum));
         }
         counted
     }
 
     /// Resets the counters of all prefixes (`stats reset`).
-    pub fn forget_prefixes(&self) {
-        self.known.forget();
-        self.seats.iter().for_each(|seat| seat.noted().prefixes = Prefixes::default());
+    pub fn reset_prefixes(&self) {
+        self.known.clear();
+        self.per_worker.iter().for_each(|observer| observer.state().prefixes = Prefixes::default());
     }
 
     /// Adds a watcher. Errors: the node already has the maximum number of watchers.
-    pub fn watch(&self, streams: Streams) -> Result<Watch, TooMany> {
+    pub fn watch(&self, streams: Streams) -> Result<Watch, TooManyWatchers> {
         if self.watchers.counts().watchers == 0 {
             // Discard events that were recorded for previous watchers.
-            self.seats.iter().for_each(|seat| seat.noted().events.clear());
+            self.per_worker.iter().for_each(|observer| observer.state().events.clear());
         }
-        self.watchers.add(streams, |all| self.want(all))
+        self.watchers.add(streams, |all| self.set_wanted(all))
     }
 
     /// Passes the recorded events of `worker` to the watchers. Call it at the end of a turn while
     /// there are observers.
     pub fn flush(&self, worker: u16, now: Now) {
         if self.wanted().0 & !Streams::DETAIL.0 != 0 {
-            let mut noted = self.seats[usize::from(worker)].noted();
-            self.watchers.take(&mut noted.events, now, |all| self.want(all));
+            let mut state = self.per_worker[usize::from(worker)].state();
+            self.watchers.distribute(&mut state.events, now, |all| self.set_wanted(all));
         }
     }
 
@@ -182,7 +182,7 @@ impl Observers {
     }
 
     /// Sets the streams that have a watcher.
-    fn want(&self, streams: Streams) {
+    fn set_wanted(&self, streams: Streams) {
         let replace = |wanted: u32| Some(wanted & Streams::DETAIL.0 | streams.0);
         self.wanted
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, replace)
@@ -191,16 +191,16 @@ impl Observers {
 }
 
 impl Observer {
-    /// Records a read of a key. `counts`: it is a get, not a touch.
+    /// Records a read of a key. If `is_get` is set, the prefix counters count it as a get.
     #[cold]
-    pub fn fetched(&self, key: &[u8], got: FetchResult, counts: bool) {
-        if counts {
+    pub fn fetched(&self, key: &[u8], result: FetchResult, is_get: bool) {
+        if is_get {
             self.count(key, |prefix| {
                 prefix.gets += 1;
-                prefix.hits += u64::from(matches!(got, FetchResult::Found { .. }));
+                prefix.hits += u64::from(matches!(result, FetchResult::Found { .. }));
             });
         }
-        self.note(&WatchEvent::Fetch { key, got, socket: self.socket.load(Ordering::Relaxed) });
+        self.note(&WatchEvent::Fetch { key, result, socket: self.socket.load(Ordering::Relaxed) });
     }
 
     /// Records an executed write.
@@ -228,21 +228,21 @@ impl Observer {
 
     fn count(&self, key: &[u8], change: impl FnOnce(&mut PrefixCounts)) {
         if self.wants(Streams::DETAIL) {
-            self.noted().prefixes.count(key, self.delimiter, &self.known, change);
+            self.state().prefixes.count(key, self.delimiter, &self.known, change);
         }
     }
 
     fn note(&self, event: &WatchEvent<'_>) {
         if self.wants(event.stream()) {
-            self.noted().events.push(event);
+            self.state().events.push(event);
         }
     }
 
     fn wants(&self, streams: Streams) -> bool {
-        Streams(self.wanted.load(Ordering::Relaxed)).meets(streams)
+        Streams(self.wanted.load(Ordering::Relaxed)).intersects(streams)
     }
 
-    fn noted(&self) -> MutexGuard<'_, Noted> {
-        self.noted.lock().expect("no thread panics while it holds the lock")
+    fn state(&self) -> MutexGuard<'_, ObserverState> {
+        self.state.lock().expect("no thread panics while it holds the lock")
     }
 }

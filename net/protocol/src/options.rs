@@ -1,4 +1,4 @@
-//! The settings of a node that its sessions read.
+//! The command-line settings that affect sessions, with memcached's defaults.
 
 use crate::limits::{
     ITEM_CAS_BYTES, ITEM_ENDS_BYTES, ITEM_FLAGS_BYTES, ITEM_HEADER_BYTES, WATCHER_LOG_BYTES,
@@ -25,7 +25,7 @@ pub struct SessionOptions {
     pub cas: bool,
     /// The largest record that clients may store, in bytes as memcached counts them.
     pub item_bytes_max: u32,
-    /// Requests that one call into a session executes at most.
+    /// Maximum number of requests that one call into a session executes (`-R`).
     pub requests_limit: u32,
     /// Whether clients of the text protocol must log in.
     pub text_login: bool,

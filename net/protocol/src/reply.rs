@@ -1,4 +1,5 @@
-//! Encodes replies: to reads, which are executed in batches, and whatever several commands share.
+//! Encodes the replies to reads, and defines the reply lines and helpers that several commands
+//! share. A write encodes its own reply, in its file in [`command`](crate::command).
 
 use ringcache_engine::RecordRef;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -35,8 +36,8 @@ pub const NO_MEMORY: &[u8] = b"SERVER_ERROR out of memory\r\n";
 /// The reply to `incr` or `decr` on a value that is not a number.
 pub const NON_NUMERIC: &[u8] = b"CLIENT_ERROR cannot increment or decrement non-numeric value\r\n";
 
-/// Whether a reply to an administrative command reports success. `noreply` and quiet commands have
-/// no reply then.
+/// Whether a reply to an administrative command reports success. An empty reply does, because
+/// `noreply` and quiet commands send nothing on success.
 pub fn is_success(reply: &[u8]) -> bool {
     match reply {
         [RESPONSE, _, _, _, _, _, status @ ..] => status.starts_with(&[0, 0]),

@@ -1,6 +1,6 @@
 //! Samples requests, to estimate the traffic of each slot and to find hot keys.
 //!
-//! Each request subtracts its cost from a countdown, and the one that takes it below zero is
+//! Each request subtracts its cost from a countdown, and the request that brings it below zero is
 //! sampled. Countdowns are exponentially distributed. Every request is therefore sampled
 //! independently with a known probability `p`, and counts as `1 / p` requests. Neither a periodic
 //! pattern of requests nor a change of the sampling interval biases the estimates.
@@ -14,7 +14,7 @@ use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{KeyHash, Slot};
 
 /// The cost of a request in addition to the length of its value. Larger values are sampled more
-/// often, because a few of them can be most of the bytes.
+/// often, because a few of them can account for most of the bytes.
 const REQUEST_COST: u64 = 4096;
 
 /// An estimated amount of traffic.
@@ -33,7 +33,8 @@ impl AddAssign for Volume {
     }
 }
 
-/// The traffic of each slot since the node started, in 256 KiB. All samplers of a node add to it.
+/// The traffic of each slot since the node started. All samplers of a node add to it. Uses 256 KiB
+/// of memory.
 pub struct SlotVolumes(Box<[[AtomicU64; 2]]>);
 
 impl Default for SlotVolumes {
@@ -91,11 +92,12 @@ impl RequestSamples {
     }
 }
 
-/// The sampler of one worker. Call [`RequestSampler::end_period`] at regular times.
+/// The sampler of one worker. Call [`RequestSampler::end_period`] at regular intervals.
 ///
 /// It aims at `quota` samples per period, and samples every request while there are fewer. If the
-/// traffic rises within a period, each doubling adds an eighth of the quota. Its buffers are
-/// reused, so it only allocates when a period needs more space than all earlier ones.
+/// traffic rises within a period, each doubling of the traffic adds an eighth of the quota in
+/// samples. Its buffers are reused, so it only allocates when a period needs more space than all
+/// earlier ones.
 pub struct RequestSampler {
     /// The cost that remains until the next sample.
     countdown: Cell<i64>,
@@ -110,16 +112,16 @@ struct State {
     requests: u64,
     cost: u64,
     random: u64,
-    taken: RequestSamples,
+    period: RequestSamples,
     slots: Arc<SlotVolumes>,
 }
 
 impl RequestSampler {
     /// Creates a sampler that adds to `slots`.
     pub fn new(slots: Arc<SlotVolumes>, quota: usize, seed: u64) -> Self {
-        let taken = RequestSamples::default();
+        let period = RequestSamples::default();
         let state =
-            State { quota, interval: 0.0, requests: 0, cost: 0, random: seed, taken, slots };
+            State { quota, interval: 0.0, requests: 0, cost: 0, random: seed, period, slots };
         Self { countdown: Cell::new(0), state: RefCell::new(state) }
     }
 
@@ -138,11 +140,11 @@ impl RequestSampler {
         let is_quiet = state.requests <= state.quota as u64;
         state.interval = if is_quiet { 0.0 } else { state.cost as f64 / state.quota as f64 };
         self.countdown.set(state.next_countdown());
-        let taken = state.taken.clone();
-        state.taken.samples.clear();
-        state.taken.keys.clear();
+        let period = state.period.clone();
+        state.period.samples.clear();
+        state.period.keys.clear();
         (state.requests, state.cost) = (0, 0);
-        taken
+        period
     }
 
     #[cold]
@@ -154,11 +156,11 @@ impl RequestSampler {
         let volume = Volume { requests, bytes: requests * (key.len() + value_bytes) as u64 };
         let (slot, key_bytes) = (KeyHash::of(key).slot(), key.len() as u32);
         state.slots.add(slot, volume);
-        state.taken.samples.push(RequestSample { volume, slot, is_write, key_bytes });
-        state.taken.keys.extend_from_slice(key);
+        state.period.samples.push(RequestSample { volume, slot, is_write, key_bytes });
+        state.period.keys.extend_from_slice(key);
         state.requests += requests;
         state.cost += requests * cost;
-        let excess = state.taken.samples.len().saturating_sub(state.quota);
+        let excess = state.period.samples.len().saturating_sub(state.quota);
         if excess > 0 && excess.is_multiple_of(state.quota.div_ceil(8)) {
             state.interval = 2.0 * state.interval.max(state.cost as f64 / state.quota as f64);
         }
@@ -206,9 +208,9 @@ mod tests {
             for (key, value_bytes) in (0..*requests).map(&request) {
                 sampler.count(key.as_bytes(), value_bytes, false);
             }
-            let taken = sampler.end_period();
-            samples_max = samples_max.max(taken.iter().count());
-            taken.iter().filter(|(key, _)| key == b"hot").for_each(|(_, one)| hot += one.volume);
+            let period = sampler.end_period();
+            samples_max = samples_max.max(period.iter().count());
+            period.iter().filter(|(key, _)| key == b"hot").for_each(|(_, one)| hot += one.volume);
         }
         assert_eq!(slots.totals().nth(KeyHash::of(b"hot").slot().0.into()), Some(hot));
         (hot, samples_max)

@@ -2,8 +2,9 @@
 //!
 //! Reads are collected in a batch (`read_batch`), which every other command finishes first. Writes
 //! to another shard are sent to its worker, and their replies are pending (`pending_replies`).
-//! Replies keep the order of their commands. Only a read of a key with a pending write waits until
-//! all earlier replies are complete, and delays later writes of the key.
+//! Replies keep the order of their commands. A read waits only if the session has a pending write
+//! to the same key. It then runs once all earlier replies are complete, and later writes to the key
+//! wait for it.
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Outcome, ShardId};
@@ -34,7 +35,7 @@ pub mod upload;
 
 use dialect::Dialect;
 
-/// What the worker does next with a connection.
+/// The worker's next action for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionProgress {
     /// Receive more input.
@@ -67,7 +68,8 @@ pub struct Session {
     /// A dump or a stream of events that occupies the connection. Later input waits until it ends.
     stream: Option<Box<Stream>>,
     is_closing: bool,
-    /// Each call executes one command, and replies are never deferred: see `session/datagram.rs`.
+    /// Whether this is the session of a datagram, which executes one command per call; see
+    /// `session/datagram.rs`.
     is_datagram: bool,
     dialect: Dialect,
 }
@@ -100,18 +102,18 @@ impl Session {
         }
         if let Some(stream) = &self.stream {
             if !stream.is_watch() {
-                self.keep(input);
+                self.buffer_input(input);
             }
             return SessionProgress::Hold;
         }
         let input = self.upload.fill(input);
         if self.input.is_empty() {
-            let (taken, progress) = self.run(input, context, output);
-            self.keep(&input[taken..]);
+            let (consumed, progress) = self.run(input, context, output);
+            self.buffer_input(&input[consumed..]);
             self.begin_upload();
             return progress;
         }
-        self.keep(input);
+        self.buffer_input(input);
         self.resume(context, output)
     }
 
@@ -123,11 +125,11 @@ impl Session {
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        self.take_outcome(shard, outcome, context, output);
+        self.record_outcome(shard, outcome, context, output);
         self.resume(context, output)
     }
 
-    fn take_outcome(
+    fn record_outcome(
         &mut self,
         shard: ShardId,
         outcome: &Outcome,
@@ -135,27 +137,27 @@ impl Session {
         output: &mut SendBuffer,
     ) {
         self.pending_replies.handle_outcome(shard, outcome);
-        self.answer_due(context, output);
+        self.encode_ready_replies(context, output);
     }
 
     /// Accepts the result of a read from the upstream, then resumes processing buffered input.
     pub fn handle_fetched(
         &mut self,
-        ask: &FetchRequest,
+        request: &FetchRequest,
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        self.pending_replies.handle_fetched(ask.number, &ask.outcome);
-        self.answer_due(context, output);
+        self.pending_replies.handle_fetched(request.number, &request.outcome);
+        self.encode_ready_replies(context, output);
         self.resume(context, output)
     }
 
-    fn answer_due(&mut self, context: &SessionContext<'_>, output: &mut SendBuffer) {
+    fn encode_ready_replies(&mut self, context: &SessionContext<'_>, output: &mut SendBuffer) {
         let read_context = context.read_context();
-        while let Some(due) = self.pending_replies.next_ready() {
+        while let Some(ready) = self.pending_replies.next_ready() {
             command::encode_deferred_reply(
-                &due,
-                self.pending_replies.text(&due),
+                &ready,
+                self.pending_replies.text(&ready),
                 read_context,
                 output,
             );
@@ -186,11 +188,11 @@ impl Session {
         self.resume(context, output)
     }
 
-    /// Number of writes and dump steps that other workers have not returned yet. They return them
-    /// even if the connection has been closed.
+    /// Number of operations in flight: writes, fetches, forwarded commands and steps of a stream.
+    /// Their results arrive even if the connection has been closed.
     pub fn writes_waiting(&self) -> usize {
         self.pending_replies.writes_waiting()
-            + usize::from(self.stream.as_ref().is_some_and(|stream| stream.is_away()))
+            + usize::from(self.stream.as_ref().is_some_and(|stream| stream.is_in_flight()))
     }
 
     /// Whether all input has been executed and answered, so that the next byte starts a command.
@@ -238,20 +240,20 @@ impl Session {
         {
             return SessionProgress::Receive;
         }
-        let mut kept = std::mem::take(&mut self.input);
+        let mut buffered = std::mem::take(&mut self.input);
         let from = std::mem::take(&mut self.consumed);
-        let (taken, progress) = self.run(&kept[from..], context, output);
-        let done = from + taken;
-        if done == kept.len() || progress == SessionProgress::Close {
+        let (processed, progress) = self.run(&buffered[from..], context, output);
+        let done = from + processed;
+        if done == buffered.len() || progress == SessionProgress::Close {
             return progress;
         }
-        if progress == SessionProgress::Hold && 2 * done < kept.len() {
+        if progress == SessionProgress::Hold && 2 * done < buffered.len() {
             self.consumed = done;
         } else {
-            kept.drain(..done);
-            kept.shrink_to(self.needed);
+            buffered.drain(..done);
+            buffered.shrink_to(self.needed);
         }
-        self.input = kept;
+        self.input = buffered;
         self.begin_upload();
         progress
     }
@@ -263,16 +265,16 @@ impl Session {
         if self.pending_replies.is_empty() { SessionProgress::Close } else { SessionProgress::Hold }
     }
 
-    /// Returns the number of bytes processed.
+    /// Executes the commands in `input`. Returns the number of bytes consumed and the next action.
     fn run(
         &mut self,
         input: &[u8],
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> (usize, SessionProgress) {
-        let mut answers = std::mem::take(&mut self.pending_replies);
-        let mut room: ReadSlots<'_, '_> = [const { None }; LOOKUP_BATCH];
-        let arrived = self.upload.take_arrived();
+        let mut pending_replies = std::mem::take(&mut self.pending_replies);
+        let mut slots: ReadSlots<'_, '_> = [const { None }; LOOKUP_BATCH];
+        let uploaded = self.upload.take_complete();
         let read_context = context.read_context();
         // A datagram is answered immediately or not at all.
         let fetchable = read_context.fetchable.filter(|_| !self.is_datagram);
@@ -280,14 +282,14 @@ impl Session {
             read_context: ReadContext { fetchable, may_wait: !self.is_datagram, ..read_context },
             session: context,
             output,
-            answers: &mut answers,
-            reads: ReadBatch::new(&mut room),
+            pending_replies: &mut pending_replies,
+            reads: ReadBatch::new(&mut slots),
             write_prefetch: WritePrefetch::default(),
             input_at: 0,
             unanswered: None,
             waits_for_sends: false,
             stream: None,
-            arrived: arrived.as_deref(),
+            uploaded: uploaded.as_deref(),
             upload: Upload::None,
             is_datagram: self.is_datagram,
         };
@@ -295,23 +297,23 @@ impl Session {
         if context.unanswered.is_none() && !context.finish_reads() {
             progress = SessionProgress::Hold;
         }
-        let mut taken = context.input_at;
+        let mut consumed = context.input_at;
         progress = if context.waits_for_sends { SessionProgress::WaitForMemory } else { progress };
         if let Some(read) = context.unanswered {
             // No read after this one was executed either: parse them again.
-            taken = read.input_at;
+            consumed = read.input_at;
             self.rewind(&read);
         }
         self.stream = context.stream;
         self.upload = context.upload;
-        self.pending_replies = answers;
-        if let (Some(record), 0) = (arrived, taken) {
-            self.upload = Upload::Here(record);
+        self.pending_replies = pending_replies;
+        if let (Some(record), 0) = (uploaded, consumed) {
+            self.upload = Upload::Receiving(record);
         }
         if self.is_closing {
             progress = self.close();
         }
-        (taken, progress)
+        (consumed, progress)
     }
 
     fn run_commands<'i>(
@@ -341,25 +343,25 @@ impl Session {
             }
             requests_left -= 1;
             match self.run_one(rest, context) {
-                Flow::Taken(taken) => context.input_at += taken,
-                Flow::Swallow { taken, bytes } => {
-                    context.input_at += taken;
+                Flow::Consumed(consumed) => context.input_at += consumed,
+                Flow::Swallow { consumed, bytes } => {
+                    context.input_at += consumed;
                     self.discard_left = bytes;
                 }
-                Flow::More(needed) => {
+                Flow::NeedInput(needed) => {
                     self.needed = needed;
                     return SessionProgress::Receive;
                 }
                 Flow::Upload => return SessionProgress::Receive,
-                Flow::Starve => return SessionProgress::WaitForMemory,
+                Flow::WaitForMemory => return SessionProgress::WaitForMemory,
                 Flow::Wait => return SessionProgress::Hold,
-                Flow::WaitInKeys { taken, keys } => {
-                    context.input_at += taken;
+                Flow::WaitInKeys { consumed, keys } => {
+                    context.input_at += consumed;
                     self.keys = Some(keys);
                     return SessionProgress::Hold;
                 }
-                Flow::TakeOver(taken) => {
-                    context.input_at += taken;
+                Flow::TakeOver(consumed) => {
+                    context.input_at += consumed;
                     return SessionProgress::Hold;
                 }
                 Flow::Close => {
@@ -379,30 +381,36 @@ impl Session {
         let scanned = std::mem::take(&mut self.scanned).min(rest.len());
         self.needed = 0;
         if self.dialect != Dialect::Text(Login::Done)
-            && let Some(flow) = self.run_other(rest, context)
+            && let Some(flow) = self.run_other_dialect(rest, context)
         {
             return flow;
         }
         let Some(end) = scan::find(b'\n', &rest[scanned..]) else {
             self.scanned = rest.len();
-            return if line::may_grow(rest) { Flow::More(rest.len() + 1) } else { Flow::Close };
+            return if line::may_grow(rest) {
+                Flow::NeedInput(rest.len() + 1)
+            } else {
+                Flow::Close
+            };
         };
         let end = scanned + end;
         let line = rest[..end].strip_suffix(b"\r").unwrap_or(&rest[..end]);
         let line_bytes = end + 1;
         match self.keys.take() {
-            Some(keys) => text::get::walk(
+            Some(keys) => text::get::execute_keys(
                 context,
                 CommandLine { args: line, input: rest, line_bytes },
                 line,
                 keys,
             ),
-            None if line_bytes < LINE_BYTES_MIN => context.answer(BAD_FORMAT, line_bytes),
+            None if line_bytes < LINE_BYTES_MIN => context.reply(BAD_FORMAT, line_bytes),
             None => command::run_line(context, line, rest, line_bytes),
         }
     }
 
-    fn run_other<'i>(
+    /// Handles everything but an authenticated text client: protocol detection, binary frames,
+    /// logins and relayed commands. Returns `None` if the command is an ordinary text line.
+    fn run_other_dialect<'i>(
         &mut self,
         rest: &'i [u8],
         context: &mut CommandContext<'_, 'i, '_>,
@@ -410,7 +418,7 @@ impl Session {
         let options = &context.session.shared.options;
         if let Dialect::Unknown(binding) = self.dialect {
             match FirstBytes::of(rest) {
-                FirstBytes::Begun => return Some(Flow::More(rest.len() + 1)),
+                FirstBytes::Begun => return Some(Flow::NeedInput(rest.len() + 1)),
                 FirstBytes::Tls => return Some(refuse_tls(context.session)),
                 FirstBytes::Other => {}
             }
@@ -427,6 +435,7 @@ impl Session {
         }
     }
 
+    /// Resets the parser so that it resumes at `read`.
     fn rewind(&mut self, read: &BatchedRead<'_>) {
         self.needed = 0;
         self.scanned = 0;

@@ -1,4 +1,4 @@
-//! State that all sessions of a node share.
+//! The state that all sessions of a node share across workers.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -8,7 +8,7 @@ use crate::observe::Observers;
 use crate::options::SessionOptions;
 use crate::tuning::Tuning;
 
-/// State that all sessions of a node share.
+/// The settings and the shared mutable state of all sessions. A node has one instance.
 pub struct SharedState {
     /// The settings of the node.
     pub options: SessionOptions,

@@ -1,8 +1,8 @@
 //! Settings for parts of memcached that Ringcache does not have: size classes, LRU queues and the
 //! page mover.
 //!
-//! They can be set with `-o` and changed by commands at runtime. They are validated like in
-//! memcached and shown by `stats settings`, but have no other effect.
+//! They can be set with `-o` and changed by commands at runtime. They are validated as in memcached
+//! and shown by `stats settings`, but have no other effect.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ impl Tuning {
         self.shown(name) == "yes"
     }
 
-    /// All settings in use, with their names.
+    /// The name and current value of every setting.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, &str)> {
         DEFAULTS.iter().map(|(name, _)| (*name, self.shown(name)))
     }

@@ -1,4 +1,5 @@
-//! The formats of memcached's protocols: bytes to values and back, without a record or a session.
+//! The formats of memcached's protocols: parsing and encoding only, without access to records or
+//! sessions.
 
 pub mod base64;
 pub mod exptime;

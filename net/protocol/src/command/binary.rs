@@ -64,11 +64,11 @@ impl<'i> BinaryRequest<'i> {
     /// Replies with an error and discards the value.
     pub fn refuse(&self, context: &mut CommandContext<'_, '_, '_>, status: FrameStatus) -> Flow {
         push_error(self.tag, status, context.sink());
-        Flow::Swallow { taken: self.head_bytes, bytes: self.value_bytes as u64 }
+        Flow::Swallow { consumed: self.head_bytes, bytes: self.value_bytes as u64 }
     }
 
-    /// Whether the command allows extras, key and value of these lengths. Bytes that memcached does
-    /// not read as part of a command are treated as the next request, as in memcached.
+    /// Whether the command allows extras, key and value of these lengths. As in memcached, an
+    /// unexpected value after a touch or `stat` is parsed as the next request.
     #[inline]
     fn is_well_formed(&self) -> bool {
         let (extras, key, value) = (self.extras.len(), self.key.len(), self.value_bytes);
@@ -106,14 +106,14 @@ pub fn run<'i>(
     if input[0] != REQUEST {
         return Flow::Close;
     }
-    let Some(header) = BinaryHeader::read(input) else { return Flow::More(HEADER_BYTES) };
+    let Some(header) = BinaryHeader::read(input) else { return Flow::NeedInput(HEADER_BYTES) };
     let key_at = HEADER_BYTES + header.extras_bytes;
     let head_bytes = key_at + header.key_bytes;
     // Checked before the key has arrived, because an invalid one can have up to 64 KiB.
     if let Some(status) = refusal(&header, *login) {
         return close_with(context, header.tag, status);
     }
-    let Some(head) = input.get(..head_bytes) else { return Flow::More(head_bytes) };
+    let Some(head) = input.get(..head_bytes) else { return Flow::NeedInput(head_bytes) };
     let request = BinaryRequest {
         tag: header.tag,
         cas: header.cas,
@@ -152,7 +152,7 @@ fn run_request<'i>(
     match request.tag.opcode {
         Opcode::Get | Opcode::GetKey => get::get(context, request),
         Opcode::Set | Opcode::Add | Opcode::Replace => store::store(context, request),
-        Opcode::Append | Opcode::Prepend => store::join(context, request),
+        Opcode::Append | Opcode::Prepend => store::concatenate(context, request),
         Opcode::Delete => delete::delete(context, request),
         Opcode::Increment | Opcode::Decrement => arithmetic::arithmetic(context, request),
         Opcode::Touch => touch::touch(context, request),
@@ -169,38 +169,39 @@ fn run_request<'i>(
     }
 }
 
-/// Encodes the reply to a write that another worker has executed. `kept` is the stored text of the
-/// request.
+/// Encodes the reply to a write that another worker has executed. `stored` is the stored text of
+/// the request.
 pub fn encode_deferred_reply(
-    kept: &[u8],
+    stored: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let (tag, _) = RequestTag::from_bytes(kept);
-    answer(tag, outcome, read_context, output);
+    let (tag, _) = RequestTag::from_bytes(stored);
+    encode_reply(tag, outcome, read_context, output);
 }
 
 /// Updates the counters and encodes the reply to a write.
 #[inline]
-fn answer(
+fn encode_reply(
     tag: RequestTag,
     outcome: &Outcome,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
     match tag.opcode {
-        Opcode::Delete => delete::answer(tag, outcome, read_context.counters, output),
+        Opcode::Delete => delete::encode_reply(tag, outcome, read_context.counters, output),
         Opcode::Increment | Opcode::Decrement => {
-            arithmetic::answer(tag, outcome, read_context, output)
+            arithmetic::encode_reply(tag, outcome, read_context, output)
         }
-        Opcode::Touch => touch::answer(tag, outcome, read_context, output),
-        Opcode::Flush => admin::answer(tag, output),
-        _ => store::answer(tag, outcome, read_context, output),
+        Opcode::Touch => touch::encode_reply(tag, outcome, read_context, output),
+        Opcode::Flush => admin::encode_reply(tag, output),
+        _ => store::encode_reply(tag, outcome, read_context, output),
     }
 }
 
-/// The reason why a request closes its connection, if it does. These checks apply to all commands.
+/// Runs the checks that apply to all commands. Returns the error to send before closing the
+/// connection, if a check fails.
 #[inline]
 fn refusal(header: &BinaryHeader, login: Login) -> Option<FrameStatus> {
     if header.key_bytes + header.extras_bytes > header.body_bytes {
@@ -209,7 +210,7 @@ fn refusal(header: &BinaryHeader, login: Login) -> Option<FrameStatus> {
     if header.body_bytes > ITEM_BYTES_MAX as usize {
         return Some(FrameStatus::Invalid);
     }
-    if login != Login::Done && !sasl::is_open_to_all(header.tag.opcode) {
+    if login != Login::Done && !sasl::is_allowed_before_login(header.tag.opcode) {
         return Some(FrameStatus::Unauthenticated);
     }
     (header.key_bytes > KEY_BYTES_MAX).then_some(FrameStatus::Invalid)

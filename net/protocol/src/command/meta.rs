@@ -7,4 +7,4 @@ pub mod get;
 pub mod set;
 
 /// The reply to `mn`, which marks the end of a pipeline of quiet commands.
-pub const NOTHING: &[u8] = b"MN\r\n";
+pub const NOOP_REPLY: &[u8] = b"MN\r\n";

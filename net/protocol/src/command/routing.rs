@@ -2,7 +2,8 @@
 //! serves the key. Only nodes of a cluster call this.
 //!
 //! A malformed command is not forwarded: the function that executes it replies with the error.
-//! Reads of `get`, `mg` and their binary forms are forwarded by the batch of reads.
+//! `get`, `mg` and their binary forms do not pass through here: `context/forwarding.rs` forwards
+//! them key by key.
 
 use ringcache_engine::KeyHash;
 use ringcache_engine::limits::KEY_BYTES_MAX;
@@ -18,8 +19,8 @@ use crate::wire::line::{CommandLine, Tokens, is_key, is_noreply};
 
 /// Whether nodes forward the command of the text protocol at the start of `input` to each other.
 pub fn is_forwarded_line(input: &[u8]) -> bool {
-    let word = Tokens::of(input).next().unwrap_or_default();
-    let verb = word.split(|byte| matches!(byte, b'\r' | b'\n')).next();
+    let token = Tokens::of(input).next().unwrap_or_default();
+    let verb = token.split(|byte| matches!(byte, b'\r' | b'\n')).next();
     let verbs: [&[u8]; 20] = [
         b"get",
         b"gets",
@@ -67,7 +68,7 @@ pub fn forward_line(
     command: CommandLine<'_>,
 ) -> Option<Flow> {
     let mut tokens = Tokens::of(command.args);
-    let word = tokens.next().filter(|word| is_key(word))?;
+    let key_token = tokens.next().filter(|key_token| is_key(key_token))?;
     let is_meta = matches!(verb, b"ms" | b"md" | b"ma" | b"me");
     let data_bytes = match verb {
         b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas" => {
@@ -80,25 +81,25 @@ pub fn forward_line(
     if verb == b"ms" && data_bytes.is_none() {
         return None;
     }
-    let mut room = [0; KEY_BYTES_MAX];
+    let mut key_buffer = [0; KEY_BYTES_MAX];
     let is_base64 = is_meta && Tokens::of(tokens.rest()).any(|flag| flag[0] == b'b');
     let key = if is_base64 {
-        base64::decode(word, &mut room).map(|length| &room[..length])?
+        base64::decode(key_token, &mut key_buffer).map(|length| &key_buffer[..length])?
     } else {
-        word
+        key_token
     };
     let hash = KeyHash::of(key);
-    // A value that is too large is refused here, after the old one was removed there.
+    // This node refuses an oversized value itself, and forwards only the removal of the old one.
     let fits = data_bytes.is_none_or(|bytes| context.session.shared.options.fits(key, 0, bytes));
-    if !context.is_elsewhere(hash) || !fits {
+    if !context.is_served_elsewhere(hash) || !fits {
         return None;
     }
-    let form = ReplyTemplate {
-        verb: Verb::Forwarded { is_read: verb == b"me", has_value: false, is_listed: false },
+    let template = ReplyTemplate {
+        verb: Verb::Forwarded { is_read: verb == b"me", has_value: false, has_more_keys: false },
         silent: !is_meta && is_noreply(command.args),
     };
     let data_bytes = data_bytes.map(|bytes| (bytes, 2));
-    Some(forward(context, hash, command.input, command.line_bytes, data_bytes, form, &[]))
+    Some(forward(context, hash, command.input, command.line_bytes, data_bytes, template, &[]))
 }
 
 /// Forwards a command of the binary protocol. Returns `None` if this node executes it.
@@ -117,36 +118,38 @@ pub fn forward_request(
     let hash = KeyHash::of(request.key);
     let fits =
         value_bytes.is_none_or(|bytes| context.session.shared.options.fits(request.key, 0, bytes));
-    if !context.is_elsewhere(hash) || !fits {
+    if !context.is_served_elsewhere(hash) || !fits {
         return None;
     }
     let has_value = matches!(request.tag.opcode, Opcode::GetAndTouch | Opcode::GetKeyAndTouch);
-    let verb = Verb::Forwarded { is_read: false, has_value, is_listed: false };
-    let form = ReplyTemplate { verb, silent: false };
-    let (data_bytes, kept) = (value_bytes.map(|bytes| (bytes, 0)), request.tag.to_bytes());
-    Some(forward(context, hash, request.input, request.head_bytes, data_bytes, form, &kept))
+    let verb = Verb::Forwarded { is_read: false, has_value, has_more_keys: false };
+    let template = ReplyTemplate { verb, silent: false };
+    let (data_bytes, stored) = (value_bytes.map(|bytes| (bytes, 0)), request.tag.to_bytes());
+    Some(forward(context, hash, request.input, request.head_bytes, data_bytes, template, &stored))
 }
 
-/// Forwards a command of `head_bytes`, and the bytes of its value and of the value's end.
+/// Forwards the command at the start of `input`, once it is complete. `head_bytes` is its length up
+/// to the value. `data_bytes` holds the lengths of the value and of its terminator, if it has a
+/// value.
 fn forward(
     context: &mut CommandContext<'_, '_, '_>,
     hash: KeyHash,
     input: &[u8],
     head_bytes: usize,
     data_bytes: Option<(usize, usize)>,
-    form: ReplyTemplate,
-    kept: &[u8],
+    template: ReplyTemplate,
+    stored: &[u8],
 ) -> Flow {
     let (value_bytes, end_bytes) = data_bytes.unwrap_or_default();
-    // This node has served the key when its value began to arrive.
-    let arrived = context.arrived().filter(|_| data_bytes.is_some());
-    let in_input = if arrived.is_some() { 0 } else { value_bytes };
-    let bytes = head_bytes + in_input + end_bytes;
-    let Some(command) = input.get(..bytes) else { return Flow::More(bytes) };
+    // The value is outside the input if this node still served the key when the upload began.
+    let uploaded = context.uploaded().filter(|_| data_bytes.is_some());
+    let value_bytes_in_input = if uploaded.is_some() { 0 } else { value_bytes };
+    let bytes = head_bytes + value_bytes_in_input + end_bytes;
+    let Some(command) = input.get(..bytes) else { return Flow::NeedInput(bytes) };
     let (head, rest) = command.split_at(head_bytes);
-    let value = arrived.map_or(&[][..], |record| record.value());
-    if context.forward(hash, &[head, value, rest], form, kept) {
-        Flow::Taken(bytes)
+    let value = uploaded.map_or(&[][..], |record| record.value());
+    if context.forward(hash, &[head, value, rest], template, stored) {
+        Flow::Consumed(bytes)
     } else {
         Flow::Wait
     }

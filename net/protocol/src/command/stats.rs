@@ -1,8 +1,8 @@
-//! `stats <what>`, for all protocols. The reports about keys are written here, all others by the
-//! node.
+//! The `stats` command, for all protocols. This file handles `reset`, `detail`, `sizes` and
+//! `cachedump`; the node writes all other reports.
 
 use crate::context::SessionContext;
-use crate::dump::DumpForm;
+use crate::dump::DumpFormat;
 use crate::limits::CLASSES;
 use crate::observe::{Observers, PrefixDump};
 use crate::options::SessionOptions;
@@ -15,56 +15,57 @@ const BAD_LINE: &[u8] = b"CLIENT_ERROR bad command line\r\n";
 const CACHEDUMP_FORBIDDEN: &[u8] = b"CLIENT_ERROR stats cachedump not allowed\r\n";
 /// libmemcached's dump requests one class after another until it receives this reply.
 const ILLEGAL_CLASS: &[u8] = b"CLIENT_ERROR Illegal slab id\r\n";
-/// The class of all records.
-const THE_CLASS: u32 = 1;
+/// The size class that all records are reported in.
+const ONLY_CLASS: u32 = 1;
 
-/// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command line;
+/// Appends the complete reply of `stats <args>` to `out`. `args` is the rest of the command line;
 /// unknown words after the first are ignored. Returns false, and leaves `out` unchanged, if there
 /// are no such statistics.
 ///
 /// Costs one pass over the counters of every worker and shard, and one system call.
-pub fn report(context: &SessionContext<'_>, what: &[u8], out: &mut Vec<u8>) -> bool {
+pub fn report(context: &SessionContext<'_>, args: &[u8], out: &mut Vec<u8>) -> bool {
     let options = &context.shared.options;
-    let mut words = words(what);
+    let mut words = words(args);
     let line = match words.next().unwrap_or_default() {
         b"sizes" => b"STAT sizes_status disabled\r\nEND\r\n",
         b"reset" if !options.admin_enabled => FORBIDDEN,
         b"reset" => {
             context.node.reset_stats();
-            context.shared.observers.forget_prefixes();
+            context.shared.observers.reset_prefixes();
             b"RESET\r\n"
         }
         b"detail" if !options.dump_enabled => DETAIL_FORBIDDEN,
         b"detail" => detail(&context.shared.observers, words.next(), out),
         b"cachedump" => cachedump_refusal(options, words),
-        _ => return context.node.write_stats(what, context.now, out),
+        _ => return context.node.write_stats(args, context.now, out),
     };
     out.extend_from_slice(line);
     true
 }
 
-/// The dump that `stats <what>` needs, for statistics that require a walk over all records.
-pub fn dump(options: &SessionOptions, what: &[u8]) -> Option<DumpForm> {
-    let mut words = words(what);
+/// The format of the dump that answers `stats <args>`, or `None` if the report needs no scan of all
+/// records.
+pub fn dump(options: &SessionOptions, args: &[u8]) -> Option<DumpFormat> {
+    let mut words = words(args);
     match words.next() {
-        Some(b"sizes") => options.track_sizes.then_some(DumpForm::Sizes),
+        Some(b"sizes") => options.track_sizes.then_some(DumpFormat::Sizes),
         Some(b"cachedump") => match parse_cachedump(options, words) {
-            Ok((THE_CLASS, records_max)) => Some(DumpForm::Listing { records_max }),
+            Ok((ONLY_CLASS, records_max)) => Some(DumpFormat::Listing { records_max }),
             _ => None,
         },
         _ => None,
     }
 }
 
-/// Whether `what`, the arguments of `stats`, requests a dump of the counts per key prefix and the
+/// Whether `args`, the arguments of `stats`, requests a dump of the counts per key prefix and the
 /// options allow that.
-pub fn asks_for_prefixes(options: &SessionOptions, what: &[u8]) -> bool {
-    let mut words = words(what);
+pub fn requests_prefix_dump(options: &SessionOptions, args: &[u8]) -> bool {
+    let mut words = words(args);
     options.dump_enabled && words.next() == Some(b"detail") && words.next() == Some(b"dump")
 }
 
-fn words(what: &[u8]) -> impl Iterator<Item = &[u8]> {
-    what.split(|byte| *byte == b' ').filter(|word| !word.is_empty())
+fn words(args: &[u8]) -> impl Iterator<Item = &[u8]> {
+    args.split(|byte| *byte == b' ').filter(|word| !word.is_empty())
 }
 
 /// Executes `stats detail` with this argument and returns the last part of the reply.
@@ -89,7 +90,7 @@ fn cachedump_refusal<'w>(
 ) -> &'static [u8] {
     parse_cachedump(options, words)
         .err()
-        .unwrap_or_else(|| DumpForm::Listing { records_max: 0 }.empty())
+        .unwrap_or_else(|| DumpFormat::Listing { records_max: 0 }.empty_reply())
 }
 
 /// Parses the class and the maximum number of records.
@@ -115,14 +116,14 @@ mod tests {
     use super::{
         BAD_FORMAT, BAD_LINE, CACHEDUMP_FORBIDDEN, ILLEGAL_CLASS, cachedump_refusal, dump, words,
     };
-    use crate::dump::DumpForm;
+    use crate::dump::DumpFormat;
     use crate::options::SessionOptions;
 
     #[test]
     fn cachedump_errors_match_those_of_memcached() {
         let options = SessionOptions::default();
-        let asked = |options, text: &str| dump(options, format!("cachedump {text}").as_bytes());
-        for (text, answer) in [
+        let format_of = |options, text: &str| dump(options, format!("cachedump {text}").as_bytes());
+        for (text, reply) in [
             ("", BAD_LINE),
             ("1", BAD_LINE),
             ("x 1", BAD_FORMAT),
@@ -133,12 +134,12 @@ mod tests {
             ("64 0", ILLEGAL_CLASS),
             ("99 1", ILLEGAL_CLASS),
         ] {
-            assert_eq!(cachedump_refusal(&options, words(text.as_bytes())), answer, "{text}");
-            assert_eq!(asked(&options, text), None, "{text}");
+            assert_eq!(cachedump_refusal(&options, words(text.as_bytes())), reply, "{text}");
+            assert_eq!(format_of(&options, text), None, "{text}");
         }
-        assert_eq!(asked(&options, "1 7"), Some(DumpForm::Listing { records_max: 7 }));
+        assert_eq!(format_of(&options, "1 7"), Some(DumpFormat::Listing { records_max: 7 }));
         let options = SessionOptions { dump_enabled: false, ..options };
         assert_eq!(cachedump_refusal(&options, words(b"1 7")), CACHEDUMP_FORBIDDEN);
-        assert_eq!(asked(&options, "1 7"), None);
+        assert_eq!(format_of(&options, "1 7"), None);
     }
 }

@@ -11,7 +11,7 @@ use crate::context::pending_replies::{Keys, PendingReplies, RemoteWrite};
 use crate::context::read_batch::{BatchedRead, ReadBatch, ReadReply, ReplyDelay};
 use crate::context::stream::Stream;
 use crate::context::write_prefetch::WritePrefetch;
-use crate::context::{Sent, SessionContext};
+use crate::context::{SessionContext, WriteDispatch};
 use crate::dump;
 use crate::dump::{Crawl, Dump};
 use crate::reply::{ReadContext, ReplyTemplate, Verb, refused};
@@ -21,30 +21,31 @@ use crate::wire::frame::TAG_BYTES;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     /// The command is complete; consume this many bytes of input.
-    Taken(usize),
-    /// Consume `taken` bytes, then discard the next `bytes`: the data block of a refused command.
+    Consumed(usize),
+    /// Consume `consumed` bytes, then discard the next `bytes`: the data block of a refused
+    /// command.
     Swallow {
         /// Length of the command line.
-        taken: usize,
+        consumed: usize,
         /// Length of the data block, including its final `\r\n`.
         bytes: u64,
     },
     /// The command is incomplete and has not been executed. It needs this many bytes of input in
     /// total.
-    More(usize),
+    NeedInput(usize),
     /// The value is large and is received into `CommandContext::upload`. The command has not been
     /// executed.
     Upload,
     /// No memory is free for the value at the moment. The command has not been executed.
-    Starve,
+    WaitForMemory,
     /// The command must wait for an earlier write or for space in the output. It has not been
     /// executed.
     Wait,
-    /// As `Wait`, but the first `taken` bytes of the line have been executed. The rest is a list of
-    /// keys.
+    /// As `Wait`, but the first `consumed` bytes of the line have been executed. The rest is a list
+    /// of keys.
     WaitInKeys {
         /// Bytes that have been executed.
-        taken: usize,
+        consumed: usize,
         /// How to execute the remaining keys.
         keys: KeyList,
     },
@@ -60,7 +61,7 @@ pub enum Login {
     /// The client must authenticate before it can use other commands.
     Needed,
     /// The client has selected a SASL mechanism but has not sent its credentials.
-    Begun,
+    AwaitingCredentials,
     /// The client is authenticated, or authentication is not required.
     Done,
 }
@@ -80,7 +81,7 @@ pub enum WriteProgress {
     Done(Outcome),
     /// The write was sent to another worker and its reply is pending; or it was refused, and the
     /// refusal is already in the output.
-    Away,
+    Pending,
     /// The write has not been sent; the command must wait.
     Wait,
 }
@@ -94,7 +95,7 @@ pub struct CommandContext<'e, 'i, 'r> {
     /// Replies that are sent next.
     pub output: &'e mut SendBuffer,
     /// Replies that wait for other workers.
-    pub answers: &'e mut PendingReplies,
+    pub pending_replies: &'e mut PendingReplies,
     /// Reads that are parsed but not yet executed.
     pub reads: ReadBatch<'e, 'i, 'r>,
     /// Prefetches the records of upcoming writes.
@@ -103,16 +104,17 @@ pub struct CommandContext<'e, 'i, 'r> {
     pub input_at: usize,
     /// The first read of the batch that could not be answered. Parsing resumes there later.
     pub unanswered: Option<BatchedRead<'i>>,
-    /// A read has to wait because too many large values are being sent already.
+    /// Whether a command must be retried in a later turn, because too many large values are being
+    /// sent or the forwarder is full.
     pub waits_for_sends: bool,
     /// The stream that takes over the connection after this command.
     pub stream: Option<Box<Stream>>,
-    /// The large value of the first command in the input. It is received separately, so the input
-    /// does not contain it.
-    pub arrived: Option<&'i IncomingRecord>,
+    /// The large value of the first command in the input, if it was received separately. The input
+    /// then does not contain it.
+    pub uploaded: Option<&'i IncomingRecord>,
     /// Receives the large value of the current command.
     pub upload: Upload,
-    /// Replies are sent as datagrams. A stream cannot replace a reply, and no command can wait for
+    /// Whether the commands came in a datagram. They can then neither start a stream nor wait for
     /// memory.
     pub is_datagram: bool,
 }
@@ -128,7 +130,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     /// executed.
     #[inline]
     pub fn sink(&mut self) -> &mut SendBuffer {
-        self.answers.sink(self.output)
+        self.pending_replies.sink(self.output)
     }
 
     /// Prefetches the buckets and records of upcoming writes. `rest` begins with the current
@@ -144,7 +146,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     pub fn finish_reads(&mut self) -> bool {
         loop {
             let result =
-                self.reads.finish_reads(&self.read_context, self.answers.sink(self.output));
+                self.reads.finish_reads(&self.read_context, self.pending_replies.sink(self.output));
             if let Some(done) = self.finish_or_fetch(result) {
                 return done;
             }
@@ -157,33 +159,34 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     fn finish_or_fetch(&mut self, result: Result<(), ReplyDelay<'i>>) -> Option<bool> {
         match result {
             Ok(()) => Some(true),
-            Err(ReplyDelay::Cold(read)) if self.ask_for(&read) => None,
+            Err(ReplyDelay::NeedsFetch(read)) if self.fetch_missing(&read) => None,
             Err(delay) => {
-                self.waits_for_sends = matches!(delay, ReplyDelay::Unpinned(_));
-                let (ReplyDelay::Full(read) | ReplyDelay::Cold(read) | ReplyDelay::Unpinned(read)) =
-                    delay;
-                self.reads.give_up();
+                self.waits_for_sends = matches!(delay, ReplyDelay::PinLimit(_));
+                let (ReplyDelay::OutputFull(read)
+                | ReplyDelay::NeedsFetch(read)
+                | ReplyDelay::PinLimit(read)) = delay;
+                self.reads.discard_pending();
                 self.unanswered = Some(read);
                 Some(false)
             }
         }
     }
 
-    /// Replies with `line`, which includes its `\r\n`, and consumes `taken` bytes.
-    pub fn answer(&mut self, line: &[u8], taken: usize) -> Flow {
+    /// Replies with `line`, which includes its `\r\n`, and consumes `consumed` bytes.
+    pub fn reply(&mut self, line: &[u8], consumed: usize) -> Flow {
         if !self.finish_reads() {
             return Flow::Wait;
         }
         self.sink().push(line);
-        Flow::Taken(taken)
+        Flow::Consumed(consumed)
     }
 
-    /// As [`CommandContext::answer`], without the reply if `silent`.
-    pub fn answer_unless(&mut self, silent: bool, line: &[u8], taken: usize) -> Flow {
-        if silent { Flow::Taken(taken) } else { self.answer(line, taken) }
+    /// As [`CommandContext::reply`], without the reply if `silent`.
+    pub fn reply_unless(&mut self, silent: bool, line: &[u8], consumed: usize) -> Flow {
+        if silent { Flow::Consumed(consumed) } else { self.reply(line, consumed) }
     }
 
-    /// As [`CommandContext::answer_unless`], and discards the command's data block.
+    /// As [`CommandContext::reply_unless`], and discards the command's data block.
     pub fn refuse_data(
         &mut self,
         silent: bool,
@@ -191,37 +194,42 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         line_bytes: usize,
         data_bytes: usize,
     ) -> Flow {
-        match self.answer_unless(silent, line, line_bytes) {
-            Flow::Taken(taken) => Flow::Swallow { taken, bytes: data_bytes as u64 + 2 },
+        match self.reply_unless(silent, line, line_bytes) {
+            Flow::Consumed(consumed) => Flow::Swallow { consumed, bytes: data_bytes as u64 + 2 },
             other => other,
         }
     }
 
     /// Starts a dump as the reply to the command. The dump owns the connection until it ends.
     /// Requires [`CommandContext::may_take_over`].
-    pub fn dump(&mut self, form: dump::DumpForm, crawl: Option<Crawl>, taken: usize) -> Flow {
+    pub fn dump(
+        &mut self,
+        format: dump::DumpFormat,
+        crawl: Option<Crawl>,
+        consumed: usize,
+    ) -> Flow {
         let shards = self.session.reader.shards();
-        let dump = Dump::begin(form, shards, self.session.shared.options.cas, crawl, self.output);
-        self.take_over(Stream::Dump(dump), taken)
+        let dump = Dump::begin(format, shards, self.session.shared.options.cas, crawl, self.output);
+        self.take_over(Stream::Dump(dump), consumed)
     }
 
     /// Hands the connection over to `stream`. Requires [`CommandContext::may_take_over`].
-    pub fn take_over(&mut self, stream: Stream, taken: usize) -> Flow {
+    pub fn take_over(&mut self, stream: Stream, consumed: usize) -> Flow {
         self.stream = Some(Box::new(stream));
-        Flow::TakeOver(taken)
+        Flow::TakeOver(consumed)
     }
 
     /// Whether a stream may take over the connection: no earlier reply is pending.
     pub fn may_take_over(&self) -> bool {
-        self.answers.is_empty()
+        self.pending_replies.is_empty()
     }
 
     /// Adds a read to the batch. Returns false if the command has to wait; nothing has been
     /// executed then.
     #[inline]
-    pub fn read_later(&mut self, key: &'i [u8], input_at: usize, reply: ReadReply<'i>) -> bool {
+    pub fn batch_read(&mut self, key: &'i [u8], input_at: usize, reply: ReadReply<'i>) -> bool {
         let hash = KeyHash::of(key);
-        if self.is_read_elsewhere(hash, key, &reply) {
+        if self.bypasses_batch(hash, key, &reply) {
             return self.forward_read(hash, key, reply);
         }
         if !self.may_read(hash) {
@@ -229,7 +237,8 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         }
         let read = BatchedRead { hash, key, input_at, reply };
         loop {
-            let added = self.reads.add(read, &self.read_context, self.answers.sink(self.output));
+            let added =
+                self.reads.add(read, &self.read_context, self.pending_replies.sink(self.output));
             if let Some(done) = self.finish_or_fetch(added) {
                 return done;
             }
@@ -240,28 +249,33 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     /// not delayed.
     fn defer(&mut self, hash: KeyHash, key: &[u8], reply: ReadReply<'_>) -> bool {
         if !self.finish_reads()
-            || !self.answers.may_defer()
+            || !self.pending_replies.may_defer()
             || reply.has_value() && self.has_to_wait(hash, key)
         {
             return false;
         }
-        let mut room = [0; TAG_BYTES];
-        let (verb, text) = reply.kept(key, &mut room);
-        self.answers.defer(self.shard_of(hash), Keys::One(hash), verb, text);
+        let mut tag_buffer = [0; TAG_BYTES];
+        let (verb, text) = reply.to_stored(key, &mut tag_buffer);
+        self.pending_replies.defer(self.shard_of(hash), Keys::One(hash), verb, text);
         true
     }
 
     /// Whether a read of the key would see every earlier write of this session to it.
     #[inline]
     pub fn may_read(&self, hash: KeyHash) -> bool {
-        self.answers.is_empty() || self.answers.may_read(self.shard_of(hash), hash)
+        self.pending_replies.is_empty() || self.pending_replies.may_read(self.shard_of(hash), hash)
     }
 
-    /// Sends a write to the shard of its key. If the outcome arrives later, `form` and `text`
+    /// Sends a write to the shard of its key. If the outcome arrives later, `template` and `text`
     /// produce the reply. The batch of reads must be empty: see [`CommandContext::finish_reads`].
     #[inline]
-    pub fn send(&mut self, write: &Write<'_>, form: ReplyTemplate, text: &[u8]) -> WriteProgress {
-        self.send_to(self.shard_of(write.hash), write, form, text)
+    pub fn send(
+        &mut self,
+        write: &Write<'_>,
+        template: ReplyTemplate,
+        text: &[u8],
+    ) -> WriteProgress {
+        self.send_to(self.shard_of(write.hash), write, template, text)
     }
 
     /// As [`CommandContext::send`], to the given shard.
@@ -270,32 +284,37 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         &mut self,
         shard: ShardId,
         write: &Write<'_>,
-        form: ReplyTemplate,
+        template: ReplyTemplate,
         text: &[u8],
     ) -> WriteProgress {
-        // Observers are told about keys.
-        let (written, is_noted) = match write.op {
+        // Observers see only writes of single keys that a client has requested.
+        let (written, is_observed) = match write.op {
             Op::Flush { .. } => (Keys::All, false),
-            _ => (Keys::One(write.hash), form.verb != Verb::Unasked),
+            _ => (Keys::One(write.hash), template.verb != Verb::Internal),
         };
-        if !self.answers.may_write(shard, written) {
+        if !self.pending_replies.may_write(shard, written) {
             return WriteProgress::Wait;
         }
-        match self.session.write_to(shard, write, is_noted) {
-            Sent::Done(Outcome { status: Status::Refused(refusal), .. }) => {
-                refused::answer(refusal, form, text, self.answers.sink(self.output));
-                WriteProgress::Away
+        match self.session.write_to(shard, write, is_observed) {
+            WriteDispatch::Done(Outcome { status: Status::Refused(refusal), .. }) => {
+                refused::encode_reply(
+                    refusal,
+                    template,
+                    text,
+                    self.pending_replies.sink(self.output),
+                );
+                WriteProgress::Pending
             }
-            Sent::Done(Outcome { status: Status::TryAgain, .. }) if !self.is_datagram => {
+            WriteDispatch::Done(Outcome { status: Status::TryAgain, .. }) if !self.is_datagram => {
                 WriteProgress::Wait
             }
-            Sent::Done(mut outcome) => {
+            WriteDispatch::Done(mut outcome) => {
                 if outcome.status == Status::TryAgain {
                     // A datagram cannot wait for memory.
                     outcome.status = Status::NoMemory;
                 }
-                self.sample(write, is_noted);
-                if is_noted && let Some(observer) = self.session.observer() {
+                self.sample(write, is_observed);
+                if is_observed && let Some(observer) = self.session.observer() {
                     observer.wrote(
                         write.key,
                         &write.op,
@@ -306,47 +325,53 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 }
                 WriteProgress::Done(outcome)
             }
-            Sent::Away(shard) => {
-                self.sample(write, is_noted);
-                let away = RemoteWrite { shard, written, bytes: write.bytes() };
-                self.answers.wait(away, self.session.reader.shards(), form, text);
-                WriteProgress::Away
+            WriteDispatch::Pending(shard) => {
+                self.sample(write, is_observed);
+                let remote = RemoteWrite { shard, written, bytes: write.bytes() };
+                self.pending_replies.queue_write(
+                    remote,
+                    self.session.reader.shards(),
+                    template,
+                    text,
+                );
+                WriteProgress::Pending
             }
         }
     }
 
-    /// Reports a write to the sampler. One that is part of a read is reported with the reply, when
-    /// the length of the value is known.
+    /// Reports a write to the sampler. A write that is part of a read is reported with the reply,
+    /// when the length of the value is known.
     #[inline]
-    fn sample(&self, write: &Write<'_>, is_noted: bool) {
-        if is_noted && !matches!(write.op, Op::Touch { fetches: false, .. } | Op::Vivify { .. }) {
+    fn sample(&self, write: &Write<'_>, is_observed: bool) {
+        if is_observed && !matches!(write.op, Op::Touch { fetches: false, .. } | Op::Vivify { .. })
+        {
             self.session.sampler.count(write.key, write.value_bytes(), true);
         }
     }
 
-    /// Executes a command that consists of one write and has `command_bytes`. `answer` encodes the
-    /// reply if the outcome is known at once; otherwise see [`CommandContext::send`].
+    /// Executes a command that consists of one write and is `command_bytes` long. `encode_reply`
+    /// encodes the reply if the outcome is known at once; otherwise see [`CommandContext::send`].
     #[inline]
     pub fn execute(
         &mut self,
         write: &Write<'_>,
-        form: ReplyTemplate,
+        template: ReplyTemplate,
         text: &[u8],
         command_bytes: usize,
-        answer: impl FnOnce(&Outcome, &mut SendBuffer),
+        encode_reply: impl FnOnce(&Outcome, &mut SendBuffer),
     ) -> Flow {
-        match self.send(write, form, text) {
+        match self.send(write, template, text) {
             WriteProgress::Wait => return Flow::Wait,
-            WriteProgress::Away => {}
-            WriteProgress::Done(outcome) => answer(&outcome, self.sink()),
+            WriteProgress::Pending => {}
+            WriteProgress::Done(outcome) => encode_reply(&outcome, self.sink()),
         }
-        Flow::Taken(command_bytes)
+        Flow::Consumed(command_bytes)
     }
 
     /// The complete large value of the current command, if it has one.
     #[inline]
-    pub fn arrived(&self) -> Option<&'i IncomingRecord> {
-        self.arrived.filter(|_| self.input_at == 0)
+    pub fn uploaded(&self) -> Option<&'i IncomingRecord> {
+        self.uploaded.filter(|_| self.input_at == 0)
     }
 
     /// Receives the rest of a value of `value_bytes`, which starts after the first `head_bytes` of
@@ -362,25 +387,25 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         head_bytes: usize,
         bytes: usize,
     ) -> Option<Flow> {
-        if self.arrived().is_some() {
-            return Some(Flow::More(bytes - value_bytes));
+        if self.uploaded().is_some() {
+            return Some(Flow::NeedInput(bytes - value_bytes));
         }
         if self.is_datagram {
-            return Some(Flow::More(bytes));
+            return Some(Flow::NeedInput(bytes));
         }
         match self.session.shard.receive(write, store, value_bytes, self.session.now) {
             Receive::Into(record) => {
-                self.upload = Upload::Begun { record, head_bytes };
+                self.upload = Upload::Allocated { record, head_bytes };
                 Some(Flow::Upload)
             }
-            Receive::Small => Some(Flow::More(bytes)),
-            Receive::Later => Some(Flow::Starve),
+            Receive::Small => Some(Flow::NeedInput(bytes)),
+            Receive::Later => Some(Flow::WaitForMemory),
             Receive::Full => None,
         }
     }
 
-    /// Reports a store to watchers that is refused before its value has arrived.
-    pub fn note_refused(&self, key: &[u8], store: Store<'_>, value_bytes: usize, status: Status) {
+    /// Reports to watchers that a store was refused before its value arrived.
+    pub fn report_refused(&self, key: &[u8], store: Store<'_>, value_bytes: usize, status: Status) {
         if let Some(observer) = self.session.observer() {
             let outcome = Outcome::bare(status);
             observer.wrote(key, &Op::Store(store), value_bytes, &outcome, self.session.now);
@@ -390,7 +415,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     /// Whether too many replies are waiting to be sent.
     #[inline]
     pub fn is_full(&self) -> bool {
-        self.output.is_full() || self.answers.is_full()
+        self.output.is_full() || self.pending_replies.is_full()
     }
 
     #[inline]

@@ -1,5 +1,5 @@
-//! Reads of missing keys that are fetched from the upstream. Their replies keep their place in the
-//! order of commands.
+//! Read-through: fetches missing keys from the upstream. Replies still leave in the order of their
+//! commands.
 
 use ringcache_engine::{Expiry, KeyHash, Lookup};
 
@@ -15,7 +15,7 @@ pub enum FetchProgress {
     /// No fetch is needed: the key is here, or the upstream is not used for it.
     Unneeded,
     /// The fetch has been requested. The touch follows when the upstream has replied.
-    Away,
+    Pending,
     /// The fetch could not be requested yet; the command must wait.
     Wait,
 }
@@ -23,19 +23,19 @@ pub enum FetchProgress {
 impl<'i> CommandContext<'_, 'i, '_> {
     /// Requests the missing key of a read from the upstream. Returns false if the read has to wait;
     /// nothing has been requested then.
-    pub(super) fn ask_for(&mut self, read: &BatchedRead<'i>) -> bool {
-        if !self.answers.may_ask() {
+    pub(super) fn fetch_missing(&mut self, read: &BatchedRead<'i>) -> bool {
+        if !self.pending_replies.may_fetch() {
             return false;
         }
-        let mut room = [0; TAG_BYTES];
-        let (verb, text) = read.reply.kept(read.key, &mut room);
-        self.ask(read.hash, read.key, None, verb, text);
+        let mut tag_buffer = [0; TAG_BYTES];
+        let (verb, text) = read.reply.to_stored(read.key, &mut tag_buffer);
+        self.start_fetch(read.hash, read.key, None, verb, text);
         true
     }
 
     /// Requests the key of a read with a touch from the upstream if it is missing here. `verb` and
     /// `text` produce the reply. The batch of reads must be empty.
-    pub fn ask_and_touch(
+    pub fn fetch_and_touch(
         &mut self,
         key: &[u8],
         expiry: Expiry,
@@ -45,7 +45,7 @@ impl<'i> CommandContext<'_, 'i, '_> {
         let hash = KeyHash::of(key);
         let read_context = self.read_context();
         // A touch with an expiry in the past removes the record, so fetching it would be useless.
-        let is_wanted = read_context.asks_for(hash, key)
+        let is_wanted = read_context.should_fetch(hash, key)
             && !expiry.is_past(read_context.now)
             && self.may_read(hash);
         if !is_wanted
@@ -53,15 +53,16 @@ impl<'i> CommandContext<'_, 'i, '_> {
         {
             return FetchProgress::Unneeded;
         }
-        if !self.answers.may_ask() || !self.answers.may_write(self.shard_of(hash), Keys::One(hash))
+        if !self.pending_replies.may_fetch()
+            || !self.pending_replies.may_write(self.shard_of(hash), Keys::One(hash))
         {
             return FetchProgress::Wait;
         }
-        self.ask(hash, key, Some(expiry), verb, [text, b"", b""]);
-        FetchProgress::Away
+        self.start_fetch(hash, key, Some(expiry), verb, [text, b"", b""]);
+        FetchProgress::Pending
     }
 
-    fn ask(
+    fn start_fetch(
         &mut self,
         hash: KeyHash,
         key: &[u8],
@@ -70,7 +71,8 @@ impl<'i> CommandContext<'_, 'i, '_> {
         text: [&[u8]; 3],
     ) {
         let shards = self.session.reader.shards();
-        let number = self.answers.ask(self.shard_of(hash), hash, shards, verb, text);
+        let number =
+            self.pending_replies.queue_request(self.shard_of(hash), hash, shards, verb, text);
         let upstream = self.session.upstream.as_mut().expect("the node has an upstream");
         upstream.fetch(FetchRequest::new(self.session.session_id, number, hash, key, touch));
     }

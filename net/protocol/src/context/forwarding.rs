@@ -14,72 +14,75 @@ impl CommandContext<'_, '_, '_> {
     /// Whether another node serves the key. Cost: one branch without a cluster, and one load with
     /// it.
     #[inline]
-    pub fn is_elsewhere(&self, hash: KeyHash) -> bool {
+    pub fn is_served_elsewhere(&self, hash: KeyHash) -> bool {
         self.session.cluster.as_ref().is_some_and(|cluster| !cluster.served.has(hash.slot()))
     }
 
-    /// Whether a read does not concern the records of this node. Costs as much as
-    /// [`CommandContext::is_elsewhere`], and with a cluster a comparison of the key's length.
+    /// Whether a read is for another node's key or for the list of nodes. Costs as much as
+    /// [`CommandContext::is_served_elsewhere`], and with a cluster a comparison of the key's
+    /// length.
     #[inline]
-    pub(super) fn is_read_elsewhere(
-        &self,
-        hash: KeyHash,
-        key: &[u8],
-        reply: &ReadReply<'_>,
-    ) -> bool {
+    pub(super) fn bypasses_batch(&self, hash: KeyHash, key: &[u8], reply: &ReadReply<'_>) -> bool {
         self.session.cluster.as_ref().is_some_and(|cluster| {
-            let is_list = key == NODE_LIST_KEY && matches!(reply, ReadReply::Value { .. });
-            is_list || !cluster.served.has(hash.slot())
+            let is_node_list = key == NODE_LIST_KEY && matches!(reply, ReadReply::Value { .. });
+            is_node_list || !cluster.served.has(hash.slot())
         })
     }
 
-    /// Forwards a command for one key, in pieces. `form` has [`Verb::Forwarded`], `kept` is the
-    /// encoded [`RequestTag`](crate::wire::frame::RequestTag) of a binary command. Returns false
-    /// if the command has to wait; nothing has been sent then.
+    /// Forwards a command for one key, which is the concatenation of `parts`. The verb of
+    /// `template` must be [`Verb::Forwarded`]. `stored` is the encoded
+    /// [`RequestTag`](crate::wire::frame::RequestTag) of a binary command. Returns false if the
+    /// command has to wait; nothing has been sent then.
     pub fn forward(
         &mut self,
         hash: KeyHash,
         parts: &[&[u8]],
-        form: ReplyTemplate,
-        kept: &[u8],
+        template: ReplyTemplate,
+        stored: &[u8],
     ) -> bool {
         let shard = self.shard_of(hash);
-        let may_follow = self.may_read(hash) && self.answers.may_write(shard, Keys::One(hash));
+        let may_follow =
+            self.may_read(hash) && self.pending_replies.may_write(shard, Keys::One(hash));
         self.finish_reads()
             && may_follow
-            && self.answers.may_forward(form.verb)
-            && self.send_away(Target::Slot(hash.slot()), hash, parts, form, kept)
+            && self.pending_replies.may_forward(template.verb)
+            && self.send_to_forwarder(Target::Slot(hash.slot()), hash, parts, template, stored)
     }
 
     /// Forwards a command to the primaries of all groups. Later commands wait for the reply.
     /// Requires that no reply is pending.
-    pub fn forward_to_all(&mut self, command: &[u8], form: ReplyTemplate, kept: &[u8]) -> Flow {
-        if !self.send_away(Target::AllNodes, KeyHash(0), &[command], form, kept) {
+    pub fn forward_to_all(
+        &mut self,
+        command: &[u8],
+        template: ReplyTemplate,
+        stored: &[u8],
+    ) -> Flow {
+        if !self.send_to_forwarder(Target::AllNodes, KeyHash(0), &[command], template, stored) {
             return Flow::Wait;
         }
-        self.answers.hold_input();
-        Flow::Taken(command.len())
+        self.pending_replies.hold_input();
+        Flow::Consumed(command.len())
     }
 
-    fn send_away(
+    fn send_to_forwarder(
         &mut self,
         target: Target,
         hash: KeyHash,
         parts: &[&[u8]],
-        form: ReplyTemplate,
-        kept: &[u8],
+        template: ReplyTemplate,
+        stored: &[u8],
     ) -> bool {
         let cluster =
             self.session.cluster.as_mut().expect("only a node of a cluster forwards commands");
         if !cluster.forwarder.has_room() {
             // Without a pending reply, only a later turn can resume this session.
-            self.waits_for_sends = self.answers.is_empty();
+            self.waits_for_sends = self.pending_replies.is_empty();
             return false;
         }
         let (shard, shards) =
             (hash.shard(self.session.reader.shards()), self.session.reader.shards());
-        let number = self.answers.forward(shard, hash, shards, form, kept);
-        let is_read = matches!(form.verb, Verb::Forwarded { is_read: true, .. });
+        let number = self.pending_replies.forward(shard, hash, shards, template, stored);
+        let is_read = matches!(template.verb, Verb::Forwarded { is_read: true, .. });
         let session_id = self.session.session_id;
         cluster.forwarder.forward(&ForwardedCommand { session_id, number, target, is_read, parts });
         true
@@ -88,33 +91,39 @@ impl CommandContext<'_, '_, '_> {
     /// Forwards a read that would otherwise join the batch.
     #[cold]
     pub(super) fn forward_read(&mut self, hash: KeyHash, key: &[u8], reply: ReadReply<'_>) -> bool {
-        let form = |is_listed| ReplyTemplate {
-            verb: Verb::Forwarded { is_read: true, has_value: true, is_listed },
+        let template = |has_more_keys| ReplyTemplate {
+            verb: Verb::Forwarded { is_read: true, has_value: true, has_more_keys },
             silent: false,
         };
         match reply {
             ReadReply::Value { last, .. } if key == NODE_LIST_KEY => self.push_node_list(last),
             ReadReply::Value { cas, last } => {
                 let verb: &[u8] = if cas { b"gets " } else { b"get " };
-                self.forward(hash, &[verb, key, b"\r\n"], form(!last), &[])
+                self.forward(hash, &[verb, key, b"\r\n"], template(!last), &[])
             }
-            ReadReply::Meta(plain) => {
-                self.forward(hash, &[b"mg ", key, b" ", plain.text(), b"\r\n"], form(false), &[])
-            }
-            ReadReply::Binary(tag) => {
-                self.forward(hash, &[&tag.request(key.len()), key], form(false), &tag.to_bytes())
-            }
+            ReadReply::Meta(plain) => self.forward(
+                hash,
+                &[b"mg ", key, b" ", plain.text(), b"\r\n"],
+                template(false),
+                &[],
+            ),
+            ReadReply::Binary(tag) => self.forward(
+                hash,
+                &[&tag.request(key.len()), key],
+                template(false),
+                &tag.to_bytes(),
+            ),
         }
     }
 
-    /// Replies with the list of nodes as the value of a key. `last`: it is the last one of its
+    /// Replies with the list of nodes as the value of a key. `last` is set for the last key of a
     /// line.
     fn push_node_list(&mut self, last: bool) -> bool {
         if !self.finish_reads() {
             return false;
         }
         let list = self.session.cluster.as_ref().map_or(&[][..], |cluster| cluster.node_list);
-        let sink = self.answers.sink(self.output);
+        let sink = self.pending_replies.sink(self.output);
         sink.push(b"VALUE ");
         sink.push(NODE_LIST_KEY);
         sink.push(format!(" 0 {}\r\n", list.len()).as_bytes());
@@ -123,7 +132,7 @@ impl CommandContext<'_, '_, '_> {
         true
     }
 
-    /// Forwards one key of a `gat` or `gats`. `last`: it is the last one of its line.
+    /// Forwards one key of a `gat` or `gats`. `last` is set for the last key of a line.
     #[cold]
     pub fn forward_touch(&mut self, key: &[u8], expiry: Expiry, cas: bool, last: bool) -> bool {
         let now = self.session.now;
@@ -135,21 +144,22 @@ impl CommandContext<'_, '_, '_> {
         };
         let verb = if cas { "gats" } else { "gat" };
         let head = format!("{verb} {exptime} ");
-        let form = ReplyTemplate {
-            verb: Verb::Forwarded { is_read: false, has_value: true, is_listed: !last },
+        let template = ReplyTemplate {
+            verb: Verb::Forwarded { is_read: false, has_value: true, has_more_keys: !last },
             silent: false,
         };
-        self.forward(KeyHash::of(key), &[head.as_bytes(), key, b"\r\n"], form, &[])
+        self.forward(KeyHash::of(key), &[head.as_bytes(), key, b"\r\n"], template, &[])
     }
 
     /// Removes the key of a refused store at the node that serves it, without a reply.
     #[cold]
     pub fn forward_removal(&mut self, hash: KeyHash, key: &[u8]) -> bool {
-        // Only a key of a list has no reply whatever happens.
-        let form = ReplyTemplate {
-            verb: Verb::Forwarded { is_read: false, has_value: false, is_listed: true },
+        // `has_more_keys` suppresses the reply in every case, even if the other node reports an
+        // error.
+        let template = ReplyTemplate {
+            verb: Verb::Forwarded { is_read: false, has_value: false, has_more_keys: true },
             silent: true,
         };
-        self.forward(hash, &[DISCARD, key], form, &[])
+        self.forward(hash, &[DISCARD, key], template, &[])
     }
 }

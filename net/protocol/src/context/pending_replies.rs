@@ -6,8 +6,8 @@
 //! Outcomes from different shards arrive in any order; replies leave in the order of the commands.
 //!
 //! ```text
-//! queue  [ A set, shard 1 ]        [ B delete, shard 2: outcome known ]     [ C set, shard 1 ]
-//! side                     [VALUE..]                                  [END..]                 [STORED..]
+//! queue  [set, shard 1]         [delete, shard 2: outcome known]       [set, shard 1]
+//! side                 [VALUE..]                                [END..]              [STORED..]
 //! ```
 
 mod forwarded;
@@ -20,34 +20,34 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Outcome, ShardId, Slot, SlotSpan, Status};
 
 use crate::limits::{
-    FORWARDED_BYTES_AT_FIRST, OUTPUT_BYTES_HIGH, SESSION_READS_WAITING_MAX,
-    SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX, SPARE_WAITING_MAX,
-    WAITING_KEPT_ANSWERS, WAITING_KEPT_BYTES,
+    BACKLOG_KEPT_BYTES, BACKLOG_KEPT_REPLIES, FORWARDED_BYTES_INITIAL, OUTPUT_BYTES_HIGH,
+    SESSION_READS_WAITING_MAX, SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
+    SPARE_BACKLOGS_MAX,
 };
 use crate::reply::{ReplyTemplate, Verb};
 
-/// A session's pending replies, in the order of its commands. Usually empty, and then without a
-/// buffer.
+/// A session's pending replies, in the order of its commands. Usually there are none, and then it
+/// holds no buffer.
 ///
 /// After [`PendingReplies::handle_outcome`] or [`PendingReplies::handle_fetched`], encode each
 /// reply that [`PendingReplies::next_ready`] returns and call [`PendingReplies::pop_ready`] after
 /// each.
 pub struct PendingReplies {
-    waiting: Option<Box<Waiting>>,
-    /// How long the next forwarded reply with a value is expected to be.
+    backlog: Option<Box<Backlog>>,
+    /// Estimated length of the next forwarded reply that has a value.
     forwarded_bytes: u32,
 }
 
 impl Default for PendingReplies {
     fn default() -> Self {
-        Self { waiting: None, forwarded_bytes: FORWARDED_BYTES_AT_FIRST }
+        Self { backlog: None, forwarded_bytes: FORWARDED_BYTES_INITIAL }
     }
 }
 
 /// A reply that can be encoded and sent now.
 pub struct ReadyReply {
     /// How to create the reply.
-    pub form: ReplyTemplate,
+    pub template: ReplyTemplate,
     /// The outcome to report.
     pub outcome: Outcome,
     /// Position of the stored text; see [`PendingReplies::text`].
@@ -55,11 +55,12 @@ pub struct ReadyReply {
 }
 
 #[derive(Default)]
-struct Waiting {
-    queue: VecDeque<Answer>,
-    /// Replies to later commands, and how many bytes of them have already been moved to the output.
+struct Backlog {
+    queue: VecDeque<PendingReply>,
+    /// Encoded replies to later commands. The first `side_moved` bytes have been moved to the
+    /// output.
     side: SendBuffer,
-    side_taken: usize,
+    side_moved: usize,
     /// Stored texts of the commands in the queue. This buffer and `side` are cleared when the queue
     /// is empty.
     text: Vec<u8>,
@@ -68,12 +69,11 @@ struct Waiting {
     /// Replies that still wait for an outcome.
     unfinished: usize,
     /// Total length of the keys and values of the unfinished writes.
-    away_bytes: usize,
+    in_flight_bytes: usize,
     /// Reads that wait for a write, for the upstream or for another node.
     reads: usize,
-    /// Number of fetches from the upstream and of forwarded commands so far, which identifies each
-    /// of them.
-    asked: u32,
+    /// Number of the latest fetch from the upstream or forwarded command.
+    last_request_number: u32,
     /// Whether the session parses no command until the queue is empty.
     holds_input: bool,
 }
@@ -147,7 +147,7 @@ impl KeyFilter {
     }
 
     #[inline]
-    fn may_hold(&self, keys: Keys) -> bool {
+    fn may_contain(&self, keys: Keys) -> bool {
         match keys {
             Keys::One(hash) => self.0[word(hash)] & bit(hash) != 0,
             Keys::All => self.0 != [0; 16],
@@ -165,17 +165,17 @@ fn bit(hash: KeyHash) -> u64 {
     1 << (hash.0 >> 36 & 63)
 }
 
-struct Answer {
+struct PendingReply {
     shard: ShardId,
     /// The slot of its key. `None` for commands that another server answers.
     slot: Option<Slot>,
-    form: ReplyTemplate,
+    template: ReplyTemplate,
     /// Length of the write's key and value.
     bytes: usize,
     text: Range<usize>,
     outcome: Option<Outcome>,
     /// The number of its fetch, or of its command at another node.
-    ask: Option<u32>,
+    request_number: Option<u32>,
     /// Offset in `side` of the replies that follow this one.
     side_at: usize,
 }
@@ -184,26 +184,26 @@ thread_local! {
     /// Empty queues for reuse by this worker's sessions. An idle session holds no queue, and a busy
     /// one allocates none.
     #[expect(clippy::vec_box, reason = "the boxes themselves are reused")]
-    static SPARE: RefCell<Vec<Box<Waiting>>> = const { RefCell::new(Vec::new()) };
+    static SPARE: RefCell<Vec<Box<Backlog>>> = const { RefCell::new(Vec::new()) };
 }
 
 impl PendingReplies {
     /// Whether no reply is pending.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_none()
+        self.backlog.is_none()
     }
 
     /// Number of pending replies that still wait for an outcome.
     pub fn writes_waiting(&self) -> usize {
-        self.waiting.as_ref().map_or(0, |waiting| waiting.unfinished)
+        self.backlog.as_ref().map_or(0, |backlog| backlog.unfinished)
     }
 
     /// Whether a pending reply will read a record of this node in these slots.
     pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
-        let mut answers = self.waiting.iter().flat_map(|waiting| &waiting.queue);
-        answers.any(|answer| {
-            answer.form.verb.reads() && answer.slot.is_some_and(|slot| slots.has(slot))
+        let mut queue = self.backlog.iter().flat_map(|backlog| &backlog.queue);
+        queue.any(|pending| {
+            pending.template.verb.reads() && pending.slot.is_some_and(|slot| slots.has(slot))
         })
     }
 
@@ -211,8 +211,8 @@ impl PendingReplies {
     /// are pending, otherwise `output`.
     #[inline]
     pub fn sink<'o>(&'o mut self, output: &'o mut SendBuffer) -> &'o mut SendBuffer {
-        match &mut self.waiting {
-            Some(waiting) => &mut waiting.side,
+        match &mut self.backlog {
+            Some(backlog) => &mut backlog.side,
             None => output,
         }
     }
@@ -220,45 +220,45 @@ impl PendingReplies {
     /// Whether a read of this key in `shard` would see every earlier write of this session to it.
     #[inline]
     pub fn may_read(&self, shard: ShardId, hash: KeyHash) -> bool {
-        self.waiting.as_ref().is_none_or(|waiting| {
-            !waiting.shards[usize::from(shard.0)].written.may_hold(Keys::One(hash))
+        self.backlog.as_ref().is_none_or(|backlog| {
+            !backlog.shards[usize::from(shard.0)].written.may_contain(Keys::One(hash))
         })
     }
 
     /// Whether a write of these keys may be sent to `shard`.
     #[inline]
     pub fn may_write(&self, shard: ShardId, written: Keys) -> bool {
-        self.waiting.as_ref().is_none_or(|waiting| {
-            waiting.queue.len() < SESSION_WRITES_WAITING_MAX
-                && waiting.away_bytes < SESSION_WRITE_BYTES_WAITING_MAX
-                && !waiting.shards[usize::from(shard.0)].read.may_hold(written)
+        self.backlog.as_ref().is_none_or(|backlog| {
+            backlog.queue.len() < SESSION_WRITES_WAITING_MAX
+                && backlog.in_flight_bytes < SESSION_WRITE_BYTES_WAITING_MAX
+                && !backlog.shards[usize::from(shard.0)].read.may_contain(written)
         })
     }
 
     /// Whether one more read may be delayed. The limit is low because the values that delayed reads
     /// will return are not yet counted as output.
     pub fn may_defer(&self) -> bool {
-        self.waiting.as_ref().is_some_and(|waiting| waiting.reads < SESSION_READS_WAITING_MAX)
+        self.backlog.as_ref().is_some_and(|backlog| backlog.reads < SESSION_READS_WAITING_MAX)
     }
 
     /// Queues a read that must see an earlier, unfinished write. Panics if no reply is pending.
     pub fn defer(&mut self, shard: ShardId, read: Keys, verb: Verb, text: [&[u8]; 3]) {
-        let waiting = self.waiting.as_mut().expect("a read is only deferred after a write");
-        let text_at = waiting.text.len();
-        text.iter().for_each(|part| waiting.text.extend_from_slice(part));
-        let state = &mut waiting.shards[usize::from(shard.0)];
+        let backlog = self.backlog.as_mut().expect("a read is only deferred after a write");
+        let text_at = backlog.text.len();
+        text.iter().for_each(|part| backlog.text.extend_from_slice(part));
+        let state = &mut backlog.shards[usize::from(shard.0)];
         state.reading += 1;
         state.read.insert(read);
-        waiting.reads += 1;
-        waiting.queue.push_back(Answer {
+        backlog.reads += 1;
+        backlog.queue.push_back(PendingReply {
             shard,
             slot: read.slot(),
-            form: ReplyTemplate { verb, silent: false },
+            template: ReplyTemplate { verb, silent: false },
             bytes: 0,
-            text: text_at..waiting.text.len(),
+            text: text_at..backlog.text.len(),
             outcome: Some(Outcome::bare(Status::NotFound)),
-            ask: None,
-            side_at: waiting.side.bytes.len(),
+            request_number: None,
+            side_at: backlog.side.bytes.len(),
         });
     }
 
@@ -267,63 +267,69 @@ impl PendingReplies {
     #[inline]
     pub fn buffered_bytes(&self) -> usize {
         let bytes = self
-            .waiting
+            .backlog
             .as_ref()
-            .map_or(0, |waiting| waiting.side.bytes.len() + waiting.text.len());
-        if bytes > WAITING_KEPT_BYTES { bytes } else { 0 }
+            .map_or(0, |backlog| backlog.side.bytes.len() + backlog.text.len());
+        if bytes > BACKLOG_KEPT_BYTES { bytes } else { 0 }
     }
 
     /// Whether the buffered replies have reached their limit. The session then parses no further
     /// commands.
     pub fn is_full(&self) -> bool {
-        self.waiting.as_ref().is_some_and(|waiting| {
-            waiting.holds_input || waiting.side.len() + waiting.text.len() >= OUTPUT_BYTES_HIGH
+        self.backlog.as_ref().is_some_and(|backlog| {
+            backlog.holds_input || backlog.side.len() + backlog.text.len() >= OUTPUT_BYTES_HIGH
         })
     }
 
     /// Queues the reply to a write that was sent to another shard. `shards` is the node's number of
     /// shards.
-    pub fn wait(&mut self, away: RemoteWrite, shards: u16, form: ReplyTemplate, text: &[u8]) {
-        let RemoteWrite { shard, written, bytes } = away;
-        let waiting = self.waiting.get_or_insert_with(|| Waiting::spare(shards));
-        let text_at = waiting.text.len();
-        if !form.silent {
-            waiting.text.extend_from_slice(text);
+    pub fn queue_write(
+        &mut self,
+        write: RemoteWrite,
+        shards: u16,
+        template: ReplyTemplate,
+        text: &[u8],
+    ) {
+        let RemoteWrite { shard, written, bytes } = write;
+        let backlog = self.backlog.get_or_insert_with(|| Backlog::spare(shards));
+        let text_at = backlog.text.len();
+        if !template.silent {
+            backlog.text.extend_from_slice(text);
         }
-        let state = &mut waiting.shards[usize::from(shard.0)];
+        let state = &mut backlog.shards[usize::from(shard.0)];
         state.unfinished += 1;
         state.written.insert(written);
-        if form.verb.reads() {
+        if template.verb.reads() {
             state.reading += 1;
             state.read.insert(written);
         }
-        waiting.unfinished += 1;
-        waiting.away_bytes += bytes;
-        waiting.queue.push_back(Answer {
+        backlog.unfinished += 1;
+        backlog.in_flight_bytes += bytes;
+        backlog.queue.push_back(PendingReply {
             shard,
             slot: written.slot(),
-            form,
+            template,
             bytes,
-            text: text_at..waiting.text.len(),
+            text: text_at..backlog.text.len(),
             outcome: None,
-            ask: None,
-            side_at: waiting.side.bytes.len(),
+            request_number: None,
+            side_at: backlog.side.bytes.len(),
         });
     }
 
     /// Whether one more reply may wait for the upstream. As with delayed reads, the value that it
     /// will return is not yet counted as output.
-    pub fn may_ask(&self) -> bool {
-        self.waiting.as_ref().is_none_or(|waiting| {
-            waiting.reads < SESSION_READS_WAITING_MAX
-                && waiting.queue.len() < SESSION_WRITES_WAITING_MAX
+    pub fn may_fetch(&self) -> bool {
+        self.backlog.as_ref().is_none_or(|backlog| {
+            backlog.reads < SESSION_READS_WAITING_MAX
+                && backlog.queue.len() < SESSION_WRITES_WAITING_MAX
         })
     }
 
-    /// Queues a reply that waits for a fetch from the upstream, and returns the number of the
-    /// fetch. `shards` is the node's number of shards. Until the reply is created, later writes of
-    /// the session to the key wait.
-    pub fn ask(
+    /// Queues a reply that waits for the upstream or for another node, and returns the number of
+    /// the request. `shards` is the node's number of shards. Until the reply is created, later
+    /// writes of the session to the key wait.
+    pub fn queue_request(
         &mut self,
         shard: ShardId,
         key: KeyHash,
@@ -331,114 +337,120 @@ impl PendingReplies {
         verb: Verb,
         text: [&[u8]; 3],
     ) -> u32 {
-        let waiting = self.waiting.get_or_insert_with(|| Waiting::spare(shards));
-        let text_at = waiting.text.len();
-        text.iter().for_each(|part| waiting.text.extend_from_slice(part));
-        let state = &mut waiting.shards[usize::from(shard.0)];
+        let backlog = self.backlog.get_or_insert_with(|| Backlog::spare(shards));
+        let text_at = backlog.text.len();
+        text.iter().for_each(|part| backlog.text.extend_from_slice(part));
+        let state = &mut backlog.shards[usize::from(shard.0)];
         state.unfinished += 1;
         state.reading += 1;
         state.read.insert(Keys::One(key));
-        if !verb.waits_for_nothing() {
+        if !verb.is_plain_read() {
             state.written.insert(Keys::One(key));
         }
-        waiting.unfinished += 1;
-        waiting.reads += usize::from(verb.returns_value());
-        waiting.asked = waiting.asked.wrapping_add(1);
-        waiting.queue.push_back(Answer {
+        backlog.unfinished += 1;
+        backlog.reads += usize::from(verb.returns_value());
+        backlog.last_request_number = backlog.last_request_number.wrapping_add(1);
+        backlog.queue.push_back(PendingReply {
             shard,
             slot: None,
-            form: ReplyTemplate { verb, silent: false },
+            template: ReplyTemplate { verb, silent: false },
             bytes: 0,
-            text: text_at..waiting.text.len(),
+            text: text_at..backlog.text.len(),
             outcome: None,
-            ask: Some(waiting.asked),
-            side_at: waiting.side.bytes.len(),
+            request_number: Some(backlog.last_request_number),
+            side_at: backlog.side.bytes.len(),
         });
-        waiting.asked
+        backlog.last_request_number
     }
 
     /// Records the outcome of the oldest unfinished write to `shard`.
     pub fn handle_outcome(&mut self, shard: ShardId, outcome: &Outcome) {
-        let waiting = self.waiting.as_mut().expect("an outcome belongs to a pending write");
-        waiting.finish(|answer| answer.shard == shard && answer.ask.is_none(), outcome);
+        let backlog = self.backlog.as_mut().expect("an outcome belongs to a pending write");
+        backlog
+            .finish(|pending| pending.shard == shard && pending.request_number.is_none(), outcome);
     }
 
-    /// Records the outcome of the fetch with the number `ask`.
-    pub fn handle_fetched(&mut self, ask: u32, outcome: &Outcome) {
-        let waiting = self.waiting.as_mut().expect("an outcome belongs to a pending fetch");
-        waiting.finish(|answer| answer.ask == Some(ask), outcome);
+    /// Records the outcome of the fetch with the number `request_number`.
+    pub fn handle_fetched(&mut self, request_number: u32, outcome: &Outcome) {
+        let backlog = self.backlog.as_mut().expect("an outcome belongs to a pending fetch");
+        backlog.finish(|pending| pending.request_number == Some(request_number), outcome);
     }
 
     /// Returns the oldest reply if its outcome is known. After encoding it, call
     /// [`PendingReplies::pop_ready`].
     pub fn next_ready(&self) -> Option<ReadyReply> {
-        let front = self.waiting.as_ref()?.queue.front()?;
-        Some(ReadyReply { form: front.form, outcome: front.outcome?, text: front.text.clone() })
+        let front = self.backlog.as_ref()?.queue.front()?;
+        Some(ReadyReply {
+            template: front.template,
+            outcome: front.outcome?,
+            text: front.text.clone(),
+        })
     }
 
-    /// The stored text of the command that `due` replies to.
-    pub fn text(&self, due: &ReadyReply) -> &[u8] {
-        self.waiting.as_ref().map_or(&[], |waiting| &waiting.text[due.text.clone()])
+    /// The stored text of the command that `ready` replies to.
+    pub fn text(&self, ready: &ReadyReply) -> &[u8] {
+        self.backlog.as_ref().map_or(&[], |backlog| &backlog.text[ready.text.clone()])
     }
 
-    /// Removes the reply that was due, and moves the replies after it to `output` up to the next
-    /// pending one.
+    /// Removes the oldest reply, which the caller has encoded. Moves the replies between it and the
+    /// next pending one from the side buffer to `output`.
     pub fn pop_ready(&mut self, output: &mut SendBuffer) {
-        let waiting = self.waiting.as_mut().expect("a reply was due");
-        let answer = waiting.queue.pop_front().expect("a reply was due");
-        waiting.forget_read(&answer);
-        let end = waiting.queue.front().map_or(waiting.side.bytes.len(), |next| next.side_at);
-        output.take(&mut waiting.side, waiting.side_taken..end);
-        waiting.side_taken = end;
-        if waiting.queue.is_empty() {
-            let waiting = self.waiting.take().expect("checked above");
-            waiting.give_back();
+        let backlog = self.backlog.as_mut().expect("a reply is ready");
+        let pending = backlog.queue.pop_front().expect("a reply is ready");
+        backlog.release_read(&pending);
+        let end = backlog.queue.front().map_or(backlog.side.bytes.len(), |next| next.side_at);
+        output.take(&mut backlog.side, backlog.side_moved..end);
+        backlog.side_moved = end;
+        if backlog.queue.is_empty() {
+            let backlog = self.backlog.take().expect("checked above");
+            backlog.recycle();
         }
     }
 }
 
-impl Waiting {
-    fn spare(shards: u16) -> Box<Waiting> {
-        let mut waiting = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();
-        waiting.shards.resize(usize::from(shards), ShardState::default());
-        waiting
+impl Backlog {
+    fn spare(shards: u16) -> Box<Backlog> {
+        let mut backlog = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();
+        backlog.shards.resize(usize::from(shards), ShardState::default());
+        backlog
     }
 
-    /// Records the outcome in the oldest unfinished reply that matches `is_one`.
-    fn finish(&mut self, is_one: impl Fn(&Answer) -> bool, outcome: &Outcome) {
-        let mut unfinished = self.queue.iter_mut().filter(|answer| answer.outcome.is_none());
-        let answer =
-            unfinished.find(|answer| is_one(answer)).expect("each write and fetch has one outcome");
-        answer.outcome = Some(*outcome);
-        self.away_bytes -= answer.bytes;
-        let state = &mut self.shards[usize::from(answer.shard.0)];
+    /// Records the outcome in the oldest unfinished reply that matches `matches`.
+    fn finish(&mut self, matches: impl Fn(&PendingReply) -> bool, outcome: &Outcome) {
+        let mut unfinished = self.queue.iter_mut().filter(|pending| pending.outcome.is_none());
+        let pending = unfinished
+            .find(|pending| matches(pending))
+            .expect("each write and fetch has one outcome");
+        pending.outcome = Some(*outcome);
+        self.in_flight_bytes -= pending.bytes;
+        let state = &mut self.shards[usize::from(pending.shard.0)];
         state.unfinished -= 1;
         state.clear_unused_filters();
         self.unfinished -= 1;
     }
 
     /// Allows later writes of the key after a reply has read its record.
-    fn forget_read(&mut self, answer: &Answer) {
-        if !answer.form.verb.reads() {
+    fn release_read(&mut self, pending: &PendingReply) {
+        if !pending.template.verb.reads() {
             return;
         }
-        let state = &mut self.shards[usize::from(answer.shard.0)];
+        let state = &mut self.shards[usize::from(pending.shard.0)];
         state.reading -= 1;
         state.clear_unused_filters();
-        self.reads -= usize::from(answer.form.verb.returns_value());
+        self.reads -= usize::from(pending.template.verb.returns_value());
     }
 
     /// Returns the buffers for reuse. The queue is empty, so every counter is already zero.
-    fn give_back(mut self: Box<Self>) {
+    fn recycle(mut self: Box<Self>) {
         self.side.clear();
-        self.side.bytes.shrink_to(WAITING_KEPT_BYTES);
-        self.side_taken = 0;
+        self.side.bytes.shrink_to(BACKLOG_KEPT_BYTES);
+        self.side_moved = 0;
         self.holds_input = false;
         self.text.clear();
-        self.text.shrink_to(WAITING_KEPT_BYTES);
-        self.queue.shrink_to(WAITING_KEPT_ANSWERS);
+        self.text.shrink_to(BACKLOG_KEPT_BYTES);
+        self.queue.shrink_to(BACKLOG_KEPT_REPLIES);
         SPARE.with_borrow_mut(|spare| {
-            if spare.len() < SPARE_WAITING_MAX {
+            if spare.len() < SPARE_BACKLOGS_MAX {
                 spare.push(self);
             }
         });

@@ -6,8 +6,8 @@
 //! neighbouring keys:
 //!
 //! ```text
-//! added ---------------> probed ---------------> expected ---------------> answered
-//! load bucket            load header             load value
+//! added ---------------> probed ---------------> prefetched ---------------> answered
+//! prefetch bucket        prefetch header         prefetch value
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
@@ -49,7 +49,8 @@ pub enum ReadReply<'i> {
 }
 
 impl<'i> ReadReply<'i> {
-    /// Whether the reply can include the value, which may have to wait until others were sent.
+    /// Whether the reply can include the value, which may have to wait until other large values
+    /// have been sent.
     #[inline]
     pub fn has_value(&self) -> bool {
         match self {
@@ -58,9 +59,13 @@ impl<'i> ReadReply<'i> {
         }
     }
 
-    /// Returns what must be stored of the command while its reply is pending. `room` is a buffer
+    /// Returns the verb and the text to store while the reply is pending. `tag_buffer` is a buffer
     /// for the request data of the binary protocol.
-    pub fn kept<'k>(&self, key: &'k [u8], room: &'k mut [u8; TAG_BYTES]) -> (Verb, [&'k [u8]; 3])
+    pub fn to_stored<'k>(
+        &self,
+        key: &'k [u8],
+        tag_buffer: &'k mut [u8; TAG_BYTES],
+    ) -> (Verb, [&'k [u8]; 3])
     where
         'i: 'k,
     {
@@ -68,8 +73,8 @@ impl<'i> ReadReply<'i> {
             ReadReply::Value { cas, last } => (Verb::Get { cas, last }, [key, b"", b""]),
             ReadReply::Meta(plain) => (Verb::MetaRead, [key, b" ", plain.text()]),
             ReadReply::Binary(tag) => {
-                *room = tag.to_bytes();
-                (Verb::BinaryGet, [room, key, b""])
+                *tag_buffer = tag.to_bytes();
+                (Verb::BinaryGet, [tag_buffer, key, b""])
             }
         }
     }
@@ -78,12 +83,12 @@ impl<'i> ReadReply<'i> {
 /// The reason why a read could not be answered yet.
 pub enum ReplyDelay<'i> {
     /// The output is full. The rest of the batch has been discarded.
-    Full(BatchedRead<'i>),
+    OutputFull(BatchedRead<'i>),
     /// The value is large, and too many other large values are being sent. The rest of the batch
     /// has been discarded.
-    Unpinned(BatchedRead<'i>),
+    PinLimit(BatchedRead<'i>),
     /// The key is missing here, but the upstream may have it. The later reads remain in the batch.
-    Cold(BatchedRead<'i>),
+    NeedsFetch(BatchedRead<'i>),
 }
 
 /// Storage for the reads of a batch. It stays on the stack during one call into a session and is
@@ -99,36 +104,37 @@ pub struct PendingRead<'i, 'r> {
 /// The last stage that a read has completed.
 #[derive(Clone, Copy)]
 enum ReadStage<'r> {
-    ToBucket(PrefetchedBucket<'r>),
-    ToRecord(Candidate<'r>),
+    BucketPrefetched(PrefetchedBucket<'r>),
+    Probed(Candidate<'r>),
 }
 
 impl<'r> ReadStage<'r> {
     #[inline]
     fn candidate(self, read: &BatchedRead<'_>, reader: &'r Reader) -> Candidate<'r> {
         match self {
-            ReadStage::ToBucket(bucket) => reader.probe(bucket, read.hash),
-            ReadStage::ToRecord(candidate) => candidate,
+            ReadStage::BucketPrefetched(bucket) => reader.probe(bucket, read.hash),
+            ReadStage::Probed(candidate) => candidate,
         }
     }
 }
 
-/// The pending reads, in the order of their commands. The counters include all reads since the
-/// start of the call into the session, and each is at most the one before it.
+/// The pending reads, in the order of their commands. Each counter is the number of reads that have
+/// completed its stage during this call into the session. No counter exceeds the one declared
+/// before it.
 pub struct ReadBatch<'e, 'i, 'r> {
     /// Read `n` is in slot `n % LOOKUP_BATCH`.
-    room: &'e mut ReadSlots<'i, 'r>,
+    slots: &'e mut ReadSlots<'i, 'r>,
     added: usize,
     probed: usize,
-    expected: usize,
+    prefetched: usize,
     answered: usize,
 }
 
 impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
     /// Creates an empty batch.
     #[inline]
-    pub fn new(room: &'e mut ReadSlots<'i, 'r>) -> Self {
-        Self { room, added: 0, probed: 0, expected: 0, answered: 0 }
+    pub fn new(slots: &'e mut ReadSlots<'i, 'r>) -> Self {
+        Self { slots, added: 0, probed: 0, prefetched: 0, answered: 0 }
     }
 
     /// Adds a read, prefetches its bucket and advances earlier reads. `Err` holds the first read
@@ -143,13 +149,13 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         if self.added - self.answered == LOOKUP_BATCH {
             self.answer_next(read_context, output)?;
         }
-        let stage = ReadStage::ToBucket(read_context.reader.prefetch_bucket(read.hash));
-        self.room[self.added % LOOKUP_BATCH] = Some(PendingRead { read, stage });
+        let stage = ReadStage::BucketPrefetched(read_context.reader.prefetch_bucket(read.hash));
+        self.slots[self.added % LOOKUP_BATCH] = Some(PendingRead { read, stage });
         self.added += 1;
         if self.added - self.probed > LOOKUP_DISTANCE {
             self.probe_next_record(read_context.reader);
         }
-        if self.probed - self.expected > LOOKUP_DISTANCE {
+        if self.probed - self.prefetched > LOOKUP_DISTANCE {
             self.prefetch_next_record(read_context.reader);
         }
         Ok(())
@@ -165,7 +171,7 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         while self.probed < self.added {
             self.probe_next_record(read_context.reader);
         }
-        while self.expected < self.added {
+        while self.prefetched < self.added {
             self.prefetch_next_record(read_context.reader);
         }
         while self.answered < self.added {
@@ -175,26 +181,26 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
     }
 
     /// Discards all pending reads.
-    pub fn give_up(&mut self) {
-        (self.probed, self.expected, self.answered) = (self.added, self.added, self.added);
+    pub fn discard_pending(&mut self) {
+        (self.probed, self.prefetched, self.answered) = (self.added, self.added, self.added);
     }
 
     #[inline]
     fn probe_next_record(&mut self, reader: &'r Reader) {
-        if let Some(PendingRead { read, stage }) = &mut self.room[self.probed % LOOKUP_BATCH] {
-            *stage = ReadStage::ToRecord(stage.candidate(read, reader));
+        if let Some(PendingRead { read, stage }) = &mut self.slots[self.probed % LOOKUP_BATCH] {
+            *stage = ReadStage::Probed(stage.candidate(read, reader));
         }
         self.probed += 1;
     }
 
     #[inline]
     fn prefetch_next_record(&mut self, reader: &'r Reader) {
-        if let Some(PendingRead { stage: ReadStage::ToRecord(candidate), .. }) =
-            &self.room[self.expected % LOOKUP_BATCH]
+        if let Some(PendingRead { stage: ReadStage::Probed(candidate), .. }) =
+            &self.slots[self.prefetched % LOOKUP_BATCH]
         {
             reader.prefetch_record(*candidate);
         }
-        self.expected += 1;
+        self.prefetched += 1;
     }
 
     #[inline]
@@ -203,19 +209,19 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         read_context: &ReadContext<'r>,
         output: &mut SendBuffer,
     ) -> Result<(), ReplyDelay<'i>> {
-        let place = self.answered % LOOKUP_BATCH;
-        if let Some(PendingRead { read, stage }) = &self.room[place] {
+        let index = self.answered % LOOKUP_BATCH;
+        if let Some(PendingRead { read, stage }) = &self.slots[index] {
             if output.is_full() {
                 let read = *read;
-                self.give_up();
-                return Err(ReplyDelay::Full(read));
+                self.discard_pending();
+                return Err(ReplyDelay::OutputFull(read));
             }
             let candidate = stage.candidate(read, read_context.reader);
             let found =
                 read_context.reader.compare(candidate, read.hash, read.key, read_context.now);
-            if matches!(found, Lookup::Miss(_)) && read_context.asks_for(read.hash, read.key) {
+            if matches!(found, Lookup::Miss(_)) && read_context.should_fetch(read.hash, read.key) {
                 self.answered += 1;
-                return Err(ReplyDelay::Cold(*read));
+                return Err(ReplyDelay::NeedsFetch(*read));
             }
             if let Lookup::Hit(record) = &found
                 && record.value().len() >= PINNED_VALUE_BYTES_MIN
@@ -224,10 +230,10 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
                 && record.is_pin_limit_reached()
             {
                 let read = *read;
-                self.give_up();
-                return Err(ReplyDelay::Unpinned(read));
+                self.discard_pending();
+                return Err(ReplyDelay::PinLimit(read));
             }
-            answer_one(read, found, read_context, output);
+            encode_read(read, found, read_context, output);
         }
         self.answered += 1;
         Ok(())
@@ -235,26 +241,26 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
 }
 
 #[inline]
-fn answer_one(
+fn encode_read(
     read: &BatchedRead<'_>,
     found: Lookup<'_>,
     read_context: &ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    read_context.note_fetch(read.key, &found);
+    read_context.report_read(read.key, &found);
     match &read.reply {
         &ReadReply::Value { cas, last } => {
-            reply::text::answer(found, cas, *read_context, output);
+            reply::text::encode_reply(found, cas, *read_context, output);
             if last {
                 output.push(reply::text::END);
             }
         }
         ReadReply::Meta(plain) => {
             let key = Key { bytes: read.key, is_binary: false };
-            reply::meta::answer_plain(found, plain, &key, *read_context, output);
+            reply::meta::encode_plain_get(found, plain, &key, *read_context, output);
         }
         &ReadReply::Binary(tag) => {
-            reply::binary::answer(found, read.key, tag, *read_context, output)
+            reply::binary::encode_reply(found, read.key, tag, *read_context, output)
         }
     }
 }

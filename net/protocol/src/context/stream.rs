@@ -21,7 +21,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Runs one step if the output has space. Returns true when the stream has ended.
+    /// Runs one step unless the output is full. Returns true when the stream has ended.
     pub fn advance(&mut self, context: &mut SessionContext<'_>, output: &mut SendBuffer) -> bool {
         let dump = match self {
             Stream::Dump(dump) => dump,
@@ -47,18 +47,18 @@ impl Stream {
         {
             if shard == context.shard.id() {
                 step.run(context.shard, context.now);
-                dump.take(step, output);
+                dump.finish_step(step, output);
             } else {
                 context.outbox.send_step(shard, context.session_id, step);
             }
         }
-        dump.is_over()
+        dump.is_done()
     }
 
     /// Handles the result of a step that another worker has run.
     pub fn handle_step(&mut self, step: Box<DumpStep>, output: &mut SendBuffer) {
         match self {
-            Stream::Dump(dump) => dump.take(step, output),
+            Stream::Dump(dump) => dump.finish_step(step, output),
             Stream::Prefixes(_) | Stream::Delayed(_) | Stream::Watch(_) => {
                 unreachable!("only a dump of records sends steps to other workers")
             }
@@ -71,9 +71,9 @@ impl Stream {
     }
 
     /// Whether the stream waits for another thread, which resumes the session.
-    pub fn is_away(&self) -> bool {
+    pub fn is_in_flight(&self) -> bool {
         match self {
-            Stream::Dump(dump) => dump.is_away(),
+            Stream::Dump(dump) => dump.is_in_flight(),
             Stream::Delayed(reply) => reply.line().is_none(),
             Stream::Prefixes(_) | Stream::Watch(_) => false,
         }

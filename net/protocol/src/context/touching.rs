@@ -8,11 +8,11 @@ use crate::limits::PINNED_VALUE_BYTES_MIN;
 use crate::reply::{ReadContext, ReplyTemplate, Verb};
 
 /// The result of a read with a touch.
-pub enum Touched<'r> {
-    /// The touch is done, and the read found this.
+pub enum TouchProgress<'r> {
+    /// The touch is done. Holds the result of the read.
     Found(Lookup<'r>),
-    /// The touch was sent to another worker. Call [`found`] when its outcome arrives.
-    Away,
+    /// The touch was sent to another worker. Call [`read_after_touch`] when its outcome arrives.
+    Pending,
     /// The touch could not be sent yet; the command must wait.
     Wait,
 }
@@ -34,51 +34,57 @@ impl<'r> CommandContext<'_, '_, 'r> {
         self.waits_for_sends
     }
 
-    /// Touches and reads `key`. If the outcome arrives later, `form` and `text` produce the reply.
-    /// The batch of reads must be empty.
+    /// Touches and reads `key`. If the outcome arrives later, `template` and `text` produce the
+    /// reply. The batch of reads must be empty.
     pub fn read_and_touch(
         &mut self,
         key: &[u8],
         expiry: Expiry,
-        form: ReplyTemplate,
+        template: ReplyTemplate,
         text: &[u8],
-    ) -> Touched<'r> {
+    ) -> TouchProgress<'r> {
         let hash = KeyHash::of(key);
         let write = Write { hash, key, op: Op::Touch { expiry, fetches: false } };
         let read_context = self.read_context();
         if self.has_to_wait(hash, key) {
-            return Touched::Wait;
+            return TouchProgress::Wait;
         }
-        match self.ask_and_touch(key, expiry, form.verb, text) {
+        match self.fetch_and_touch(key, expiry, template.verb, text) {
             FetchProgress::Unneeded => {}
-            FetchProgress::Away => return Touched::Away,
-            FetchProgress::Wait => return Touched::Wait,
+            FetchProgress::Pending => return TouchProgress::Pending,
+            FetchProgress::Wait => return TouchProgress::Wait,
         }
         if !expiry.is_past(read_context.now) {
-            return match self.send(&write, form, text) {
-                WriteProgress::Wait => Touched::Wait,
-                WriteProgress::Away => Touched::Away,
-                WriteProgress::Done(outcome) => Touched::Found(found(key, &outcome, read_context)),
+            return match self.send(&write, template, text) {
+                WriteProgress::Wait => TouchProgress::Wait,
+                WriteProgress::Pending => TouchProgress::Pending,
+                WriteProgress::Done(outcome) => {
+                    TouchProgress::Found(read_after_touch(key, &outcome, read_context))
+                }
             };
         }
         // An expiry in the past removes the record, but the reply must still contain it. So it is
         // read first.
         if !self.may_read(hash) {
-            return Touched::Wait;
+            return TouchProgress::Wait;
         }
         let record = read_context.reader.get(hash, key, read_context.now);
-        match self.send(&write, ReplyTemplate { verb: Verb::Unasked, silent: true }, &[]) {
-            WriteProgress::Wait => Touched::Wait,
-            WriteProgress::Away | WriteProgress::Done(_) => {
-                read_context.note_fetch(key, &record);
-                Touched::Found(record)
+        match self.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[]) {
+            WriteProgress::Wait => TouchProgress::Wait,
+            WriteProgress::Pending | WriteProgress::Done(_) => {
+                read_context.report_read(key, &record);
+                TouchProgress::Found(record)
             }
         }
     }
 }
 
 /// Reads `key` after its touch has ended with `outcome`.
-pub fn found<'r>(key: &[u8], outcome: &Outcome, read_context: ReadContext<'r>) -> Lookup<'r> {
+pub fn read_after_touch<'r>(
+    key: &[u8],
+    outcome: &Outcome,
+    read_context: ReadContext<'r>,
+) -> Lookup<'r> {
     let found = match outcome.status {
         Status::Touched => read_context.reader.get(KeyHash::of(key), key, read_context.now),
         _ => Lookup::Miss(Miss::Absent),

@@ -1,23 +1,24 @@
-//! Where the value of a session's next command is.
+//! The state of a large value that is received directly into its record instead of the input
+//! buffer. `session/upload.rs` drives it.
 
 use ringcache_engine::IncomingRecord;
 
-/// Where the value of a session's next command is.
+/// The location of the value of a session's next command.
 #[derive(Default)]
 pub enum Upload {
-    /// In the input, as usual.
+    /// The value is small and stays in the input.
     #[default]
     None,
-    /// The first bytes are in the input.
-    Begun {
+    /// A record has been allocated, but the first bytes of the value are still in the input.
+    Allocated {
         /// The memory for the value.
         record: Box<IncomingRecord>,
         /// Length of the command up to the value.
         head_bytes: usize,
     },
-    /// In its record, which also receives the next bytes.
-    Here(Box<IncomingRecord>),
-    /// In a record that the worker has borrowed to receive into.
+    /// The value is in its record, and further bytes are appended there.
+    Receiving(Box<IncomingRecord>),
+    /// The worker has borrowed the record, so that the kernel can write into it.
     Lent,
 }
 
@@ -26,7 +27,7 @@ impl Upload {
     #[inline]
     pub(crate) fn fill<'i>(&mut self, input: &'i [u8]) -> &'i [u8] {
         match self {
-            Upload::Here(record) => record.fill(input),
+            Upload::Receiving(record) => record.fill(input),
             _ => input,
         }
     }
@@ -36,16 +37,16 @@ impl Upload {
     pub(crate) fn is_pending(&self) -> bool {
         match self {
             Upload::None => false,
-            Upload::Here(record) => record.missing() > 0,
-            Upload::Begun { .. } | Upload::Lent => true,
+            Upload::Receiving(record) => record.missing() > 0,
+            Upload::Allocated { .. } | Upload::Lent => true,
         }
     }
 
-    /// The record of a complete value.
+    /// Removes and returns the record. Call it only when the value is complete.
     #[inline]
-    pub(crate) fn take_arrived(&mut self) -> Option<Box<IncomingRecord>> {
+    pub(crate) fn take_complete(&mut self) -> Option<Box<IncomingRecord>> {
         match std::mem::take(self) {
-            Upload::Here(record) => Some(record),
+            Upload::Receiving(record) => Some(record),
             _ => None,
         }
     }

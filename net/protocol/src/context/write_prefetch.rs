@@ -56,10 +56,10 @@ impl WritePrefetch {
         if let Some(upcoming) = self.ahead[RECORD_AHEAD - 1] {
             reader.probe(reader.prefetch_bucket(upcoming.hash), upcoming.hash);
         }
-        for place in 0..AHEAD {
-            if self.ahead[place].is_none() {
-                self.ahead[place] = self.parse_next(rest, at);
-                let Some(upcoming) = self.ahead[place] else { break };
+        for index in 0..AHEAD {
+            if self.ahead[index].is_none() {
+                self.ahead[index] = self.parse_next(rest, at);
+                let Some(upcoming) = self.ahead[index] else { break };
                 reader.prefetch_bucket(upcoming.hash);
             }
         }
@@ -68,10 +68,10 @@ impl WritePrefetch {
     /// Parses the next write.
     #[inline]
     fn parse_next(&mut self, rest: &[u8], at: usize) -> Option<UpcomingWrite> {
-        let begins = self.parsed_until;
-        let peeked = peek::write(rest.get(begins - at..)?)?;
-        self.parsed_until = begins + peeked.bytes;
-        Some(UpcomingWrite { at: begins, hash: KeyHash::of(peeked.key) })
+        let start = self.parsed_until;
+        let peeked = peek::write(rest.get(start - at..)?)?;
+        self.parsed_until = start + peeked.bytes;
+        Some(UpcomingWrite { at: start, hash: KeyHash::of(peeked.key) })
     }
 }
 
@@ -81,10 +81,10 @@ mod tests {
 
     use super::*;
 
-    const INPUT: &[u8] =
-        b"set a 0 0 1\r\n1\r\ndelete b\r\nset c 0 0 2 noreply\r\n12\r\nget d\r\nset e 0 0 1\r\n1\r\n";
+    const INPUT: &[u8] = b"set a 0 0 1\r\n1\r\ndelete b\r\nset c 0 0 2 noreply\r\n12\r\n\
+                           get d\r\nset e 0 0 1\r\n1\r\n";
 
-    fn place_of(text: &[u8]) -> usize {
+    fn offset_of(text: &[u8]) -> usize {
         INPUT
             .windows(text.len())
             .position(|window| window == text)
@@ -98,13 +98,13 @@ mod tests {
         let reader = engine.reader();
         let mut write_prefetch = WritePrefetch::default();
         let mut seen = |command: &[u8]| {
-            let at = place_of(command);
+            let at = offset_of(command);
             write_prefetch.advance(&INPUT[at..], at, &reader);
             write_prefetch
                 .ahead
                 .map(|upcoming| upcoming.map(|upcoming| (upcoming.at, upcoming.hash)))
         };
-        let write = |command: &[u8], key: &[u8]| Some((place_of(command), KeyHash::of(key)));
+        let write = |command: &[u8], key: &[u8]| Some((offset_of(command), KeyHash::of(key)));
         assert_eq!(seen(b"set a"), [write(b"delete b", b"b"), write(b"set c", b"c")]);
         assert_eq!(seen(b"delete b"), [write(b"set c", b"c"), None]);
         assert_eq!(seen(b"set c"), [None, None]);
@@ -118,7 +118,7 @@ mod tests {
         let reader = engine.reader();
         let mut write_prefetch = WritePrefetch::default();
         write_prefetch.advance(INPUT, 0, &reader);
-        let at = place_of(b"set c");
+        let at = offset_of(b"set c");
         write_prefetch.advance(&INPUT[at..], at, &reader);
         assert!(write_prefetch.ahead.iter().all(Option::is_none), "a get follows");
     }

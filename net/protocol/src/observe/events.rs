@@ -16,7 +16,7 @@ pub enum WatchEvent<'e> {
         /// The key.
         key: &'e [u8],
         /// The result of the read.
-        got: FetchResult,
+        result: FetchResult,
         /// File descriptor of the connection.
         socket: i32,
     },
@@ -66,7 +66,7 @@ pub enum FetchResult {
         value_bytes: usize,
     },
     /// No value was found.
-    Nothing(Miss),
+    Missing(Miss),
 }
 
 /// The other end of a connection.
@@ -97,14 +97,14 @@ impl FetchResult {
     pub fn found(found: &Lookup<'_>) -> Self {
         match found {
             Lookup::Hit(record) => FetchResult::Found { value_bytes: record.value().len() },
-            Lookup::Miss(miss) => FetchResult::Nothing(*miss),
+            Lookup::Miss(miss) => FetchResult::Missing(*miss),
         }
     }
 
     /// Converts the outcome of a write that also reads, such as a touch.
     pub(super) fn of(outcome: &Outcome) -> Self {
         match outcome.status {
-            Status::NotFound => FetchResult::Nothing(Miss::Absent),
+            Status::NotFound => FetchResult::Missing(Miss::Absent),
             _ => FetchResult::Found { value_bytes: outcome.value_bytes as usize },
         }
     }
@@ -126,7 +126,7 @@ impl WatchEvent<'_> {
     /// Appends the part of the line after the timestamp and the sequence number.
     fn push(&self, out: &mut Vec<u8>) {
         match self {
-            WatchEvent::Fetch { key, got, socket } => push_fetch(key, *got, *socket, out),
+            WatchEvent::Fetch { key, result, socket } => push_fetch(key, *result, *socket, out),
             WatchEvent::Store { key, store, value_bytes, outcome, now, socket } => {
                 let ttl = store.expiry.left(*now).unwrap_or(0);
                 let (status, command) = (store_status(outcome.status), store_command(store));
@@ -134,7 +134,8 @@ impl WatchEvent<'_> {
                 end(
                     out,
                     format_args!(
-                        "status={status} cmd={command} ttl={ttl} clsid=1 cfd={socket} size={value_bytes}"
+                        "status={status} cmd={command} ttl={ttl} clsid=1 cfd={socket} \
+                         size={value_bytes}"
                     ),
                 );
             }
@@ -172,12 +173,12 @@ fn end(out: &mut Vec<u8>, rest: impl Display) {
     writeln!(out, "{rest}").expect("writing to a Vec cannot fail");
 }
 
-fn push_fetch(key: &[u8], got: FetchResult, socket: i32, out: &mut Vec<u8>) {
-    let (status, class, size) = match got {
+fn push_fetch(key: &[u8], result: FetchResult, socket: i32, out: &mut Vec<u8>) {
+    let (status, class, size) = match result {
         FetchResult::Found { value_bytes } => ("found", 1, value_bytes),
-        FetchResult::Nothing(Miss::Absent) => ("not_found", 0, 0),
-        FetchResult::Nothing(Miss::Expired) => ("expired", 1, 0),
-        FetchResult::Nothing(Miss::Flushed) => ("flushed", 1, 0),
+        FetchResult::Missing(Miss::Absent) => ("not_found", 0, 0),
+        FetchResult::Missing(Miss::Expired) => ("expired", 1, 0),
+        FetchResult::Missing(Miss::Flushed) => ("flushed", 1, 0),
     };
     begin("item_get", key, out);
     end(out, format_args!("status={status} clsid={class} cfd={socket} size={size}"));

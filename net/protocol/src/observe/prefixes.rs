@@ -35,14 +35,14 @@ impl KnownPrefixes {
         known.contains(prefix) || known.len() < PREFIXES_MAX && known.insert(prefix.into())
     }
 
-    /// At most `most` prefixes after `last`, in order.
-    pub(super) fn next_after(&self, last: Option<&[u8]>, most: usize) -> Vec<Box<[u8]>> {
+    /// At most `limit` prefixes after `last`, in order.
+    pub(super) fn next_after(&self, last: Option<&[u8]>, limit: usize) -> Vec<Box<[u8]>> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let known = self.0.lock().expect("no thread panics while it holds the lock");
-        known.range::<[u8], _>((from, Bound::Unbounded)).take(most).cloned().collect()
+        known.range::<[u8], _>((from, Bound::Unbounded)).take(limit).cloned().collect()
     }
 
-    pub(super) fn forget(&self) {
+    pub(super) fn clear(&self) {
         *self.0.lock().expect("no thread panics while it holds the lock") = BTreeSet::new();
     }
 }
@@ -94,7 +94,7 @@ impl PrefixDump {
             out.extend_from_slice(b"PREFIX ");
             out.extend_from_slice(prefix);
             write!(out, " get {gets} hit {hits} set {sets} del {deletes}\r\n")
-                .expect("writing to a Vec can't fail");
+                .expect("writing to a Vec cannot fail");
         }
         let Some((last, _)) = counted.into_iter().next_back() else {
             out.extend_from_slice(b"END\r\n");

@@ -1,4 +1,4 @@
-//! The watchers of a node and their buffers.
+//! The clients of `watch`: distributes the events of all workers to one bounded buffer per client.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::limits::WATCHERS_MAX;
 
 /// The node already has the maximum number of watchers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooMany;
+pub struct TooManyWatchers;
 
 /// Counters of events and watchers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,11 +45,11 @@ pub struct Watch(Arc<Watcher>);
 
 struct Watcher {
     streams: Streams,
-    waiting: Mutex<Waiting>,
+    buffer: Mutex<WatchBuffer>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct WatchBuffer {
     text: Vec<u8>,
     skipped: u64,
 }
@@ -66,41 +66,46 @@ impl Watchers {
         }
     }
 
-    /// Adds a watcher. Calls `want`, in the order of all changes, with the combined streams of all
-    /// watchers.
+    /// Adds a watcher. Calls `set_wanted` with the combined streams of all watchers. The lock is
+    /// held during the call, so concurrent updates cannot be reordered.
     pub(super) fn add(
         &self,
         streams: Streams,
-        want: impl FnOnce(Streams),
-    ) -> Result<Watch, TooMany> {
-        let mut list = self.present();
+        set_wanted: impl FnOnce(Streams),
+    ) -> Result<Watch, TooManyWatchers> {
+        let mut list = self.live();
         if list.len() >= WATCHERS_MAX {
-            return Err(TooMany);
+            return Err(TooManyWatchers);
         }
-        let watcher = Arc::new(Watcher { streams, waiting: Mutex::default() });
+        let watcher = Arc::new(Watcher { streams, buffer: Mutex::default() });
         list.push(Arc::downgrade(&watcher));
-        want(all_streams(&list));
+        set_wanted(all_streams(&list));
         Ok(Watch(watcher))
     }
 
-    /// Passes the events of a worker to the watchers. `want` as for [`Watchers::add`], because some
-    /// watchers may be gone.
-    pub(super) fn take(&self, events: &mut Events, now: Now, want: impl FnOnce(Streams)) {
+    /// Passes the events of a worker to the watchers. Calls `set_wanted` as [`Watchers::add`] does,
+    /// because watchers may have disconnected.
+    pub(super) fn distribute(
+        &self,
+        events: &mut Events,
+        now: Now,
+        set_wanted: impl FnOnce(Streams),
+    ) {
         self.dropped.fetch_add(events.take_dropped(), Ordering::Relaxed);
-        let list = self.present();
+        let list = self.live();
         for (text, stream) in events.iter() {
             let number = self.latest.fetch_add(1, Ordering::Relaxed) + 1;
             let line = PendingLine { number, now, text };
             list.iter()
                 .filter_map(Weak::upgrade)
-                .filter(|watcher| watcher.streams.meets(stream))
+                .filter(|watcher| watcher.streams.intersects(stream))
                 .for_each(|watcher| match watcher.push(&line, self.bytes_max) {
                     true => drop(self.sent.fetch_add(1, Ordering::Relaxed)),
                     false => drop(self.skipped.fetch_add(1, Ordering::Relaxed)),
                 });
         }
         events.clear();
-        want(all_streams(&list));
+        set_wanted(all_streams(&list));
     }
 
     pub(super) fn counts(&self) -> WatchCounts {
@@ -109,12 +114,12 @@ impl Watchers {
             written: self.latest.load(Ordering::Relaxed),
             skipped: self.skipped.load(Ordering::Relaxed),
             sent: self.sent.load(Ordering::Relaxed),
-            watchers: self.present().len() as u64,
+            watchers: self.live().len() as u64,
         }
     }
 
     /// The list of watchers that still exist.
-    fn present(&self) -> MutexGuard<'_, Vec<Weak<Watcher>>> {
+    fn live(&self) -> MutexGuard<'_, Vec<Weak<Watcher>>> {
         let mut list = self.list.lock().expect("no thread panics while it holds the lock");
         list.retain(|watcher| watcher.strong_count() > 0);
         list
@@ -134,36 +139,36 @@ struct PendingLine<'t> {
 impl Watcher {
     /// Appends a line. Returns false if the buffer is full.
     fn push(&self, line: &PendingLine<'_>, bytes_max: usize) -> bool {
-        let mut waiting = self.waiting();
-        let before = waiting.text.len();
-        if waiting.skipped > 0 {
-            let skipped = waiting.skipped;
-            writeln!(waiting.text, "skipped={skipped}").expect("writing to a Vec cannot fail");
+        let mut buffer = self.buffer();
+        let before = buffer.text.len();
+        if buffer.skipped > 0 {
+            let skipped = buffer.skipped;
+            writeln!(buffer.text, "skipped={skipped}").expect("writing to a Vec cannot fail");
         }
         let (seconds, micros) = (line.now.unix_millis / 1000, line.now.unix_millis % 1000 * 1000);
-        write!(waiting.text, "ts={seconds}.{micros:06} gid={} ", line.number)
+        write!(buffer.text, "ts={seconds}.{micros:06} gid={} ", line.number)
             .expect("writing to a Vec cannot fail");
-        waiting.text.extend_from_slice(line.text);
-        if waiting.text.len() > bytes_max {
-            waiting.text.truncate(before);
-            waiting.skipped += 1;
+        buffer.text.extend_from_slice(line.text);
+        if buffer.text.len() > bytes_max {
+            buffer.text.truncate(before);
+            buffer.skipped += 1;
             return false;
         }
-        waiting.skipped = 0;
+        buffer.skipped = 0;
         true
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().expect("no thread panics while it holds the lock")
+    fn buffer(&self) -> MutexGuard<'_, WatchBuffer> {
+        self.buffer.lock().expect("no thread panics while it holds the lock")
     }
 }
 
 impl Watch {
     /// Moves the buffered events to the output.
     pub fn send(&self, output: &mut SendBuffer) {
-        let mut waiting = self.0.waiting();
-        output.push(&waiting.text);
-        waiting.text.clear();
+        let mut buffer = self.0.buffer();
+        output.push(&buffer.text);
+        buffer.text.clear();
     }
 }
 

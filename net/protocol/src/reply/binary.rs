@@ -9,7 +9,7 @@ use crate::wire::frame::{FrameStatus, Opcode, RequestTag, Response, push_error, 
 
 /// Updates the counters and encodes the reply.
 #[inline]
-pub fn answer(
+pub fn encode_reply(
     found: Lookup<'_>,
     key: &[u8],
     tag: RequestTag,
@@ -39,7 +39,7 @@ pub fn push_record(
 ) {
     let RecordParts { flags, key, value } = record.parts();
     let response = Response {
-        cas: read_context.shown(record.cas()),
+        cas: read_context.visible_cas(record.cas()),
         extras: &flags.to_be_bytes(),
         key: if returns_key(tag) { key } else { &[] },
         value_bytes: value.len(),
@@ -68,10 +68,10 @@ fn returns_key(tag: RequestTag) -> bool {
     matches!(tag.opcode, Opcode::GetKey | Opcode::GetKeyAndTouch)
 }
 
-/// Encodes the reply to a write that the node refused, even for quiet commands. `kept` is the
+/// Encodes the reply to a write that the node refused, even for quiet commands. `stored` is the
 /// stored text of the request.
-pub fn refuse_write(refusal: WriteRefusal, kept: &[u8], output: &mut SendBuffer) {
-    let (tag, _) = RequestTag::from_bytes(kept);
+pub fn refuse_write(refusal: WriteRefusal, stored: &[u8], output: &mut SendBuffer) {
+    let (tag, _) = RequestTag::from_bytes(stored);
     let line = refused::line(refusal);
     let text = line.strip_prefix(b"SERVER_ERROR ").and_then(|text| text.strip_suffix(b"\r\n"));
     push_error_text(tag, FrameStatus::Temporary, text.expect("every line has both parts"), output);

@@ -33,7 +33,7 @@ pub struct ShownRecord<'a, 'r> {
     /// The expiry after `T`, which `t` shows only if it follows `T` on the line.
     pub expiry_touched: Expiry,
     /// The expiry after `N`, if `N` created the record.
-    pub expiry_made: Option<Expiry>,
+    pub expiry_created: Option<Expiry>,
     /// The CAS unique, as clients see it.
     pub cas: u64,
 }
@@ -49,7 +49,7 @@ impl<'i> PlainGet<'i> {
         self.value
     }
 
-    /// Extracts what the reply needs from the flags.
+    /// Extracts the flags that the reply needs.
     pub fn of(flags: &Flags<'i>, read_context: ReadContext<'_>) -> Self {
         Self {
             text: flags.text(),
@@ -66,7 +66,7 @@ impl<'i> PlainGet<'i> {
 
 /// Updates the counters and encodes the reply to an `mg` that only reads.
 #[inline]
-pub fn answer_plain(
+pub fn encode_plain_get(
     found: Lookup<'_>,
     plain: &PlainGet<'_>,
     key: &Key<'_>,
@@ -106,16 +106,21 @@ pub fn push_record(
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let cas = read_context.shown(record.cas());
-    let shown =
-        ShownRecord { record: Some(record), expiry_before, expiry_touched, expiry_made: None, cas };
+    let cas = read_context.visible_cas(record.cas());
+    let shown = ShownRecord {
+        record: Some(record),
+        expiry_before,
+        expiry_touched,
+        expiry_created: None,
+        cas,
+    };
     push_shown(&shown, plain, key, read_context, output);
     if !plain.keeps_access {
         record.mark_access(read_context.now.seconds);
     }
 }
 
-/// Encodes what is shown of a record.
+/// Encodes a hit: the requested flags, and the value if it was requested.
 #[inline]
 pub fn push_shown(
     shown: &ShownRecord<'_, '_>,
@@ -133,15 +138,16 @@ pub fn push_shown(
         output.push(b"HD");
     }
     let mut expiry = shown.expiry_before;
-    let mut ends_early = false;
+    let mut needs_recache = false;
     for token in Tokens::of(plain.text) {
         match token[0] {
             b's' => push_number(b's', value_bytes, output),
-            b't' => push_left(expiry.left(read_context.now), output),
+            b't' => push_ttl(expiry.left(read_context.now), output),
             b'T' => expiry = shown.expiry_touched,
-            b'N' => expiry = shown.expiry_made.unwrap_or(expiry),
+            b'N' => expiry = shown.expiry_created.unwrap_or(expiry),
             b'R' => {
-                ends_early = expiry != Expiry::NEVER && expiry.to_bits() < plain.recache.to_bits()
+                needs_recache =
+                    expiry != Expiry::NEVER && expiry.to_bits() < plain.recache.to_bits()
             }
             b'c' => push_number(b'c', shown.cas, output),
             b'f' => push_number(
@@ -164,7 +170,7 @@ pub fn push_shown(
             _ => {}
         }
     }
-    push_token_state(shown, ends_early, output);
+    push_token_state(shown, needs_recache, output);
     output.push(b"\r\n");
     if !value {
         return;
@@ -176,16 +182,16 @@ pub fn push_shown(
 }
 
 /// Appends `Z`, `X` and `W`. Takes the record's token, so that exactly one client receives `W`.
-/// `ends_early`: the record expires sooner than `R` requires, with the expiry that applied at the
-/// position of `R` on the line.
+/// `needs_recache` is set if the record's remaining lifetime, at the position of `R` on the line,
+/// is below the threshold of `R`.
 #[inline]
-fn push_token_state(shown: &ShownRecord<'_, '_>, ends_early: bool, output: &mut SendBuffer) {
+fn push_token_state(shown: &ShownRecord<'_, '_>, needs_recache: bool, output: &mut SendBuffer) {
     let Some(record) = shown.record else {
         output.push(b" W");
         return;
     };
     let Token { stale, taken } = record.token();
-    let wants = !taken && (stale || ends_early);
+    let wants = !taken && (stale || needs_recache);
     let has_won = wants && record.take_token();
     if taken || wants && !has_won {
         output.push(b" Z");
@@ -225,7 +231,7 @@ pub fn push_number(letter: u8, number: u64, output: &mut SendBuffer) {
 }
 
 /// Appends the remaining seconds until expiry, or -1 if the record never expires.
-pub fn push_left(left: Option<u32>, output: &mut SendBuffer) {
+pub fn push_ttl(left: Option<u32>, output: &mut SendBuffer) {
     match left {
         Some(seconds) => push_number(b't', u64::from(seconds), output),
         None => output.push(b" t-1"),

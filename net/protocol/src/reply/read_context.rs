@@ -1,4 +1,4 @@
-//! What reads and their replies need.
+//! The read-only part of a worker's state, which is enough to execute reads and encode replies.
 
 use ringcache_engine::{KeyHash, Lookup, Now, Reader};
 
@@ -12,7 +12,7 @@ use crate::sampler::RequestSampler;
 /// set one.
 const NO_CAS: u64 = u64::MAX;
 
-/// What reads and their replies need.
+/// The state that reads and their replies need. Cheap to copy, and valid for one turn.
 #[derive(Clone, Copy)]
 pub struct ReadContext<'r> {
     /// Reads the records of all shards.
@@ -36,7 +36,7 @@ pub struct ReadContext<'r> {
 impl ReadContext<'_> {
     /// Reports a read to the sampler and to watchers.
     #[inline]
-    pub fn note_fetch(&self, key: &[u8], found: &Lookup<'_>) {
+    pub fn report_read(&self, key: &[u8], found: &Lookup<'_>) {
         self.sample(key, found);
         if let Some(observer) = self.observer {
             observer.fetched(key, FetchResult::found(found), true);
@@ -52,26 +52,26 @@ impl ReadContext<'_> {
 
     /// Whether a missing key should be fetched from the upstream.
     #[inline]
-    pub fn asks_for(&self, hash: KeyHash, key: &[u8]) -> bool {
+    pub fn should_fetch(&self, hash: KeyHash, key: &[u8]) -> bool {
         let Some(fetchable) = self.fetchable else { return false };
         fetchable.has(hash.shard(self.reader.shards())) && is_fetchable_key(key)
     }
 
     /// The CAS unique to show to clients: 0 with `-C`.
     #[inline]
-    pub fn shown(self, cas: u64) -> u64 {
+    pub fn visible_cas(self, cas: u64) -> u64 {
         if self.cas { cas } else { 0 }
     }
 
     /// The CAS unique that the engine compares with when a client sends `cas`.
     #[inline]
-    pub fn comparable(self, cas: u64) -> u64 {
+    pub fn comparable_cas(self, cas: u64) -> u64 {
         if self.cas { cas } else { NO_CAS }
     }
 
     /// The CAS unique that a command may set: `None` if CAS uniques are disabled.
     #[inline]
-    pub fn settable(self, cas: Option<u64>) -> Option<u64> {
+    pub fn settable_cas(self, cas: Option<u64>) -> Option<u64> {
         cas.filter(|_| self.cas)
     }
 }

@@ -22,14 +22,19 @@ pub fn line(refusal: WriteRefusal) -> &'static [u8] {
     }
 }
 
-/// Encodes the reply. `kept` is the stored text of the request; see [`Verb`].
-pub fn answer(refusal: WriteRefusal, form: ReplyTemplate, kept: &[u8], output: &mut SendBuffer) {
-    match form.verb {
-        // `Unasked` has no reply. For `gat`, a refused key counts as a miss among the other keys of
-        // its line.
-        Verb::Unasked | Verb::GetAndTouch { .. } => {}
-        Verb::Binary | Verb::BinaryGetAndTouch => binary::refuse_write(refusal, kept, output),
-        _ if form.silent => {}
+/// Encodes the reply. `stored` is the stored text of the request; see [`Verb`].
+pub fn encode_reply(
+    refusal: WriteRefusal,
+    template: ReplyTemplate,
+    stored: &[u8],
+    output: &mut SendBuffer,
+) {
+    match template.verb {
+        // `Internal` has no reply. For `gat`, a refused key counts as a miss among the other keys
+        // of its line.
+        Verb::Internal | Verb::GetAndTouch { .. } => {}
+        Verb::Binary | Verb::BinaryGetAndTouch => binary::refuse_write(refusal, stored, output),
+        _ if template.silent => {}
         _ => output.push(line(refusal)),
     }
 }

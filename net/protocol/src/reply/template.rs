@@ -1,12 +1,13 @@
-//! What is kept of a command until its reply can be created.
+//! The part of a command that is stored until its reply can be encoded.
 
-/// The command that a reply belongs to, as far as it affects the reply.
+/// The kind of command that a reply belongs to. Some kinds need a part of the command, such as the
+/// key, to encode the reply. This *stored text* is queued with the pending reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     /// set, add, replace.
     Store,
     /// append, prepend. A value that does not fit is reported as not stored.
-    Join,
+    Concatenate,
     /// cas.
     CompareAndStore,
     /// delete.
@@ -21,7 +22,7 @@ pub enum Verb {
     Flush,
     /// A write whose outcome is not reported, such as the removal of an old value when a new one is
     /// refused.
-    Unasked,
+    Internal,
     /// A key of gat or gats. The stored text is the key.
     GetAndTouch {
         /// Whether the command is gats.
@@ -35,8 +36,8 @@ pub enum Verb {
         /// Whether this is the last key of its line.
         last: bool,
     },
-    /// An mg that only reads and waited in the same way. The stored text is the key, a space and
-    /// the flags.
+    /// An mg that only reads and waited for an earlier write of the session. The stored text is the
+    /// key, a space and the flags.
     MetaRead,
     /// mg with T or N. The stored text is the line after the verb, as for all meta commands.
     MetaGet,
@@ -60,8 +61,8 @@ pub enum Verb {
         is_read: bool,
         /// Whether the reply can contain a value.
         has_value: bool,
-        /// Whether it is for one key of a line, and not for the last one.
-        is_listed: bool,
+        /// Whether it is one key of a line that has further keys.
+        has_more_keys: bool,
     },
 }
 
@@ -69,19 +70,19 @@ impl Verb {
     /// Whether the reply is created by reading the record. Until then, no later write of the
     /// session to the same key may reach the shard.
     pub fn reads(self) -> bool {
-        self.waits_for_nothing()
+        self.is_plain_read()
             || matches!(self, Verb::GetAndTouch { .. } | Verb::MetaGet | Verb::BinaryGetAndTouch)
             || matches!(self, Verb::Forwarded { .. })
     }
 
     /// Whether the reply will contain a value that is not yet counted as output.
     pub fn returns_value(self) -> bool {
-        self.waits_for_nothing() || matches!(self, Verb::Forwarded { has_value: true, .. })
+        self.is_plain_read() || matches!(self, Verb::Forwarded { has_value: true, .. })
     }
 
-    /// Whether the reply needs no outcome: once all earlier replies are complete, so are all
-    /// earlier writes.
-    pub fn waits_for_nothing(self) -> bool {
+    /// Whether the command only reads. Its reply needs no outcome: once all earlier replies are
+    /// complete, so are all earlier writes.
+    pub fn is_plain_read(self) -> bool {
         matches!(self, Verb::Get { .. } | Verb::MetaRead | Verb::BinaryGet)
     }
 }
@@ -91,6 +92,6 @@ impl Verb {
 pub struct ReplyTemplate {
     /// The command that the reply belongs to.
     pub verb: Verb,
-    /// Update the counters, but send no reply: `noreply`.
+    /// Whether the command has `noreply`. It then only updates the counters.
     pub silent: bool,
 }

@@ -5,7 +5,7 @@ use ringcache_engine::{Lookup, RecordParts, RecordRef};
 
 use super::read_context::ReadContext;
 use super::{push_short, push_value};
-use crate::wire::number::{SHORT_END, push_u64, short};
+use crate::wire::number::{SHORT_END, format_short, push_u64};
 
 /// Follows the last value of a reply.
 pub const END: &[u8] = b"END\r\n";
@@ -14,7 +14,7 @@ const VALUE_LINE_BYTES_MAX: usize = 64;
 
 /// Counts and encodes the reply for one key, without `END`.
 #[inline]
-pub fn answer(
+pub fn encode_reply(
     found: Lookup<'_>,
     cas: bool,
     read_context: ReadContext<'_>,
@@ -46,7 +46,7 @@ pub fn push_record(
     push_sizes(bytes, flags, value.len() as u64);
     if cas {
         bytes.push(b' ');
-        push_u64(bytes, read_context.shown(record.cas()));
+        push_u64(bytes, read_context.visible_cas(record.cas()));
     }
     bytes.extend_from_slice(b"\r\n");
     push_value(record, value, output);
@@ -63,7 +63,7 @@ fn push_sizes(bytes: &mut Vec<u8>, flags: u32, value_bytes: u64) {
         bytes.push(b' ');
         return push_u64(bytes, value_bytes);
     }
-    let (digits, length) = short(value_bytes);
+    let (digits, length) = format_short(value_bytes);
     let end = bytes.len() + 3 + length;
     bytes.extend_from_slice(&(u64::from(digits) << 24 | 0x20_30_20).to_le_bytes());
     bytes.truncate(end);

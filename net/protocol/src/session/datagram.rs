@@ -1,5 +1,4 @@
-//! Executes the commands of one datagram, from its arrival until the last reply. No socket, no
-//! clock.
+//! Executes the commands of one UDP datagram, without a socket or a clock.
 //!
 //! Each datagram has a separate session, which executes one command at a time because each reply is
 //! sent as a separate message. A command starts when the reply to the previous one is complete,
@@ -20,7 +19,7 @@ pub struct Datagram {
     session: Session,
     output: SendBuffer,
     /// The reply to the current command so far.
-    answer: SendBuffer,
+    reply: SendBuffer,
 }
 
 /// The reply to one command.
@@ -34,7 +33,7 @@ pub enum DatagramReply<'o> {
 /// The progress of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DatagramStage {
-    /// It waits for the outcome of a write.
+    /// A command waits for the outcome of a write.
     Waiting,
     /// Every command was executed.
     Over,
@@ -48,19 +47,19 @@ impl Datagram {
         Self {
             session: Session::of_datagram(),
             output: SendBuffer::default(),
-            answer: SendBuffer::default(),
+            reply: SendBuffer::default(),
         }
     }
 
-    /// Executes `commands`. Calls `tell` with each reply that is not empty.
+    /// Executes `commands`. Calls `on_reply` with each reply that is not empty.
     pub fn begin(
         &mut self,
         commands: &[u8],
         context: &mut SessionContext<'_>,
-        tell: impl FnMut(DatagramReply<'_>),
+        on_reply: impl FnMut(DatagramReply<'_>),
     ) -> DatagramStage {
         let progress = self.session.handle_bytes(commands, context, &mut self.output);
-        self.resume(progress, context, tell)
+        self.resume(progress, context, on_reply)
     }
 
     /// Handles the outcome of a write to `shard` and executes the remaining commands.
@@ -69,22 +68,22 @@ impl Datagram {
         shard: ShardId,
         outcome: &Outcome,
         context: &mut SessionContext<'_>,
-        tell: impl FnMut(DatagramReply<'_>),
+        on_reply: impl FnMut(DatagramReply<'_>),
     ) -> DatagramStage {
-        self.session.take_outcome(shard, outcome, context, &mut self.output);
-        self.resume(SessionProgress::Hold, context, tell)
+        self.session.record_outcome(shard, outcome, context, &mut self.output);
+        self.resume(SessionProgress::Hold, context, on_reply)
     }
 
     fn resume(
         &mut self,
         mut progress: SessionProgress,
         context: &mut SessionContext<'_>,
-        mut tell: impl FnMut(DatagramReply<'_>),
+        mut on_reply: impl FnMut(DatagramReply<'_>),
     ) -> DatagramStage {
         while self.session.writes_waiting() == 0 {
             self.collect();
             if !self.session.is_within_command() {
-                self.tell(&mut tell);
+                self.emit_reply(&mut on_reply);
             }
             match progress {
                 SessionProgress::Hold | SessionProgress::WaitForMemory => {
@@ -99,23 +98,23 @@ impl Datagram {
         DatagramStage::Waiting
     }
 
-    /// Moves the session's output to `answer`, so that the session has space to continue. Bytes
+    /// Moves the session's output to `reply`, so that the session has space to continue. Bytes
     /// over the limit are discarded, because the reply will not be sent.
     fn collect(&mut self) {
         let end = self.output.bytes.len();
-        if self.answer.len() <= UDP_ANSWER_BYTES_MAX {
-            self.answer.take(&mut self.output, 0..end);
+        if self.reply.len() <= UDP_ANSWER_BYTES_MAX {
+            self.reply.take(&mut self.output, 0..end);
         }
         self.output.clear();
     }
 
-    fn tell(&mut self, tell: &mut impl FnMut(DatagramReply<'_>)) {
-        match self.answer.len() {
+    fn emit_reply(&mut self, on_reply: &mut impl FnMut(DatagramReply<'_>)) {
+        match self.reply.len() {
             0 => return,
-            bytes if bytes <= UDP_ANSWER_BYTES_MAX => tell(DatagramReply::Whole(&self.answer)),
-            _ => tell(DatagramReply::TooLarge),
+            bytes if bytes <= UDP_ANSWER_BYTES_MAX => on_reply(DatagramReply::Whole(&self.reply)),
+            _ => on_reply(DatagramReply::TooLarge),
         }
-        self.answer.clear();
+        self.reply.clear();
     }
 }
 

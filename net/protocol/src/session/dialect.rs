@@ -1,4 +1,4 @@
-//! The protocol of a connection and the login state of its client.
+//! Selects the text or binary protocol for a connection, from `-B` and its first byte.
 
 use crate::context::Login;
 use crate::options::{Binding, SessionOptions};

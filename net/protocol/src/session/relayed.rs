@@ -14,9 +14,10 @@ use crate::forward::{DISCARD, ForwardError};
 use crate::reply::UNKNOWN;
 use crate::wire::frame::{BinaryHeader, FrameStatus, REQUEST, push_error};
 
-/// One command of another node, until its reply is complete.
+/// The state of one command that another node has forwarded.
 ///
-/// Call [`RelayedCommand::begin`], then what the returned [`RelayStage`] asks for.
+/// Call [`RelayedCommand::begin`], then the method that the returned [`RelayStage`] names, until
+/// the stage is [`RelayStage::Done`].
 #[derive(Default)]
 pub struct RelayedCommand {
     session: Session,
@@ -24,14 +25,14 @@ pub struct RelayedCommand {
     pub reply: SendBuffer,
 }
 
-/// What a relayed command waits for.
+/// The progress of a relayed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayStage {
-    /// An outcome: pass it to [`RelayedCommand::handle_outcome`].
+    /// The command waits for the outcome of a write: pass it to [`RelayedCommand::handle_outcome`].
     Outcome,
-    /// Memory: call [`RelayedCommand::resume`] in a later turn.
+    /// The command waits for memory: call [`RelayedCommand::resume`] in a later turn.
     LaterTurn,
-    /// Nothing: the reply is complete.
+    /// The reply is complete.
     Done,
 }
 
@@ -85,11 +86,11 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
         && (1..=KEY_BYTES_MAX).contains(&key.len())
     {
         let is_sent = text::store::remove(context, KeyHash::of(key), key);
-        return Some(if is_sent { Flow::Taken(rest.len()) } else { Flow::Wait });
+        return Some(if is_sent { Flow::Consumed(rest.len()) } else { Flow::Wait });
     }
     if rest[0] != REQUEST {
         let is_allowed = is_forwarded_line(rest);
-        return if is_allowed { None } else { Some(context.answer(UNKNOWN, rest.len())) };
+        return if is_allowed { None } else { Some(context.reply(UNKNOWN, rest.len())) };
     }
     match BinaryHeader::read(rest) {
         Some(header) if !is_forwarded_request(header.tag.opcode) => {
@@ -97,7 +98,7 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
                 return Some(Flow::Wait);
             }
             push_error(header.tag, FrameStatus::UnknownCommand, context.sink());
-            Some(Flow::Taken(rest.len()))
+            Some(Flow::Consumed(rest.len()))
         }
         _ => Some(binary::run(context, rest, &mut Login::Done)),
     }
@@ -120,7 +121,7 @@ impl Session {
         output: &mut SendBuffer,
     ) -> SessionProgress {
         self.pending_replies.handle_forwarded(number, reply);
-        self.answer_due(context, output);
+        self.encode_ready_replies(context, output);
         self.resume(context, output)
     }
 }

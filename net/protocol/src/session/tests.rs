@@ -105,18 +105,18 @@ impl OwnedWrite {
 
 /// The model of the mesh: one queue of writes per shard.
 #[derive(Default)]
-struct Away {
+struct TestMesh {
     writes: Vec<VecDeque<OwnedWrite>>,
     step: Option<(ShardId, Box<DumpStep>)>,
 }
 
-impl SendAway for Away {
+impl SendAway for TestMesh {
     fn send_away(
         &mut self,
         shard: ShardId,
         _session_id: SessionId,
         write: &Write<'_>,
-        _is_noted: bool,
+        _is_observed: bool,
     ) {
         self.writes[usize::from(shard.0)].push_back(OwnedWrite::of(write));
     }
@@ -134,11 +134,11 @@ pub struct World {
     pub output: SendBuffer,
     pub now: Now,
     pub progress: SessionProgress,
-    /// What the client has received.
+    /// The bytes that the client has received.
     pub received: Vec<u8>,
     shards: Vec<Shard>,
     reader: Reader,
-    away: Away,
+    mesh: TestMesh,
     random: Random,
     upstream: Option<TestUpstream>,
     cluster: Option<TestCluster>,
@@ -161,7 +161,7 @@ impl World {
             node: 0,
             log_changes: false,
         };
-        let (engine, opened) = Engine::open(&options, 1).expect("the memory is enough");
+        let (engine, opened) = Engine::open(&options, 1).expect("64 MiB can be mapped");
         let reader = engine.reader();
         let now = Now::from_unix_millis(START_MILLIS);
         Self {
@@ -171,7 +171,7 @@ impl World {
             now,
             progress: SessionProgress::Receive,
             received: Vec::new(),
-            away: Away { writes: (0..shards).map(|_| VecDeque::new()).collect(), step: None },
+            mesh: TestMesh { writes: (0..shards).map(|_| VecDeque::new()).collect(), step: None },
             shards: opened,
             reader,
             random: Random::new(u64::from(shards)),
@@ -230,7 +230,7 @@ impl World {
     /// Completes everything in flight, and sends all output to the client.
     pub fn complete_all(&mut self) {
         loop {
-            while self.session.writes_waiting() > 0 && self.has_something_away() {
+            while self.session.writes_waiting() > 0 && self.has_work_in_flight() {
                 self.deliver_one();
             }
             self.run_step();
@@ -252,16 +252,16 @@ impl World {
         std::mem::take(&mut self.received)
     }
 
-    fn has_something_away(&self) -> bool {
+    fn has_work_in_flight(&self) -> bool {
         self.fetches() > 0
             || self.forwards() > 0
-            || self.away.writes.iter().any(|queue| !queue.is_empty())
+            || self.mesh.writes.iter().any(|queue| !queue.is_empty())
     }
 
     /// Completes one random operation in flight: a write, a forwarded command, or a read from the
     /// upstream.
     pub fn deliver_one(&mut self) {
-        let queues = &self.away.writes;
+        let queues = &self.mesh.writes;
         let waiting: Vec<usize> = (0..queues.len()).filter(|&at| !queues[at].is_empty()).collect();
         if self.forwards() > 0 && (waiting.is_empty() || self.random.below(2) == 0) {
             return self.deliver_forwarded();
@@ -278,7 +278,7 @@ impl World {
 
     /// Executes the oldest write of a shard and hands its outcome to the session.
     pub fn deliver_from(&mut self, at: usize) {
-        let write = self.away.writes[at].pop_front().expect("chosen for not being empty");
+        let write = self.mesh.writes[at].pop_front().expect("the chosen queue is not empty");
         if let Some(upstream) = &mut self.upstream {
             upstream.note_write(write.hash, &write.op);
         }
@@ -291,17 +291,17 @@ impl World {
 
     /// Runs the dump step in flight, if there is one.
     pub fn run_step(&mut self) {
-        let Some((shard, mut step)) = self.away.step.take() else { return };
+        let Some((shard, mut step)) = self.mesh.step.take() else { return };
         step.run(&self.shards[usize::from(shard.0)], self.now);
         self.call(|session, context, output| session.handle_step(step, context, output));
     }
 
-    /// The session's next turn, while the client receives nothing.
+    /// Runs the session's next turn, while the client receives nothing.
     pub fn resume(&mut self) {
         self.call(Session::handle_resume);
     }
 
-    /// The client receives all output.
+    /// Delivers all output to the client.
     pub fn take_output(&mut self) {
         let mut sent = 0;
         for pinned in self.output.pinned.drain(..) {
@@ -337,16 +337,16 @@ impl World {
         &mut self,
         take: impl FnOnce(ShardId, &Outcome, &mut SessionContext<'_>) -> R,
     ) -> Option<R> {
-        let at = self.away.writes.iter().position(|queue| !queue.is_empty())?;
-        let write = self.away.writes[at].pop_front().expect("chosen for not being empty");
+        let at = self.mesh.writes.iter().position(|queue| !queue.is_empty())?;
+        let write = self.mesh.writes[at].pop_front().expect("the chosen queue is not empty");
         let outcome = write.apply(&mut self.shards[at], self.now);
         Some(self.context(|context| take(ShardId(at as u16), &outcome, context)))
     }
 
-    fn call(
-        &mut self,
-        step: impl FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
-    ) {
+    fn call<F>(&mut self, step: F)
+    where
+        F: FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
+    {
         let mut session = std::mem::take(&mut self.session);
         let mut output = std::mem::take(&mut self.output);
         self.progress = self.context(|context| step(&mut session, context, &mut output));
@@ -359,7 +359,7 @@ impl World {
         let result = turn(&mut SessionContext {
             shard: own,
             reader: &self.reader,
-            outbox: &mut self.away,
+            outbox: &mut self.mesh,
             gate: self.gate.as_mut().map(|gate| gate as &mut dyn WriteGate),
             upstream: self.upstream.as_mut().map(|upstream| upstream as &mut dyn Upstream),
             cluster: self.cluster.as_mut().map(|cluster| ClusterContext {

@@ -5,12 +5,12 @@
 //!
 //! ```text
 //! received   set key 0 0 1000000\r\n xxxxxxxxx...xxxx \r\n get ...
-//! kept       set key 0 0 1000000\r\n                 \r\n get ...
+//! input      set key 0 0 1000000\r\n                 \r\n get ...
 //! upload                              xxxxxxxxx...xxxx
 //! ```
 //!
 //! When the value is complete, the command is parsed again. It then finds the value in
-//! `CommandContext::arrived`.
+//! `CommandContext::uploaded`.
 
 use ringcache_engine::IncomingRecord;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -19,13 +19,13 @@ use super::dialect::Dialect;
 use super::{Session, SessionProgress};
 use crate::context::SessionContext;
 use crate::context::upload::Upload;
-use crate::limits::{KEPT_INPUT_STEP_BYTES, KEPT_INPUT_UNIT_BYTES};
+use crate::limits::{INPUT_STEP_BYTES, INPUT_UNIT_BYTES};
 
 impl Session {
     /// Bytes that are still missing from a large value; 0 if the session is not receiving one.
     pub fn upload_missing(&self) -> usize {
         match &self.upload {
-            Upload::Here(record) => record.missing(),
+            Upload::Receiving(record) => record.missing(),
             _ => 0,
         }
     }
@@ -37,7 +37,7 @@ impl Session {
             return None;
         }
         match std::mem::replace(&mut self.upload, Upload::Lent) {
-            Upload::Here(record) => Some(record),
+            Upload::Receiving(record) => Some(record),
             _ => unreachable!("only a record held by the session can be incomplete"),
         }
     }
@@ -50,7 +50,7 @@ impl Session {
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        self.upload = if self.is_closing { Upload::None } else { Upload::Here(record) };
+        self.upload = if self.is_closing { Upload::None } else { Upload::Receiving(record) };
         self.handle_bytes(next, context, output)
     }
 
@@ -71,7 +71,7 @@ impl Session {
     pub fn postpone(&mut self, input: &[u8]) -> SessionProgress {
         debug_assert_eq!(self.upload_missing(), 0, "the value would miss these bytes");
         if !self.is_watching() {
-            self.keep(input);
+            self.buffer_input(input);
         }
         SessionProgress::Hold
     }
@@ -81,24 +81,24 @@ impl Session {
         matches!(self.dialect, Dialect::Text(_))
     }
 
-    /// Moves the first bytes of a large value from the kept input to its record.
+    /// Moves the first bytes of a large value from the input buffer to its record.
     pub(super) fn begin_upload(&mut self) {
-        if !matches!(self.upload, Upload::Begun { .. }) {
+        if !matches!(self.upload, Upload::Allocated { .. }) {
             return;
         }
-        let Upload::Begun { mut record, head_bytes } = std::mem::take(&mut self.upload) else {
+        let Upload::Allocated { mut record, head_bytes } = std::mem::take(&mut self.upload) else {
             unreachable!("checked above")
         };
         let value_at = self.consumed + head_bytes;
         let rest_bytes = record.fill(&self.input[value_at..]).len();
         self.input.drain(value_at..self.input.len() - rest_bytes);
         self.input.shrink_to_fit();
-        self.upload = Upload::Here(record);
+        self.upload = Upload::Receiving(record);
     }
 
-    /// Stores input for later. The buffer grows with the bytes received, not with the length that a
-    /// client announces.
-    pub(super) fn keep(&mut self, input: &[u8]) {
+    /// Buffers input for later. The buffer grows with the bytes received, not with the length that
+    /// a client announces.
+    pub(super) fn buffer_input(&mut self, input: &[u8]) {
         if input.is_empty() || self.is_closing {
             return;
         }
@@ -106,8 +106,8 @@ impl Session {
         let needed = self.needed + self.consumed;
         if length > self.input.capacity() {
             let grown = match needed > length {
-                true => length.max(KEPT_INPUT_STEP_BYTES).saturating_mul(2).min(needed),
-                false => length.next_multiple_of(KEPT_INPUT_UNIT_BYTES),
+                true => length.max(INPUT_STEP_BYTES).saturating_mul(2).min(needed),
+                false => length.next_multiple_of(INPUT_UNIT_BYTES),
             };
             self.input.reserve_exact(grown.max(length) - self.input.len());
         }

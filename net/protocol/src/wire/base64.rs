@@ -27,8 +27,7 @@ pub fn decode(text: &[u8], out: &mut [u8]) -> Option<usize> {
     for (quad, bytes) in text.chunks_exact(4).zip(out.chunks_mut(3)) {
         let mut bits = 0u32;
         for (index, &digit) in quad.iter().enumerate() {
-            // A full output chunk has no padding in its input. A shorter chunk has none before its
-            // last digits.
+            // n output bytes need the first n + 1 digits. The remaining digits are padding.
             let value = if index <= bytes.len() { VALUES[usize::from(digit)] } else { 0 };
             if value == NONE {
                 return None;

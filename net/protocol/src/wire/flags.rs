@@ -46,23 +46,23 @@ pub type KeyRoom = [u8; KEY_BYTES_MAX];
 pub struct Flags<'i> {
     text: &'i [u8],
     seen: u128,
-    /// `T`.
+    /// `T`: the new exptime.
     pub touch: Option<i64>,
-    /// `N`.
+    /// `N`: the exptime of the record to create on a miss.
     pub vivify: Option<i64>,
-    /// `R`.
+    /// `R`: the remaining lifetime below which one client wins the right to recache.
     pub recache: Option<i64>,
-    /// `F`.
+    /// `F`: the client flags to store.
     pub client_flags: u32,
-    /// `C`.
+    /// `C`: the CAS unique to compare with.
     pub compare: Option<u64>,
-    /// `E`.
+    /// `E`: the CAS unique to store.
     pub explicit_cas: Option<u64>,
-    /// `D`.
+    /// `D`: the amount to add or subtract.
     pub delta: Option<u64>,
-    /// `J`.
+    /// `J`: the initial number of a record that `ma` creates.
     pub initial: u64,
-    /// `M`: the mode letter, or a space if there is none.
+    /// `M`: the mode letter, or a space if `M` has no argument.
     pub mode: Option<u8>,
 }
 
@@ -75,31 +75,31 @@ pub fn are_letters(text: &[u8]) -> bool {
 impl<'i> Flags<'i> {
     /// Parses the stored arguments of a command for a reply that is created later. The same text
     /// was already parsed without an error.
-    pub fn parse_again<'k>(text: &'i [u8], room: &'k mut KeyRoom) -> (Key<'k>, Self)
+    pub fn parse_again<'k>(text: &'i [u8], key_buffer: &'k mut KeyRoom) -> (Key<'k>, Self)
     where
         'i: 'k,
     {
         let mut tokens = Tokens::of(text);
-        let word = tokens.next().unwrap_or_default();
-        Self::parse(word, tokens.rest(), 2, room)
+        let key_token = tokens.next().unwrap_or_default();
+        Self::parse(key_token, tokens.rest(), 2, key_buffer)
             .expect("the same text was parsed before its command had to wait")
     }
 
-    /// Parses the flags in `text`, and decodes the key into `room` if the flags include `b`.
-    /// `before` is the number of tokens on the line before the flags. The error is the reply to
-    /// send.
+    /// Parses the flags in `text`, and decodes the key into `key_buffer` if the flags include `b`.
+    /// `tokens_before` is the number of tokens on the line before the flags. The error is the reply
+    /// to send.
     pub fn parse<'k>(
         key: &'k [u8],
         text: &'i [u8],
-        before: usize,
-        room: &'k mut KeyRoom,
+        tokens_before: usize,
+        key_buffer: &'k mut KeyRoom,
     ) -> Result<(Key<'k>, Self), &'static [u8]> {
         if key.len() > KEY_BYTES_MAX {
             return Err(BAD_FORMAT);
         }
         let mut flags = Flags { text, ..Flags::default() };
-        if text.len() > 2 * (META_TOKENS_MAX - before)
-            && flags.tokens().count() > META_TOKENS_MAX - before
+        if text.len() > 2 * (META_TOKENS_MAX - tokens_before)
+            && flags.tokens().count() > META_TOKENS_MAX - tokens_before
         {
             return Err(if are_letters(text) { TOO_MANY } else { BAD_FORMAT });
         }
@@ -109,7 +109,7 @@ impl<'i> Flags<'i> {
             flags
                 .mark(token[0])
                 .map_err(|line| if are_letters(text) { line } else { BAD_FORMAT })?;
-            if let Err(line) = flags.take(token) {
+            if let Err(line) = flags.parse_argument(token) {
                 error = line.or(error).or(Some(BAD_FORMAT));
             }
         }
@@ -119,8 +119,8 @@ impl<'i> Flags<'i> {
         if !flags.has(b'b') {
             return Ok((Key { bytes: key, is_binary: false }, flags));
         }
-        let length = base64::decode(key, room).ok_or(BAD_KEY)?;
-        Ok((Key { bytes: &room[..length], is_binary: true }, flags))
+        let length = base64::decode(key, key_buffer).ok_or(BAD_KEY)?;
+        Ok((Key { bytes: &key_buffer[..length], is_binary: true }, flags))
     }
 
     /// The flags in the order of the line.
@@ -159,9 +159,10 @@ impl<'i> Flags<'i> {
         Ok(())
     }
 
-    /// Parses the argument of a flag. An error without a specific reply uses the general one.
+    /// Parses the argument of a flag. The error holds the reply to send, or `None` for
+    /// [`BAD_FORMAT`].
     #[inline]
-    fn take(&mut self, token: &'i [u8]) -> Result<(), Option<&'static [u8]>> {
+    fn parse_argument(&mut self, token: &'i [u8]) -> Result<(), Option<&'static [u8]>> {
         let argument = &token[1..];
         match token[0] {
             b'T' => self.touch = Some(parse_i64(argument).ok_or(Some(BAD_TOKEN))?),
@@ -169,7 +170,7 @@ impl<'i> Flags<'i> {
             b'R' => self.recache = Some(parse_i64(argument).ok_or(Some(BAD_TOKEN))?),
             b'C' => self.compare = Some(parse_u64(argument).ok_or(Some(BAD_TOKEN))?),
             b'E' => self.explicit_cas = Some(parse_u64(argument).ok_or(Some(BAD_TOKEN))?),
-            // Unlike the classic commands, which keep the low 32 bits of a larger number.
+            // A larger number is an error here, while the classic commands keep its low 32 bits.
             b'F' => self.client_flags = parse_u32(argument).ok_or(None)?,
             b'D' => self.delta = Some(parse_u64(argument).ok_or(Some(BAD_DELTA))?),
             b'J' => self.initial = parse_u64(argument).ok_or(Some(BAD_INITIAL))?,
@@ -192,8 +193,8 @@ mod tests {
     #[test]
     fn every_flag_is_parsed() {
         let text = b"T-1 N30 R5 F7 C8 E9 D10 J11 MI v q b Oabc P1 Lx";
-        let mut room = [0; 250];
-        let (key, flags) = Flags::parse(b"Zm9v", text, 2, &mut room).ok().unwrap();
+        let mut key_buffer = [0; 250];
+        let (key, flags) = Flags::parse(b"Zm9v", text, 2, &mut key_buffer).ok().unwrap();
         assert_eq!((key.bytes, key.is_binary), (&b"foo"[..], true));
         assert_eq!((flags.touch, flags.vivify, flags.recache), (Some(-1), Some(30), Some(5)));
         assert_eq!((flags.client_flags, flags.compare, flags.explicit_cas), (7, Some(8), Some(9)));

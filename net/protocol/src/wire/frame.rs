@@ -1,9 +1,9 @@
-//! The 24-byte header of each frame, with the opcodes and statuses of the protocol.
+//! The 24-byte header of each frame of the binary protocol, with its opcodes and statuses.
 //!
 //! ```text
-//! byte       0     1       2          4              5          6       8            12      16
-//! request  [0x80][opcode][key bytes][extras bytes][data type][vbucket][body bytes][opaque][CAS    ]
-//! response [0x81][opcode][key bytes][extras bytes][0        ][status ][body bytes][opaque][CAS    ]
+//! byte     0     1       2          4             5          6        8           12      16
+//! request  [0x80][opcode][key bytes][extras bytes][data type][vbucket][body bytes][opaque][CAS]
+//! response [0x81][opcode][key bytes][extras bytes][0        ][status ][body bytes][opaque][CAS]
 //! ```
 //!
 //! Numbers are big endian. The body consists of extras, key and value, in this order. Its length
@@ -155,7 +155,8 @@ impl RequestTag {
         Self { opcode, quiet, compares: false, code, opaque }
     }
 
-    /// The header of the same request for a key of this length, without extras and a value.
+    /// Builds a request header with this opcode and opaque, for a key of this length without extras
+    /// or a value.
     pub fn request(self, key_bytes: usize) -> [u8; HEADER_BYTES] {
         let mut header = [0; HEADER_BYTES];
         (header[0], header[1]) = (REQUEST, self.code);
@@ -165,17 +166,17 @@ impl RequestTag {
         header
     }
 
-    /// Encodes it for a pending reply.
+    /// Encodes the tag as the stored text of a pending reply.
     pub fn to_bytes(self) -> [u8; TAG_BYTES] {
         let [a, b, c, d] = self.opaque;
         [self.code, u8::from(self.compares), a, b, c, d]
     }
 
-    /// Decodes the result of [`RequestTag::to_bytes`] at the start of `kept`, and returns the rest
-    /// of `kept`.
-    pub fn from_bytes(kept: &[u8]) -> (Self, &[u8]) {
+    /// Decodes the result of [`RequestTag::to_bytes`] at the start of `stored`, and returns the
+    /// rest of `stored`.
+    pub fn from_bytes(stored: &[u8]) -> (Self, &[u8]) {
         let (&[code, compares, a, b, c, d], rest) =
-            kept.split_first_chunk().expect("a pending reply stores all its bytes");
+            stored.split_first_chunk().expect("a pending reply stores all its bytes");
         (Self { compares: compares != 0, ..Self::of(code, [a, b, c, d]) }, rest)
     }
 }
@@ -278,8 +279,8 @@ mod tests {
         for code in 0..=u8::MAX {
             let tag =
                 RequestTag { compares: code % 2 == 0, ..RequestTag::of(code, [1, 2, 3, code]) };
-            let kept = [&tag.to_bytes()[..], b"key"].concat();
-            assert_eq!(RequestTag::from_bytes(&kept), (tag, &b"key"[..]));
+            let stored = [&tag.to_bytes()[..], b"key"].concat();
+            assert_eq!(RequestTag::from_bytes(&stored), (tag, &b"key"[..]));
         }
     }
 
@@ -305,7 +306,7 @@ mod tests {
             assert!(!Opcode::of(loud).1, "{loud:#x}");
         }
         let quiet = (0..=u8::MAX).filter(|&code| Opcode::of(code).1).count();
-        assert_eq!(quiet, 14, "and no other code is quiet");
+        assert_eq!(quiet, 14, "no other opcode is quiet");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Command lines and the tokens on them.
+//! Splits the command lines of the text protocols into tokens.
 //!
 //! A line ends at `\n`, with an optional `\r` before it. Tokens are separated only by spaces, one
 //! or more. A tab is part of a token, even of a key.

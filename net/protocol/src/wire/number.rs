@@ -9,7 +9,7 @@ const PAIRS: &[u8; 200] = b"0001020304050607080910111213141516171819\
     6061626364656667686970717273747576777879\
     8081828384858687888990919293949596979899";
 
-/// The first number of more than four digits.
+/// The smallest number with more than four digits.
 pub const SHORT_END: u64 = 10_000;
 
 /// Longest decimal text of a `u64`.
@@ -22,7 +22,7 @@ pub fn push_u64(out: &mut Vec<u8>, number: u64) {
     if number >= SHORT_END {
         return push_long(out, number);
     }
-    let (word, length) = short(number);
+    let (word, length) = format_short(number);
     let end = out.len() + length;
     out.extend_from_slice(&word.to_le_bytes());
     out.truncate(end);
@@ -30,7 +30,7 @@ pub fn push_u64(out: &mut Vec<u8>, number: u64) {
 
 /// The text of a number below [`SHORT_END`] in the low bytes of a word, and its length.
 #[inline]
-pub fn short(number: u64) -> (u32, usize) {
+pub fn format_short(number: u64) -> (u32, usize) {
     let pair = |at: u64| {
         u32::from(u16::from_le_bytes([PAIRS[at as usize * 2], PAIRS[at as usize * 2 + 1]]))
     };
@@ -73,9 +73,9 @@ pub fn parse_u64(digits: &[u8]) -> Option<u64> {
         return None;
     }
     // 19 digits cannot overflow, so the usual case needs no checks.
-    let (sure, rest) = digits.split_at(digits.len().min(DIGITS_MAX - 1));
+    let (head, rest) = digits.split_at(digits.len().min(DIGITS_MAX - 1));
     let mut number = 0u64;
-    for &byte in sure {
+    for &byte in head {
         number = number * 10 + u64::from(digit(byte)?);
     }
     for &byte in rest {
@@ -109,7 +109,7 @@ pub fn parse_u32(text: &[u8]) -> Option<u32> {
 /// 32.
 #[inline]
 pub fn parse_flags(text: &[u8]) -> Option<u32> {
-    parse_u64(text).or_else(|| parse_u64(as_c_reads(text)?)).map(|wide| wide as u32)
+    parse_u64(text).or_else(|| parse_u64(strtol_number(text)?)).map(|wide| wide as u32)
 }
 
 /// Parses the exptime of a classic store. libmemcached sends -1 as 4294967295, so numbers in the
@@ -117,7 +117,7 @@ pub fn parse_flags(text: &[u8]) -> Option<u32> {
 #[inline]
 pub fn parse_exptime(text: &[u8]) -> Option<i64> {
     const UNSIGNED: i64 = 1 << 32;
-    let exptime = parse_i64(text).or_else(|| parse_i64(as_c_reads(text)?))?;
+    let exptime = parse_i64(text).or_else(|| parse_i64(strtol_number(text)?))?;
     let is_negative = (UNSIGNED - RELATIVE_SECONDS_MAX..UNSIGNED).contains(&exptime);
     Some(if is_negative { exptime - UNSIGNED } else { exptime })
 }
@@ -125,7 +125,7 @@ pub fn parse_exptime(text: &[u8]) -> Option<i64> {
 /// Extracts the number that C's `strtol` would parse: optional white space, an optional plus, then
 /// digits up to the next white space. White space alone is 0.
 #[cold]
-fn as_c_reads(text: &[u8]) -> Option<&[u8]> {
+fn strtol_number(text: &[u8]) -> Option<&[u8]> {
     let is_space = |byte: &u8| byte.is_ascii_whitespace() || *byte == 0x0b;
     let Some(start) = text.iter().position(|byte| !is_space(byte)) else {
         return (!text.is_empty()).then_some(b"0");

@@ -10,7 +10,7 @@ use crate::wire::scan;
 
 /// The key and length of a command that has been parsed in part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Glance<'i> {
+pub struct PeekedCommand<'i> {
     /// Its key.
     pub key: &'i [u8],
     /// Length of the command including its data block: the offset of the next command.
@@ -22,7 +22,7 @@ pub struct Glance<'i> {
 pub fn first_key(input: &[u8]) -> Option<&[u8]> {
     let line = &input[..input.len().min(VERB_BYTES_MAX + KEY_BYTES_MAX)];
     if line.first() == Some(&REQUEST) {
-        return framed(input).map(|peeked| peeked.key);
+        return parse_frame(input).map(|peeked| peeked.key);
     }
     let verb = scan::find(b' ', line)?;
     let rest = &line[verb + 1..];
@@ -32,9 +32,9 @@ pub fn first_key(input: &[u8]) -> Option<&[u8]> {
 
 /// The write at the start of `input`, if there is one.
 #[inline]
-pub fn write(input: &[u8]) -> Option<Glance<'_>> {
+pub fn write(input: &[u8]) -> Option<PeekedCommand<'_>> {
     if input.first() == Some(&REQUEST) {
-        return framed(input);
+        return parse_frame(input);
     }
     let end = scan::find(b'\n', input)?;
     let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
@@ -46,14 +46,15 @@ pub fn write(input: &[u8]) -> Option<Glance<'_>> {
         b"cas" => last_number(&tail[..tail.iter().rposition(|&byte| byte == b' ')?])?,
         b"ms" => first_number(tail)?,
         b"delete" | b"incr" | b"decr" | b"touch" | b"md" | b"ma" => {
-            return Some(Glance { key, bytes: end + 1 });
+            return Some(PeekedCommand { key, bytes: end + 1 });
         }
         _ => return None,
     };
-    (key.len() <= KEY_BYTES_MAX).then_some(Glance { key, bytes: end + 1 + data + LINE_END_BYTES })
+    (key.len() <= KEY_BYTES_MAX)
+        .then_some(PeekedCommand { key, bytes: end + 1 + data + LINE_END_BYTES })
 }
 
-/// Commands as statistics group them, whatever the protocol.
+/// The groups of commands in latency statistics, independent of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names are those of the commands")]
 pub enum CommandKind {
@@ -145,17 +146,17 @@ fn number(digits: &[u8]) -> Option<usize> {
 
 /// Reads a frame of the binary protocol.
 #[inline]
-fn framed(input: &[u8]) -> Option<Glance<'_>> {
+fn parse_frame(input: &[u8]) -> Option<PeekedCommand<'_>> {
     let header = BinaryHeader::read(input)?;
     let key_at = HEADER_BYTES + header.extras_bytes;
     let key = input.get(key_at..key_at + header.key_bytes)?;
     let is_key = (1..=KEY_BYTES_MAX).contains(&key.len());
-    is_key.then_some(Glance { key, bytes: HEADER_BYTES + header.body_bytes })
+    is_key.then_some(PeekedCommand { key, bytes: HEADER_BYTES + header.body_bytes })
 }
 
 /// Length of the longest verbs including the space: `replace `, `prepend `.
 const VERB_BYTES_MAX: usize = 8;
-/// Most digits in the length of a data block.
+/// Maximum number of digits in the length of a data block.
 const DIGITS_MAX: usize = 9;
 /// Length of the `\r\n` after a data block.
 const LINE_END_BYTES: usize = 2;

@@ -1,5 +1,5 @@
-//! Finds the end of a token or line. It is nearly always close by, so the first 32 bytes are
-//! searched inline, eight bytes per step, which is faster than a call. The rest is left to
+//! Finds the end of a token or line. It is nearly always within a few bytes, so the first 32 bytes
+//! are searched inline, eight bytes per step, which is faster than a call. The rest is left to
 //! `memchr`.
 
 use memchr::memchr;
@@ -18,14 +18,14 @@ pub fn find(byte: u8, text: &[u8]) -> Option<usize> {
         if at == NEAR_BYTES {
             return memchr(byte, &text[at..]).map(|further| at + further);
         }
-        if let Some(place) = find_in(byte, *word) {
-            return Some(at + place);
+        if let Some(offset) = find_in(byte, *word) {
+            return Some(at + offset);
         }
         at += WORD_BYTES;
     }
     match text.last_chunk() {
         // Overlaps earlier bytes, which do not contain `byte`.
-        Some(word) => find_in(byte, *word).map(|place| text.len() - WORD_BYTES + place),
+        Some(word) => find_in(byte, *word).map(|offset| text.len() - WORD_BYTES + offset),
         None => text.iter().position(|other| *other == byte),
     }
 }
@@ -46,15 +46,15 @@ mod tests {
     #[test]
     fn the_first_match_is_found_at_every_offset() {
         for length in 0..100 {
-            for place in 0..length {
+            for offset in 0..length {
                 let mut text = vec![b'!'; length];
-                text[place..].fill(b' ');
-                assert_eq!(find(b' ', &text), Some(place), "of {length}");
+                text[offset..].fill(b' ');
+                assert_eq!(find(b' ', &text), Some(offset), "of {length}");
                 assert_eq!(find(b'\n', &text), None);
-                text[place] = 0xa0;
+                text[offset] = 0xa0;
                 assert_eq!(
                     find(b' ', &text),
-                    (place + 1 < length).then_some(place + 1),
+                    (offset + 1 < length).then_some(offset + 1),
                     "of {length}"
                 );
             }

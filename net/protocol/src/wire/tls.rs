@@ -1,9 +1,9 @@
-//! Recognizes TLS on a connection without TLS.
+//! Detects a client that starts a TLS handshake on a plaintext port.
 
 /// First byte of a TLS handshake record, the first one that a client sends.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// What the first bytes of a connection are, on a port without TLS.
+/// The kind of data that a connection to a plaintext port starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstBytes {
     /// A TLS handshake record: its type and two bytes of the version.
@@ -15,7 +15,7 @@ pub enum FirstBytes {
 }
 
 impl FirstBytes {
-    /// Classifies the first bytes of a connection, at least one.
+    /// Classifies the first bytes of a connection. `bytes` must not be empty.
     pub fn of(bytes: &[u8]) -> Self {
         match bytes {
             [HANDSHAKE_RECORD, 3, 0..=4, ..] => FirstBytes::Tls,

@@ -1,4 +1,4 @@
-//! The frame around requests and replies in UDP datagrams. Sans-IO: bytes in, bytes out.
+//! The frame around requests and replies in UDP datagrams.
 //!
 //! ```text
 //! 0            2            4            6            8
@@ -57,7 +57,7 @@ pub struct ReplyDatagrams<'o, I> {
     id: u16,
     sequence: u16,
     total: u16,
-    answer_bytes: usize,
+    reply_bytes: usize,
     pieces: I,
     piece: &'o [u8],
 }
@@ -66,16 +66,16 @@ impl<'o> ReplyDatagrams<'o, ()> {
     /// Splits the reply to request `id`, which must not exceed `UDP_ANSWER_BYTES_MAX`.
     pub fn of(
         id: u16,
-        answer: &'o SendBuffer,
+        reply: &'o SendBuffer,
     ) -> ReplyDatagrams<'o, impl Iterator<Item = &'o [u8]>> {
-        let total = answer.len().div_ceil(PART_BYTES);
+        let total = reply.len().div_ceil(PART_BYTES);
         let total = u16::try_from(total).expect("a reply over the limit is not sent");
         ReplyDatagrams {
             id,
             sequence: 0,
             total,
-            answer_bytes: answer.len(),
-            pieces: answer.pieces(),
+            reply_bytes: reply.len(),
+            pieces: reply.pieces(),
             piece: &[],
         }
     }
@@ -84,7 +84,7 @@ impl<'o> ReplyDatagrams<'o, ()> {
 impl<'o, I: Iterator<Item = &'o [u8]>> ReplyDatagrams<'o, I> {
     /// Total length of all datagrams, including their headers.
     pub fn bytes(&self) -> usize {
-        self.answer_bytes + usize::from(self.total) * HEADER_BYTES
+        self.reply_bytes + usize::from(self.total) * HEADER_BYTES
     }
 
     /// As [`ReplyDatagrams::bytes`], plus `UDP_WIRE_BYTES` of network overhead per datagram.
@@ -106,8 +106,8 @@ impl<'o, I: Iterator<Item = &'o [u8]>> ReplyDatagrams<'o, I> {
                 let Some(next) = self.pieces.next() else { break };
                 self.piece = next;
             }
-            let room = UDP_DATAGRAM_BYTES_MAX - datagram.len();
-            let (part, rest) = self.piece.split_at(self.piece.len().min(room));
+            let space = UDP_DATAGRAM_BYTES_MAX - datagram.len();
+            let (part, rest) = self.piece.split_at(self.piece.len().min(space));
             datagram.extend_from_slice(part);
             self.piece = rest;
         }
@@ -156,9 +156,9 @@ mod tests {
     #[test]
     fn a_reply_is_split_into_numbered_datagrams() {
         for length in [1, 7, PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 3 * PART_BYTES, 100_001] {
-            let answer: Vec<u8> = (0..length).map(|at| (at * 31 / 7) as u8).collect();
+            let reply: Vec<u8> = (0..length).map(|at| (at * 31 / 7) as u8).collect();
             let mut output = SendBuffer::default();
-            output.push(&answer);
+            output.push(&reply);
             let mut rest = ReplyDatagrams::of(0xabcd, &output);
             let mut parts = Vec::new();
             let mut datagram = Vec::new();
@@ -175,7 +175,7 @@ mod tests {
             }
             let joined: Vec<u8> =
                 parts.iter().flat_map(|part| &part[HEADER_BYTES..]).copied().collect();
-            assert_eq!(joined, answer);
+            assert_eq!(joined, reply);
         }
     }
 }

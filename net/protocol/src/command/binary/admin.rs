@@ -14,23 +14,23 @@ use crate::wire::frame::{FrameStatus, RequestTag, Response, push_error, push_val
 /// Length of the delay of a flush.
 pub const FLUSH_EXTRAS_BYTES: usize = 4;
 
-/// `flush` and `flushq`: remove everything that was stored up to now, or up to a later second.
+/// `flush` and `flushq`: invalidate all records, immediately or after a delay.
 pub fn flush(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     if !context.session.shared.options.flush_enabled {
         push_error(request.tag, FrameStatus::Unauthenticated, context.sink());
-        return Flow::Taken(request.bytes());
+        return Flow::Consumed(request.bytes());
     }
     if !may_flush(context) {
         return Flow::Wait;
     }
     if context.session.cluster.is_some() {
-        let form = ReplyTemplate {
-            verb: Verb::Forwarded { is_read: false, has_value: false, is_listed: false },
+        let template = ReplyTemplate {
+            verb: Verb::Forwarded { is_read: false, has_value: false, has_more_keys: false },
             silent: false,
         };
         return context.forward_to_all(
             &request.input[..request.bytes()],
-            form,
+            template,
             &request.tag.to_bytes(),
         );
     }
@@ -38,10 +38,10 @@ pub fn flush(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'
     let exptime = request.extras.try_into().map_or(0, u32::from_be_bytes);
     let at =
         (exptime > 0).then(|| Seconds(expiry(i64::from(exptime), context.session.now).to_bits()));
-    let form = ReplyTemplate { verb: Verb::Binary, silent: false };
-    match flush_node(context, at, form, &request.tag.to_bytes()) {
+    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
+    match flush_node(context, at, template, &request.tag.to_bytes()) {
         WriteProgress::Wait => Flow::Wait,
-        WriteProgress::Away => Flow::Taken(request.bytes()),
+        WriteProgress::Pending => Flow::Consumed(request.bytes()),
         WriteProgress::Done(_) => succeed(context, request),
     }
 }
@@ -51,25 +51,25 @@ pub fn noop(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_
     succeed(context, request)
 }
 
-/// `version`.
+/// `version`: replies with [`MEMCACHED_VERSION`].
 pub fn version(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     push_value(request.tag, MEMCACHED_VERSION.as_bytes(), context.sink());
-    Flow::Taken(request.bytes())
+    Flow::Consumed(request.bytes())
 }
 
-/// `quit` and `quitq`.
+/// `quit` and `quitq`: close the connection.
 pub fn quit(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     succeed(context, request);
     Flow::Close
 }
 
 fn succeed(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
-    answer(request.tag, context.sink());
-    Flow::Taken(request.bytes())
+    encode_reply(request.tag, context.sink());
+    Flow::Consumed(request.bytes())
 }
 
 /// Encodes the reply to a command that was successful.
-pub fn answer(tag: RequestTag, output: &mut SendBuffer) {
+pub fn encode_reply(tag: RequestTag, output: &mut SendBuffer) {
     if !tag.quiet {
         Response::SUCCESS.push(tag, output);
     }

@@ -18,32 +18,36 @@ use crate::wire::frame::{FrameStatus, Opcode, RequestTag, Response, push_error, 
 pub const EXTRAS_BYTES: usize = 20;
 
 /// This exptime means that a missing record is not created.
-const NOT_TO_CREATE: u32 = u32::MAX;
+const DO_NOT_CREATE: u32 = u32::MAX;
 const NO_MEMORY: &[u8] = b"Out of memory incrementing value";
 
-/// Executes either command.
+/// Executes `increment` or `decrement`.
 pub fn arithmetic(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     let (delta, initial, exptime) = read_extras(request.extras);
     let read_context = context.read_context();
     let create =
-        (exptime != NOT_TO_CREATE).then(|| (expiry(i64::from(exptime), read_context.now), initial));
+        (exptime != DO_NOT_CREATE).then(|| (expiry(i64::from(exptime), read_context.now), initial));
     let op = Arithmetic {
         delta,
         decrement: request.tag.opcode == Opcode::Decrement,
-        compare: (request.cas != 0).then(|| read_context.comparable(request.cas)),
+        compare: (request.cas != 0).then(|| read_context.comparable_cas(request.cas)),
         explicit_cas: None,
         create,
         expiry: None,
     };
     let write = Write { hash: KeyHash::of(request.key), key: request.key, op: Op::Arithmetic(op) };
-    let form = ReplyTemplate { verb: Verb::Binary, silent: false };
-    context.execute(&write, form, &request.tag.to_bytes(), request.bytes(), |outcome, output| {
-        answer(request.tag, outcome, read_context, output)
-    })
+    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
+    context.execute(
+        &write,
+        template,
+        &request.tag.to_bytes(),
+        request.bytes(),
+        |outcome, output| encode_reply(request.tag, outcome, read_context, output),
+    )
 }
 
 /// Updates the counters and encodes the reply.
-pub fn answer(
+pub fn encode_reply(
     tag: RequestTag,
     outcome: &Outcome,
     read_context: ReadContext<'_>,
@@ -54,7 +58,7 @@ pub fn answer(
         Status::Stored | Status::Created if tag.quiet => {}
         Status::Stored | Status::Created => {
             let number = outcome.number.to_be_bytes();
-            let (cas, value_bytes) = (read_context.shown(outcome.cas), number.len());
+            let (cas, value_bytes) = (read_context.visible_cas(outcome.cas), number.len());
             Response { cas, value_bytes, ..Response::SUCCESS }.push(tag, output);
             output.push(&number);
         }
@@ -66,9 +70,9 @@ pub fn answer(
 }
 
 fn read_extras(extras: &[u8]) -> (u64, u64, u32) {
-    let there = "the length of the extras was checked";
-    let (delta, rest) = extras.split_first_chunk().expect(there);
-    let (initial, rest) = rest.split_first_chunk().expect(there);
-    let exptime = rest.try_into().expect(there);
+    let checked = "the length of the extras was checked";
+    let (delta, rest) = extras.split_first_chunk().expect(checked);
+    let (initial, rest) = rest.split_first_chunk().expect(checked);
+    let exptime = rest.try_into().expect(checked);
     (u64::from_be_bytes(*delta), u64::from_be_bytes(*initial), u32::from_be_bytes(exptime))
 }

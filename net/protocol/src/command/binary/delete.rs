@@ -12,18 +12,22 @@ use crate::wire::frame::{FrameStatus, RequestTag, Response, push_error};
 /// Executes the command.
 pub fn delete(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     let read_context = context.read_context();
-    let compare = (request.cas != 0).then(|| read_context.comparable(request.cas));
+    let compare = (request.cas != 0).then(|| read_context.comparable_cas(request.cas));
     let op = Op::Delete(Delete { compare, ..Delete::default() });
     let write = Write { hash: KeyHash::of(request.key), key: request.key, op };
-    let form = ReplyTemplate { verb: Verb::Binary, silent: false };
-    context.execute(&write, form, &request.tag.to_bytes(), request.bytes(), |outcome, output| {
-        answer(request.tag, outcome, read_context.counters, output)
-    })
+    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
+    context.execute(
+        &write,
+        template,
+        &request.tag.to_bytes(),
+        request.bytes(),
+        |outcome, output| encode_reply(request.tag, outcome, read_context.counters, output),
+    )
 }
 
 /// Updates the counters and encodes the reply. A record with another CAS unique counts as neither a
 /// hit nor a miss.
-pub fn answer(
+pub fn encode_reply(
     tag: RequestTag,
     outcome: &Outcome,
     counters: &CommandCounters,

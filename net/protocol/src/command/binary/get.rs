@@ -1,4 +1,4 @@
-//! `get`, `getq`, `getk`, `getkq`.
+//! The reads of the binary protocol: `get`, `getq`, `getk` and `getkq`.
 //!
 //! ```text
 //! request   key
@@ -19,15 +19,15 @@ use crate::wire::frame::RequestTag;
 #[inline]
 pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, request: &BinaryRequest<'i>) -> Flow {
     let is_added =
-        context.read_later(request.key, context.input_at, ReadReply::Binary(request.tag));
-    if is_added { Flow::Taken(request.head_bytes) } else { Flow::Wait }
+        context.batch_read(request.key, context.input_at, ReadReply::Binary(request.tag));
+    if is_added { Flow::Consumed(request.head_bytes) } else { Flow::Wait }
 }
 
-/// Encodes the reply to a get that waited for a write. `kept` is the stored request data, followed
-/// by the key.
-pub fn answer_deferred(kept: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
-    let (tag, key) = RequestTag::from_bytes(kept);
+/// Encodes the reply to a get that waited for a write. `stored` is the stored request data,
+/// followed by the key.
+pub fn encode_deferred_read(stored: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
+    let (tag, key) = RequestTag::from_bytes(stored);
     let found = read_context.reader.get(KeyHash::of(key), key, read_context.now);
-    read_context.note_fetch(key, &found);
-    reply::binary::answer(found, key, tag, read_context, output);
+    read_context.report_read(key, &found);
+    reply::binary::encode_reply(found, key, tag, read_context, output);
 }

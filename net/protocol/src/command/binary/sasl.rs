@@ -18,7 +18,7 @@ const MECHANISM: &[u8] = b"PLAIN";
 const DONE: &[u8] = b"Authenticated";
 
 /// Whether clients may use a command before they are authenticated.
-pub fn is_open_to_all(opcode: Opcode) -> bool {
+pub fn is_allowed_before_login(opcode: Opcode) -> bool {
     matches!(opcode, Opcode::SaslMechanisms | Opcode::SaslAuth | Opcode::SaslStep | Opcode::Version)
 }
 
@@ -29,23 +29,23 @@ pub fn mechanisms(
     request: &BinaryRequest<'_>,
     login: &mut Login,
 ) -> Flow {
-    if !is_on(context) {
+    if !is_sasl_enabled(context) {
         return request.refuse(context, FrameStatus::UnknownCommand);
     }
     if *login == Login::Done {
         *login = Login::Needed;
     }
     push_value(request.tag, MECHANISM, context.sink());
-    Flow::Taken(request.bytes())
+    Flow::Consumed(request.bytes())
 }
 
-/// `auth`.
+/// Executes `auth`. Without a value, the credentials follow in a `step`.
 pub fn auth(
     context: &mut CommandContext<'_, '_, '_>,
     request: &BinaryRequest<'_>,
     login: &mut Login,
 ) -> Flow {
-    if !is_on(context) {
+    if !is_sasl_enabled(context) {
         return request.refuse(context, FrameStatus::UnknownCommand);
     }
     if request.key.len() > MECHANISM_BYTES_MAX {
@@ -55,27 +55,27 @@ pub fn auth(
         return fail(context, request, login, "the mechanism is not PLAIN");
     }
     if request.value_bytes == 0 {
-        *login = Login::Begun;
+        *login = Login::AwaitingCredentials;
         Response { status: FrameStatus::AuthContinues, ..Response::SUCCESS }
             .push(request.tag, context.sink());
-        return Flow::Taken(request.bytes());
+        return Flow::Consumed(request.bytes());
     }
     check(context, request, login)
 }
 
-/// `step`, which follows an `auth` without a value.
+/// Executes `step`, which follows an `auth` without a value.
 pub fn step(
     context: &mut CommandContext<'_, '_, '_>,
     request: &BinaryRequest<'_>,
     login: &mut Login,
 ) -> Flow {
-    if !is_on(context) {
+    if !is_sasl_enabled(context) {
         return request.refuse(context, FrameStatus::UnknownCommand);
     }
     if request.key.len() > MECHANISM_BYTES_MAX {
         return request.refuse(context, FrameStatus::Invalid);
     }
-    if *login != Login::Begun {
+    if *login != Login::AwaitingCredentials {
         return fail(context, request, login, "a step without a preceding auth");
     }
     check(context, request, login)
@@ -90,7 +90,7 @@ fn check(
     if request.value_bytes > AUTH_BYTES_MAX {
         return fail(context, request, login, "the credentials are too long");
     }
-    let Some(value) = request.value() else { return Flow::More(request.bytes()) };
+    let Some(value) = request.value() else { return Flow::NeedInput(request.bytes()) };
     let Some((user, password)) = read_plain(value) else {
         return fail(context, request, login, "the credentials are malformed");
     };
@@ -100,7 +100,7 @@ fn check(
     *login = Login::Done;
     context.session.counters.auth_cmds.add(1);
     push_value(request.tag, DONE, context.sink());
-    Flow::Taken(request.bytes())
+    Flow::Consumed(request.bytes())
 }
 
 /// Counts and logs a failed login. The client does not learn the reason. The value of the request
@@ -120,7 +120,7 @@ fn fail(
         Misuse::FailedLogin(reason),
     );
     push_error(request.tag, FrameStatus::Unauthenticated, context.sink());
-    Flow::Swallow { taken: request.head_bytes, bytes: request.value_bytes as u64 }
+    Flow::Swallow { consumed: request.head_bytes, bytes: request.value_bytes as u64 }
 }
 
 /// Extracts the user and password. Acting for another user is not supported, so the first field
@@ -128,11 +128,11 @@ fn fail(
 fn read_plain(value: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut parts = value.split(|&byte| byte == 0);
     let (identity, user, password) = (parts.next()?, parts.next()?, parts.next()?);
-    let is_own = identity.is_empty() || identity == user;
-    (is_own && !user.is_empty() && parts.next().is_none()).then_some((user, password))
+    let is_same_user = identity.is_empty() || identity == user;
+    (is_same_user && !user.is_empty() && parts.next().is_none()).then_some((user, password))
 }
 
-fn is_on(context: &CommandContext<'_, '_, '_>) -> bool {
+fn is_sasl_enabled(context: &CommandContext<'_, '_, '_>) -> bool {
     context.session.shared.options.binary_login
 }
 

@@ -1,9 +1,9 @@
 //! `stat`: the statistics of the text protocol, with one frame per line.
 //!
 //! ```text
-//! request   key: what to show; empty: the general statistics
-//! response  key: name · value: value     once for each
-//!           nothing                      at the end
+//! request   key: the name of the report, or empty for the general statistics
+//! response  key: name · value: value     once per statistic
+//!           no body                      at the end
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
@@ -28,13 +28,13 @@ pub fn stat(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_
     }
     let mut text = Vec::new();
     let is_known =
-        is_offered(request.key) && stats::report(context.session, request.key, &mut text);
+        is_supported(request.key) && stats::report(context.session, request.key, &mut text);
     // `detail on` already applies to the next request.
     context.read_context.observer = context.session.observer();
     let output = context.sink();
     if !is_known || text.starts_with(b"CLIENT_ERROR") {
         push_error(request.tag, FrameStatus::NotFound, output);
-        return Flow::Taken(request.head_bytes);
+        return Flow::Consumed(request.head_bytes);
     }
     if request.key == b"detail dump" {
         push_stat(request.tag, DETAILED, &text, output);
@@ -42,11 +42,11 @@ pub fn stat(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_
         push_lines(request.tag, &text, output);
     }
     push_stat(request.tag, b"", b"", output);
-    Flow::Taken(request.head_bytes)
+    Flow::Consumed(request.head_bytes)
 }
 
 /// Whether this protocol supports the report.
-fn is_offered(key: &[u8]) -> bool {
+fn is_supported(key: &[u8]) -> bool {
     matches!(
         key,
         b"" | b"reset"

@@ -1,8 +1,9 @@
 //! `set`, `add`, `replace`, `append`, `prepend` and their quiet forms.
 //!
 //! ```text
-//! request   extras: client flags, 4 bytes · exptime, 4 bytes (none with append and prepend) · key · value
-//! response  nothing; the header has the new CAS unique
+//! request   extras: client flags, 4 bytes · exptime, 4 bytes · key · value
+//!           (append and prepend have no extras)
+//! response  no body; the header has the new CAS unique
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
@@ -41,7 +42,7 @@ pub fn store(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'
 }
 
 /// Executes `append` or `prepend`, which keep flags and expiry.
-pub fn join(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
+pub fn concatenate(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     let mode =
         if request.tag.opcode == Opcode::Append { StoreMode::Append } else { StoreMode::Prepend };
     store_value(context, request, Store { mode, ..Store::set(&[], 0, Expiry::NEVER) })
@@ -60,11 +61,11 @@ fn store_value(
         if request.tag.opcode == Opcode::Set && !remove(context, hash, request.key) {
             return Flow::Wait;
         }
-        context.note_refused(request.key, store, request.value_bytes, Status::TooLarge);
+        context.report_refused(request.key, store, request.value_bytes, Status::TooLarge);
         return request.refuse(context, FrameStatus::TooLarge);
     }
-    let arrived = context.arrived();
-    let (value, request_bytes) = match arrived {
+    let uploaded = context.uploaded();
+    let (value, request_bytes) = match uploaded {
         Some(record) => (record.value(), request.head_bytes),
         None => match request.value() {
             Some(value) => (value, request.bytes()),
@@ -77,7 +78,7 @@ fn store_value(
     let write = Write {
         hash,
         key: request.key,
-        op: Op::Store(Store { value, incoming: arrived, compare, ..store }),
+        op: Op::Store(Store { value, incoming: uploaded, compare, ..store }),
     };
     match context.send(
         &write,
@@ -85,11 +86,13 @@ fn store_value(
         &request.tag.to_bytes(),
     ) {
         WriteProgress::Wait => return Flow::Wait,
-        WriteProgress::Away => {}
-        WriteProgress::Done(outcome) => answer(request.tag, &outcome, read_context, context.sink()),
+        WriteProgress::Pending => {}
+        WriteProgress::Done(outcome) => {
+            encode_reply(request.tag, &outcome, read_context, context.sink())
+        }
     }
     read_context.counters.cmd_set.add(1);
-    Flow::Taken(request_bytes)
+    Flow::Consumed(request_bytes)
 }
 
 /// Receives the rest of the value, or refuses the store if there is no memory.
@@ -113,14 +116,14 @@ fn receive(
     if request.tag.opcode == Opcode::Set && !remove(context, hash, request.key) {
         return Flow::Wait;
     }
-    context.note_refused(request.key, *store, request.value_bytes, Status::NoMemory);
+    context.report_refused(request.key, *store, request.value_bytes, Status::NoMemory);
     push_error_text(request.tag, FrameStatus::NoMemory, NO_MEMORY, context.sink());
-    Flow::Swallow { taken: request.head_bytes, bytes: request.value_bytes as u64 }
+    Flow::Swallow { consumed: request.head_bytes, bytes: request.value_bytes as u64 }
 }
 
 /// Updates the counters and encodes the reply.
 #[inline]
-pub fn answer(
+pub fn encode_reply(
     tag: RequestTag,
     outcome: &Outcome,
     read_context: ReadContext<'_>,
@@ -144,7 +147,7 @@ pub fn answer(
     match status {
         FrameStatus::Success if tag.quiet => {}
         FrameStatus::Success => {
-            Response { cas: read_context.shown(outcome.cas), ..Response::SUCCESS }
+            Response { cas: read_context.visible_cas(outcome.cas), ..Response::SUCCESS }
                 .push(tag, output);
         }
         error => push_error(tag, error, output),

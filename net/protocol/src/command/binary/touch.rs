@@ -11,7 +11,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Expiry, KeyHash, Lookup, Op, Outcome, Status, Write};
 
 use super::BinaryRequest;
-use crate::context::touching::{Touched, found};
+use crate::context::touching::{TouchProgress, read_after_touch};
 use crate::context::{CommandContext, Flow};
 use crate::reply::binary::{push_miss, push_record};
 use crate::reply::{ReadContext, ReplyTemplate, Verb};
@@ -24,16 +24,20 @@ pub const EXTRAS_BYTES: usize = 4;
 /// Executes `touch`. A value after the key is treated as the next request.
 pub fn touch(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     let read_context = context.read_context();
-    let op = Op::Touch { expiry: asked_expiry(context, request), fetches: true };
+    let op = Op::Touch { expiry: requested_expiry(context, request), fetches: true };
     let write = Write { hash: KeyHash::of(request.key), key: request.key, op };
-    let form = ReplyTemplate { verb: Verb::Binary, silent: false };
-    context.execute(&write, form, &request.tag.to_bytes(), request.head_bytes, |outcome, output| {
-        answer(request.tag, outcome, read_context, output)
-    })
+    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
+    context.execute(
+        &write,
+        template,
+        &request.tag.to_bytes(),
+        request.head_bytes,
+        |outcome, output| encode_reply(request.tag, outcome, read_context, output),
+    )
 }
 
 /// Updates the counters and encodes the reply to `touch`.
-pub fn answer(
+pub fn encode_reply(
     tag: RequestTag,
     outcome: &Outcome,
     read_context: ReadContext<'_>,
@@ -45,7 +49,7 @@ pub fn answer(
         return push_error(tag, FrameStatus::NotFound, output);
     }
     let extras = &outcome.flags.to_be_bytes();
-    Response { cas: read_context.shown(outcome.cas), extras, ..Response::SUCCESS }
+    Response { cas: read_context.visible_cas(outcome.cas), extras, ..Response::SUCCESS }
         .push(tag, output);
 }
 
@@ -54,35 +58,36 @@ pub fn get_and_touch(
     context: &mut CommandContext<'_, '_, '_>,
     request: &BinaryRequest<'_>,
 ) -> Flow {
-    let mut room = [0; TAG_BYTES + KEY_BYTES_MAX];
-    let (tag, key) = room.split_at_mut(TAG_BYTES);
+    let mut buffer = [0; TAG_BYTES + KEY_BYTES_MAX];
+    let (tag, key) = buffer.split_at_mut(TAG_BYTES);
     tag.copy_from_slice(&request.tag.to_bytes());
     key[..request.key.len()].copy_from_slice(request.key);
-    let kept = &room[..TAG_BYTES + request.key.len()];
-    let form = ReplyTemplate { verb: Verb::BinaryGetAndTouch, silent: false };
-    match context.read_and_touch(request.key, asked_expiry(context, request), form, kept) {
-        Touched::Wait => return Flow::Wait,
-        Touched::Away => {}
-        Touched::Found(found) => {
-            answer_found(found, request.key, request.tag, context.read_context(), context.sink())
+    let stored = &buffer[..TAG_BYTES + request.key.len()];
+    let template = ReplyTemplate { verb: Verb::BinaryGetAndTouch, silent: false };
+    match context.read_and_touch(request.key, requested_expiry(context, request), template, stored)
+    {
+        TouchProgress::Wait => return Flow::Wait,
+        TouchProgress::Pending => {}
+        TouchProgress::Found(found) => {
+            encode_lookup(found, request.key, request.tag, context.read_context(), context.sink())
         }
     }
-    Flow::Taken(request.head_bytes)
+    Flow::Consumed(request.head_bytes)
 }
 
-/// Encodes the reply to a read with a touch that another worker has executed. `kept` is the stored
-/// request data, followed by the key.
+/// Encodes the reply to a read with a touch that another worker has executed. `stored` is the
+/// stored request data, followed by the key.
 pub fn encode_deferred_reply(
-    kept: &[u8],
+    stored: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let (tag, key) = RequestTag::from_bytes(kept);
-    answer_found(found(key, outcome, read_context), key, tag, read_context, output);
+    let (tag, key) = RequestTag::from_bytes(stored);
+    encode_lookup(read_after_touch(key, outcome, read_context), key, tag, read_context, output);
 }
 
-fn answer_found(
+fn encode_lookup(
     found: Lookup<'_>,
     key: &[u8],
     tag: RequestTag,
@@ -96,7 +101,7 @@ fn answer_found(
     }
 }
 
-fn asked_expiry(context: &CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Expiry {
+fn requested_expiry(context: &CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Expiry {
     let exptime = request.extras.try_into().expect("the length of the extras was checked");
     expiry(i64::from(u32::from_be_bytes(exptime)), context.session.now)
 }

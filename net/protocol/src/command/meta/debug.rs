@@ -14,19 +14,19 @@ use crate::wire::number::push_u64;
 /// Parses and executes the command.
 pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let mut tokens = Tokens::of(command.args);
-    let Some(word) = tokens.next().filter(|word| is_key(word)) else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+    let Some(key_token) = tokens.next().filter(|key_token| is_key(key_token)) else {
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     if !are_letters(tokens.rest()) {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     }
-    let mut room = [0; KEY_BYTES_MAX];
+    let mut key_buffer = [0; KEY_BYTES_MAX];
     let key = match tokens.next() {
-        Some(b"b") => match base64::decode(word, &mut room) {
-            Some(length) => &room[..length],
-            None => return context.answer(BAD_FORMAT, command.line_bytes),
+        Some(b"b") => match base64::decode(key_token, &mut key_buffer) {
+            Some(length) => &key_buffer[..length],
+            None => return context.reply(BAD_FORMAT, command.line_bytes),
         },
-        _ => word,
+        _ => key_token,
     };
     let hash = KeyHash::of(key);
     if !context.may_read(hash) {
@@ -35,21 +35,21 @@ pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
     let read_context = context.read_context();
     read_context.counters.cmd_meta.add(1);
     match read_context.reader.get(hash, key, read_context.now) {
-        Lookup::Hit(record) => push_record(&record, word, read_context, context.sink()),
+        Lookup::Hit(record) => push_record(&record, key_token, read_context, context.sink()),
         Lookup::Miss(_) => context.sink().push(b"EN\r\n"),
     }
-    Flow::Taken(command.line_bytes)
+    Flow::Consumed(command.line_bytes)
 }
 
-/// Appends the reply. `word` is the key as the client sent it.
+/// Appends the reply. `key_token` is the key as the client sent it.
 fn push_record(
     record: &RecordRef<'_>,
-    word: &[u8],
+    key_token: &[u8],
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
     output.push(b"ME ");
-    output.push(word);
+    output.push(key_token);
     output.push(b" exp=");
     match record.expiry().left(read_context.now) {
         Some(seconds) => push_u64(&mut output.bytes, u64::from(seconds)),
@@ -58,7 +58,7 @@ fn push_record(
     output.push(b" la=");
     push_u64(&mut output.bytes, u64::from(record.idle_seconds(read_context.now.seconds)));
     output.push(b" cas=");
-    push_u64(&mut output.bytes, read_context.shown(record.cas()));
+    push_u64(&mut output.bytes, read_context.visible_cas(record.cas()));
     output.push(if record.fetched() { b" fetch=yes" } else { b" fetch=no" });
     // There are no size classes; clients expect the field.
     output.push(b" cls=1 size=");

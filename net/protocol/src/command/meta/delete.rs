@@ -14,13 +14,13 @@ use crate::wire::line::{CommandLine, Tokens};
 /// Parses and executes the command.
 pub fn delete(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let mut tokens = Tokens::of(command.args);
-    let Some(word) = tokens.next() else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+    let Some(key_token) = tokens.next() else {
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = match Flags::parse(word, tokens.rest(), 2, &mut room) {
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) = match Flags::parse(key_token, tokens.rest(), 2, &mut key_buffer) {
         Ok(parsed) => parsed,
-        Err(line) => return context.answer(line, command.line_bytes),
+        Err(line) => return context.reply(line, command.line_bytes),
     };
     let read_context = context.read_context();
     let write = Write {
@@ -28,9 +28,9 @@ pub fn delete(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>
         key: key.bytes,
         op: Op::Delete(delete_of(&flags, read_context)),
     };
-    let form = ReplyTemplate { verb: Verb::MetaDelete, silent: false };
-    context.execute(&write, form, command.args, command.line_bytes, |outcome, output| {
-        answer(&key, &flags, outcome, read_context, output)
+    let template = ReplyTemplate { verb: Verb::MetaDelete, silent: false };
+    context.execute(&write, template, command.args, command.line_bytes, |outcome, output| {
+        encode_reply(&key, &flags, outcome, read_context, output)
     })
 }
 
@@ -42,9 +42,9 @@ pub fn encode_deferred_reply(
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = Flags::parse_again(text, &mut room);
-    answer(&key, &flags, outcome, read_context, output);
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) = Flags::parse_again(text, &mut key_buffer);
+    encode_reply(&key, &flags, outcome, read_context, output);
 }
 
 fn delete_of(flags: &Flags<'_>, read_context: ReadContext<'_>) -> Delete {
@@ -54,7 +54,7 @@ fn delete_of(flags: &Flags<'_>, read_context: ReadContext<'_>) -> Delete {
             .compare
             .filter(|&cas| read_context.cas || cas != 0)
             .map(|cas| if read_context.cas { cas } else { 0 }),
-        explicit_cas: read_context.settable(flags.explicit_cas),
+        explicit_cas: read_context.settable_cas(flags.explicit_cas),
         invalidate: flags.has(b'I'),
         expiry: flags.touch.map(|exptime| expiry(exptime, read_context.now)),
         clear: flags.has(b'x'),
@@ -63,7 +63,7 @@ fn delete_of(flags: &Flags<'_>, read_context: ReadContext<'_>) -> Delete {
     }
 }
 
-fn answer(
+fn encode_reply(
     key: &Key<'_>,
     flags: &Flags<'_>,
     outcome: &Outcome,

@@ -1,4 +1,4 @@
-//! `mg <key> <flag>*`.
+//! The meta get command: `mg <key> <flag>*`.
 //!
 //! Without `T` and `N`, the command is a read and joins the current batch. `T` is a touch by the
 //! worker that owns the key, followed by a read. `N` is a read, after which the owner creates an
@@ -11,7 +11,9 @@ use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, RecordRef, St
 use crate::context::fetching::FetchProgress;
 use crate::context::read_batch::ReadReply;
 use crate::context::{CommandContext, Flow, WriteProgress};
-use crate::reply::meta::{PlainGet, ShownRecord, answer_plain, push_miss, push_record, push_shown};
+use crate::reply::meta::{
+    PlainGet, ShownRecord, encode_plain_get, push_miss, push_record, push_shown,
+};
 use crate::reply::{BAD_FORMAT, ReadContext, ReplyTemplate, Verb};
 use crate::wire::exptime::expiry;
 use crate::wire::flags::{Flags, Key};
@@ -20,26 +22,26 @@ use crate::wire::line::{CommandLine, Tokens};
 /// Parses and executes the command.
 pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i>) -> Flow {
     let mut tokens = Tokens::of(command.args);
-    let Some(word) = tokens.next() else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+    let Some(key_token) = tokens.next() else {
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = match Flags::parse(word, tokens.rest(), 2, &mut room) {
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) = match Flags::parse(key_token, tokens.rest(), 2, &mut key_buffer) {
         Ok(parsed) => parsed,
-        Err(line) => return context.answer(line, command.line_bytes),
+        Err(line) => return context.reply(line, command.line_bytes),
     };
     if !key.is_binary && flags.touch.is_none() && flags.vivify.is_none() {
         let reply = ReadReply::Meta(PlainGet::of(&flags, context.read_context()));
-        let is_added = context.read_later(word, context.input_at, reply);
-        return if is_added { Flow::Taken(command.line_bytes) } else { Flow::Wait };
+        let is_added = context.batch_read(key_token, context.input_at, reply);
+        return if is_added { Flow::Consumed(command.line_bytes) } else { Flow::Wait };
     }
     let hash = KeyHash::of(key.bytes);
-    if context.is_elsewhere(hash) {
+    if context.is_served_elsewhere(hash) {
         let is_read = flags.touch.is_none() && flags.vivify.is_none();
-        let verb = Verb::Forwarded { is_read, has_value: true, is_listed: false };
-        let form = ReplyTemplate { verb, silent: false };
-        let is_sent = context.forward(hash, &[&command.input[..command.line_bytes]], form, &[]);
-        return if is_sent { Flow::Taken(command.line_bytes) } else { Flow::Wait };
+        let verb = Verb::Forwarded { is_read, has_value: true, has_more_keys: false };
+        let template = ReplyTemplate { verb, silent: false };
+        let is_sent = context.forward(hash, &[&command.input[..command.line_bytes]], template, &[]);
+        return if is_sent { Flow::Consumed(command.line_bytes) } else { Flow::Wait };
     }
     if !context.finish_reads() {
         return Flow::Wait;
@@ -49,12 +51,12 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
 
 /// Encodes the reply to an `mg` that only reads and that waited for a write. `text` is its key and
 /// flags.
-pub fn answer_deferred(text: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = Flags::parse_again(text, &mut room);
+pub fn encode_deferred_read(text: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) = Flags::parse_again(text, &mut key_buffer);
     let found = read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now);
-    read_context.note_fetch(key.bytes, &found);
-    answer_plain(found, &PlainGet::of(&flags, read_context), &key, read_context, output);
+    read_context.report_read(key.bytes, &found);
+    encode_plain_get(found, &PlainGet::of(&flags, read_context), &key, read_context, output);
 }
 
 /// Encodes the reply to an `mg` whose write another worker has executed. `text` is the line after
@@ -65,9 +67,9 @@ pub fn encode_deferred_reply(
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = Flags::parse_again(text, &mut room);
-    answer_written(&key, &flags, outcome, read_context, output);
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) = Flags::parse_again(text, &mut key_buffer);
+    encode_after_write(&key, &flags, outcome, read_context, output);
 }
 
 /// Executes an `mg` with a binary key, or one that may write.
@@ -84,9 +86,9 @@ fn get_with_write(
     }
     let touch = flags.touch.map(|exptime| expiry(exptime, read_context.now));
     if let (Some(touch), None, false) = (touch, flags.vivify, key.is_binary) {
-        match context.ask_and_touch(key.bytes, touch, Verb::MetaGet, command.args) {
+        match context.fetch_and_touch(key.bytes, touch, Verb::MetaGet, command.args) {
             FetchProgress::Unneeded => {}
-            FetchProgress::Away => return Flow::Taken(command.line_bytes),
+            FetchProgress::Pending => return Flow::Consumed(command.line_bytes),
             FetchProgress::Wait => return Flow::Wait,
         }
     }
@@ -110,37 +112,37 @@ fn get_with_write(
                     let last = touch.filter(|_| flags.is_before(b'N', b'T'));
                     Op::Vivify {
                         expiry: last.unwrap_or(vivify),
-                        explicit_cas: read_context.settable(flags.explicit_cas),
+                        explicit_cas: read_context.settable_cas(flags.explicit_cas),
                     }
                 }
                 (miss @ Lookup::Miss(_), Some(_), None) => {
                     read_context.sample(key.bytes, &miss);
-                    answer_missed_touch(key, flags, read_context, context.sink());
-                    return Flow::Taken(command.line_bytes);
+                    encode_missed_touch(key, flags, read_context, context.sink());
+                    return Flow::Consumed(command.line_bytes);
                 }
                 (found, None, _) => {
-                    read_context.note_fetch(key.bytes, &found);
-                    answer_plain(
+                    read_context.report_read(key.bytes, &found);
+                    encode_plain_get(
                         found,
                         &PlainGet::of(flags, read_context),
                         key,
                         read_context,
                         context.sink(),
                     );
-                    return Flow::Taken(command.line_bytes);
+                    return Flow::Consumed(command.line_bytes);
                 }
             }
         }
     };
     let write = Write { hash, key: key.bytes, op };
-    let form = ReplyTemplate { verb: Verb::MetaGet, silent: false };
-    context.execute(&write, form, command.args, command.line_bytes, |outcome, output| {
-        answer_written(key, flags, outcome, read_context, output)
+    let template = ReplyTemplate { verb: Verb::MetaGet, silent: false };
+    context.execute(&write, template, command.args, command.line_bytes, |outcome, output| {
+        encode_after_write(key, flags, outcome, read_context, output)
     })
 }
 
 /// Executes a touch with an expiry in the past. It removes the record, but the reply must contain
-/// it, so the caller has read it before.
+/// it, so the caller has already read it.
 fn touch_into_past(
     context: &mut CommandContext<'_, '_, '_>,
     command: CommandLine<'_>,
@@ -156,12 +158,12 @@ fn touch_into_past(
         op: Op::Touch { expiry: touch, fetches: false },
     };
     if let WriteProgress::Wait =
-        context.send(&write, ReplyTemplate { verb: Verb::Unasked, silent: true }, &[])
+        context.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[])
     {
         return Flow::Wait;
     }
     let read_context = context.read_context();
-    read_context.note_fetch(key.bytes, &Lookup::Hit(*record));
+    read_context.report_read(key.bytes, &Lookup::Hit(*record));
     count_hit(flags, read_context);
     // The touch may not have reached the key's owner yet; then the record still has its old expiry.
     push_record(
@@ -172,11 +174,11 @@ fn touch_into_past(
         read_context,
         context.sink(),
     );
-    Flow::Taken(command.line_bytes)
+    Flow::Consumed(command.line_bytes)
 }
 
 /// Encodes the reply after the key's owner has executed a touch or a vivify.
-fn answer_written(
+fn encode_after_write(
     key: &Key<'_>,
     flags: &Flags<'_>,
     outcome: &Outcome,
@@ -191,15 +193,15 @@ fn answer_written(
             record: None,
             expiry_before: Expiry::NEVER,
             expiry_touched: at(flags.touch).unwrap_or(outcome.expiry),
-            expiry_made: at(flags.vivify),
-            cas: read_context.shown(outcome.cas),
+            expiry_created: at(flags.vivify),
+            cas: read_context.visible_cas(outcome.cas),
         };
         push_shown(&shown, &plain, key, read_context, output);
         // The reply counts as a fetch of the new record, unless a later write has already replaced
         // it.
-        let made = read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now);
-        read_context.sample(key.bytes, &made);
-        if let Lookup::Hit(record) = made
+        let created = read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now);
+        read_context.sample(key.bytes, &created);
+        if let Lookup::Hit(record) = created
             && !plain.keeps_access
             && record.cas() == outcome.cas
         {
@@ -230,13 +232,13 @@ fn answer_written(
             );
         }
         Lookup::Miss(_) if flags.touch.is_some() => {
-            answer_missed_touch(key, flags, read_context, output)
+            encode_missed_touch(key, flags, read_context, output)
         }
-        miss => answer_plain(miss, &plain, key, read_context, output),
+        miss => encode_plain_get(miss, &plain, key, read_context, output),
     }
 }
 
-fn answer_missed_touch(
+fn encode_missed_touch(
     key: &Key<'_>,
     flags: &Flags<'_>,
     read_context: ReadContext<'_>,

@@ -1,11 +1,11 @@
-//! `ms <key> <bytes> <flag>*`, then the data block.
+//! The meta set command: `ms <key> <bytes> <flag>*`, followed by a data block.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Op, Outcome, Status, Store, StoreMode, Write};
 
 use crate::command::text::store;
-use crate::command::text::store::{Data, RefusedStore};
+use crate::command::text::store::{DataBlock, IncompleteStore};
 use crate::context::{CommandContext, Flow, WriteProgress};
 use crate::reply::meta::{push_key, push_number, push_token};
 use crate::reply::{
@@ -17,25 +17,26 @@ use crate::wire::line::{CommandLine, Tokens};
 
 const BAD_MODE: &[u8] = b"CLIENT_ERROR invalid mode for ms M token\r\n";
 /// Number of tokens before the flags.
-const WORDS: usize = 3;
+const TOKENS_BEFORE_FLAGS: usize = 3;
 
 /// Parses and executes the command.
 pub fn set(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let mut tokens = Tokens::of(command.args);
-    let (Some(word), Some(bytes)) = (tokens.next(), tokens.next()) else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+    let (Some(key_token), Some(bytes)) = (tokens.next(), tokens.next()) else {
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let Some(bytes) = store::parse_data_bytes(bytes) else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = match Flags::parse(word, tokens.rest(), WORDS, &mut room) {
-        Ok(parsed) => parsed,
-        Err(line) if !are_letters(tokens.rest()) => {
-            return context.answer(line, command.line_bytes);
-        }
-        Err(line) => return context.refuse_data(false, line, command.line_bytes, bytes),
-    };
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) =
+        match Flags::parse(key_token, tokens.rest(), TOKENS_BEFORE_FLAGS, &mut key_buffer) {
+            Ok(parsed) => parsed,
+            Err(line) if !are_letters(tokens.rest()) => {
+                return context.reply(line, command.line_bytes);
+            }
+            Err(line) => return context.refuse_data(false, line, command.line_bytes, bytes),
+        };
     let Some(mode) = mode(&flags) else {
         return context.refuse_data(false, BAD_MODE, command.line_bytes, bytes);
     };
@@ -43,34 +44,36 @@ pub fn set(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
     if !context.session.shared.options.fits(key.bytes, flags.client_flags, bytes) {
         let store = store_of(&flags, mode, &[], context.read_context());
         let status = Status::TooLarge;
-        let refused = RefusedStore { hash, key: key.bytes, store, removes: true, bytes, status };
+        let refused =
+            IncompleteStore { hash, key: key.bytes, store, removes_old_value: true, bytes, status };
         return store::refuse(context, &refused, false, command.line_bytes);
     }
-    let (read_context, arrived) = (context.read_context(), context.arrived());
-    let (value, command_bytes) = match Data::of(command, bytes, arrived) {
-        Data::Whole(value, command_bytes) => (value, command_bytes),
-        Data::Missing => {
+    let (read_context, uploaded) = (context.read_context(), context.uploaded());
+    let (value, command_bytes) = match DataBlock::of(command, bytes, uploaded) {
+        DataBlock::Complete(value, command_bytes) => (value, command_bytes),
+        DataBlock::Incomplete => {
             let store = store_of(&flags, mode, &[], read_context);
-            let (removes, status) = (mode == StoreMode::Set, Status::NoMemory);
-            let store = RefusedStore { hash, key: key.bytes, store, removes, bytes, status };
+            let (removes_old_value, status) = (mode == StoreMode::Set, Status::NoMemory);
+            let store =
+                IncompleteStore { hash, key: key.bytes, store, removes_old_value, bytes, status };
             return store::receive(context, &store, false, command.line_bytes);
         }
-        Data::BadEnd(command_bytes) => {
+        DataBlock::BadTerminator(command_bytes) => {
             context.session.counters.cmd_set.add(1);
-            return context.answer(BAD_DATA, command_bytes);
+            return context.reply(BAD_DATA, command_bytes);
         }
     };
-    let store = Store { incoming: arrived, ..store_of(&flags, mode, value, read_context) };
+    let store = Store { incoming: uploaded, ..store_of(&flags, mode, value, read_context) };
     let write = Write { hash, key: key.bytes, op: Op::Store(store) };
     match context.send(&write, ReplyTemplate { verb: Verb::MetaSet, silent: false }, command.args) {
         WriteProgress::Wait => return Flow::Wait,
-        WriteProgress::Away => {}
+        WriteProgress::Pending => {}
         WriteProgress::Done(outcome) => {
-            answer(&key, &flags, bytes, &outcome, read_context, context.sink())
+            encode_reply(&key, &flags, bytes, &outcome, read_context, context.sink())
         }
     }
     context.session.counters.cmd_set.add(1);
-    Flow::Taken(command_bytes)
+    Flow::Consumed(command_bytes)
 }
 
 /// Encodes the reply to an `ms` that another worker has executed. `text` is the line after the
@@ -82,12 +85,12 @@ pub fn encode_deferred_reply(
     output: &mut SendBuffer,
 ) {
     let mut tokens = Tokens::of(text);
-    let word = tokens.next().unwrap_or_default();
+    let key_token = tokens.next().unwrap_or_default();
     let bytes = tokens.next().and_then(store::parse_data_bytes).unwrap_or_default();
-    let mut room = [0; KEY_BYTES_MAX];
-    let (key, flags) = Flags::parse(word, tokens.rest(), WORDS, &mut room)
+    let mut key_buffer = [0; KEY_BYTES_MAX];
+    let (key, flags) = Flags::parse(key_token, tokens.rest(), TOKENS_BEFORE_FLAGS, &mut key_buffer)
         .expect("the same text was parsed before its write was sent");
-    answer(&key, &flags, bytes, outcome, read_context, output);
+    encode_reply(&key, &flags, bytes, outcome, read_context, output);
 }
 
 fn mode(flags: &Flags<'_>) -> Option<StoreMode> {
@@ -101,7 +104,7 @@ fn mode(flags: &Flags<'_>) -> Option<StoreMode> {
     }
 }
 
-fn joins(mode: StoreMode) -> bool {
+fn concatenates(mode: StoreMode) -> bool {
     matches!(mode, StoreMode::Append | StoreMode::Prepend)
 }
 
@@ -111,7 +114,7 @@ fn store_of<'v>(
     value: &'v [u8],
     read_context: ReadContext<'_>,
 ) -> Store<'v> {
-    let compare = flags.compare.map(|cas| read_context.comparable(cas));
+    let compare = flags.compare.map(|cas| read_context.comparable_cas(cas));
     Store {
         value,
         incoming: None,
@@ -125,18 +128,18 @@ fn store_of<'v>(
             StoreMode::Add => None,
             StoreMode::Set | StoreMode::Replace => compare,
         },
-        explicit_cas: read_context.settable(flags.explicit_cas),
-        invalidate: flags.has(b'I') && !joins(mode) && mode != StoreMode::Add,
+        explicit_cas: read_context.settable_cas(flags.explicit_cas),
+        invalidate: flags.has(b'I') && !concatenates(mode) && mode != StoreMode::Add,
         vivify: flags
             .vivify
-            .filter(|_| joins(mode))
+            .filter(|_| concatenates(mode))
             .map(|exptime| expiry(exptime, read_context.now)),
     }
 }
 
 /// Updates the counters and encodes the reply. `bytes` is the length of the data that the client
 /// sent.
-fn answer(
+fn encode_reply(
     key: &Key<'_>,
     flags: &Flags<'_>,
     bytes: usize,
@@ -145,28 +148,28 @@ fn answer(
     output: &mut SendBuffer,
 ) {
     let mode = mode(flags).unwrap_or(StoreMode::Set);
-    if flags.compare.is_some() && !joins(mode) && mode != StoreMode::Add {
+    if flags.compare.is_some() && !concatenates(mode) && mode != StoreMode::Add {
         read_context.counters.count_compare(outcome.status);
     }
-    if !joins(mode) {
+    if !concatenates(mode) {
         read_context.counters.count_refusal(outcome.status);
     }
-    let word: &[u8] = match outcome.status {
+    let code: &[u8] = match outcome.status {
         Status::Stored | Status::Created if flags.has(b'q') => return,
         Status::Stored | Status::Created => b"HD",
         Status::Exists => b"EX",
-        Status::NotFound if !joins(mode) => b"NF",
-        Status::TooLarge if !joins(mode) => return output.push(TOO_LARGE),
-        Status::NoMemory if !joins(mode) => return output.push(NO_MEMORY_TO_STORE),
+        Status::NotFound if !concatenates(mode) => b"NF",
+        Status::TooLarge if !concatenates(mode) => return output.push(TOO_LARGE),
+        Status::NoMemory if !concatenates(mode) => return output.push(NO_MEMORY_TO_STORE),
         _ => b"NS",
     };
-    output.push(word);
-    let is_stored = word == b"HD";
+    output.push(code);
+    let is_stored = code == b"HD";
     for token in flags.tokens() {
         match token[0] {
             b'c' => push_number(
                 b'c',
-                if is_stored { read_context.shown(outcome.cas) } else { 0 },
+                if is_stored { read_context.visible_cas(outcome.cas) } else { 0 },
                 output,
             ),
             b's' => push_number(

@@ -24,8 +24,7 @@ const MEMLIMIT_NOT_BYTES: &[u8] = b"MEMLIMIT_ADJUST_FAILED input value is megaby
 const MEMLIMIT_FORBIDDEN: &[u8] = b"CLIENT_ERROR lowering the limit not allowed\r\n";
 const MEMLIMIT_REFUSED: &[u8] = b"MEMLIMIT_ADJUST_FAILED out of bounds or unable to adjust\r\n";
 
-/// `flush_all [delay] [noreply]`: removes everything that was stored up to now, or up to a later
-/// second.
+/// `flush_all [delay] [noreply]`: invalidates all records, immediately or after a delay.
 pub fn flush_all(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let silent = is_noreply(command.args);
     let words = Tokens::of(command.args).count() - usize::from(silent);
@@ -38,13 +37,13 @@ pub fn flush_all(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<
     }
     context.session.counters.cmd_flush.add(1);
     if !context.session.shared.options.flush_enabled {
-        return context.answer_unless(silent, FLUSH_FORBIDDEN, command.line_bytes);
+        return context.reply_unless(silent, FLUSH_FORBIDDEN, command.line_bytes);
     }
     let Some(exptime) = exptime else {
-        return context.answer_unless(silent, BAD_EXPTIME, command.line_bytes);
+        return context.reply_unless(silent, BAD_EXPTIME, command.line_bytes);
     };
     if context.session.cluster.is_some() {
-        let verb = Verb::Forwarded { is_read: false, has_value: false, is_listed: false };
+        let verb = Verb::Forwarded { is_read: false, has_value: false, has_more_keys: false };
         return context.forward_to_all(
             &command.input[..command.line_bytes],
             ReplyTemplate { verb, silent },
@@ -54,89 +53,89 @@ pub fn flush_all(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<
     let at = (exptime > 0).then(|| Seconds(expiry(exptime, context.session.now).to_bits()));
     match flush_node(context, at, ReplyTemplate { verb: Verb::Flush, silent }, &[]) {
         WriteProgress::Wait => Flow::Wait,
-        WriteProgress::Away => Flow::Taken(command.line_bytes),
-        WriteProgress::Done(_) => context.answer_unless(silent, OK, command.line_bytes),
+        WriteProgress::Pending => Flow::Consumed(command.line_bytes),
+        WriteProgress::Done(_) => context.reply_unless(silent, OK, command.line_bytes),
     }
 }
 
 /// Whether [`flush_node`] may be called: all earlier writes of this session are complete, so the
 /// flush covers them on every shard.
 pub fn may_flush(context: &CommandContext<'_, '_, '_>) -> bool {
-    context.answers.is_empty()
+    context.pending_replies.is_empty()
 }
 
-/// Flushes all shards of the node. If replicas must confirm the flush, `form` and `text` produce
-/// the reply later.
+/// Flushes all shards of the node. If replicas must confirm the flush, `template` and `text`
+/// produce the reply later.
 pub fn flush_node(
     context: &mut CommandContext<'_, '_, '_>,
     at: Option<Seconds>,
-    form: ReplyTemplate,
+    template: ReplyTemplate,
     text: &[u8],
 ) -> WriteProgress {
     let write = Write { hash: KeyHash(0), key: &[], op: Op::Flush { at } };
-    context.send_to(context.session.shard.id(), &write, form, text)
+    context.send_to(context.session.shard.id(), &write, template, text)
 }
 
-/// `version`.
+/// `version`: replies with [`MEMCACHED_VERSION`].
 pub fn version(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     for part in [b"VERSION ", MEMCACHED_VERSION.as_bytes(), b"\r\n"] {
         context.sink().push(part);
     }
-    Flow::Taken(command.line_bytes)
+    Flow::Consumed(command.line_bytes)
 }
 
-/// `config get cluster`: the list of nodes, for clients that divide the keys themselves. Only in a
+/// `config get cluster`: the list of nodes, for clients that route keys themselves. Only in a
 /// cluster.
 pub fn config(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     if !Tokens::of(command.args).eq([&b"get"[..], b"cluster"]) {
-        return context.answer(UNKNOWN, command.line_bytes);
+        return context.reply(UNKNOWN, command.line_bytes);
     }
     let list = context.session.cluster.as_ref().map_or(&[][..], |cluster| cluster.node_list);
-    let sink = context.answers.sink(context.output);
+    let sink = context.pending_replies.sink(context.output);
     sink.push(format!("CONFIG cluster 0 {}\r\n", list.len()).as_bytes());
     sink.push(list);
     sink.push(b"\r\nEND\r\n");
-    Flow::Taken(command.line_bytes)
+    Flow::Consumed(command.line_bytes)
 }
 
-/// `verbosity <level> [noreply]`.
+/// `verbosity <level> [noreply]`: sets the log level.
 pub fn verbosity(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let silent = is_noreply(command.args);
     let Some(level) = Tokens::of(command.args).next().and_then(parse_u32) else {
-        return context.answer_unless(silent, BAD_FORMAT, command.line_bytes);
+        return context.reply_unless(silent, BAD_FORMAT, command.line_bytes);
     };
     let level = level.min(u32::from(VERBOSITY_MAX)) as u8;
     context.session.node.set_verbosity(level);
-    context.answer_unless(silent, OK, command.line_bytes)
+    context.reply_unless(silent, OK, command.line_bytes)
 }
 
-/// `stats [what]`.
+/// `stats [args]`: replies with a report, or starts a stream if the report is a dump.
 pub fn stats(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
-    let what = trim_spaces(command.args);
-    if let Some(form) = stats::dump(&context.session.shared.options, what) {
+    let args = trim_spaces(command.args);
+    if let Some(format) = stats::dump(&context.session.shared.options, args) {
         if context.is_datagram {
-            return context.answer(UNKNOWN, command.line_bytes);
+            return context.reply(UNKNOWN, command.line_bytes);
         }
         return if context.may_take_over() {
-            context.dump(form, None, command.line_bytes)
+            context.dump(format, None, command.line_bytes)
         } else {
             Flow::Wait
         };
     }
     // Writes on other workers are only counted by prefix when their outcomes arrive.
-    if what.starts_with(b"detail") && !context.may_take_over() {
+    if args.starts_with(b"detail") && !context.may_take_over() {
         return Flow::Wait;
     }
-    if !context.is_datagram && stats::asks_for_prefixes(&context.session.shared.options, what) {
+    if !context.is_datagram && stats::requests_prefix_dump(&context.session.shared.options, args) {
         return context.take_over(Stream::Prefixes(PrefixDump::default()), command.line_bytes);
     }
-    let sink = context.answers.sink(context.output);
-    if !stats::report(context.session, what, &mut sink.bytes) {
+    let sink = context.pending_replies.sink(context.output);
+    if !stats::report(context.session, args, &mut sink.bytes) {
         sink.push(UNKNOWN);
     }
     // `stats detail on` already applies to the next command.
     context.read_context.observer = context.session.observer();
-    Flow::Taken(command.line_bytes)
+    Flow::Consumed(command.line_bytes)
 }
 
 /// Removes spaces at both ends, but not tabs.
@@ -161,10 +160,10 @@ pub fn debugtime(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<
         word => word.and_then(parse_i64).map(ClockChange::Move),
     };
     let Some(change) = change else {
-        return context.answer_unless(silent, UNKNOWN, command.line_bytes);
+        return context.reply_unless(silent, UNKNOWN, command.line_bytes);
     };
     context.session.node.change_clock(change);
-    context.answer_unless(silent, OK, command.line_bytes)
+    context.reply_unless(silent, OK, command.line_bytes)
 }
 
 /// `cache_memlimit <mebibytes> [noreply]`. Lowering the limit evicts records, so `-F` forbids it.
@@ -182,13 +181,13 @@ pub fn cache_memlimit(context: &mut CommandContext<'_, '_, '_>, command: Command
             _ => MEMLIMIT_REFUSED,
         },
     };
-    context.answer_unless(silent, line, command.line_bytes)
+    context.reply_unless(silent, line, command.line_bytes)
 }
 
 /// `refresh_certs`: reloads the certificates for new connections. Another thread reads the files.
 pub fn refresh_certs(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     if context.is_datagram {
-        return context.answer(UNKNOWN, command.line_bytes);
+        return context.reply(UNKNOWN, command.line_bytes);
     }
     if !context.may_take_over() {
         return Flow::Wait;
@@ -200,17 +199,17 @@ pub fn refresh_certs(context: &mut CommandContext<'_, '_, '_>, command: CommandL
     context.take_over(Stream::Delayed(reply), command.line_bytes)
 }
 
-/// `shutdown [graceful]`: finishes open requests and exits. With `graceful`, the next start reuses
-/// the memory file.
+/// `shutdown [graceful]`: finishes pending requests and exits. With `graceful`, the next start
+/// reuses the memory file.
 pub fn shutdown(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let silent = is_noreply(command.args);
     if !context.session.shared.options.shutdown_enabled {
-        return context.answer_unless(silent, SHUTDOWN_DISABLED, command.line_bytes);
+        return context.reply_unless(silent, SHUTDOWN_DISABLED, command.line_bytes);
     }
     let keeps_memory = match Tokens::of(command.args).rest() {
         b"" => false,
         b"graceful" => true,
-        _ => return context.answer_unless(silent, BAD_SHUTDOWN_MODE, command.line_bytes),
+        _ => return context.reply_unless(silent, BAD_SHUTDOWN_MODE, command.line_bytes),
     };
     context.session.node.shut_down(keeps_memory);
     Flow::Close

@@ -11,7 +11,7 @@ use crate::wire::number::{parse_u64, push_u64};
 
 const BAD_DELTA: &[u8] = b"CLIENT_ERROR invalid numeric delta argument\r\n";
 
-/// Parses and executes either command.
+/// Parses and executes `incr` or `decr`.
 pub fn arithmetic(
     context: &mut CommandContext<'_, '_, '_>,
     command: CommandLine<'_>,
@@ -19,14 +19,14 @@ pub fn arithmetic(
 ) -> Flow {
     let mut tokens = Tokens::of(command.args);
     let (Some(key), Some(delta)) = (tokens.next(), tokens.next()) else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let silent = is_noreply(command.args);
     if !is_key(key) {
-        return context.answer_unless(silent, BAD_FORMAT, command.line_bytes);
+        return context.reply_unless(silent, BAD_FORMAT, command.line_bytes);
     }
     let Some(delta) = parse_u64(delta) else {
-        return context.answer_unless(silent, BAD_DELTA, command.line_bytes);
+        return context.reply_unless(silent, BAD_DELTA, command.line_bytes);
     };
     let op = Arithmetic {
         delta,
@@ -38,14 +38,14 @@ pub fn arithmetic(
     };
     let write = Write { hash: KeyHash::of(key), key, op: Op::Arithmetic(op) };
     let verb = if decrement { Verb::Decrement } else { Verb::Increment };
-    let (form, counters) = (ReplyTemplate { verb, silent }, context.session.counters);
-    context.execute(&write, form, &[], command.line_bytes, |outcome, output| {
-        answer(outcome, decrement, silent, counters, output)
+    let (template, counters) = (ReplyTemplate { verb, silent }, context.session.counters);
+    context.execute(&write, template, &[], command.line_bytes, |outcome, output| {
+        encode_reply(outcome, decrement, silent, counters, output)
     })
 }
 
 /// Updates the counters and encodes the reply.
-pub fn answer(
+pub fn encode_reply(
     outcome: &Outcome,
     decrement: bool,
     silent: bool,

@@ -8,7 +8,7 @@
 
 use memchr::memchr;
 
-use crate::command::text::store::Data;
+use crate::command::text::store::DataBlock;
 use crate::context::{CommandContext, Flow, Login};
 use crate::limits::{AUTH_BYTES_MAX, LINE_BYTES_MAX};
 use crate::node_control::Misuse;
@@ -21,8 +21,8 @@ const BAD_TERMINATION: &[u8] = b"CLIENT_ERROR bad command line termination\r\n";
 const BAD_TOKEN: &[u8] = b"CLIENT_ERROR bad authentication token format\r\n";
 const FAILURE: &[u8] = b"CLIENT_ERROR authentication failure\r\n";
 
-/// The connection is closed on shorter lines, counted without `\n`, because they cannot be a
-/// command.
+/// Minimum length of a line, without its `\n`. A shorter one cannot be a login and closes the
+/// connection.
 const COMMAND_BYTES_MIN: usize = 6;
 
 /// Executes the command at the start of `input` for a client that is not logged in. Only the login
@@ -36,7 +36,7 @@ pub fn authenticate(
         return if input.len() > LINE_BYTES_MAX {
             Flow::Close
         } else {
-            Flow::More(input.len() + 1)
+            Flow::NeedInput(input.len() + 1)
         };
     };
     if end < COMMAND_BYTES_MIN {
@@ -47,16 +47,16 @@ pub fn authenticate(
     let command = CommandLine { args: line, input, line_bytes: end + 1 };
     let bytes = Tokens::of(line).nth(4).and_then(parse_u32).map(|bytes| bytes as usize);
     let Some(bytes) = bytes.filter(|_| line.starts_with(b"set")) else {
-        return context.answer(UNAUTHENTICATED, command.line_bytes);
+        return context.reply(UNAUTHENTICATED, command.line_bytes);
     };
     if bytes > AUTH_BYTES_MAX {
-        return context.answer(TOO_LONG, command.line_bytes);
+        return context.reply(TOO_LONG, command.line_bytes);
     }
-    let taken = command.line_bytes + bytes + 2;
-    match Data::of(command, bytes, None) {
-        Data::Missing => Flow::More(taken),
-        Data::BadEnd(_) => context.answer(BAD_TERMINATION, taken),
-        Data::Whole(token, _) => check(context, token, taken, login),
+    let consumed = command.line_bytes + bytes + 2;
+    match DataBlock::of(command, bytes, None) {
+        DataBlock::Incomplete => Flow::NeedInput(consumed),
+        DataBlock::BadTerminator(_) => context.reply(BAD_TERMINATION, consumed),
+        DataBlock::Complete(token, _) => check(context, token, consumed, login),
     }
 }
 
@@ -64,21 +64,21 @@ pub fn authenticate(
 fn check(
     context: &mut CommandContext<'_, '_, '_>,
     token: &[u8],
-    taken: usize,
+    consumed: usize,
     login: &mut Login,
 ) -> Flow {
     let Some(end) = memchr(b' ', token) else {
-        return context.answer(BAD_TOKEN, taken);
+        return context.reply(BAD_TOKEN, consumed);
     };
     let (user, password) = (&token[..end], &token[end + 1..]);
     let session = &context.session;
     session.counters.auth_cmds.add(1);
     if session.node.admits(user, password) {
         *login = Login::Done;
-        return context.answer(b"STORED\r\n", taken);
+        return context.reply(b"STORED\r\n", consumed);
     }
     session.counters.auth_errors.add(1);
     let misuse = Misuse::FailedLogin("unknown user or wrong password");
     session.node.log_misuse(session.session_id, session.now, misuse);
-    context.answer(FAILURE, taken)
+    context.reply(FAILURE, consumed)
 }

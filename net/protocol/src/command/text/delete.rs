@@ -16,26 +16,27 @@ const USAGE: &[u8] = b"CLIENT_ERROR bad command line format.  Usage: delete <key
 pub fn delete(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let mut tokens = Tokens::of(command.args);
     let Some(key) = tokens.next() else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let surplus = tokens.rest();
     // This also applies if `noreply` is the key.
     let silent = is_noreply(command.args);
-    if !surplus.is_empty() && !is_tolerated(tokens) {
-        return context.answer_unless(silent, USAGE, command.line_bytes);
+    if !surplus.is_empty() && !is_valid_suffix(tokens) {
+        return context.reply_unless(silent, USAGE, command.line_bytes);
     }
     if !is_key(key) {
-        return context.answer_unless(silent, BAD_FORMAT, command.line_bytes);
+        return context.reply_unless(silent, BAD_FORMAT, command.line_bytes);
     }
     let write = Write { hash: KeyHash::of(key), key, op: Op::Delete(Delete::default()) };
-    let (form, counters) = (ReplyTemplate { verb: Verb::Delete, silent }, context.session.counters);
-    context.execute(&write, form, &[], command.line_bytes, |outcome, output| {
-        answer(outcome, silent, counters, output)
+    let (template, counters) =
+        (ReplyTemplate { verb: Verb::Delete, silent }, context.session.counters);
+    context.execute(&write, template, &[], command.line_bytes, |outcome, output| {
+        encode_reply(outcome, silent, counters, output)
     })
 }
 
 /// Updates the counters and encodes the reply.
-pub fn answer(
+pub fn encode_reply(
     outcome: &Outcome,
     silent: bool,
     counters: &CommandCounters,
@@ -52,8 +53,8 @@ pub fn answer(
     }
 }
 
-/// `0`, `noreply` or `0 noreply`.
-fn is_tolerated(mut tokens: Tokens<'_>) -> bool {
+/// Whether the arguments after the key are `0`, `noreply` or `0 noreply`.
+fn is_valid_suffix(mut tokens: Tokens<'_>) -> bool {
     match (tokens.next(), tokens.next(), tokens.next()) {
         (Some(only), None, _) => only == b"0" || only == b"noreply",
         (Some(delay), Some(last), None) => delay == b"0" && last == b"noreply",

@@ -1,4 +1,4 @@
-//! `get`, `gets`, `gat`, `gats`.
+//! The reads of the classic text protocol: `get`, `gets`, `gat` and `gats`.
 //!
 //! ```text
 //! get <key>+                    VALUE <key> <flags> <bytes>[ <cas>]
@@ -10,7 +10,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Expiry, KeyHash, Lookup, Outcome};
 
 use crate::context::read_batch::ReadReply;
-use crate::context::touching::{Touched, found};
+use crate::context::touching::{TouchProgress, read_after_touch};
 use crate::context::{CommandContext, Flow, KeyList};
 use crate::reply::{BAD_FORMAT, ReadContext, ReplyTemplate, Verb, refused, text};
 use crate::wire::exptime::expiry;
@@ -19,7 +19,7 @@ use crate::wire::number::parse_i64;
 
 const BAD_EXPTIME: &[u8] = b"CLIENT_ERROR invalid exptime argument\r\n";
 
-/// `get` and `gets`.
+/// Parses and executes `get`, or `gets` if `cas` is set.
 #[inline]
 pub fn get<'i>(
     context: &mut CommandContext<'_, 'i, '_>,
@@ -28,12 +28,12 @@ pub fn get<'i>(
 ) -> Flow {
     let keys = Tokens::of(command.args).rest();
     if keys.is_empty() || !are_keys(keys) {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     }
-    walk(context, command, keys, KeyList { cas, touch: None })
+    execute_keys(context, command, keys, KeyList { cas, touch: None })
 }
 
-/// `gat` and `gats`.
+/// Parses and executes `gat`, or `gats` if `cas` is set.
 pub fn get_and_touch<'i>(
     context: &mut CommandContext<'_, 'i, '_>,
     command: CommandLine<'i>,
@@ -41,31 +41,31 @@ pub fn get_and_touch<'i>(
 ) -> Flow {
     let mut tokens = Tokens::of(command.args);
     let Some(exptime) = tokens.next() else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let keys = tokens.rest();
     if keys.is_empty() {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     }
     let Some(exptime) = parse_i64(exptime) else {
-        return context.answer(BAD_EXPTIME, command.line_bytes);
+        return context.reply(BAD_EXPTIME, command.line_bytes);
     };
     if !are_keys(keys) {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     }
-    // Other nodes of a cluster decide about their own keys.
-    if Tokens::of(keys).any(|key| !context.is_elsewhere(KeyHash::of(key)))
-        && let Some(refusal) = context.session.refuse()
+    // A refusal applies only to keys that this node serves. The others are forwarded.
+    if Tokens::of(keys).any(|key| !context.is_served_elsewhere(KeyHash::of(key)))
+        && let Some(refusal) = context.session.check_refusal()
     {
-        return context.answer(refused::line(refusal), command.line_bytes);
+        return context.reply(refused::line(refusal), command.line_bytes);
     }
     let touch = Some(expiry(exptime, context.session.now));
-    walk(context, command, keys, KeyList { cas, touch })
+    execute_keys(context, command, keys, KeyList { cas, touch })
 }
 
 /// Executes the command for each of `keys`, the rest of its line.
 #[inline]
-pub fn walk<'i>(
+pub fn execute_keys<'i>(
     context: &mut CommandContext<'_, 'i, '_>,
     command: CommandLine<'i>,
     keys: &'i [u8],
@@ -75,28 +75,28 @@ pub fn walk<'i>(
     loop {
         let rest = tokens.rest();
         let Some(key) = tokens.next() else {
-            return Flow::Taken(command.line_bytes);
+            return Flow::Consumed(command.line_bytes);
         };
         let last = tokens.rest().is_empty();
         // `rest` is part of the command's input, so the difference of their addresses is the key's
         // offset.
-        let taken = rest.as_ptr().addr() - command.input.as_ptr().addr();
+        let consumed = rest.as_ptr().addr() - command.input.as_ptr().addr();
         let is_done = match list.touch {
-            None => context.read_later(
+            None => context.batch_read(
                 key,
-                context.input_at + taken,
+                context.input_at + consumed,
                 ReadReply::Value { cas: list.cas, last },
             ),
             Some(expiry) => touch_one(context, key, expiry, list.cas, last),
         };
         if !is_done {
-            return Flow::WaitInKeys { taken, keys: list };
+            return Flow::WaitInKeys { consumed, keys: list };
         }
     }
 }
 
 /// Encodes the reply for a key of get or gets that waited for a write.
-pub fn answer_deferred(
+pub fn encode_deferred_read(
     key: &[u8],
     cas: bool,
     last: bool,
@@ -104,24 +104,25 @@ pub fn answer_deferred(
     output: &mut SendBuffer,
 ) {
     let found = read_context.reader.get(KeyHash::of(key), key, read_context.now);
-    read_context.note_fetch(key, &found);
-    text::answer(found, cas, read_context, output);
+    read_context.report_read(key, &found);
+    text::encode_reply(found, cas, read_context, output);
     if last {
         output.push(text::END);
     }
 }
 
 /// Encodes the reply for a key of gat or gats after another worker has touched it.
-pub fn answer_touched(
+pub fn encode_deferred_touch(
     key: &[u8],
     outcome: &Outcome,
     cas: bool,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    push_touched(found(key, outcome, read_context), cas, read_context, output);
+    push_touched(read_after_touch(key, outcome, read_context), cas, read_context, output);
 }
 
+/// Executes one key of `gat` or `gats`. Returns false if the command has to wait.
 fn touch_one(
     context: &mut CommandContext<'_, '_, '_>,
     key: &[u8],
@@ -129,17 +130,19 @@ fn touch_one(
     cas: bool,
     last: bool,
 ) -> bool {
-    if context.is_elsewhere(KeyHash::of(key)) {
+    if context.is_served_elsewhere(KeyHash::of(key)) {
         return context.forward_touch(key, expiry, cas, last);
     }
     if !context.finish_reads() {
         return false;
     }
-    let form = ReplyTemplate { verb: Verb::GetAndTouch { cas }, silent: false };
-    match context.read_and_touch(key, expiry, form, key) {
-        Touched::Wait => return false,
-        Touched::Away => {}
-        Touched::Found(found) => push_touched(found, cas, context.read_context(), context.sink()),
+    let template = ReplyTemplate { verb: Verb::GetAndTouch { cas }, silent: false };
+    match context.read_and_touch(key, expiry, template, key) {
+        TouchProgress::Wait => return false,
+        TouchProgress::Pending => {}
+        TouchProgress::Found(found) => {
+            push_touched(found, cas, context.read_context(), context.sink())
+        }
     }
     if last {
         context.sink().push(text::END);

@@ -27,29 +27,33 @@ pub fn parse_data_bytes(token: &[u8]) -> Option<usize> {
 }
 
 /// The state of a command's data block.
-pub enum Data<'i> {
+pub enum DataBlock<'i> {
     /// The data is complete and ends with `\r\n`. Contains the value and the length of the whole
     /// command in the input.
-    Whole(&'i [u8], usize),
+    Complete(&'i [u8], usize),
     /// The data does not end with `\r\n`. Contains the length of the whole command.
-    BadEnd(usize),
+    BadTerminator(usize),
     /// The data is incomplete.
-    Missing,
+    Incomplete,
 }
 
-impl<'i> Data<'i> {
-    /// Reads the data block of `bytes` bytes after the command's line. A large value has `arrived`
-    /// separately; then the input contains only the final `\r\n`.
+impl<'i> DataBlock<'i> {
+    /// Reads the data block of `bytes` bytes after the command's line. If a large value was
+    /// received separately, it is in `uploaded` and the input contains only the final `\r\n`.
     #[inline]
-    pub fn of(command: CommandLine<'i>, bytes: usize, arrived: Option<&'i IncomingRecord>) -> Self {
-        let value_bytes = if arrived.is_some() { 0 } else { bytes };
+    pub fn of(
+        command: CommandLine<'i>,
+        bytes: usize,
+        uploaded: Option<&'i IncomingRecord>,
+    ) -> Self {
+        let value_bytes = if uploaded.is_some() { 0 } else { bytes };
         let end = command.line_bytes + value_bytes + 2;
         match command.input.get(command.line_bytes..end) {
             Some([value @ .., b'\r', b'\n']) => {
-                Data::Whole(arrived.map_or(value, IncomingRecord::value), end)
+                DataBlock::Complete(uploaded.map_or(value, IncomingRecord::value), end)
             }
-            Some(_) => Data::BadEnd(end),
-            None => Data::Missing,
+            Some(_) => DataBlock::BadTerminator(end),
+            None => DataBlock::Incomplete,
         }
     }
 }
@@ -62,7 +66,7 @@ pub fn store(
     mode: StoreMode,
 ) -> Flow {
     let verb = match mode {
-        StoreMode::Append | StoreMode::Prepend => Verb::Join,
+        StoreMode::Append | StoreMode::Prepend => Verb::Concatenate,
         StoreMode::Set | StoreMode::Add | StoreMode::Replace => Verb::Store,
     };
     store_with(context, command, mode, verb)
@@ -87,13 +91,13 @@ fn store_with(
     let (Some(key), Some(flags), Some(exptime), Some(bytes)) =
         (tokens.next(), tokens.next(), tokens.next(), tokens.next())
     else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let Some(bytes) = parse_data_bytes(bytes) else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let silent = !tokens.rest().is_empty() && is_noreply(tokens.rest());
-    // Here memcached truncates exptime to 32 bits; in other commands it refuses larger numbers.
+    // Only the classic stores accept the lenient number syntax of C's `strtol`.
     let (Some(flags), Some(exptime), true) =
         (parse_flags(flags), parse_exptime(exptime), is_key(key))
     else {
@@ -108,45 +112,45 @@ fn store_with(
     };
     let hash = KeyHash::of(key);
     let without_value = |status| {
-        let removes = mode == StoreMode::Set && verb == Verb::Store;
+        let removes_old_value = mode == StoreMode::Set && verb == Verb::Store;
         let store = Store { mode, compare, ..Store::set(&[], flags, Expiry::NEVER) };
-        RefusedStore { hash, key, store, removes, bytes, status }
+        IncompleteStore { hash, key, store, removes_old_value, bytes, status }
     };
     if !context.session.shared.options.fits(key, flags, bytes) {
         return refuse(context, &without_value(Status::TooLarge), silent, command.line_bytes);
     }
-    let arrived = context.arrived();
-    let (value, command_bytes) = match Data::of(command, bytes, arrived) {
-        Data::Whole(value, command_bytes) => (value, command_bytes),
-        Data::Missing => {
+    let uploaded = context.uploaded();
+    let (value, command_bytes) = match DataBlock::of(command, bytes, uploaded) {
+        DataBlock::Complete(value, command_bytes) => (value, command_bytes),
+        DataBlock::Incomplete => {
             return receive(context, &without_value(Status::NoMemory), silent, command.line_bytes);
         }
-        Data::BadEnd(command_bytes) => {
+        DataBlock::BadTerminator(command_bytes) => {
             context.session.counters.cmd_set.add(1);
-            return context.answer_unless(silent, BAD_DATA, command_bytes);
+            return context.reply_unless(silent, BAD_DATA, command_bytes);
         }
     };
     let read_context = context.read_context();
-    let compare = compare.map(|cas| read_context.comparable(cas));
+    let compare = compare.map(|cas| read_context.comparable_cas(cas));
     let expiry = expiry(exptime, read_context.now);
-    let store = Store { mode, compare, incoming: arrived, ..Store::set(value, flags, expiry) };
+    let store = Store { mode, compare, incoming: uploaded, ..Store::set(value, flags, expiry) };
     match context.send(
         &Write { hash, key, op: Op::Store(store) },
         ReplyTemplate { verb, silent },
         &[],
     ) {
         WriteProgress::Wait => return Flow::Wait,
-        WriteProgress::Away => {}
+        WriteProgress::Pending => {}
         WriteProgress::Done(outcome) => {
-            answer(&outcome, verb, silent, read_context.counters, context.sink());
+            encode_reply(&outcome, verb, silent, read_context.counters, context.sink());
         }
     }
     read_context.counters.cmd_set.add(1);
-    Flow::Taken(command_bytes)
+    Flow::Consumed(command_bytes)
 }
 
-/// A store whose value has not arrived, and which is refused if there is no memory.
-pub struct RefusedStore<'k> {
+/// A store whose value has not been received yet, with everything needed to refuse it.
+pub struct IncompleteStore<'k> {
     /// The key's hash.
     pub hash: KeyHash,
     /// The key.
@@ -154,10 +158,10 @@ pub struct RefusedStore<'k> {
     /// The operation, without the value.
     pub store: Store<'static>,
     /// Whether a refusal removes the key's old value.
-    pub removes: bool,
+    pub removes_old_value: bool,
     /// Length of the value.
     pub bytes: usize,
-    /// The reason for a refusal: over `-I`, or no memory.
+    /// The status to report on a refusal: `TooLarge` or `NoMemory`.
     pub status: Status,
 }
 
@@ -165,14 +169,14 @@ pub struct RefusedStore<'k> {
 #[cold]
 pub fn receive(
     context: &mut CommandContext<'_, '_, '_>,
-    store: &RefusedStore<'_>,
+    store: &IncompleteStore<'_>,
     silent: bool,
     line_bytes: usize,
 ) -> Flow {
-    let RefusedStore { hash, key, store: asked, bytes, .. } = *store;
-    let write = Write { hash, key, op: Op::Store(asked) };
+    let IncompleteStore { hash, key, store: requested, bytes, .. } = *store;
+    let write = Write { hash, key, op: Op::Store(requested) };
     context
-        .receive_value(&write, &asked, bytes, line_bytes, line_bytes + bytes + 2)
+        .receive_value(&write, &requested, bytes, line_bytes, line_bytes + bytes + 2)
         .unwrap_or_else(|| refuse(context, store, silent, line_bytes))
 }
 
@@ -180,14 +184,14 @@ pub fn receive(
 /// clients cannot mistake it for the new one.
 pub fn refuse(
     context: &mut CommandContext<'_, '_, '_>,
-    store: &RefusedStore<'_>,
+    store: &IncompleteStore<'_>,
     silent: bool,
     line_bytes: usize,
 ) -> Flow {
-    if store.removes && !remove(context, store.hash, store.key) {
+    if store.removes_old_value && !remove(context, store.hash, store.key) {
         return Flow::Wait;
     }
-    context.note_refused(store.key, store.store, store.bytes, store.status);
+    context.report_refused(store.key, store.store, store.bytes, store.status);
     context.session.counters.count_refusal(store.status);
     let line = if store.status == Status::TooLarge { TOO_LARGE } else { NO_MEMORY_TO_STORE };
     context.refuse_data(silent, line, line_bytes, store.bytes)
@@ -195,20 +199,20 @@ pub fn refuse(
 
 /// Removes the key of a refused store, without a reply. Returns false if the command has to wait.
 pub fn remove(context: &mut CommandContext<'_, '_, '_>, hash: KeyHash, key: &[u8]) -> bool {
-    if context.is_elsewhere(hash) {
+    if context.is_served_elsewhere(hash) {
         return context.forward_removal(hash, key);
     }
     let delete = Delete { is_discard: true, ..Delete::default() };
     let write = Write { hash, key, op: Op::Delete(delete) };
     !matches!(
-        context.send(&write, ReplyTemplate { verb: Verb::Unasked, silent: true }, &[]),
+        context.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[]),
         WriteProgress::Wait
     )
 }
 
 /// Updates the counters and encodes the reply.
 #[inline]
-pub fn answer(
+pub fn encode_reply(
     outcome: &Outcome,
     verb: Verb,
     silent: bool,
@@ -226,7 +230,7 @@ pub fn answer(
     if verb == Verb::CompareAndStore {
         counters.count_compare(outcome.status);
     }
-    if verb != Verb::Join {
+    if verb != Verb::Concatenate {
         counters.count_refusal(outcome.status);
     }
     if !silent {

@@ -16,25 +16,26 @@ const BAD_EXPTIME: &[u8] = b"CLIENT_ERROR invalid exptime argument\r\n";
 pub fn touch(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     let mut tokens = Tokens::of(command.args);
     let (Some(key), Some(exptime)) = (tokens.next(), tokens.next()) else {
-        return context.answer(BAD_FORMAT, command.line_bytes);
+        return context.reply(BAD_FORMAT, command.line_bytes);
     };
     let silent = is_noreply(command.args);
     if !is_key(key) {
-        return context.answer_unless(silent, BAD_FORMAT, command.line_bytes);
+        return context.reply_unless(silent, BAD_FORMAT, command.line_bytes);
     }
     let Some(exptime) = parse_i64(exptime) else {
-        return context.answer_unless(silent, BAD_EXPTIME, command.line_bytes);
+        return context.reply_unless(silent, BAD_EXPTIME, command.line_bytes);
     };
     let expiry = expiry(exptime, context.session.now);
     let write = Write { hash: KeyHash::of(key), key, op: Op::Touch { expiry, fetches: true } };
-    let (form, counters) = (ReplyTemplate { verb: Verb::Touch, silent }, context.session.counters);
-    context.execute(&write, form, &[], command.line_bytes, |outcome, output| {
-        answer(outcome, silent, counters, output)
+    let (template, counters) =
+        (ReplyTemplate { verb: Verb::Touch, silent }, context.session.counters);
+    context.execute(&write, template, &[], command.line_bytes, |outcome, output| {
+        encode_reply(outcome, silent, counters, output)
     })
 }
 
 /// Updates the counters and encodes the reply.
-pub fn answer(
+pub fn encode_reply(
     outcome: &Outcome,
     silent: bool,
     counters: &CommandCounters,

@@ -1,6 +1,6 @@
-//! `slabs` and `lru`, which tune parts of memcached that this node does not have. Arguments are
-//! checked and answered as by a memcached whose pages are all in use. The settings appear in `stats
-//! settings` and have no other effect.
+//! `slabs` and `lru`, which tune parts of memcached that this node does not have. They validate
+//! their arguments and reply like a memcached that has no spare pages. The settings appear in
+//! `stats settings` and have no other effect.
 
 use std::sync::MutexGuard;
 
@@ -38,7 +38,7 @@ pub fn slabs(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
         [b"automove", level, ..] => set_automove(&mut tuning(context), level),
         _ => UNKNOWN,
     };
-    context.answer_unless(is_noreply(command.args), line, command.line_bytes)
+    context.reply_unless(is_noreply(command.args), line, command.line_bytes)
 }
 
 /// `lru tune <hot> <warm> <hot factor> <warm factor>`, `lru mode flat|segmented` and `lru temp_ttl
@@ -53,7 +53,7 @@ pub fn lru(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
         [b"temp_ttl", seconds, ..] => set_temporary(&mut tuning(context), seconds),
         _ => UNKNOWN,
     };
-    context.answer_unless(is_noreply(command.args), line, command.line_bytes)
+    context.reply_unless(is_noreply(command.args), line, command.line_bytes)
 }
 
 fn tuning<'n>(context: &CommandContext<'_, '_, 'n>) -> MutexGuard<'n, Tuning> {

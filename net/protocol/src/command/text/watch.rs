@@ -12,16 +12,16 @@ const TOO_MANY: &[u8] = b"WATCHER_TOO_MANY log watcher limit reached\r\n";
 /// Parses and executes the command.
 pub fn watch(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
     if !context.session.shared.options.watch_enabled || context.is_datagram {
-        return context.answer(FORBIDDEN, command.line_bytes);
+        return context.reply(FORBIDDEN, command.line_bytes);
     }
     if !context.may_take_over() {
         return Flow::Wait;
     }
     let Some(streams) = streams(command.args) else {
-        return context.answer(UNKNOWN, command.line_bytes);
+        return context.reply(UNKNOWN, command.line_bytes);
     };
     match context.session.shared.observers.watch(streams) {
-        Err(_) => context.answer(TOO_MANY, command.line_bytes),
+        Err(_) => context.reply(TOO_MANY, command.line_bytes),
         Ok(watch) => {
             context.output.push(OK);
             context.take_over(Stream::Watch(watch), command.line_bytes)

@@ -1,4 +1,4 @@
-//! Replies to commands that another node executes.
+//! The pending replies to commands that were forwarded to another node.
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Outcome, ShardId, Status};
@@ -14,79 +14,85 @@ impl PendingReplies {
     /// Whether one more command may be forwarded. A reply with a value is not counted as output
     /// before it arrives, so its length is estimated.
     pub fn may_forward(&self, verb: Verb) -> bool {
-        self.waiting.as_ref().is_none_or(|waiting| {
-            let expected = (waiting.reads + 1) * self.forwarded_bytes as usize;
-            let fits = waiting.reads < SESSION_READS_WAITING_MAX && expected <= OUTPUT_BYTES_HIGH;
-            waiting.queue.len() < SESSION_WRITES_WAITING_MAX
-                && (!verb.returns_value() || waiting.reads == 0 || fits)
+        self.backlog.as_ref().is_none_or(|backlog| {
+            let expected = (backlog.reads + 1) * self.forwarded_bytes as usize;
+            let fits = backlog.reads < SESSION_READS_WAITING_MAX && expected <= OUTPUT_BYTES_HIGH;
+            backlog.queue.len() < SESSION_WRITES_WAITING_MAX
+                && (!verb.returns_value() || backlog.reads == 0 || fits)
         })
     }
 
-    /// Adapts the estimate: at once to a longer reply, and slowly to shorter ones.
-    fn note_forwarded(&mut self, bytes: usize) {
+    /// Updates the estimate. It rises immediately with a longer reply, and falls by at most an
+    /// eighth with a shorter one.
+    fn update_estimate(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.forwarded_bytes = bytes.max(self.forwarded_bytes - self.forwarded_bytes / 8);
     }
 
     /// Queues the reply to a command that another node executes, and returns the number of the
     /// command. Until the reply arrives, later commands of the session for the key wait. `shard` is
-    /// the one that would have the key here, `kept` the encoded
-    /// [`RequestTag`] of a binary command, otherwise empty.
+    /// the local shard that the key hashes to. `stored` is the encoded [`RequestTag`] of a binary
+    /// command, and empty for a text command.
     pub fn forward(
         &mut self,
         shard: ShardId,
         key: KeyHash,
         shards: u16,
-        form: ReplyTemplate,
-        kept: &[u8],
+        template: ReplyTemplate,
+        stored: &[u8],
     ) -> u32 {
-        let number = self.ask(shard, key, shards, form.verb, [kept, b"", b""]);
-        let waiting = self.waiting.as_mut().expect("its reply was just queued");
-        waiting.queue.back_mut().expect("its reply was just queued").form = form;
+        let number = self.queue_request(shard, key, shards, template.verb, [stored, b"", b""]);
+        let backlog = self.backlog.as_mut().expect("its reply was just queued");
+        backlog.queue.back_mut().expect("its reply was just queued").template = template;
         number
     }
 
     /// Makes all later commands of the session wait until every reply has been sent.
     pub fn hold_input(&mut self) {
-        self.waiting.as_mut().expect("a reply is pending").holds_input = true;
+        self.backlog.as_mut().expect("a reply is pending").holds_input = true;
     }
 
     /// Records the reply to the command with this number.
     pub fn handle_forwarded(&mut self, number: u32, reply: Result<&[u8], ForwardError>) {
-        let waiting = self.waiting.as_mut().expect("a reply belongs to a pending command");
-        let answer = waiting.queue.iter_mut().find(|answer| answer.ask == Some(number));
-        let answer = answer.expect("each forwarded command has one reply");
-        let is_listed = matches!(answer.form.verb, Verb::Forwarded { is_listed: true, .. });
-        let returns_value = answer.form.verb.returns_value();
-        let text_at = waiting.text.len();
+        let backlog = self.backlog.as_mut().expect("a reply belongs to a pending command");
+        let pending =
+            backlog.queue.iter_mut().find(|pending| pending.request_number == Some(number));
+        let pending = pending.expect("each forwarded command has one reply");
+        let has_more_keys =
+            matches!(pending.template.verb, Verb::Forwarded { has_more_keys: true, .. });
+        let returns_value = pending.template.verb.returns_value();
+        let text_at = backlog.text.len();
         match reply {
-            // The other keys of the line follow. A key without a reply counts as a miss.
-            Ok(reply) if is_listed => {
-                waiting.text.extend_from_slice(reply.strip_suffix(END).unwrap_or_default());
+            // More keys of the line follow, so `END` is removed. An error counts as a miss.
+            Ok(reply) if has_more_keys => {
+                backlog.text.extend_from_slice(reply.strip_suffix(END).unwrap_or_default());
             }
-            Ok(reply) => waiting.text.extend_from_slice(reply),
-            Err(_) if is_listed || answer.form.silent => {}
+            Ok(reply) => backlog.text.extend_from_slice(reply),
+            Err(_) if has_more_keys || pending.template.silent => {}
             Err(error) => {
-                let error = encode(error, &waiting.text[answer.text.clone()]);
-                waiting.text.extend_from_slice(&error);
+                let error = encode(error, &backlog.text[pending.text.clone()]);
+                backlog.text.extend_from_slice(&error);
             }
         }
-        answer.text = text_at..waiting.text.len();
-        waiting.finish(|answer| answer.ask == Some(number), &Outcome::bare(Status::Stored));
+        pending.text = text_at..backlog.text.len();
+        backlog.finish(
+            |pending| pending.request_number == Some(number),
+            &Outcome::bare(Status::Stored),
+        );
         if let (true, Ok(reply)) = (returns_value, reply) {
-            self.note_forwarded(reply.len());
+            self.update_estimate(reply.len());
         }
     }
 }
 
-/// Encodes an error for the protocol of the command. `kept` as for [`PendingReplies::forward`].
+/// Encodes an error for the protocol of the command. `stored` as for [`PendingReplies::forward`].
 #[cold]
-fn encode(error: ForwardError, kept: &[u8]) -> Vec<u8> {
-    if kept.is_empty() {
+fn encode(error: ForwardError, stored: &[u8]) -> Vec<u8> {
+    if stored.is_empty() {
         return [b"SERVER_ERROR ", error.text(), b"\r\n"].concat();
     }
     let mut output = SendBuffer::default();
-    let (tag, _) = RequestTag::from_bytes(kept);
+    let (tag, _) = RequestTag::from_bytes(stored);
     frame::push_error_text(tag, frame::FrameStatus::Temporary, error.text(), &mut output);
     output.bytes
 }

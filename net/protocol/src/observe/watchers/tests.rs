@@ -3,7 +3,7 @@
 use ringcache_engine::Now;
 use ringcache_engine::send_buffer::SendBuffer;
 
-use super::{TooMany, Watch, Watchers};
+use super::{TooManyWatchers, Watch, Watchers};
 use crate::limits::WATCHERS_MAX;
 use crate::observe::Streams;
 use crate::observe::events::{Events, FetchResult, WatchEvent};
@@ -11,18 +11,18 @@ use crate::observe::events::{Events, FetchResult, WatchEvent};
 const NOW: Now = Now::from_unix_millis(7_004);
 
 fn fetch(key: &[u8]) -> WatchEvent<'_> {
-    WatchEvent::Fetch { key, got: FetchResult::Found { value_bytes: 3 }, socket: 9 }
+    WatchEvent::Fetch { key, result: FetchResult::Found { value_bytes: 3 }, socket: 9 }
 }
 
-fn take(watchers: &Watchers, keys: &[&str]) -> Streams {
-    let mut noted = Events::new(10_000);
-    keys.iter().for_each(|key| noted.push(&fetch(key.as_bytes())));
+fn distribute(watchers: &Watchers, keys: &[&str]) -> Streams {
+    let mut events = Events::new(10_000);
+    keys.iter().for_each(|key| events.push(&fetch(key.as_bytes())));
     let mut wanted = Streams(0);
-    watchers.take(&mut noted, NOW, |all| wanted = all);
+    watchers.distribute(&mut events, NOW, |all| wanted = all);
     wanted
 }
 
-fn watch(watchers: &Watchers, streams: Streams) -> Result<Watch, TooMany> {
+fn watch(watchers: &Watchers, streams: Streams) -> Result<Watch, TooManyWatchers> {
     watchers.add(streams, |_| ())
 }
 
@@ -37,7 +37,10 @@ fn each_watcher_gets_its_streams() {
     let watchers = Watchers::new(10_000);
     let fetchers = watch(&watchers, Streams::FETCHERS).ok().unwrap();
     let evictions = watch(&watchers, Streams::EVICTIONS).ok().unwrap();
-    assert_eq!(take(&watchers, &["a b", "c"]), Streams(Streams::FETCHERS.0 | Streams::EVICTIONS.0));
+    assert_eq!(
+        distribute(&watchers, &["a b", "c"]),
+        Streams(Streams::FETCHERS.0 | Streams::EVICTIONS.0)
+    );
     let line = |number: u32, key: &str| {
         format!(
             "ts=7.004000 gid={number} type=item_get key={key} status=found clsid=1 cfd=9 size=3\n"
@@ -47,7 +50,7 @@ fn each_watcher_gets_its_streams() {
     assert_eq!(sent(&fetchers), "");
     assert_eq!(sent(&evictions), "");
     drop(fetchers);
-    assert_eq!(take(&watchers, &[]), Streams::EVICTIONS);
+    assert_eq!(distribute(&watchers, &[]), Streams::EVICTIONS);
     let counts = watchers.counts();
     assert_eq!((counts.written, counts.sent, counts.watchers), (2, 2, 1));
 }
@@ -56,14 +59,14 @@ fn each_watcher_gets_its_streams() {
 fn a_slow_watcher_learns_how_many_events_it_missed() {
     let watchers = Watchers::new(300);
     let slow = watch(&watchers, Streams::FETCHERS).ok().unwrap();
-    take(&watchers, &["key"; 10]);
+    distribute(&watchers, &["key"; 10]);
     let first = sent(&slow);
     let shown = first.lines().count();
     assert!(
         (1..10).contains(&shown) && !first.contains("skipped") && first.len() <= 300,
         "{first}"
     );
-    take(&watchers, &["late"]);
+    distribute(&watchers, &["late"]);
     let second = sent(&slow);
     assert!(second.starts_with(&format!("skipped={}\nts=", 10 - shown)), "{second}");
     assert!(second.contains("key=late"), "{second}");
@@ -77,7 +80,7 @@ fn a_workers_event_buffer_is_limited() {
     let watching = watch(&watchers, Streams::FETCHERS).ok().unwrap();
     let mut events = Events::new(200);
     (0..10).for_each(|_| events.push(&fetch(b"key")));
-    watchers.take(&mut events, NOW, |_| ());
+    watchers.distribute(&mut events, NOW, |_| ());
     let shown = sent(&watching).lines().count() as u64;
     assert!((1..10).contains(&shown));
     assert_eq!(watchers.counts().dropped, 10 - shown);

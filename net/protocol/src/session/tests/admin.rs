@@ -133,8 +133,8 @@ fn administrative_commands_can_be_disabled() {
         "stats detail dump",
         "stats cachedump 1 1",
     ] {
-        let answer = String::from_utf8(world.ask(format!("{command}\r\n"))).expect("text");
-        assert!(answer.contains("ERROR"), "{command}: {answer}");
+        let reply = String::from_utf8(world.ask(format!("{command}\r\n"))).expect("text");
+        assert!(reply.contains("ERROR"), "{command}: {reply}");
     }
     assert!(!world.node.stopping.get());
     assert_eq!(world.ask("stats settings\r\n"), before);
@@ -203,12 +203,16 @@ fn counters_match_those_of_memcached() {
     for shards in SHARDS {
         let mut world = World::new(shards);
         world.ask(
-            "get a b\r\nset a 0 0 1\r\n1\r\nadd a 0 0 1\r\n1\r\nget a\r\nmg a\r\nmg b\r\nms b 1\r\n2\r\n",
+            "get a b\r\nset a 0 0 1\r\n1\r\nadd a 0 0 1\r\n1\r\n\
+             get a\r\nmg a\r\nmg b\r\nms b 1\r\n2\r\n",
         );
         world.ask("incr a 1\r\ndecr a 1\r\nincr x 1\r\ndecr x 1\r\nma a\r\nma y\r\nma z N0 MD\r\n");
         world.ask("touch a 0\r\ntouch x 0\r\ngat 0 a x\r\nmg a T0\r\nmg x T0\r\n");
         world.ask("delete x\r\ndelete z\r\nmd x\r\nmd a C1\r\nmd a I\r\nmd a\r\nme b\r\n");
-        world.ask("cas q 0 0 1 1\r\nx\r\ncas b 0 0 1 1\r\nx\r\nset e 0 1 1\r\nx\r\nset f 0 0 1\r\nx\r\nflush_all\r\n");
+        world.ask(
+            "cas q 0 0 1 1\r\nx\r\ncas b 0 0 1 1\r\nx\r\n\
+             set e 0 1 1\r\nx\r\nset f 0 0 1\r\nx\r\nflush_all\r\n",
+        );
         world.ask("set e 0 1 1\r\nx\r\n");
         // The shard has not removed the expired record yet, so the read counts as `get_expired`.
         world.now = Now::from_unix_millis(world.now.unix_millis + 2000);

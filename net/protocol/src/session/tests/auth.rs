@@ -151,7 +151,8 @@ fn the_first_set_is_the_login_of_the_text_protocol() {
         let send = "get k\r\nset k 0 0 1\r\n\
                     version\r\nset auth x y 15\r\nann secret word\r\nset k 0 0 1\r\na\r\nget k\r\n";
         let expect = "CLIENT_ERROR unauthenticated\r\nCLIENT_ERROR bad command line termination\r\n\
-                      CLIENT_ERROR unauthenticated\r\nSTORED\r\nSTORED\r\nVALUE k 0 1\r\na\r\nEND\r\n";
+                      CLIENT_ERROR unauthenticated\r\nSTORED\r\nSTORED\r\n\
+                      VALUE k 0 1\r\na\r\nEND\r\n";
         // The data block of the second command is `x`, followed by `yz` instead of the line end.
         let send = send.replacen("set k 0 0 1\r\nversion", "set k 0 0 1\r\nxyzversion", 1);
         world.send(send.as_bytes(), fragment);
@@ -195,7 +196,7 @@ fn a_new_user_file_applies_to_new_logins() {
     let mut world = text(1);
     assert_eq!(world.ask("set a 0 0 9\r\nbob other\r\n"), b"STORED\r\n");
     world.node.users.replace(vec![("bob", "changed")]);
-    assert_eq!(world.ask("mn\r\n"), b"MN\r\n", "who was known stays so");
+    assert_eq!(world.ask("mn\r\n"), b"MN\r\n", "an existing login stays valid");
     world.session = super::Session::new();
     assert_eq!(
         world.ask("set a 0 0 9\r\nbob other\r\n"),

@@ -29,7 +29,7 @@ fn unknown_commands_are_discarded() {
 #[test]
 fn inconsistent_lengths_close_the_connection() {
     let noop = Frame::request(code::NOOP);
-    let prefetched = |frame: &Frame, at: usize, bytes: &[u8]| {
+    let patched = |frame: &Frame, at: usize, bytes: &[u8]| {
         let mut frame = frame.bytes();
         frame[at..at + bytes.len()].copy_from_slice(bytes);
         frame
@@ -38,9 +38,9 @@ fn inconsistent_lengths_close_the_connection() {
     let long_key = Frame::request(code::GET).key([b'k'; 251]);
     let cases = [
         // A body that is shorter than key and extras, and one that is too long for any item.
-        (prefetched(&get, 8, &2_u32.to_be_bytes()), Frame::error(code::GET, status::UNKNOWN)),
+        (patched(&get, 8, &2_u32.to_be_bytes()), Frame::error(code::GET, status::UNKNOWN)),
         (
-            prefetched(&get, 8, &(1_u32 << 30 | 1).to_be_bytes()),
+            patched(&get, 8, &(1_u32 << 30 | 1).to_be_bytes()),
             Frame::error(code::GET, status::INVALID),
         ),
         (long_key.bytes(), Frame::error(code::GET, status::INVALID)),

@@ -291,16 +291,16 @@ fn compare_and_swap() {
 #[test]
 fn counting_with_cas() {
     let mut world = World::new(3);
-    let made = ask_one(&mut world, Frame::count(code::INCREMENT, "n", 1, 8, 0));
-    assert_ne!(made.cas, 0);
+    let created = ask_one(&mut world, Frame::count(code::INCREMENT, "n", 1, 8, 0));
+    assert_ne!(created.cas, 0);
     let up = |cas| Frame::count(code::INCREMENT, "n", 1, 8, 0).cas(cas);
     assert_eq!(
-        ask_one(&mut world, up(made.cas + 1)),
+        ask_one(&mut world, up(created.cas + 1)),
         Frame::error(code::INCREMENT, status::EXISTS)
     );
-    let reply = ask_one(&mut world, up(made.cas));
+    let reply = ask_one(&mut world, up(created.cas));
     assert_eq!(reply, number(code::INCREMENT, 9).cas(reply.cas));
-    assert!(reply.cas > made.cas);
+    assert!(reply.cas > created.cas);
     let touched = ask_one(&mut world, gat(code::TOUCH, "n", 0));
     assert_eq!(touched.cas, reply.cas, "a touch does not change the version");
     let counters = &world.node.counters;
@@ -393,7 +393,7 @@ fn statistics_are_frames() {
     for key in ["", "settings", "items", "slabs"] {
         ask(&mut world, &[Frame::store(code::SETQ, "k", 0, 0, "a")]);
         let mut frames = ask(&mut world, &[Frame::request(code::STAT).key(key).opaque(5)]);
-        let last = frames.pop().expect("there is an end");
+        let last = frames.pop().expect("an empty frame ends the reply");
         assert_eq!(last, Frame::response(code::STAT).opaque(5));
         let text = world.node_stats(key);
         let lines: Vec<(String, String)> = frames

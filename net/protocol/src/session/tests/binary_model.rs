@@ -151,9 +151,9 @@ fn random_frames_match_the_model() {
         for _ in 0..8 {
             let (mut send, mut expect) = (Vec::new(), Vec::new());
             for _ in 0..random.below(60) {
-                let (request, answer) = model.request(&mut random);
+                let (request, reply) = model.request(&mut random);
                 send.extend(request.bytes());
-                expect.extend(answer);
+                expect.extend(reply);
             }
             world.send(&send, fragment);
             world.complete_all();

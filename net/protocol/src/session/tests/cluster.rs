@@ -4,7 +4,7 @@
 use ringcache_engine::{Slot, SlotSet};
 
 use super::frames::Frame;
-use super::{Away, World};
+use super::{TestMesh, World};
 use crate::forward::{ForwardError, ForwardedCommand, Forwarder};
 use crate::session::SessionProgress;
 use crate::session::relayed::{RelayStage, RelayedCommand};
@@ -37,7 +37,7 @@ impl Forwarder for TestConnection {
 
 impl World {
     /// Makes this node serve only one slot in `every`.
-    pub fn divide(&mut self, every: u16) {
+    pub fn serve_one_slot_in(&mut self, every: u16) {
         let mut cluster = TestCluster::default();
         (0..16384).step_by(every.into()).for_each(|slot| cluster.served.insert(Slot(slot)));
         self.cluster = Some(cluster);
@@ -61,9 +61,11 @@ impl World {
 
     /// Executes a command as the other node would, and returns the reply.
     fn relay(&mut self, command: &[u8]) -> Vec<u8> {
-        let away =
-            Away { writes: self.shards.iter().map(|_| Default::default()).collect(), step: None };
-        let away = std::mem::replace(&mut self.away, away);
+        let mesh = TestMesh {
+            writes: self.shards.iter().map(|_| Default::default()).collect(),
+            step: None,
+        };
+        let mesh = std::mem::replace(&mut self.mesh, mesh);
         let (cluster, gate) = (self.cluster.take(), self.gate.take());
         let mut relayed = RelayedCommand::default();
         let mut stage = self.context(|context| relayed.begin(command, context));
@@ -77,7 +79,7 @@ impl World {
                     .expect("it waits for an outcome"),
             };
         }
-        (self.away, self.cluster, self.gate) = (away, cluster, gate);
+        (self.mesh, self.cluster, self.gate) = (mesh, cluster, gate);
         let pieces: Vec<&[u8]> = relayed.reply.pieces().collect();
         pieces.concat()
     }
@@ -149,19 +151,19 @@ fn few_large_values_are_requested_at_once() {
     for command in ["get K", "gat 0 K", "mg K v T0", "mg K v"] {
         let commands = (0..40).map(|key| command.replace('K', &key.to_string()) + "\r\n");
         world.send_at_once(commands.collect::<String>().as_bytes());
-        let mut most = 0;
+        let mut peak = 0;
         while world.session.writes_waiting() > 0 {
-            most = most.max(world.forwards());
+            peak = peak.max(world.forwards());
             world.deliver_forwarded();
             world.take_output();
         }
-        assert_eq!(most, 2, "{command}: they fit into the output of a session");
+        assert_eq!(peak, 2, "{command}: they fit into the output of a session");
         let received = std::mem::take(&mut world.received).len();
         assert!(received > 40 * value.len(), "{command}: {received} bytes");
     }
 }
 
-/// Goal: clients that divide the keys themselves find the nodes, in the form that AWS documents.
+/// Goal: clients that route keys themselves find the nodes, in the form that AWS documents.
 #[test]
 fn clients_can_ask_for_the_nodes() {
     let mut world = proxy(1);

@@ -47,7 +47,7 @@ impl Conversation {
         let mut world = World::with_options(shards, self.options.clone());
         // Some of the runs use a node that serves every second slot of a cluster.
         if shards == 2 && fragment.is_multiple_of(2) {
-            world.divide(2);
+            world.serve_one_slot_in(2);
         }
         world
     }

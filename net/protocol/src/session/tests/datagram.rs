@@ -10,26 +10,26 @@ use crate::session::tests::frames::{Frame, code};
 /// Executes a datagram. Returns the reply to each command, and the last stage.
 fn ask(world: &mut World, commands: &[u8]) -> (Vec<Vec<u8>>, DatagramStage) {
     let mut datagram = Datagram::new();
-    let mut answers = Vec::new();
-    let mut tell = |answer: DatagramReply<'_>| match answer {
-        DatagramReply::Whole(output) => answers.push(output.pieces().flatten().copied().collect()),
-        DatagramReply::TooLarge => answers.push(b"too large".to_vec()),
+    let mut replies = Vec::new();
+    let mut on_reply = |reply: DatagramReply<'_>| match reply {
+        DatagramReply::Whole(output) => replies.push(output.pieces().flatten().copied().collect()),
+        DatagramReply::TooLarge => replies.push(b"too large".to_vec()),
     };
-    let mut stage = world.context(|context| datagram.begin(commands, context, &mut tell));
+    let mut stage = world.context(|context| datagram.begin(commands, context, &mut on_reply));
     while stage == DatagramStage::Waiting {
         stage = world
             .deliver(|shard, outcome, context| {
-                datagram.handle_outcome(shard, outcome, context, &mut tell)
+                datagram.handle_outcome(shard, outcome, context, &mut on_reply)
             })
             .expect("a datagram waits only for a write in flight");
     }
-    (answers, stage)
+    (replies, stage)
 }
 
 fn texts(world: &mut World, commands: impl AsRef<[u8]>) -> Vec<String> {
-    let (answers, stage) = ask(world, commands.as_ref());
+    let (replies, stage) = ask(world, commands.as_ref());
     assert_eq!(stage, DatagramStage::Over);
-    answers.iter().map(|answer| String::from_utf8_lossy(answer).into_owned()).collect()
+    replies.iter().map(|reply| String::from_utf8_lossy(reply).into_owned()).collect()
 }
 
 #[test]
@@ -38,8 +38,9 @@ fn each_command_gets_a_separate_reply() {
         let mut world = World::new(shards);
         for number in 0..30 {
             let key = format!("k{number}");
-            let asked = format!(
-                "set {key} 0 0 1\r\n1\r\nget {key}\r\nset {key} 0 0 1 noreply\r\n2\r\nincr {key} 3\r\nget x {key} {key}\r\n\
+            let commands = format!(
+                "set {key} 0 0 1\r\n1\r\nget {key}\r\nset {key} 0 0 1 noreply\r\n2\r\n\
+                 incr {key} 3\r\nget x {key} {key}\r\n\
                  mg {key} q v\r\nmg x q v\r\ndelete {key}\r\nmn\r\n"
             );
             let value = |value: u8| format!("VALUE {key} 0 1\r\n{value}\r\n");
@@ -52,7 +53,7 @@ fn each_command_gets_a_separate_reply() {
                 "DELETED\r\n".to_owned(),
                 "MN\r\n".to_owned(),
             ];
-            assert_eq!(texts(&mut world, asked), expected, "{shards} shards");
+            assert_eq!(texts(&mut world, commands), expected, "{shards} shards");
         }
         assert_eq!(world.node.counters.conn_yields.value(), 0);
     }
@@ -64,12 +65,12 @@ fn the_protocol_is_detected_per_datagram() {
         let mut world =
             World::with_options(shards, SessionOptions { cas: false, ..SessionOptions::default() });
         let frames = [Frame::store(code::SET, "k", 0, 0, "v"), Frame::request(code::GETK).key("k")];
-        let (answers, stage) = ask(&mut world, &frames.map(|frame| frame.bytes()).concat());
+        let (replies, stage) = ask(&mut world, &frames.map(|frame| frame.bytes()).concat());
         assert_eq!(stage, DatagramStage::Over);
-        let answers: Vec<Frame> =
-            answers.iter().map(|bytes| Frame::read(bytes).expect("a frame").0).collect();
+        let replies: Vec<Frame> =
+            replies.iter().map(|bytes| Frame::read(bytes).expect("a frame").0).collect();
         assert_eq!(
-            (answers.len(), answers[0].status, answers[1].value.as_slice()),
+            (replies.len(), replies[0].status, replies[1].value.as_slice()),
             (2, 0, &b"v"[..])
         );
         assert_eq!(texts(&mut world, "get k\r\n"), ["VALUE k 0 1\r\nv\r\nEND\r\n"]);
@@ -80,9 +81,9 @@ fn the_protocol_is_detected_per_datagram() {
 fn incomplete_commands_are_not_executed() {
     for cut in ["get k", "set k 0 0 3\r\nab", "x", "mn\r\nset k 0 0 3\r\n"] {
         let mut world = World::new(2);
-        let (answers, stage) = ask(&mut world, cut.as_bytes());
+        let (replies, stage) = ask(&mut world, cut.as_bytes());
         assert_eq!(
-            (answers.len(), stage),
+            (replies.len(), stage),
             (usize::from(cut.starts_with("mn")), DatagramStage::Cut),
             "{cut}"
         );

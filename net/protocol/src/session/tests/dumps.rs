@@ -20,14 +20,14 @@ fn one_record_in_every_dump_format() {
         .step("set a:b%\u{e9} 5 100 3\r\nabc\r\n", "STORED\r\n")
         .step(
             "lru_crawler metadump all\r\n",
-            "OK\r\nkey=a%3Ab%25%C3%A9 exp=1700000100 la=1700000000 cas={cas} fetch=no cls=1 size={size} \
-             flags=5 \nEND\r\n",
+            "OK\r\nkey=a%3Ab%25%C3%A9 exp=1700000100 la=1700000000 cas={cas} fetch=no cls=1 \
+             size={size} flags=5 \nEND\r\n",
         )
         .step("touch a:b%\u{e9} 0\r\n", "TOUCHED\r\n")
         .step(
             "lru_crawler metadump 1\r\nmn\r\n",
-            "OK\r\nkey=a%3Ab%25%C3%A9 exp=-1 la=1700000000 cas={cas} fetch=yes cls=1 size={size} flags=5 \n\
-             END\r\nMN\r\n",
+            "OK\r\nkey=a%3Ab%25%C3%A9 exp=-1 la=1700000000 cas={cas} fetch=yes cls=1 \
+             size={size} flags=5 \nEND\r\nMN\r\n",
         )
         .step("mn\r\nlru_crawler mgdump 5,1\r\n", "MN\r\nOK\r\nmg a:b%\u{e9}\r\nEN\r\n")
         .step("stats cachedump 1 0\r\nmn\r\n", "ITEM a:b%\u{e9} [3 b; 0 s]\r\nEND\r\nMN\r\n")
@@ -133,12 +133,12 @@ fn a_slow_reader_delays_only_its_own_dump() {
 #[test]
 fn one_crawl_at_a_time() {
     let mut world = World::new(2);
-    let crawl = world.node.shared.crawls.begin().expect("none is under way");
+    let crawl = world.node.shared.crawls.begin().expect("no crawl is running");
     const BUSY: &[u8] = b"BUSY currently processing crawler request\r\n";
     for command in ["metadump all", "mgdump 1", "metadump 2", "crawl all"] {
         assert_eq!(world.ask(format!("lru_crawler {command}\r\n")), BUSY, "{command}");
     }
-    assert_eq!(world.ask("stats cachedump 1 0\r\n"), b"END\r\n", "no crawl");
+    assert_eq!(world.ask("stats cachedump 1 0\r\n"), b"END\r\n", "cachedump is not a crawl");
     drop(crawl);
     assert_eq!(world.ask("lru_crawler crawl all\r\nlru_crawler crawl 1,2\r\n"), b"OK\r\nOK\r\n");
     assert_eq!(world.node.shared.crawls.starts(), 3);

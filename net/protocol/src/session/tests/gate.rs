@@ -32,7 +32,7 @@ fn a_replica_forwards_reads_with_a_touch() {
     world.gate = Some(TestGate { refusal: Some(WriteRefusal::Replica) });
     let refused = b"SERVER_ERROR this node is a replica: write to its primary\r\n";
     assert_eq!(world.ask("gat 0 k\r\n"), refused);
-    world.divide(16384);
+    world.serve_one_slot_in(16384);
     assert_eq!(world.ask("gat 0 k\r\n"), b"VALUE k 0 1\r\nx\r\nEND\r\n");
 }
 

@@ -1,7 +1,7 @@
 //! Limits on the input, output and pending commands of a session.
 
 use super::{SHARDS, World};
-use crate::limits::{KEPT_INPUT_STEP_BYTES, OUTPUT_BYTES_HIGH};
+use crate::limits::{INPUT_STEP_BYTES, OUTPUT_BYTES_HIGH};
 use crate::options::SessionOptions;
 use crate::session::{Session, SessionProgress};
 
@@ -84,7 +84,7 @@ fn the_output_for_a_client_that_never_reads_is_limited() {
             let value = "x".repeat(9_000);
             world.ask(format!("set k 0 0 9000\r\n{value}\r\n"));
             let line = if verb == "get" { "get k k k k k k k k k k\r\n" } else { "mg k v\r\n" };
-            let answer = if verb == "get" {
+            let reply = if verb == "get" {
                 format!("VALUE k 0 9000\r\n{value}\r\n").repeat(10) + "END\r\n"
             } else {
                 format!("VA 9000\r\n{value}\r\n")
@@ -94,7 +94,7 @@ fn the_output_for_a_client_that_never_reads_is_limited() {
             assert!(world.output.len() < OUTPUT_BYTES_HIGH + 10_000, "{}", world.output.len());
             assert!(world.received.is_empty());
             world.complete_all();
-            assert_same(&world.received, answer.repeat(200).as_bytes());
+            assert_same(&world.received, reply.repeat(200).as_bytes());
         }
     }
 }
@@ -157,7 +157,7 @@ fn large_values_are_complete() {
             set.extend_from_slice(&value);
             set.extend_from_slice(b"\r\n");
             world.send(&set, 16 * 1024);
-            assert!(world.session.input.capacity() <= KEPT_INPUT_STEP_BYTES);
+            assert!(world.session.input.capacity() <= INPUT_STEP_BYTES);
         }
         world.complete_all();
         assert_eq!(std::mem::take(&mut world.received), b"STORED\r\n".repeat(3));

@@ -84,13 +84,13 @@ impl Model {
             value.len(),
             if silent { " noreply" } else { "" }
         );
-        let is_there = self.records.contains_key(key);
-        let is_stored = verb == "set" || (verb == "add") != is_there;
+        let exists = self.records.contains_key(key);
+        let is_stored = verb == "set" || (verb == "add") != exists;
         if is_stored {
             self.put(key, &value, flags, 0, 0);
         }
-        let answer = if is_stored { "STORED\r\n" } else { "NOT_STORED\r\n" };
-        (send, if silent { String::new() } else { answer.into() })
+        let reply = if is_stored { "STORED\r\n" } else { "NOT_STORED\r\n" };
+        (send, if silent { String::new() } else { reply.into() })
     }
 
     fn join(&mut self, key: &str, random: &mut Random) -> (String, String) {
@@ -193,15 +193,15 @@ fn random_pipelines_match_the_model() {
         let fragment = FRAGMENTS[random.below(FRAGMENTS.len())];
         let mut world = World::new(shards);
         if seed % 2 == 0 {
-            world.divide([2, 5, 20_000][random.below(3)]);
+            world.serve_one_slot_in([2, 5, 20_000][random.below(3)]);
         }
         let mut model = Model::default();
         for _ in 0..8 {
             let (mut send, mut expect) = (String::new(), String::new());
             for _ in 0..random.below(60) {
-                let (command, answer) = model.command(&mut random);
+                let (command, reply) = model.command(&mut random);
                 send += &command;
-                expect += &answer;
+                expect += &reply;
             }
             world.send(send.as_bytes(), fragment);
             world.complete_all();

@@ -55,8 +55,8 @@ impl TestNode {
 }
 
 impl NodeControl for TestNode {
-    fn write_stats(&self, what: &[u8], _now: Now, out: &mut Vec<u8>) -> bool {
-        let lines = match what {
+    fn write_stats(&self, args: &[u8], _now: Now, out: &mut Vec<u8>) -> bool {
+        let lines = match args {
             b"" => vec![("cmd_get".to_owned(), self.counters.cmd_get.value().to_string())],
             b"settings" => self.settings(),
             b"items" | b"slabs" => vec![("1:chunk_size".to_owned(), "100".to_owned())],

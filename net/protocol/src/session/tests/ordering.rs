@@ -36,7 +36,7 @@ fn reads_of_other_shards_are_not_delayed() {
     world.send_at_once(
         format!("set {other} 0 0 1\r\nb\r\nget {own}\r\nset {own} 0 0 1\r\nc\r\n").as_bytes(),
     );
-    assert_eq!(world.progress, super::SessionProgress::Receive, "all of it was taken");
+    assert_eq!(world.progress, super::SessionProgress::Receive, "all input was consumed");
     assert!(world.output.is_empty(), "the first reply is still pending");
     world.deliver_one();
     let expected = format!("STORED\r\nVALUE {own} 0 1\r\na\r\nEND\r\nSTORED\r\n");

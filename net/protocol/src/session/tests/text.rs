@@ -13,7 +13,11 @@ fn set_and_get() {
         .step("get k\r\n", "VALUE k 4294967295 0\r\n\r\nEND\r\n")
         .step(b"set b 5 0 9\r\n\0\r\n\xffget \r\r\n", "STORED\r\n")
         .step("get b\n", b"VALUE b 5 9\r\n\0\r\n\xffget \r\r\nEND\r\n")
-        .step("  get   k   b  k missing k \r\n", b"VALUE k 4294967295 0\r\n\r\nVALUE b 5 9\r\n\0\r\n\xffget \r\r\nVALUE k 4294967295 0\r\n\r\nVALUE k 4294967295 0\r\n\r\nEND\r\n")
+        .step(
+            "  get   k   b  k missing k \r\n",
+            b"VALUE k 4294967295 0\r\n\r\nVALUE b 5 9\r\n\0\r\n\xffget \r\r\n\
+              VALUE k 4294967295 0\r\n\r\nVALUE k 4294967295 0\r\n\r\nEND\r\n",
+        )
         .play();
 }
 
@@ -150,7 +154,8 @@ fn a_write_follows_the_reads_before_it() {
         .step("gat 100 k\r\ndelete k\r\nget k\r\n", "VALUE k 0 1\r\na\r\nEND\r\nDELETED\r\nEND\r\n")
         .step(
             "set k 0 0 1\r\nb\r\nget k\r\nset k 0 0 1\r\nc\r\nget k\r\ndelete k\r\nget k\r\n",
-            "STORED\r\nVALUE k 0 1\r\nb\r\nEND\r\nSTORED\r\nVALUE k 0 1\r\nc\r\nEND\r\nDELETED\r\nEND\r\n",
+            "STORED\r\nVALUE k 0 1\r\nb\r\nEND\r\nSTORED\r\nVALUE k 0 1\r\nc\r\nEND\r\n\
+             DELETED\r\nEND\r\n",
         )
         .play();
 }

@@ -61,21 +61,22 @@ impl World {
     /// Completes a random request, as the owner of the key's shard would.
     pub fn deliver_fetched(&mut self) {
         let upstream = self.upstream.as_mut().expect("there is an upstream");
-        let mut ask = upstream.requests.swap_remove(self.random.below(upstream.requests.len()));
+        let mut request = upstream.requests.swap_remove(self.random.below(upstream.requests.len()));
         let shards = self.shards.len() as u16;
-        let shard = &mut self.shards[usize::from(ask.hash.shard(shards).0)];
-        let mut apply = |op| shard.apply(&Write { hash: ask.hash, key: &ask.key, op }, self.now);
-        let is_written = upstream.is_flushed || upstream.written.contains(&ask.hash.0);
-        if let Some(value) = upstream.records.get(&*ask.key).filter(|_| !is_written) {
+        let shard = &mut self.shards[usize::from(request.hash.shard(shards).0)];
+        let mut apply =
+            |op| shard.apply(&Write { hash: request.hash, key: &request.key, op }, self.now);
+        let is_written = upstream.is_flushed || upstream.written.contains(&request.hash.0);
+        if let Some(value) = upstream.records.get(&*request.key).filter(|_| !is_written) {
             apply(Op::Store(Store { mode: StoreMode::Add, ..Store::set(value, 7, Expiry::NEVER) }));
         }
-        if let Some(expiry) = ask.touch {
-            ask.outcome = apply(Op::Touch { expiry, fetches: false });
-            if ask.outcome.status == Status::Touched {
-                upstream.note_write(ask.hash, &Op::Touch { expiry, fetches: false });
+        if let Some(expiry) = request.touch {
+            request.outcome = apply(Op::Touch { expiry, fetches: false });
+            if request.outcome.status == Status::Touched {
+                upstream.note_write(request.hash, &Op::Touch { expiry, fetches: false });
             }
         }
-        self.call(|session, context, output| session.handle_fetched(&ask, context, output));
+        self.call(|session, context, output| session.handle_fetched(&request, context, output));
     }
 }
 
@@ -102,12 +103,12 @@ fn command(random: &mut Random, number: usize) -> String {
 }
 
 /// Creates an empty node whose upstream has all records, and a node that has all records itself.
-fn afresh(shards: u16) -> (World, World) {
-    let (warm, mut full) = (World::with_upstream(shards), World::new(shards));
+fn cold_and_full_nodes(shards: u16) -> (World, World) {
+    let (cold, mut full) = (World::with_upstream(shards), World::new(shards));
     for (key, value) in upstream() {
         full.ask(format!("set {key} 7 0 {}\r\n{value}\r\n", value.len()));
     }
-    (warm, full)
+    (cold, full)
 }
 
 #[test]
@@ -116,14 +117,14 @@ fn replies_equal_those_of_a_node_with_all_records() {
         for fragment in FRAGMENTS {
             let mut random = Random::new(u64::from(shards) ^ fragment as u64);
             for round in 0..40 {
-                let (mut warm, mut full) = afresh(shards);
+                let (mut cold, mut full) = cold_and_full_nodes(shards);
                 let commands: String = (0..60).map(|number| command(&mut random, number)).collect();
-                warm.send(commands.as_bytes(), fragment);
-                warm.complete_all();
+                cold.send(commands.as_bytes(), fragment);
+                cold.complete_all();
                 full.send(commands.as_bytes(), usize::MAX);
                 full.complete_all();
                 let [shown, expected] =
-                    [&warm, &full].map(|world| String::from_utf8_lossy(&world.received));
+                    [&cold, &full].map(|world| String::from_utf8_lossy(&world.received));
                 assert_eq!(
                     shown, expected,
                     "{shards} shards, by {fragment}, round {round}: {commands}"

@@ -30,7 +30,8 @@ fn events_match_those_of_memcached() {
     };
     let store = |status: &str, command: &str, ttl: u32, size: usize| {
         vec![format!(
-            "type=item_store key=a%20b status={status} cmd={command} ttl={ttl} clsid=1 cfd=0 size={size}"
+            "type=item_store key=a%20b status={status} cmd={command} ttl={ttl} clsid=1 cfd=0 \
+             size={size}"
         )]
     };
     let mut world = World::new(1);
@@ -123,7 +124,8 @@ fn prefixes_are_counted_while_detail_is_on() {
     assert_eq!(dump(&mut world), "END\r\n");
     assert_eq!(world.ask("stats detail on\r\n"), b"OK\r\n");
     world.ask(
-        "set a:1 0 0 1\r\nx\r\nadd a:1 0 0 1\r\nx\r\nset b:c:1 0 0 1 noreply\r\nx\r\nset none 0 0 1\r\nx\r\n",
+        "set a:1 0 0 1\r\nx\r\nadd a:1 0 0 1\r\nx\r\nset b:c:1 0 0 1 noreply\r\nx\r\n\
+         set none 0 0 1\r\nx\r\n",
     );
     world.ask("get a:1 a:2 b:1 none\r\nmg a:1 v\r\ngat 0 a:1\r\ntouch a:1 0\r\nincr a:1 1\r\n");
     world.ask("delete a:1\r\ndelete a:1\r\nmd b:c:1\r\n");
