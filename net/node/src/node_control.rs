@@ -50,7 +50,7 @@ impl NodeControl for Node {
         sys::request_by_signal(if keeps_memory { Signal::StopAndKeep } else { Signal::Stop });
     }
 
-    fn admits(&self, user: &[u8], password: &[u8]) -> bool {
+    fn verify_password(&self, user: &[u8], password: &[u8]) -> bool {
         self.auth.authenticates(user, password)
     }
 

@@ -47,9 +47,9 @@ pub fn listen(path: &Path, mode: u32) -> io::Result<(UnixListener, SocketFile)> 
         || remove_unused(&path),
         |error| error.kind() == io::ErrorKind::AddrInUse,
     )?;
-    let mask = sys::mask_new_files(!mode & 0o777);
+    let mask = sys::set_umask(!mode & 0o777);
     let bound = UnixListener::bind(&path);
-    sys::mask_new_files(mask);
+    sys::set_umask(mask);
     let listener = bound?;
     let identity = identity(&fs::symlink_metadata(&path)?);
     Ok((listener, SocketFile { path, identity }))

@@ -35,7 +35,7 @@ pub struct SessionContext<'a> {
     /// Reads all shards.
     pub reader: &'a Reader,
     /// Sends writes to other workers.
-    pub outbox: &'a mut dyn SendAway,
+    pub outbox: &'a mut dyn ShardOutbox,
     /// Refuses writes to this worker's shard, or delays their outcomes. `None` on a node without
     /// replication.
     pub gate: Option<&'a mut dyn WriteGate>,
@@ -58,10 +58,10 @@ pub struct SessionContext<'a> {
 }
 
 /// Sends writes to other workers. Implemented by the mesh, and by tests that have no other workers.
-pub trait SendAway {
+pub trait ShardOutbox {
     /// Copies the write into the batch for `shard`. Never fails. If `is_observed` is set, the write
     /// is reported to observers once it has been executed.
-    fn send_away(
+    fn send_write(
         &mut self,
         shard: ShardId,
         session_id: SessionId,
@@ -140,7 +140,7 @@ impl<'a> SessionContext<'a> {
     }
 
     /// Executes a write here or sends it to the shard's worker. A local value is not copied; a
-    /// remote one is copied once, into the batch. `is_observed` as for [`SendAway::send_away`].
+    /// remote one is copied once, into the batch. `is_observed` as for [`ShardOutbox::send_write`].
     #[inline]
     pub fn write_to(
         &mut self,
@@ -156,7 +156,7 @@ impl<'a> SessionContext<'a> {
                 self.write_guarded(write)
             };
         }
-        self.outbox.send_away(owner, self.session_id, write, is_observed);
+        self.outbox.send_write(owner, self.session_id, write, is_observed);
         WriteDispatch::Pending(owner)
     }
 

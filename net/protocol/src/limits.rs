@@ -83,7 +83,7 @@ pub const PREFIXES_MAX: usize = 1 << 14;
 /// Prefixes that one step of `stats detail dump` shows: about 10 microseconds per worker.
 pub const PREFIXES_PER_STEP: usize = 128;
 /// Longest reply over UDP: twice the default of `-I`.
-pub const UDP_ANSWER_BYTES_MAX: usize = 2 << 20;
+pub const UDP_REPLY_BYTES_MAX: usize = 2 << 20;
 /// Longest datagram that is sent, including its header, as in memcached.
 pub const UDP_DATAGRAM_BYTES_MAX: usize = 1400;
 /// Bytes of the headers of a datagram: Ethernet, IPv4 and UDP.

@@ -39,7 +39,7 @@ pub trait NodeControl {
     fn shut_down(&self, keeps_memory: bool);
 
     /// Whether the user exists and has this password.
-    fn admits(&self, user: &[u8], password: &[u8]) -> bool;
+    fn verify_password(&self, user: &[u8], password: &[u8]) -> bool;
 
     /// Logs a client's error, with a rate limit.
     fn log_misuse(&self, session_id: SessionId, now: Now, misuse: Misuse<'_>);

@@ -115,10 +115,10 @@ impl Observers {
     }
 
     /// Records an event that belongs to no session.
-    pub fn note(&self, worker: u16, event: &WatchEvent<'_>) {
+    pub fn emit(&self, worker: u16, event: &WatchEvent<'_>) {
         let observer = &self.per_worker[usize::from(worker)];
         observer.wanted.store(self.wanted().0, Ordering::Relaxed);
-        observer.note(event);
+        observer.emit(event);
     }
 
     /// Whether any of the streams has a watcher.
@@ -193,35 +193,42 @@ impl Observers {
 impl Observer {
     /// Records a read of a key. If `is_get` is set, the prefix counters count it as a get.
     #[cold]
-    pub fn fetched(&self, key: &[u8], result: FetchResult, is_get: bool) {
+    pub fn observe_read(&self, key: &[u8], result: FetchResult, is_get: bool) {
         if is_get {
             self.count(key, |prefix| {
                 prefix.gets += 1;
                 prefix.hits += u64::from(matches!(result, FetchResult::Found { .. }));
             });
         }
-        self.note(&WatchEvent::Fetch { key, result, socket: self.socket.load(Ordering::Relaxed) });
+        self.emit(&WatchEvent::Fetch { key, result, socket: self.socket.load(Ordering::Relaxed) });
     }
 
     /// Records an executed write.
     #[cold]
-    pub fn wrote(&self, key: &[u8], op: &Op<'_>, value_bytes: usize, outcome: &Outcome, now: Now) {
+    pub fn observe_write(
+        &self,
+        key: &[u8],
+        op: &Op<'_>,
+        value_bytes: usize,
+        outcome: &Outcome,
+        now: Now,
+    ) {
         let socket = self.socket.load(Ordering::Relaxed);
         match op {
             Op::Store(store) => {
                 self.count(key, |prefix| prefix.sets += 1);
-                self.note(&WatchEvent::Store { key, store, value_bytes, outcome, now, socket });
+                self.emit(&WatchEvent::Store { key, store, value_bytes, outcome, now, socket });
             }
             Op::Delete(delete) => {
                 self.count(key, |prefix| prefix.deletes += 1);
                 let is_gone =
                     outcome.status == Status::Deleted && !delete.invalidate && !delete.clear;
                 if is_gone {
-                    self.note(&WatchEvent::Delete { key, outcome });
+                    self.emit(&WatchEvent::Delete { key, outcome });
                 }
             }
-            Op::Touch { fetches, .. } => self.fetched(key, FetchResult::of(outcome), !fetches),
-            Op::Arithmetic(_) => self.fetched(key, FetchResult::of(outcome), false),
+            Op::Touch { fetches, .. } => self.observe_read(key, FetchResult::of(outcome), !fetches),
+            Op::Arithmetic(_) => self.observe_read(key, FetchResult::of(outcome), false),
             Op::Vivify { .. } | Op::Flush { .. } => {}
         }
     }
@@ -232,7 +239,7 @@ impl Observer {
         }
     }
 
-    fn note(&self, event: &WatchEvent<'_>) {
+    fn emit(&self, event: &WatchEvent<'_>) {
         if self.wants(event.stream()) {
             self.state().events.push(event);
         }

@@ -418,7 +418,7 @@ impl Session {
         let options = &context.session.shared.options;
         if let Dialect::Unknown(binding) = self.dialect {
             match FirstBytes::of(rest) {
-                FirstBytes::Begun => return Some(Flow::NeedInput(rest.len() + 1)),
+                FirstBytes::Incomplete => return Some(Flow::NeedInput(rest.len() + 1)),
                 FirstBytes::Tls => return Some(refuse_tls(context.session)),
                 FirstBytes::Other => {}
             }

@@ -63,19 +63,19 @@ impl ConnectionId {
 
     /// Whether this is a connection to another node or to the upstream, rather than to a client.
     #[inline]
-    pub fn is_own(self) -> bool {
+    pub fn is_peer(self) -> bool {
         self.connection & (LINK_BIT | UPSTREAM_BIT | FORWARD_BIT) != 0
     }
 
     /// The index of a replication link; `None` for others.
     #[inline]
-    pub fn link_place(self) -> Option<u32> {
+    pub fn link_index(self) -> Option<u32> {
         (self.connection & LINK_BIT != 0).then_some(self.connection & !LINK_BIT)
     }
 
     /// The index of a connection for forwarded commands; `None` for others.
     #[inline]
-    pub fn forward_place(self) -> Option<u32> {
+    pub fn forward_index(self) -> Option<u32> {
         (self.connection & FORWARD_BIT != 0).then_some(self.connection & !FORWARD_BIT)
     }
 
@@ -86,13 +86,13 @@ impl ConnectionId {
     }
 
     /// The index of a relayed command; `None` for others.
-    pub fn relay_place(self) -> Option<u32> {
+    pub fn relay_index(self) -> Option<u32> {
         (self.connection & RELAY_BIT != 0).then_some(self.connection & !RELAY_BIT)
     }
 
     /// The index of a datagram; `None` for others.
     #[inline]
-    pub fn datagram_place(self) -> Option<u32> {
+    pub fn datagram_index(self) -> Option<u32> {
         (self.connection & DATAGRAM_BIT != 0).then_some(self.connection & !DATAGRAM_BIT)
     }
 }

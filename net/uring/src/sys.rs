@@ -18,7 +18,7 @@ mod process;
 
 pub use address::RawAddress;
 pub use process::{
-    Daemon, Signal, User, become_user, daemonize, find_user, hold_back_signals, is_root,
+    Daemon, Signal, User, become_user, block_signals, daemonize, find_user, is_root,
     request_by_signal, user_id, wait_for_signal,
 };
 
@@ -140,7 +140,7 @@ impl Poller {
     }
 
     /// Stops watching the socket.
-    pub fn forget(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
+    pub fn unwatch(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         let (poller, socket) = (self.0.as_raw_fd(), socket.as_raw_fd());
         // SAFETY: `EPOLL_CTL_DEL` accepts a null event.
         checked(unsafe {
@@ -169,7 +169,7 @@ impl Poller {
 }
 
 /// Lowers the priority of this thread (`nice`, 0 to 19).
-pub fn yield_processor(nice: i32) {
+pub fn set_nice(nice: i32) {
     // SAFETY: no pointers. On Linux this affects only the calling thread; a refusal changes
     // nothing.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) };
@@ -178,7 +178,7 @@ pub fn yield_processor(nice: i32) {
 /// Runs this thread only when its core is otherwise idle (`SCHED_IDLE`). Any other thread that
 /// wakes up preempts it at once; a thread with only a high `nice` value may first finish its time
 /// slice.
-pub fn work_when_idle() {
+pub fn set_idle_priority() {
     let parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: the pointer is valid for reads of one sched_param; 0 is the calling thread. A refusal
     // changes nothing.
@@ -267,7 +267,7 @@ pub fn reset_on_close(socket: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Sets the umask and returns the previous one.
-pub fn mask_new_files(mask: u32) -> u32 {
+pub fn set_umask(mask: u32) -> u32 {
     // SAFETY: no pointers; can't fail.
     unsafe { libc::umask(mask) }
 }
@@ -276,9 +276,9 @@ pub fn mask_new_files(mask: u32) -> u32 {
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
     /// The current (soft) limit.
-    pub now: u64,
+    pub soft: u64,
     /// The hard limit, which only a privileged process can raise.
-    pub most: u64,
+    pub hard: u64,
 }
 
 /// A limited resource.
@@ -307,16 +307,16 @@ pub fn limit(resource: Resource) -> io::Result<Limit> {
     let mut raw = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointer is valid for writes of one rlimit.
     checked(unsafe { libc::getrlimit(resource.number(), &raw mut raw) })?;
-    Ok(Limit { now: raw.rlim_cur, most: raw.rlim_max })
+    Ok(Limit { soft: raw.rlim_cur, hard: raw.rlim_max })
 }
 
 /// Raises the soft limit of `resource` to at least `minimum`. Only root can exceed the hard limit.
 pub fn raise_limit(resource: Resource, minimum: u64) -> io::Result<()> {
     let limit = limit(resource)?;
-    if limit.now >= minimum {
+    if limit.soft >= minimum {
         return Ok(());
     }
-    let raw = libc::rlimit { rlim_cur: minimum, rlim_max: limit.most.max(minimum) };
+    let raw = libc::rlimit { rlim_cur: minimum, rlim_max: limit.hard.max(minimum) };
     // SAFETY: the pointer is valid for reads of one rlimit.
     checked(unsafe { libc::setrlimit(resource.number(), &raw const raw) }).map(drop)
 }
@@ -396,7 +396,7 @@ pub fn map_file(file: &File) -> io::Result<Mmap> {
 }
 
 /// Makes writes beyond the file size limit (`RLIMIT_FSIZE`) fail instead of killing the process.
-pub fn survive_file_size_limit() {
+pub fn ignore_file_size_signal() {
     // SAFETY: ignoring a signal installs no code that could run.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }

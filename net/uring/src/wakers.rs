@@ -44,7 +44,7 @@ impl Wakers {
     }
 
     /// Publishes the descriptor of a worker's ring, to which others send wake-ups.
-    pub fn open(&self, worker: u16, ring: i32) {
+    pub fn set_ring(&self, worker: u16, ring: i32) {
         self.wakers[usize::from(worker)].ring.store(ring, Ordering::Release);
     }
 

@@ -119,7 +119,7 @@ impl Clients {
 
     /// Returns the descriptor of a connection, or of the worker's UDP socket; 0 if there is none.
     pub fn socket(&self, worker: u16, connection_id: ConnectionId) -> RawFd {
-        if connection_id.datagram_place().is_some() {
+        if connection_id.datagram_index().is_some() {
             let sockets =
                 self.datagram_sockets.lock().expect("no thread panics while it holds the lock");
             return sockets

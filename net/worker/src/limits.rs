@@ -3,13 +3,13 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use ringcache_protocol::limits::{LINE_BYTES_MAX, UDP_ANSWER_BYTES_MAX, UDP_DATAGRAM_BYTES_MAX};
+use ringcache_protocol::limits::{LINE_BYTES_MAX, UDP_DATAGRAM_BYTES_MAX, UDP_REPLY_BYTES_MAX};
 use ringcache_uring::limits::{OUTPUT_BYTES_KEPT, RECEIVE_BUFFER_BYTES};
 
 // Client connections.
 
 /// Longest send that the kernel is expected to accept without waiting.
-pub const PROMPT_SEND_BYTES_MAX: usize = 16 * 1024;
+pub const NONBLOCKING_SEND_BYTES_MAX: usize = 16 * 1024;
 /// Minimum remainder of a large value that is received directly into its record. For a smaller one
 /// the switch costs more than a copy.
 pub const UPLOAD_DIRECT_BYTES_MIN: usize = 16 * 1024;
@@ -204,7 +204,7 @@ const _: () = assert!(
     "an encrypted send fits into a reused buffer"
 );
 const _: () = assert!(
-    UDP_ANSWER_BYTES_MAX < UDP_UNSENT_BYTES_MAX && UDP_ANSWER_BYTES_MAX < UDP_BURST_BYTES as usize
+    UDP_REPLY_BYTES_MAX < UDP_UNSENT_BYTES_MAX && UDP_REPLY_BYTES_MAX < UDP_BURST_BYTES as usize
 );
 const _: () = assert!(
     UDP_DATAGRAM_BYTES_MAX == ringcache_uring::limits::UDP_DATAGRAM_BYTES_MAX,

@@ -154,7 +154,7 @@ impl Worker {
     pub fn new(init: WorkerInit, ring: WorkerRing) -> Self {
         let number = init.shard.id().0;
         let WorkerRing { driver, datagrams } = ring;
-        init.wakers.open(number, driver.ring());
+        init.wakers.set_ring(number, driver.ring());
         let options = init.shared.options.clients;
         let spin = Spin::new(Duration::from_micros(u64::from(options.spin_us)));
         let upstream = WorkerUpstream::of(&init.shared);
@@ -203,7 +203,7 @@ impl Worker {
         if self.links.is_some() || self.upstream.is_some() {
             self.local.at = self.local.shared.began.elapsed();
         }
-        self.driver.take(&mut self.completions, &self.wakers);
+        self.driver.take_completions(&mut self.completions, &self.wakers);
         if let Some(cluster) = &mut self.local.cluster
             && cluster.begin_turn(self.local.at)
         {

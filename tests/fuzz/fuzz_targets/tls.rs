@@ -124,7 +124,7 @@ fn feed(channel: &mut Channel, bytes: &mut [u8], piece: usize, received: &mut Ve
 fn answer(channel: &mut Channel, client: &mut ClientConnection, bytes: usize, is_damaged: bool) {
     let mut outgoing = Outgoing::default();
     outgoing.output.bytes.resize(bytes, b'x');
-    while outgoing.left() > 0 {
+    while outgoing.unsent_bytes() > 0 {
         let mut records = Vec::new();
         if channel.encrypt(&mut outgoing, 16 * 1024, &mut records).is_err() {
             assert!(is_damaged, "a valid client gets a reply");

@@ -32,7 +32,7 @@ fn ask(world: &mut World, request: &DatagramRequest<'_>) -> Vec<Vec<u8>> {
     let mut datagram = Datagram::new();
     let mut answers = Vec::new();
     let mut collect = |answer: DatagramReply<'_>| match answer {
-        DatagramReply::Whole(output) => {
+        DatagramReply::Complete(output) => {
             answers.push(joined(request.id, ReplyDatagrams::of(request.id, output)))
         }
         DatagramReply::TooLarge => answers.push(b"too large".to_vec()),

@@ -10,7 +10,7 @@ use ringcache_engine::{
 };
 use ringcache_node::config::Config;
 use ringcache_node::node::Node;
-use ringcache_protocol::context::{SendAway, SessionContext};
+use ringcache_protocol::context::{SessionContext, ShardOutbox};
 use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::session::{Session, SessionProgress};
@@ -43,8 +43,8 @@ struct OwnedWrite {
     op: Op<'static>,
 }
 
-impl SendAway for QueuedOutbox {
-    fn send_away(
+impl ShardOutbox for QueuedOutbox {
+    fn send_write(
         &mut self,
         shard: ShardId,
         _session_id: SessionId,

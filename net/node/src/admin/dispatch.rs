@@ -50,7 +50,7 @@ pub(super) fn execute(
     if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
         // Backups and restores are long and not urgent. All other commands must respond quickly,
         // especially on an overloaded machine.
-        sys::work_when_idle();
+        sys::set_idle_priority();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
     match request {

@@ -61,7 +61,7 @@ impl ComparedNode for LocalNode {
     ) -> Result<SlotDigests, VerifyError> {
         // Digests take long and are not urgent. The priority is not lowered earlier, because urgent
         // commands use the functions above too.
-        sys::work_when_idle();
+        sys::set_idle_priority();
         let cut = Arc::new(cut.clone());
         let mut all = SlotDigests::default();
         for shard in 0..self.tasks.workers() {

@@ -86,7 +86,7 @@ fn failure(reason: impl ToString) -> AdminError {
 /// Answers the requests of another node until it disconnects or has been silent for
 /// [`ADMIN_IDLE_SECONDS`]. `connections` counts the calls in progress.
 pub fn answer(mut stream: PeerStream, context: &AdminContext, connections: &AtomicUsize) {
-    sys::yield_processor(NICE);
+    sys::set_nice(NICE);
     if connections.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
         refuse(&mut stream, "too many nodes are connected");
     } else if context.cluster.is_none() {

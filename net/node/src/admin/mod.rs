@@ -114,7 +114,7 @@ enum Origin {
 /// Starts the thread that accepts operators' connections. It runs until the process ends.
 pub fn start(listener: UnixListener, context: AdminContext) -> io::Result<()> {
     let run = move || {
-        sys::yield_processor(NICE);
+        sys::set_nice(NICE);
         let clients = Arc::new(AtomicUsize::new(0));
         for stream in listener.incoming() {
             match stream {

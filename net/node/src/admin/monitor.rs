@@ -147,7 +147,7 @@ impl Monitor {
     }
 
     fn record(self: &Arc<Self>) {
-        sys::yield_processor(NICE);
+        sys::set_nice(NICE);
         let every = if self.cluster.is_some() { TOPOLOGY_EVERY_MILLIS } else { 1000 };
         let (mut second, mut routes_version) = (self.millis() / 1000, 0);
         while !self.shared.stopping.load(Ordering::Relaxed) {

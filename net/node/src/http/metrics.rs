@@ -115,7 +115,7 @@ fn add_process(sources: &mut MetricSources<'_>) {
         ("=resident", bytes("VmRSS:")),
         ("=virtual", bytes("VmSize:")),
         ("=open_files", open_files.filter(|count| *count > 0)),
-        ("=files_max", sys::limit(Resource::OpenFiles).ok().map(|limit| limit.now)),
+        ("=files_max", sys::limit(Resource::OpenFiles).ok().map(|limit| limit.soft)),
     ] {
         if let Some(value) = value {
             sources.set(name, value as f64);

@@ -109,7 +109,7 @@ impl Handshakes {
     /// Starts the thread. It runs until the process ends.
     pub fn start(mut self) -> Result<(), ServeError> {
         let run = move || {
-            sys::yield_processor(NICE);
+            sys::set_nice(NICE);
             loop {
                 self.turn();
             }
@@ -192,7 +192,7 @@ impl Handshakes {
         let PendingHandshake {
             client: AdmittedClient { socket, settings, worker }, handshake, ..
         } = handshake;
-        if let Err(error) = self.poller.forget(socket.as_fd()) {
+        if let Err(error) = self.poller.unwatch(socket.as_fd()) {
             tracing::debug!(%error, "cannot remove a socket from the poller");
         }
         // A client that uses Nagle's algorithm sends its first request only after its last
@@ -240,7 +240,7 @@ impl Handshakes {
             self.shared
                 .sessions
                 .observers
-                .note(client.worker, &WatchEvent::TlsError { socket, reason: &reason });
+                .emit(client.worker, &WatchEvent::TlsError { socket, reason: &reason });
             // The worker may be asleep, so flush the event for it.
             self.shared.sessions.observers.flush(client.worker, now);
         }

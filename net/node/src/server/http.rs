@@ -32,7 +32,7 @@ pub(super) fn listen(
 pub(super) fn start(sockets: Vec<OwnedFd>, site: NodeSite) -> Result<(), ServeError> {
     let started = HttpServer::new(sockets).and_then(|server| {
         threads::spawn("http", move || {
-            sys::yield_processor(NICE);
+            sys::set_nice(NICE);
             server.run(Box::new(site));
         })
     });

@@ -72,8 +72,8 @@ use worker_threads::{RunningWorker, WorkerThread};
 /// Runs a node until a signal or a command stops it. Errors in the configuration are reported
 /// before the process becomes a daemon.
 pub fn serve(mut config: Config) -> Result<(), ServeError> {
-    sys::hold_back_signals();
-    sys::survive_file_size_limit();
+    sys::block_signals();
+    sys::ignore_file_size_signal();
     driver::check()?;
     let link_descriptors = open_files::raise_limit(&descriptor_needs(&config))?;
     if config.process.core_dumps {
@@ -422,7 +422,7 @@ fn start_handshakes(
 }
 
 fn allow_core_dumps() -> Result<(), ServeError> {
-    let most = sys::limit(Resource::CoreDump).map_or(0, |limit| limit.most);
+    let most = sys::limit(Resource::CoreDump).map_or(0, |limit| limit.hard);
     sys::raise_limit(Resource::CoreDump, u64::MAX)
         .or_else(|_| sys::raise_limit(Resource::CoreDump, most))
         .map_err(|source| ServeError::System { what: "failed to allow core dumps", source })?;

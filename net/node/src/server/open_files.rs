@@ -50,10 +50,10 @@ pub(super) fn raise_limit(needs: &DescriptorNeeds<'_>) -> Result<usize, ServeErr
     let wanted = needed + for_members + u64::from(needs.workers) * REPLICAS_MAX as u64;
     if sys::raise_limit(Resource::OpenFiles, wanted).is_err() {
         // Only root can exceed the hard limit.
-        let most = sys::limit(Resource::OpenFiles).map_err(failed)?.most;
+        let most = sys::limit(Resource::OpenFiles).map_err(failed)?.hard;
         sys::raise_limit(Resource::OpenFiles, most.min(wanted)).map_err(failed)?;
     }
-    let allowed = sys::limit(Resource::OpenFiles).map_err(failed)?.now;
+    let allowed = sys::limit(Resource::OpenFiles).map_err(failed)?.soft;
     Ok((allowed.min(wanted) - for_clients) as usize)
 }
 

@@ -280,7 +280,7 @@ impl ThreadContext {
     /// they handle heartbeats and failovers, and a delay makes a healthy node count as down.
     fn lower_priority(&self) {
         if self.cluster.is_none() {
-            sys::yield_processor(NICE);
+            sys::set_nice(NICE);
         }
     }
 

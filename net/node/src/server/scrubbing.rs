@@ -56,7 +56,7 @@ pub(super) fn start(
         backoff: SCRUB_COLLECT_INTERVAL,
     };
     let run = move || {
-        sys::work_when_idle();
+        sys::set_idle_priority();
         // The thread ends when the node stops.
         let Err(Stopped) = scrubber.run();
     };

@@ -31,7 +31,7 @@ pub(super) fn start(
     let (sender, lost) = channel::unbounded();
     upstream_state.listen(sender);
     let run = move || {
-        sys::yield_processor(NICE);
+        sys::set_nice(NICE);
         keep_connected(&upstream, &lost, &requests);
     };
     start_thread("upstream", run)

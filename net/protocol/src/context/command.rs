@@ -315,7 +315,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 }
                 self.sample(write, is_observed);
                 if is_observed && let Some(observer) = self.session.observer() {
-                    observer.wrote(
+                    observer.observe_write(
                         write.key,
                         &write.op,
                         write.value_bytes(),
@@ -408,7 +408,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     pub fn report_refused(&self, key: &[u8], store: Store<'_>, value_bytes: usize, status: Status) {
         if let Some(observer) = self.session.observer() {
             let outcome = Outcome::bare(status);
-            observer.wrote(key, &Op::Store(store), value_bytes, &outcome, self.session.now);
+            observer.observe_write(key, &Op::Store(store), value_bytes, &outcome, self.session.now);
         }
     }
 

@@ -39,7 +39,7 @@ impl ReadContext<'_> {
     pub fn report_read(&self, key: &[u8], found: &Lookup<'_>) {
         self.sample(key, found);
         if let Some(observer) = self.observer {
-            observer.fetched(key, FetchResult::found(found), true);
+            observer.observe_read(key, FetchResult::found(found), true);
         }
     }
 

@@ -10,7 +10,7 @@ use ringcache_engine::{Outcome, ShardId};
 
 use super::{Session, SessionProgress};
 use crate::context::SessionContext;
-use crate::limits::UDP_ANSWER_BYTES_MAX;
+use crate::limits::UDP_REPLY_BYTES_MAX;
 
 /// The state of one datagram's commands. Call [`Datagram::begin`] once, then
 /// [`Datagram::handle_outcome`] for each outcome until the result is no longer
@@ -25,7 +25,7 @@ pub struct Datagram {
 /// The reply to one command.
 pub enum DatagramReply<'o> {
     /// The complete reply.
-    Whole(&'o SendBuffer),
+    Complete(&'o SendBuffer),
     /// The reply is longer than the limit and is not sent.
     TooLarge,
 }
@@ -36,9 +36,9 @@ pub enum DatagramStage {
     /// A command waits for the outcome of a write.
     Waiting,
     /// Every command was executed.
-    Over,
+    Done,
     /// All complete commands were executed. The last command was incomplete and was discarded.
-    Cut,
+    Truncated,
 }
 
 impl Datagram {
@@ -90,9 +90,9 @@ impl Datagram {
                     progress = self.session.handle_resume(context, &mut self.output)
                 }
                 SessionProgress::Receive if self.session.has_buffered_input() => {
-                    return DatagramStage::Cut;
+                    return DatagramStage::Truncated;
                 }
-                SessionProgress::Receive | SessionProgress::Close => return DatagramStage::Over,
+                SessionProgress::Receive | SessionProgress::Close => return DatagramStage::Done,
             }
         }
         DatagramStage::Waiting
@@ -102,7 +102,7 @@ impl Datagram {
     /// over the limit are discarded, because the reply will not be sent.
     fn collect(&mut self) {
         let end = self.output.bytes.len();
-        if self.reply.len() <= UDP_ANSWER_BYTES_MAX {
+        if self.reply.len() <= UDP_REPLY_BYTES_MAX {
             self.reply.take(&mut self.output, 0..end);
         }
         self.output.clear();
@@ -111,7 +111,7 @@ impl Datagram {
     fn emit_reply(&mut self, on_reply: &mut impl FnMut(DatagramReply<'_>)) {
         match self.reply.len() {
             0 => return,
-            bytes if bytes <= UDP_ANSWER_BYTES_MAX => on_reply(DatagramReply::Whole(&self.reply)),
+            bytes if bytes <= UDP_REPLY_BYTES_MAX => on_reply(DatagramReply::Complete(&self.reply)),
             _ => on_reply(DatagramReply::TooLarge),
         }
         self.reply.clear();

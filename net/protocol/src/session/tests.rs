@@ -14,7 +14,7 @@ use ringcache_engine::{
 
 use super::{Session, SessionProgress};
 use crate::command::stats;
-use crate::context::{SendAway, SessionContext, WriteGate};
+use crate::context::{SessionContext, ShardOutbox, WriteGate};
 use crate::dump::DumpStep;
 use crate::fetch::Upstream;
 use crate::forward::ClusterContext;
@@ -110,8 +110,8 @@ struct TestMesh {
     step: Option<(ShardId, Box<DumpStep>)>,
 }
 
-impl SendAway for TestMesh {
-    fn send_away(
+impl ShardOutbox for TestMesh {
+    fn send_write(
         &mut self,
         shard: ShardId,
         _session_id: SessionId,

@@ -39,7 +39,7 @@ pub struct Key<'k> {
 }
 
 /// Buffer for a key decoded from base64.
-pub type KeyRoom = [u8; KEY_BYTES_MAX];
+pub type KeyBuffer = [u8; KEY_BYTES_MAX];
 
 /// The validated flags of one command. Valid flags that the command does not use are ignored.
 #[derive(Default)]
@@ -75,7 +75,7 @@ pub fn are_letters(text: &[u8]) -> bool {
 impl<'i> Flags<'i> {
     /// Parses the stored arguments of a command for a reply that is created later. The same text
     /// was already parsed without an error.
-    pub fn parse_again<'k>(text: &'i [u8], key_buffer: &'k mut KeyRoom) -> (Key<'k>, Self)
+    pub fn parse_again<'k>(text: &'i [u8], key_buffer: &'k mut KeyBuffer) -> (Key<'k>, Self)
     where
         'i: 'k,
     {
@@ -92,7 +92,7 @@ impl<'i> Flags<'i> {
         key: &'k [u8],
         text: &'i [u8],
         tokens_before: usize,
-        key_buffer: &'k mut KeyRoom,
+        key_buffer: &'k mut KeyBuffer,
     ) -> Result<(Key<'k>, Self), &'static [u8]> {
         if key.len() > KEY_BYTES_MAX {
             return Err(BAD_FORMAT);

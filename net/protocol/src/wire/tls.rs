@@ -9,7 +9,7 @@ pub enum FirstBytes {
     /// A TLS handshake record: its type and two bytes of the version.
     Tls,
     /// Possibly the start of a TLS record.
-    Begun,
+    Incomplete,
     /// Anything else, such as a request.
     Other,
 }
@@ -19,7 +19,7 @@ impl FirstBytes {
     pub fn of(bytes: &[u8]) -> Self {
         match bytes {
             [HANDSHAKE_RECORD, 3, 0..=4, ..] => FirstBytes::Tls,
-            [HANDSHAKE_RECORD] | [HANDSHAKE_RECORD, 3] => FirstBytes::Begun,
+            [HANDSHAKE_RECORD] | [HANDSHAKE_RECORD, 3] => FirstBytes::Incomplete,
             _ => FirstBytes::Other,
         }
     }

@@ -13,7 +13,7 @@
 
 use ringcache_engine::send_buffer::SendBuffer;
 
-use crate::limits::{UDP_ANSWER_BYTES_MAX, UDP_DATAGRAM_BYTES_MAX, UDP_WIRE_BYTES};
+use crate::limits::{UDP_DATAGRAM_BYTES_MAX, UDP_REPLY_BYTES_MAX, UDP_WIRE_BYTES};
 
 /// Length of the frame's header.
 pub const HEADER_BYTES: usize = 8;
@@ -35,7 +35,7 @@ pub enum InvalidDatagram {
     /// The header is incomplete or no command follows it.
     Short,
     /// The request consists of several datagrams, which memcached refuses as well.
-    Parted,
+    Fragmented,
 }
 
 impl<'d> DatagramRequest<'d> {
@@ -46,7 +46,7 @@ impl<'d> DatagramRequest<'d> {
                 id: u16::from_be_bytes([datagram[0], datagram[1]]),
                 commands: &datagram[HEADER_BYTES..],
             }),
-            [_, _, _, _, _, _, _, _, _, ..] => Err(InvalidDatagram::Parted),
+            [_, _, _, _, _, _, _, _, _, ..] => Err(InvalidDatagram::Fragmented),
             _ => Err(InvalidDatagram::Short),
         }
     }
@@ -63,7 +63,7 @@ pub struct ReplyDatagrams<'o, I> {
 }
 
 impl<'o> ReplyDatagrams<'o, ()> {
-    /// Splits the reply to request `id`, which must not exceed `UDP_ANSWER_BYTES_MAX`.
+    /// Splits the reply to request `id`, which must not exceed `UDP_REPLY_BYTES_MAX`.
     pub fn of(
         id: u16,
         reply: &'o SendBuffer,
@@ -116,7 +116,7 @@ impl<'o, I: Iterator<Item = &'o [u8]>> ReplyDatagrams<'o, I> {
 }
 
 const _: () = assert!(
-    UDP_ANSWER_BYTES_MAX / PART_BYTES < u16::MAX as usize,
+    UDP_REPLY_BYTES_MAX / PART_BYTES < u16::MAX as usize,
     "datagrams are numbered with 16 bits"
 );
 
@@ -147,7 +147,7 @@ mod tests {
         }
         for total in [[0, 0], [0, 2], [1, 1], [0xff, 0xff]] {
             let datagram = [b"\0\x01\0\0", &total[..], b"\0\0get a\r\n"].concat();
-            assert_eq!(read(&datagram), Err(InvalidDatagram::Parted), "{total:?}");
+            assert_eq!(read(&datagram), Err(InvalidDatagram::Fragmented), "{total:?}");
         }
     }
 

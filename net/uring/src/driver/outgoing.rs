@@ -15,13 +15,16 @@ pub struct Outgoing {
 
 impl Outgoing {
     /// Number of unsent bytes.
-    pub fn left(&self) -> usize {
+    pub fn unsent_bytes(&self) -> usize {
         self.output.len() - self.sent
     }
 
     /// Counts `bytes` as sent.
     pub fn advance(&mut self, bytes: usize) {
-        assert!(bytes <= self.left(), "the kernel cannot send more bytes than were submitted");
+        assert!(
+            bytes <= self.unsent_bytes(),
+            "the kernel cannot send more bytes than were submitted"
+        );
         self.sent += bytes;
     }
 
@@ -58,10 +61,10 @@ mod tests {
         let mut outgoing = Outgoing::default();
         outgoing.output.push(b"0123456789");
         outgoing.advance(3);
-        assert_eq!(outgoing.left(), 7);
+        assert_eq!(outgoing.unsent_bytes(), 7);
         assert_eq!(outgoing.pieces().collect::<Vec<_>>(), [b"3456789"]);
         outgoing.advance(7);
-        assert_eq!(outgoing.left(), 0);
+        assert_eq!(outgoing.unsent_bytes(), 0);
         assert_eq!(outgoing.pieces().count(), 0);
         outgoing.clear();
         outgoing.output.push(b"ab");

@@ -77,7 +77,7 @@ pub fn check() -> Result<(), UnsupportedMachine> {
         return Err(UnsupportedMachine::KernelTooOld { release });
     }
     if sys::raise_limit(sys::Resource::LockedMemory, LOCKED_BYTES_MIN).is_err() {
-        let bytes = sys::limit(sys::Resource::LockedMemory).map_or(0, |limit| limit.now);
+        let bytes = sys::limit(sys::Resource::LockedMemory).map_or(0, |limit| limit.soft);
         return Err(UnsupportedMachine::LockedMemory { bytes });
     }
     let ring: IoUring = IoUring::builder()

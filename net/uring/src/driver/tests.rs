@@ -38,7 +38,7 @@ impl Fixture {
                 return completion;
             }
             self.driver.submit(Wait::UpTo(Duration::from_millis(100)));
-            self.driver.take(&mut self.completions, &self.wakers);
+            self.driver.take_completions(&mut self.completions, &self.wakers);
         }
         panic!("no completion within ten seconds");
     }
@@ -147,7 +147,7 @@ fn a_nonblocking_send_writes_what_fits() {
     assert_eq!(connection_id, CONNECTION);
     let sent = result.expect("a part fits");
     assert!(0 < sent && sent < all.len(), "only a part fits");
-    assert_eq!(outgoing.left(), all.len() - sent);
+    assert_eq!(outgoing.unsent_bytes(), all.len() - sent);
     let reader = std::thread::spawn(move || {
         let mut read = vec![0; 4 << 20];
         theirs.read_exact(&mut read).expect("all is sent");
@@ -157,7 +157,7 @@ fn a_nonblocking_send_writes_what_fits() {
     let Completion::Sent { outgoing, .. } = fixture.next() else {
         panic!("expected a send completion")
     };
-    assert_eq!(outgoing.left(), 0);
+    assert_eq!(outgoing.unsent_bytes(), 0);
     assert!(reader.join().expect("the reader does not panic") == all, "the bytes are the same");
 }
 
@@ -172,7 +172,7 @@ fn a_failed_send_returns_the_replies() {
     let Completion::Sent { outgoing, result, .. } = fixture.next() else {
         panic!("expected a send completion")
     };
-    assert_eq!((result, outgoing.left()), (Err(libc::EPIPE), 5));
+    assert_eq!((result, outgoing.unsent_bytes()), (Err(libc::EPIPE), 5));
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn a_cancel_affects_only_its_own_connection() {
     let Completion::Sent { outgoing, .. } = fixture.next() else {
         panic!("expected a send completion")
     };
-    assert_eq!(outgoing.left(), 0);
+    assert_eq!(outgoing.unsent_bytes(), 0);
     assert!(reader.join().expect("the reader does not panic") == all, "the bytes are the same");
 }
 
@@ -247,7 +247,7 @@ fn a_sleeping_ring_is_woken_by_message_and_by_event() {
         let sleeper_wakers = std::sync::Arc::clone(&wakers);
         let sleeper = std::thread::spawn(move || {
             let mut driver = Driver::new(sleeper_wakers.event(0)).expect("io_uring is available");
-            sleeper_wakers.open(0, driver.ring());
+            sleeper_wakers.set_ring(0, driver.ring());
             let start = std::time::Instant::now();
             driver.submit(Wait::UpTo(Duration::from_secs(60)));
             start.elapsed()
@@ -265,7 +265,7 @@ fn a_sleeping_ring_is_woken_by_message_and_by_event() {
         while !sleeper.is_finished() {
             driver.wake(0, &wakers);
             driver.submit(Wait::UpTo(Duration::from_millis(10)));
-            driver.take(&mut completions, &wakers);
+            driver.take_completions(&mut completions, &wakers);
         }
         let slept = sleeper.join().expect("the sleeper does not panic");
         assert!(slept < Duration::from_secs(60), "it was woken, by message: {by_message}");
@@ -279,7 +279,7 @@ fn the_alarm_fires_once_each_time_it_is_set() {
         fixture.driver.set_alarm(|| Duration::from_millis(1));
         fixture.driver.set_alarm(|| panic!("it is already set"));
         fixture.driver.submit(Wait::Alarm);
-        fixture.driver.take(&mut fixture.completions, &fixture.wakers);
+        fixture.driver.take_completions(&mut fixture.completions, &fixture.wakers);
         assert!(fixture.completions.is_empty(), "no other completion exists");
     }
 }
@@ -293,14 +293,14 @@ fn completions_of_nonblocking_sends_are_not_pending_work() {
     outgoing.output.push(b"hello");
     fixture.driver.send(CONNECTION, ours.as_fd(), outgoing, true);
     fixture.driver.submit(Wait::No);
-    assert!(!fixture.driver.has_news(), "the send was expected to complete");
+    assert!(!fixture.driver.has_pending_work(), "the send was expected to complete");
     theirs.write_all(b"hello").expect("it fits");
-    assert!(fixture.driver.has_news());
+    assert!(fixture.driver.has_pending_work());
     fixture.driver.submit(Wait::No);
-    assert!(fixture.driver.has_news(), "completions stay until they are taken");
+    assert!(fixture.driver.has_pending_work(), "completions stay until they are taken");
     assert!(matches!(fixture.next(), Completion::Sent { result: Ok(5), .. }));
     assert!(matches!(fixture.next(), Completion::Received { .. }));
-    assert!(!fixture.driver.has_news());
+    assert!(!fixture.driver.has_pending_work());
 }
 
 /// Goal: buffers can be reused as soon as a send has completed. Loopback copies anyway, and Unix
@@ -319,7 +319,7 @@ fn zero_copy_sends_fall_back_without_losing_a_byte() {
         let (all, mut buffer) = (pattern(3_000_000), Box::<Outgoing>::default());
         for piece in all.chunks(300_001) {
             buffer.output.push(piece);
-            while buffer.left() > 0 {
+            while buffer.unsent_bytes() > 0 {
                 fixture.driver.send_bulk(CONNECTION, ours.as_fd(), buffer, &state);
                 let Completion::Sent { outgoing, result: Ok(_) | Err(libc::EAGAIN), .. } =
                     fixture.next()
@@ -334,7 +334,7 @@ fn zero_copy_sends_fall_back_without_losing_a_byte() {
         assert!(reader.join().expect("it does not panic").expect("it can read") == all);
         for _ in (0..1000).take_while(|_| state.has_pinned()) {
             fixture.driver.submit(Wait::UpTo(Duration::from_millis(10)));
-            fixture.driver.take(&mut fixture.completions, &fixture.wakers);
+            fixture.driver.take_completions(&mut fixture.completions, &fixture.wakers);
         }
         buffer.output.push(&all[..300_000]);
         assert!(!state.has_pinned() && !state.should_use(&buffer));

@@ -39,7 +39,7 @@ use datagrams::DatagramRing;
 use in_flight::{InFlightSend, IncomingValue};
 
 /// The io_uring ring of one worker, which stays on the thread that created it. Queue requests, call
-/// [`Driver::submit`], and read their completions with [`Driver::take`].
+/// [`Driver::submit`], and read their completions with [`Driver::take_completions`].
 pub struct Driver {
     submitter: Submitter<'static>,
     submissions: SubmissionQueue<'static>,
@@ -47,7 +47,8 @@ pub struct Driver {
     ring: RawFd,
     /// Requests that did not fit into the submission queue, oldest first.
     postponed: VecDeque<Entry>,
-    /// Sends since the last [`Driver::take`] that complete during the submission itself.
+    /// Sends since the last [`Driver::take_completions`] that complete during the submission
+    /// itself.
     nonblocking_sends: usize,
     buffers: ReceiveBuffers<RECEIVE_BUFFER_BYTES>,
     datagrams: Option<Box<DatagramRing>>,
@@ -335,7 +336,7 @@ impl Driver {
         };
         self.submissions.sync();
         match result.map_err(|error| error.raw_os_error().unwrap_or(0)) {
-            // A timeout, a signal, or a full completion queue, which `take` empties.
+            // A timeout, a signal, or a full completion queue, which `take_completions` empties.
             Ok(_) | Err(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN) => {}
             Err(number) => panic!("io_uring failed: {}", io::Error::from_raw_os_error(number)),
         }
@@ -344,13 +345,13 @@ impl Driver {
     /// Whether completions or deferred task work are pending, not counting the completions of
     /// non-blocking sends. Costs no system call.
     #[inline]
-    pub fn has_news(&mut self) -> bool {
+    pub fn has_pending_work(&mut self) -> bool {
         self.completions.sync();
         self.completions.len() > self.nonblocking_sends || self.submissions.taskrun()
     }
 
     /// Moves all available completions into `into`.
-    pub fn take(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) {
+    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) {
         self.nonblocking_sends = 0;
         self.completions.sync();
         while let Some(entry) = self.completions.next() {

@@ -43,7 +43,7 @@ impl ZeroCopy {
     pub(super) fn should_use(&self, outgoing: &Outgoing) -> bool {
         !self.is_disabled.get()
             && self.pause.replace(self.pause.get().saturating_sub(1)) == 0
-            && ZERO_COPY_BYTES.contains(&outgoing.left())
+            && ZERO_COPY_BYTES.contains(&outgoing.unsent_bytes())
             && self.pinned.get() < ZERO_COPY_SENDS_MAX
             && outgoing.pieces().nth(SEND_PIECES_MAX).is_none()
     }
@@ -76,7 +76,8 @@ impl ZeroCopy {
             self.is_disabled.set(true);
             return self.spare.borrow_mut().clear();
         }
-        self.saved_bytes.set(self.saved_bytes.get() + (sent.output.len() - sent.left()) as u64);
+        self.saved_bytes
+            .set(self.saved_bytes.get() + (sent.output.len() - sent.unsent_bytes()) as u64);
         sent.reuse();
         self.spare.borrow_mut().push(sent);
     }
@@ -98,7 +99,7 @@ mod tests {
         assert!(!state.should_use(&outgoing(1000)));
         while state.should_use(&outgoing(20_000)) {
             let mut sent = outgoing(20_000);
-            assert_eq!(state.handle_sent(&mut sent, Ok(20_000)).0.left(), 0);
+            assert_eq!(state.handle_sent(&mut sent, Ok(20_000)).0.unsent_bytes(), 0);
             pinned.push(sent);
         }
         assert_eq!(pinned.len(), ZERO_COPY_SENDS_MAX);

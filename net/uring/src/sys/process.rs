@@ -25,7 +25,7 @@ fn awaited_signals() -> libc::sigset_t {
 }
 
 /// Blocks the awaited signals in this thread and in all threads that it starts later.
-pub fn hold_back_signals() {
+pub fn block_signals() {
     let set = awaited_signals();
     // SAFETY: the set is initialised, and the pointer for the old set may be null.
     let result =

@@ -193,7 +193,7 @@ fn replies_of_any_size_are_encrypted_in_parts() {
             let text: Vec<u8> = (0..size).map(|at| (at * 31 % 251) as u8).collect();
             let mut outgoing = reply(&text);
             let mut got = Vec::new();
-            while outgoing.left() > 0 {
+            while outgoing.unsent_bytes() > 0 {
                 let mut bytes = Vec::new();
                 let encrypted = ends.server.encrypt(&mut outgoing, 40_000, &mut bytes).unwrap();
                 assert_eq!(encrypted, (size - got.len()).min(40_000));
@@ -294,8 +294,8 @@ fn other_protocols_are_refused() {
 fn the_first_bytes_of_tls_are_recognized() {
     let (client_config, _) = configs(&version::TLS13);
     let hello = sent(&mut client(&client_config));
-    assert_eq!(FirstBytes::of(&hello[..1]), FirstBytes::Begun);
-    assert_eq!(FirstBytes::of(&hello[..2]), FirstBytes::Begun);
+    assert_eq!(FirstBytes::of(&hello[..1]), FirstBytes::Incomplete);
+    assert_eq!(FirstBytes::of(&hello[..2]), FirstBytes::Incomplete);
     assert_eq!(FirstBytes::of(&hello[..3]), FirstBytes::Tls);
     assert_eq!(FirstBytes::of(&hello), FirstBytes::Tls);
     for request in [&b"get a\r\n"[..], b"\x80", b"\x16\r\n", b"\x16\x03\r\n"] {

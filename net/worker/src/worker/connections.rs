@@ -15,7 +15,7 @@ use super::table::Table;
 use super::tls::ClientTls;
 use crate::clients::ClientInfo;
 use crate::limits::{
-    FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
+    FAST_TURN_BYTES, NONBLOCKING_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
     UPLOAD_DIRECT_BYTES_MIN,
 };
 use crate::options::ListenerSettings;
@@ -162,8 +162,8 @@ impl Connection {
 
     /// Whether a send of `bytes` will complete as soon as it is handed to the kernel, and nothing
     /// depends on its completion. The worker may then sleep without waiting for the completion.
-    pub fn sends_promptly(&self, bytes: usize) -> bool {
-        self.phase == Phase::Open && !self.reads_slowly && bytes <= PROMPT_SEND_BYTES_MAX
+    pub fn sends_nonblocking(&self, bytes: usize) -> bool {
+        self.phase == Phase::Open && !self.reads_slowly && bytes <= NONBLOCKING_SEND_BYTES_MAX
     }
 
     /// Whether all replies have been created and sent.
@@ -272,27 +272,27 @@ mod tests {
     use super::{Connection, Connections, Phase};
     use crate::clients::Clients;
     use crate::limits::{
-        FAST_RECEIVE_BYTES, FAST_TURN_BYTES, PROMPT_SEND_BYTES_MAX, SHORT_RECEIVES_MAX,
+        FAST_RECEIVE_BYTES, FAST_TURN_BYTES, NONBLOCKING_SEND_BYTES_MAX, SHORT_RECEIVES_MAX,
     };
     use crate::options::ListenerSettings;
 
     /// Goal: no connection depends on a completion that the worker does not wait for.
     #[test]
-    fn only_small_sends_on_open_connections_are_prompt() {
+    fn only_small_sends_on_open_connections_are_nonblocking() {
         let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports").into();
         let client = Clients::new(1).add(0, 0, 0, 0);
         let mut connection = Connection::new(socket, ListenerSettings::default(), client);
-        assert!(connection.sends_promptly(PROMPT_SEND_BYTES_MAX));
+        assert!(connection.sends_nonblocking(NONBLOCKING_SEND_BYTES_MAX));
         assert!(
-            !connection.sends_promptly(PROMPT_SEND_BYTES_MAX + 1),
+            !connection.sends_nonblocking(NONBLOCKING_SEND_BYTES_MAX + 1),
             "it may exceed the socket buffer"
         );
         connection.reads_slowly = true;
-        assert!(!connection.sends_promptly(1), "the socket buffer was full");
+        assert!(!connection.sends_nonblocking(1), "the socket buffer was full");
         connection.reads_slowly = false;
         for phase in [Phase::Ended, Phase::Draining, Phase::Closing] {
             connection.phase = phase;
-            assert!(!connection.sends_promptly(1), "the connection closes after this send");
+            assert!(!connection.sends_nonblocking(1), "the connection closes after this send");
         }
     }
 

@@ -227,7 +227,7 @@ impl Worker {
         let request = match DatagramRequest::read(bytes) {
             Ok(request) => request,
             Err(InvalidDatagram::Short) => return local.counters().udp_malformed.add(1),
-            Err(InvalidDatagram::Parted) => return local.counters().udp_fragmented.add(1),
+            Err(InvalidDatagram::Fragmented) => return local.counters().udp_fragmented.add(1),
         };
         let Some((index, connection_id)) = datagrams.reserve() else {
             return local.counters().udp_dropped.add(1);
@@ -317,10 +317,10 @@ impl PendingRequest {
             now_millis: context.now.unix_millis,
         };
         let stage = call(datagram, &mut context, &mut |reply| match reply {
-            DatagramReply::Whole(output) => replies.push(origin, output, limits),
+            DatagramReply::Complete(output) => replies.push(origin, output, limits),
             DatagramReply::TooLarge => limits.counters.udp_limited.add(1),
         });
-        limits.counters.udp_malformed.add(u64::from(stage == DatagramStage::Cut));
+        limits.counters.udp_malformed.add(u64::from(stage == DatagramStage::Truncated));
         stage
     }
 }

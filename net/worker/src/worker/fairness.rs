@@ -45,7 +45,7 @@ impl Backlog {
     #[inline]
     pub fn new(session: &Session, outgoing: &Outgoing, received_bytes: usize) -> Self {
         let unread_bytes = session.unread_bytes() + received_bytes;
-        Self { unread_bytes, unsent_bytes: outgoing.left() }
+        Self { unread_bytes, unsent_bytes: outgoing.unsent_bytes() }
     }
 
     /// Adds bytes that the call has passed to the session.
@@ -57,7 +57,7 @@ impl Backlog {
     #[inline]
     fn done(&self, session: &Session, outgoing: &Outgoing) -> usize {
         let read_bytes = self.unread_bytes.saturating_sub(session.unread_bytes());
-        let replied_bytes = outgoing.left() - self.unsent_bytes;
+        let replied_bytes = outgoing.unsent_bytes() - self.unsent_bytes;
         read_bytes * RECEIVED_BYTE_WORK + replied_bytes
     }
 }

@@ -114,8 +114,8 @@ struct ForwardLink {
 impl ForwardLink {
     /// Whether the other node's commands must wait for earlier ones, or until replies are sent.
     fn is_blocked(&self) -> bool {
-        let is_busy =
-            self.relayed >= FORWARD_RELAYS_MAX || self.output.left() >= FORWARD_OUTPUT_BYTES_MAX;
+        let is_busy = self.relayed >= FORWARD_RELAYS_MAX
+            || self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX;
         is_busy && self.end == ForwardEnd::Proxy
     }
 
@@ -128,7 +128,7 @@ impl ForwardLink {
 
     /// Appends a command. Returns false if the output is full.
     fn send(&mut self, sendable: &SendableCommand<'_>, epoch: u64) -> bool {
-        if self.output.left() >= FORWARD_OUTPUT_BYTES_MAX {
+        if self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX {
             return false;
         }
         let SendableCommand { number, slot, flush, command } = *sendable;
@@ -152,7 +152,7 @@ impl Forwarding {
     }
 
     fn find(&mut self, connection_id: ConnectionId) -> Option<&mut ForwardLink> {
-        self.links.find(connection_id.forward_place()?, connection_id.generation).map(Box::as_mut)
+        self.links.find(connection_id.forward_index()?, connection_id.generation).map(Box::as_mut)
     }
 
     fn links(&mut self) -> impl Iterator<Item = &mut ForwardLink> {
@@ -407,7 +407,7 @@ impl Worker {
         }
         let links = self.forwarding.iter_mut().flat_map(|forwarding| forwarding.links());
         let has_replies = |link: &&mut ForwardLink| {
-            link.end == ForwardEnd::Proxy && (link.output.left() > 0 || link.relayed > 0)
+            link.end == ForwardEnd::Proxy && (link.output.unsent_bytes() > 0 || link.relayed > 0)
         };
         links.filter(has_replies).for_each(|link| {
             link.output.clear();

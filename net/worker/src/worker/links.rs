@@ -76,8 +76,8 @@ fn connection_id(link: LinkId) -> ConnectionId {
 }
 
 fn link_id(connection_id: ConnectionId) -> LinkId {
-    let place = connection_id.link_place().expect("only links have such IDs");
-    LinkId { index: place, generation: connection_id.generation }
+    let index = connection_id.link_index().expect("only links have such IDs");
+    LinkId { index, generation: connection_id.generation }
 }
 
 /// Gives the links access to the worker's ring and to its queues to other workers.

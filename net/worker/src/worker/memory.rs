@@ -25,8 +25,8 @@ use ringcache_uring::sys;
 use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use crate::limits::{
-    BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, OUTPUT_BYTES_SHORT,
-    PINNED_SHARE, PROMPT_SEND_BYTES_MAX, SHORTENED_PER_TURN, SILENT_TICKS, STARVING_PAUSE,
+    BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX,
+    OUTPUT_BYTES_SHORT, PINNED_SHARE, SHORTENED_PER_TURN, SILENT_TICKS, STARVING_PAUSE,
     TRANSFERRED_BYTES_MIN, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
 };
 
@@ -86,7 +86,8 @@ impl Connection {
         let mut held = self.memory.sending;
         held.buffers += self.session.buffered_bytes();
         if let Some(outgoing) = &self.output
-            && (self.send_in_flight.is_some() || outgoing.left() > PROMPT_SEND_BYTES_MAX)
+            && (self.send_in_flight.is_some()
+                || outgoing.unsent_bytes() > NONBLOCKING_SEND_BYTES_MAX)
         {
             held.buffers += outgoing.output.bytes.capacity();
             held.pinned += outgoing.output.pinned_bytes();

@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::{ShardId, SlotSpan, Write};
-use ringcache_protocol::context::SendAway;
+use ringcache_protocol::context::ShardOutbox;
 use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::fetch::FetchRequest;
 use ringcache_protocol::node_control::SessionId;
@@ -124,9 +124,9 @@ pub type WorkerInbox = mesh::Inbox<WorkerMessage>;
 /// One worker's ends of all its queues.
 pub type WorkerMeshEnd = mesh::MeshEnd<WorkerMessage>;
 
-impl SendAway for WorkerOutbox {
+impl ShardOutbox for WorkerOutbox {
     #[inline]
-    fn send_away(
+    fn send_write(
         &mut self,
         shard: ShardId,
         session_id: SessionId,

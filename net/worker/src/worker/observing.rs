@@ -19,7 +19,7 @@ impl Worker {
         self.local.shard.remember_evicted(observers.wants(Streams::EVICTIONS));
         if observers.wanted() != Streams(0) {
             for evicted in self.local.shard.take_evicted() {
-                observers.note(self.local.number, &WatchEvent::Evict(&evicted, self.local.now));
+                observers.emit(self.local.number, &WatchEvent::Evict(&evicted, self.local.now));
             }
             observers.flush(self.local.number, self.local.now);
         }
@@ -43,7 +43,13 @@ impl Worker {
         for done in batch.executed() {
             let socket = shared.clients.socket(self.local.number, done.connection_id);
             let observer = shared.sessions.observers.observer(self.local.number, socket);
-            observer.wrote(done.key, done.op, done.value_bytes, done.outcome, self.local.now);
+            observer.observe_write(
+                done.key,
+                done.op,
+                done.value_bytes,
+                done.outcome,
+                self.local.now,
+            );
         }
     }
 
@@ -51,7 +57,7 @@ impl Worker {
     pub(super) fn note_open(&self, socket: &impl AsRawFd) {
         if self.local.shared.sessions.observers.wants(Streams::CONNEVENTS) {
             let event = WatchEvent::Open(peer(socket.as_raw_fd()));
-            self.local.shared.sessions.observers.note(self.local.number, &event);
+            self.local.shared.sessions.observers.emit(self.local.number, &event);
         }
     }
 
@@ -62,7 +68,7 @@ impl Worker {
         }
         let Some(connection) = self.connections.find(connection_id) else { return };
         let event = WatchEvent::Close(peer(connection.socket.as_raw_fd()), reason);
-        self.local.shared.sessions.observers.note(self.local.number, &event);
+        self.local.shared.sessions.observers.emit(self.local.number, &event);
     }
 }
 

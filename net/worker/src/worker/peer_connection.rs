@@ -165,7 +165,7 @@ impl PeerConnection {
                 None
             });
         }
-        (output.left() > 0)
+        (output.unsent_bytes() > 0)
             .then(|| std::mem::replace(output, self.spare.take().unwrap_or_default()))
     }
 
@@ -180,7 +180,7 @@ impl PeerConnection {
         self.send_in_flight = None;
         match result {
             Ok(_) | Err(libc::EAGAIN | libc::EINTR)
-                if outgoing.left() > 0 && !self.is_closing() =>
+                if outgoing.unsent_bytes() > 0 && !self.is_closing() =>
             {
                 self.start_send(connection_id, outgoing, driver);
                 return;

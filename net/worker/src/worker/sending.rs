@@ -30,8 +30,8 @@ impl Worker {
             if connection.tls.is_some() {
                 self.send_encrypted(connection_id);
             } else if let Some(outgoing) = connection.output.take() {
-                let prompt = connection.sends_promptly(outgoing.left());
-                self.start_send(connection_id, outgoing, prompt);
+                let nonblocking = connection.sends_nonblocking(outgoing.unsent_bytes());
+                self.start_send(connection_id, outgoing, nonblocking);
             }
         }
         self.schedule.unsent = unsent;
@@ -40,19 +40,19 @@ impl Worker {
         }
     }
 
-    /// Starts a send to a client. Unless it is `prompt`, it may wait for the client to read, so its
-    /// memory counts towards the limits of connections.
+    /// Starts a send to a client. Unless it is `nonblocking`, it may wait for the client to read,
+    /// so its memory counts towards the limits of connections.
     #[inline]
     pub(super) fn start_send(
         &mut self,
         connection_id: ConnectionId,
         outgoing: Box<Outgoing>,
-        prompt: bool,
+        nonblocking: bool,
     ) {
         let connection = self.connections.find(connection_id).expect("the caller has found it");
-        let sending = if prompt { HeldMemory::default() } else { held_by(&outgoing) };
+        let sending = if nonblocking { HeldMemory::default() } else { held_by(&outgoing) };
         connection.send_in_flight =
-            Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, prompt));
+            Some(self.driver.send(connection_id, connection.socket.as_fd(), outgoing, nonblocking));
         self.note_sending(connection_id, sending);
     }
 
@@ -64,8 +64,8 @@ impl Worker {
         outgoing: Box<Outgoing>,
         result: Result<usize, i32>,
     ) {
-        if connection_id.is_own() {
-            return match (connection_id.link_place(), connection_id.forward_place()) {
+        if connection_id.is_peer() {
+            return match (connection_id.link_index(), connection_id.forward_index()) {
                 (Some(_), _) => self.handle_link_sent(connection_id, outgoing, result),
                 (_, Some(_)) => self.handle_forward_sent(connection_id, outgoing, result),
                 _ => self.handle_upstream_sent(connection_id, outgoing, result),
@@ -80,7 +80,7 @@ impl Worker {
             self.local.counters().bytes_written.add(result.unwrap_or(0) as u64);
         }
         self.note_transferred(connection_id, result.unwrap_or(0));
-        if self.probe_shows_silence(connection_id, result.unwrap_or(0), outgoing.left()) {
+        if self.probe_shows_silence(connection_id, result.unwrap_or(0), outgoing.unsent_bytes()) {
             self.spare.put(outgoing);
             return self.close_silent(connection_id);
         }
@@ -90,8 +90,8 @@ impl Worker {
             self.spare.put(outgoing);
             return self.close(connection_id, CloseReason::Error);
         }
-        connection.reads_slowly = outgoing.left() > 0;
-        if outgoing.left() > 0 {
+        connection.reads_slowly = outgoing.unsent_bytes() > 0;
+        if outgoing.unsent_bytes() > 0 {
             return self.start_send(connection_id, outgoing, false);
         }
         self.spare.put(outgoing);
@@ -137,7 +137,7 @@ impl Worker {
         let connections = &mut self.connections;
         self.schedule.resume.retain(|connection_id| {
             let Some(connection) = connections.find(*connection_id) else { return false };
-            let waiting = connection.output.as_ref().map_or(0, |outgoing| outgoing.left());
+            let waiting = connection.output.as_ref().map_or(0, |outgoing| outgoing.unsent_bytes());
             connection.is_queued_to_resume = connection.send_in_flight.is_none()
                 || (waiting < OUTPUT_BYTES_HIGH && !lacks_buffers);
             connection.is_queued_to_resume

@@ -65,8 +65,8 @@ impl Worker {
         received: Received,
         more: bool,
     ) {
-        if connection_id.is_own() {
-            return match (connection_id.link_place(), connection_id.forward_place()) {
+        if connection_id.is_peer() {
+            return match (connection_id.link_index(), connection_id.forward_index()) {
                 (Some(_), _) => self.handle_link_received(connection_id, received, more),
                 (_, Some(_)) => self.handle_forward_received(connection_id, received, more),
                 _ => self.handle_upstream_received(connection_id, received, more),
@@ -142,7 +142,7 @@ impl Worker {
         outcome: &Outcome,
     ) {
         if connection_id.is_request() {
-            return match (connection_id.datagram_place(), connection_id.relay_place()) {
+            return match (connection_id.datagram_index(), connection_id.relay_index()) {
                 (Some(index), _) => {
                     self.handle_datagram_outcome(index, connection_id, shard, outcome)
                 }

@@ -44,7 +44,7 @@ impl Worker {
     fn spin_for_work(&mut self) -> bool {
         self.driver.submit(Wait::No);
         let (driver, inbox) = (&mut self.driver, &mut self.inbox);
-        let found = self.spin.poll(|| driver.has_news() || !inbox.is_empty());
+        let found = self.spin.poll(|| driver.has_pending_work() || !inbox.is_empty());
         self.local.counters().spins.add(1);
         if found {
             self.local.counters().spins_paid.add(1);

@@ -159,7 +159,7 @@ impl Worker {
             shared
                 .sessions
                 .observers
-                .note(*number, &WatchEvent::TlsError { socket, reason: error });
+                .emit(*number, &WatchEvent::TlsError { socket, reason: error });
         }
         self.local.counters().ssl_proto_errors.add(1);
         if let Some(unlogged) = shared.tls_warnings.admit(self.local.now.seconds) {
@@ -196,7 +196,7 @@ impl Worker {
                     return self.close(connection_id, CloseReason::Error);
                 }
             }
-            if plain.left() > 0 {
+            if plain.unsent_bytes() > 0 {
                 tls.plain = Some(plain);
             } else {
                 self.spare.put(plain);
@@ -204,13 +204,14 @@ impl Worker {
         } else {
             into.append(&mut tls.channel.take_unsent());
         }
-        if outgoing.left() == 0 {
+        if outgoing.unsent_bytes() == 0 {
             return self.spare.put(outgoing);
         }
         // The worker must notice the end of this send if another one follows.
-        let prompt =
-            !is_exhausted && !connection.has_unsent() && connection.sends_promptly(outgoing.left());
-        self.start_send(connection_id, outgoing, prompt);
+        let nonblocking = !is_exhausted
+            && !connection.has_unsent()
+            && connection.sends_nonblocking(outgoing.unsent_bytes());
+        self.start_send(connection_id, outgoing, nonblocking);
         if is_exhausted {
             self.end_input(connection_id);
         }

@@ -103,7 +103,7 @@ impl ThreadContext {
 
     /// Answers the requests of a node that compares its records with those of this one.
     fn serve_comparison(&self, stream: PeerStream, address: &str) {
-        sys::yield_processor(NICE);
+        sys::set_nice(NICE);
         let (shared, replication) = (Arc::clone(&self.shared), Arc::clone(&self.replication));
         let mut local = LocalNode::new(shared, replication, self.tasks.clone());
         let is_within_limit = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
@@ -124,7 +124,7 @@ impl ThreadContext {
 
     /// Answers the commands of an operator on another machine.
     fn serve_operator(&self, stream: PeerStream, address: &str) {
-        sys::yield_processor(NICE);
+        sys::set_nice(NICE);
         tracing::info!(operator = address, "an operator has connected");
         remote::answer(stream, &self.admin, &self.operators);
     }

@@ -94,7 +94,7 @@ fn check(
     let Some((user, password)) = read_plain(value) else {
         return fail(context, request, login, "the credentials are malformed");
     };
-    if !context.session.node.admits(user, password) {
+    if !context.session.node.verify_password(user, password) {
         return fail(context, request, login, "unknown user or wrong password");
     }
     *login = Login::Done;

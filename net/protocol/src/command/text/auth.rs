@@ -73,7 +73,7 @@ fn check(
     let (user, password) = (&token[..end], &token[end + 1..]);
     let session = &context.session;
     session.counters.auth_cmds.add(1);
-    if session.node.admits(user, password) {
+    if session.node.verify_password(user, password) {
         *login = Login::Done;
         return context.reply(b"STORED\r\n", consumed);
     }

@@ -2,7 +2,7 @@
 //! reply.
 
 use super::{SHARDS, World};
-use crate::limits::UDP_ANSWER_BYTES_MAX;
+use crate::limits::UDP_REPLY_BYTES_MAX;
 use crate::options::SessionOptions;
 use crate::session::datagram::{Datagram, DatagramReply, DatagramStage};
 use crate::session::tests::frames::{Frame, code};
@@ -12,7 +12,9 @@ fn ask(world: &mut World, commands: &[u8]) -> (Vec<Vec<u8>>, DatagramStage) {
     let mut datagram = Datagram::new();
     let mut replies = Vec::new();
     let mut on_reply = |reply: DatagramReply<'_>| match reply {
-        DatagramReply::Whole(output) => replies.push(output.pieces().flatten().copied().collect()),
+        DatagramReply::Complete(output) => {
+            replies.push(output.pieces().flatten().copied().collect())
+        }
         DatagramReply::TooLarge => replies.push(b"too large".to_vec()),
     };
     let mut stage = world.context(|context| datagram.begin(commands, context, &mut on_reply));
@@ -28,7 +30,7 @@ fn ask(world: &mut World, commands: &[u8]) -> (Vec<Vec<u8>>, DatagramStage) {
 
 fn texts(world: &mut World, commands: impl AsRef<[u8]>) -> Vec<String> {
     let (replies, stage) = ask(world, commands.as_ref());
-    assert_eq!(stage, DatagramStage::Over);
+    assert_eq!(stage, DatagramStage::Done);
     replies.iter().map(|reply| String::from_utf8_lossy(reply).into_owned()).collect()
 }
 
@@ -66,7 +68,7 @@ fn the_protocol_is_detected_per_datagram() {
             World::with_options(shards, SessionOptions { cas: false, ..SessionOptions::default() });
         let frames = [Frame::store(code::SET, "k", 0, 0, "v"), Frame::request(code::GETK).key("k")];
         let (replies, stage) = ask(&mut world, &frames.map(|frame| frame.bytes()).concat());
-        assert_eq!(stage, DatagramStage::Over);
+        assert_eq!(stage, DatagramStage::Done);
         let replies: Vec<Frame> =
             replies.iter().map(|bytes| Frame::read(bytes).expect("a frame").0).collect();
         assert_eq!(
@@ -84,13 +86,16 @@ fn incomplete_commands_are_not_executed() {
         let (replies, stage) = ask(&mut world, cut.as_bytes());
         assert_eq!(
             (replies.len(), stage),
-            (usize::from(cut.starts_with("mn")), DatagramStage::Cut),
+            (usize::from(cut.starts_with("mn")), DatagramStage::Truncated),
             "{cut}"
         );
         assert_eq!(texts(&mut world, "get k\r\n"), ["END\r\n"]);
     }
     let frame = Frame::request(code::GET).key("k").bytes();
-    assert_eq!(ask(&mut World::new(1), &frame[..frame.len() - 1]), (vec![], DatagramStage::Cut));
+    assert_eq!(
+        ask(&mut World::new(1), &frame[..frame.len() - 1]),
+        (vec![], DatagramStage::Truncated)
+    );
 }
 
 #[test]
@@ -110,7 +115,7 @@ fn long_replies_are_sent_completely_or_not_at_all() {
         world.ask(format!("set k 0 0 60000\r\n{value}\r\n"));
         let line = |keys: usize| format!("get{}\r\nmn\r\n", " k".repeat(keys));
         let one = format!("VALUE k 0 60000\r\n{value}\r\n");
-        let whole = UDP_ANSWER_BYTES_MAX / one.len();
+        let whole = UDP_REPLY_BYTES_MAX / one.len();
         assert!(
             texts(&mut world, line(whole)) == [one.repeat(whole) + "END\r\n", "MN\r\n".to_owned()]
         );

@@ -99,7 +99,7 @@ impl NodeControl for TestNode {
         self.stopping.set(true);
     }
 
-    fn admits(&self, user: &[u8], password: &[u8]) -> bool {
+    fn verify_password(&self, user: &[u8], password: &[u8]) -> bool {
         let users = self.users.borrow();
         users.iter().any(|(name, secret)| (name.as_bytes(), secret.as_bytes()) == (user, password))
     }

@@ -47,7 +47,7 @@ impl InFlightSend {
     }
 
     fn has_sent(&self) -> bool {
-        self.outgoing.left() < self.outgoing.output.len()
+        self.outgoing.unsent_bytes() < self.outgoing.output.len()
     }
 
     /// Builds the request that sends the rest, with pointers into `self`. A single piece needs no

@@ -23,7 +23,7 @@ impl PeerTls {
 
     /// Whether data waits to be encrypted, in addition to the output of the connection.
     pub fn has_unsent(&self) -> bool {
-        self.plain.left() > 0
+        self.plain.unsent_bytes() > 0
     }
 
     /// Decrypts received data in place and passes it to `take`.
@@ -52,15 +52,15 @@ impl PeerTls {
         output: &mut Box<Outgoing>,
         spare: &mut Option<Box<Outgoing>>,
     ) -> Result<Option<Box<Outgoing>>, ChannelError> {
-        if self.plain.left() == 0 {
+        if self.plain.unsent_bytes() == 0 {
             mem::swap(&mut self.plain, output);
         }
-        if self.plain.left() == 0 && !self.channel.has_unsent() {
+        if self.plain.unsent_bytes() == 0 && !self.channel.has_unsent() {
             return Ok(None);
         }
         let mut encrypted = spare.take().unwrap_or_default();
         self.channel.encrypt(&mut self.plain, LINK_TURN_BYTES, &mut encrypted.output.bytes)?;
-        if self.plain.left() == 0 {
+        if self.plain.unsent_bytes() == 0 {
             // Releases pinned records as soon as they are encrypted.
             self.plain.reuse();
         }
@@ -93,7 +93,7 @@ mod tests {
         let (mut received, mut sends) = (Vec::new(), 0);
         while let Some(mut encrypted) = sender.encrypt(&mut output, &mut spare).unwrap() {
             let frames = (LINK_TURN_BYTES / TLS_RECORD_BYTES + 1) * TLS_RECORD_FRAME_BYTES;
-            assert!(encrypted.left() <= LINK_TURN_BYTES + frames);
+            assert!(encrypted.unsent_bytes() <= LINK_TURN_BYTES + frames);
             let mut bytes = encrypted.output.bytes.clone();
             let mut take = |plain: &[u8]| {
                 received.extend_from_slice(plain);
@@ -108,7 +108,7 @@ mod tests {
             spare = Some(encrypted);
         }
         assert_eq!(sends, 5);
-        assert!(!sender.has_unsent() && output.left() == 0);
+        assert!(!sender.has_unsent() && output.unsent_bytes() == 0);
         assert_eq!(received, [&text[..], b"and more"].concat());
     }
 }
