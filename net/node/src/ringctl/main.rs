@@ -68,7 +68,7 @@ enum Command {
     },
     /// Make a primary a replica
     Demote {
-        /// The new primary; by default the one that the node knows
+        /// The replication port of the new primary (required)
         #[arg(long, value_name = "HOST:PORT")]
         of: Option<String>,
     },
