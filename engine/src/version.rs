@@ -14,7 +14,8 @@
 //!
 //! The clock never goes back, and a version received from another node advances it beyond that
 //! version (Kulkarni et al., "Logical Physical Clocks", 2014). If a wall clock was ever ahead, all
-//! later versions are ahead too. This is harmless, but no code may read the time from a version.
+//! later versions are ahead too. This is harmless, because expiry never depends on the time in
+//! a version. That time is only an estimate of when a write happened.
 
 use crate::hash::ShardId;
 use crate::limits::SHARDS_MAX;

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use ringcache_engine::{
     Arithmetic, Delete, Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Seconds,
-    Shard, Status, Store, StoreMode, Write,
+    Shard, ShardId, Status, Store, StoreMode, Write,
 };
 
 /// SplitMix64: small, seeded, good enough for choosing operations.
@@ -41,6 +41,8 @@ struct ModelCheck {
     model: HashMap<Vec<u8>, Expected>,
     now: Now,
     refused: u64,
+    /// Number of records that the model had, but the engine did not.
+    missing: u64,
 }
 
 const START: u64 = 1_800_000_000_000;
@@ -56,6 +58,7 @@ impl ModelCheck {
             model: HashMap::new(),
             now: Now::from_unix_millis(START),
             refused: 0,
+            missing: 0,
         }
     }
 
@@ -98,9 +101,9 @@ impl ModelCheck {
         }
     }
 
-    /// Checks that a returned record is the expected one, and that a record is missing only if
-    /// `evictions` allows it.
-    fn check(&mut self, key: &[u8], evictions: bool) {
+    /// Checks that a returned record is the expected one, and that no more records are missing than
+    /// the engine has evicted.
+    fn check(&mut self, key: &[u8]) {
         match (self.read(key), self.alive(key).cloned()) {
             (Some(visible), Some(expected)) => {
                 assert_eq!(visible, expected, "{}", String::from_utf8_lossy(key))
@@ -109,7 +112,10 @@ impl ModelCheck {
                 panic!("{} should be gone: {visible:?}", String::from_utf8_lossy(key))
             }
             (None, Some(_)) => {
-                assert!(evictions, "{} is lost", String::from_utf8_lossy(key));
+                self.missing += 1;
+                let shards = (0..self.shards.len() as u16).map(ShardId);
+                let evictions: u64 = shards.map(|id| self.engine.stats(id).evictions).sum();
+                assert!(self.missing <= evictions, "{} is lost", String::from_utf8_lossy(key));
                 self.model.remove(key);
             }
             (None, None) => {}
@@ -134,7 +140,7 @@ fn expiry(random: &mut Random, now: Seconds) -> Expiry {
 /// Applies one random operation to the engine and to the model.
 fn step(checker: &mut ModelCheck, random: &mut Random, keys: u64, longest: u64) {
     let key = format!("key:{}", random.below(keys)).into_bytes();
-    checker.check(&key, true);
+    checker.check(&key);
     match random.below(12) {
         0..=5 => store(checker, random, key, longest),
         6 => append_or_prepend(checker, random, &key),
@@ -232,7 +238,7 @@ fn increment(checker: &mut ModelCheck, random: &mut Random) {
         create: Some((Expiry::NEVER, 5)),
         expiry: None,
     };
-    checker.check(&counter, true);
+    checker.check(&counter);
     let before =
         checker.alive(&counter).map(|e| String::from_utf8_lossy(&e.value).trim().parse::<u64>());
     let outcome = checker.apply(&counter, Op::Arithmetic(add));
@@ -270,7 +276,7 @@ fn run(options: &EngineOptions, seed: u64, steps: u64, keys: u64, longest: u64) 
     }
     let keys: Vec<_> = checker.model.keys().cloned().collect();
     for key in keys {
-        checker.check(&key, true);
+        checker.check(&key);
     }
     checker
 }
