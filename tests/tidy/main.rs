@@ -6,6 +6,7 @@
 mod dependencies;
 mod layers;
 mod names;
+mod pages;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,8 @@ const UNSAFE_FILES: [&str; 12] = [
     "net/uring/src/client_ring.rs",
     "engine/tests/turn_model.rs",
 ];
+
+const COLUMNS_MAX: usize = 100;
 
 const FILE_LINES_MAX: usize = 500;
 /// Longer files, each with the reason.
@@ -70,8 +73,6 @@ const STILTED_PHRASES: [&str; 22] = [
 /// Names that would give the engine other inputs than its arguments.
 const NOT_IN_ENGINE: [&str; 5] =
     ["Instant::now", "SystemTime", "thread::spawn", "std::net", "std::fs"];
-
-const README_LINES_MAX: usize = 80;
 
 #[test]
 fn every_file_starts_with_its_purpose() {
@@ -132,14 +133,12 @@ fn files_stay_short() {
     report(offenders);
 }
 
-/// Code is wrapped by rustfmt, but comments are not. Diagrams and tables may be wider.
+/// rustfmt does not wrap comments, strings and the arguments of some macros.
 #[test]
-fn comments_fit_into_100_columns() {
+fn lines_fit_into_100_columns() {
     let offenders = sources().flat_map(|source| {
-        let long = source.text.lines().enumerate().filter(|(_, line)| {
-            let is_prose = !line.contains(['|', '+']) && !line.trim().contains("  ");
-            line.trim_start().starts_with("//") && is_prose && line.chars().count() > 100
-        });
+        let lines = source.text.lines().enumerate();
+        let long = lines.filter(|(_, line)| line.chars().count() > COLUMNS_MAX);
         long.map(|(at, _)| format!("{}:{}", source.name, at + 1)).collect::<Vec<_>>()
     });
     report(offenders);
@@ -184,7 +183,9 @@ fn names_keep_to_the_vocabulary() {
 #[test]
 fn no_phrase_is_stilted() {
     let comments_and_messages = sources().filter(|source| source.name != "tests/tidy/main.rs");
-    let texts = pages().into_iter().chain(comments_and_messages);
+    // That page quotes what it advises against.
+    let pages = pages::pages().filter(|page| page.name != "docs/STYLE.md");
+    let texts = pages.chain(comments_and_messages);
     let offenders = texts.flat_map(|source| {
         let lines = source.text.lines().enumerate().filter(|(_, line)| {
             source.name.ends_with(".md") || line.contains("//") || line.contains('"')
@@ -214,36 +215,6 @@ fn every_module_is_reachable() {
 }
 
 #[test]
-fn the_readme_is_short() {
-    let readme = fs::read_to_string(root().join("README.md")).expect("there is a README");
-    assert!(
-        readme.lines().count() < README_LINES_MAX,
-        "README.md has {} lines",
-        readme.lines().count()
-    );
-}
-
-/// Goal: the pages of the protocol and of clients keep naming tests that exist. A test is named
-/// there as `file::function`.
-#[test]
-fn the_protocol_page_names_real_tests() {
-    let pages =
-        ["docs/protocol.md", "docs/clients.md"].map(|name| fs::read_to_string(root().join(name)));
-    let page = pages.map(|page| page.expect("there is such a page")).join("\n");
-    let declared: Vec<String> = sources().map(|source| source.text).collect();
-    let quoted = page.split('`').skip(1).step_by(2);
-    let named: Vec<&str> = quoted
-        .filter_map(|code| code.rsplit_once("::"))
-        .map(|(_, name)| name)
-        .filter(|name| !name.is_empty())
-        .collect();
-    assert!(named.len() > 90, "only {} tests are named", named.len());
-    let is_missing =
-        |name: &&&str| !declared.iter().any(|text| text.contains(&format!("fn {name}(")));
-    report(named.iter().filter(is_missing).map(|name| format!("docs: {name}")));
-}
-
-#[test]
 fn exceptions_are_still_needed() {
     for (name, allowed, reason) in LONG_FILES {
         let lines =
@@ -260,25 +231,6 @@ fn exceptions_are_still_needed() {
         let needed = lines > FUNCTION_LINES_MAX && lines + 20 > allowed;
         assert!(needed, "lower or remove {file} {function} ({reason}): {lines} lines");
     }
-}
-
-/// README.md and all pages in docs/, except the one that quotes what it advises against.
-fn pages() -> Vec<Source> {
-    let mut folders = vec![root().join("docs")];
-    let mut pages = vec![read(&root().join("README.md"))];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).expect("a folder of the repository") {
-            let path = entry.expect("the entry can be read").path();
-            if path.is_dir() {
-                folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "md")
-                && !path.ends_with("STYLE.md")
-            {
-                pages.push(read(&path));
-            }
-        }
-    }
-    pages
 }
 
 struct Source {
@@ -303,10 +255,8 @@ fn root() -> PathBuf {
 }
 
 fn sources() -> impl Iterator<Item = Source> {
-    let mut names = Vec::new();
-    for folder in ["engine", "net", "bench", "tests"] {
-        collect(&root().join(folder), &mut names);
-    }
+    let folders = ["engine", "net", "bench", "tests"];
+    let names: Vec<_> = folders.iter().flat_map(|name| files(&root().join(name), "rs")).collect();
     assert!(names.len() > 20, "the sources are not where they should be");
     names.into_iter().map(|path| read(&path))
 }
@@ -318,17 +268,20 @@ fn read(path: &Path) -> Source {
     Source { name: name.to_owned(), text }
 }
 
-fn collect(directory: &Path, found: &mut Vec<PathBuf>) {
+/// The files below `directory` that have this extension.
+fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
     for entry in fs::read_dir(directory).expect("a folder of the workspace") {
         let path = entry.expect("the entry can be read").path();
         let is_build_output =
             path.file_name().is_some_and(|name| name == "target" || name == "corpus");
         if path.is_dir() && !is_build_output {
-            collect(&path, found);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|own| own == extension) {
             found.push(path);
         }
     }
+    found
 }
 
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {

@@ -1,0 +1,104 @@
+//! Rules for README.md and the other Markdown pages: what they name exists, and their lines fit.
+
+use std::path::Path;
+
+use crate::{COLUMNS_MAX, Source, files, read, report, root, sources};
+
+const README_LINES_MAX: usize = 80;
+
+/// All pages of the repository.
+pub fn pages() -> impl Iterator<Item = Source> {
+    let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| root().join(name));
+    top.into_iter().chain(files(&root().join("docs"), "md")).map(|path| read(&path))
+}
+
+#[test]
+fn the_readme_is_short() {
+    let lines = read(&root().join("README.md")).text.lines().count();
+    assert!(lines < README_LINES_MAX, "README.md has {lines} lines");
+}
+
+/// Tables, commands, diagrams and long links cannot be wrapped.
+#[test]
+fn prose_fits_into_100_columns() {
+    report(pages().flat_map(|page| {
+        let long = prose(&page.text).filter(|(_, line)| {
+            let can_wrap = !line.starts_with('|') && line.trim_start().contains(' ');
+            can_wrap && !line.contains("![") && line.chars().count() > COLUMNS_MAX
+        });
+        long.map(|(number, _)| format!("{}:{number}", page.name)).collect::<Vec<_>>()
+    }));
+}
+
+#[test]
+fn links_have_a_target() {
+    report(pages().flat_map(|page| {
+        let targets = page.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        let broken = targets.filter(|target| !target.contains("://") && !exists(&page, target));
+        broken.map(|target| format!("{}: {target}", page.name)).collect::<Vec<_>>()
+    }));
+}
+
+/// A page may leave out the beginning of a path, as in `plan/shares.rs`.
+#[test]
+fn quoted_source_files_exist() {
+    let paths: Vec<String> = sources().map(|source| format!("/{}", source.name)).collect();
+    report(pages().flat_map(|page| {
+        let named = quoted(&page.text)
+            .filter(|code| code.ends_with(".rs") && !code.contains([' ', '{', '*']));
+        let missing =
+            named.filter(|name| !paths.iter().any(|path| path.ends_with(&format!("/{name}"))));
+        missing.map(|name| format!("{}: {name}", page.name)).collect::<Vec<_>>()
+    }));
+}
+
+/// These pages name a test for each of their claims, as `file::function`.
+#[test]
+fn quoted_tests_exist() {
+    let pages = ["protocol", "clients", "security"];
+    let text = pages.map(|name| read(&root().join(format!("docs/{name}.md"))).text).join("\n");
+    let declared: Vec<String> = sources().map(|source| source.text).collect();
+    let named: Vec<&str> = quoted(&text)
+        .filter_map(|code| code.rsplit_once("::"))
+        .map(|(_, name)| name)
+        .filter(|name| name.starts_with(char::is_alphabetic))
+        .collect();
+    assert!(named.len() > 90, "only {} tests are named", named.len());
+    let is_missing =
+        |name: &&&str| !declared.iter().any(|text| text.contains(&format!("fn {name}(")));
+    report(named.iter().filter(is_missing).map(|name| format!("docs: {name}")));
+}
+
+/// The texts between backticks.
+fn quoted(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// The lines outside of code blocks, with their numbers.
+fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_fenced = false;
+    (1..).zip(text.lines()).filter(move |(_, line)| {
+        is_fenced ^= line.trim_start().starts_with("```");
+        !is_fenced && !line.starts_with("    ")
+    })
+}
+
+/// Whether the target of a link on `page` exists, including its `#anchor`.
+fn exists(page: &Source, target: &str) -> bool {
+    let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+    let own = Path::new(&page.name);
+    let path = root().join(if file.is_empty() { own.to_owned() } else { own.with_file_name(file) });
+    path.exists() && (anchor.is_empty() || has_anchor(&read(&path).text, anchor))
+}
+
+fn has_anchor(text: &str, anchor: &str) -> bool {
+    let mut headings = prose(text).filter(|(_, line)| line.starts_with('#'));
+    text.contains(&format!("<a id=\"{anchor}\">"))
+        || headings.any(|(_, heading)| anchor_of(heading) == anchor)
+}
+
+/// The anchor that GitHub derives from a heading.
+fn anchor_of(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|letter| letter.is_alphanumeric() || "-_".contains(*letter)).collect()
+}
