@@ -219,7 +219,7 @@ fn run_script(interpreter: &str, probe: &[&str], file: &str, runs: &[(&str, Logi
 /// Runs a client once for each protocol and login, each time against new servers.
 fn run_client(name: &str, command: impl Fn() -> Command, runs: &[(&str, Login)]) {
     for &(protocol, login) in runs {
-        let ((_directory, file), authority) = (users(), Authority::new());
+        let ((_directory, file), authority) = (users(), Authority::create());
         let path = file.to_str().expect("UTF-8");
         let start = |flags: &[&str]| match login {
             Nothing => Server::ringcached(flags),

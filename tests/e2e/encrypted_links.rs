@@ -28,7 +28,7 @@ fn flags<'a>(tls: &'a [String], more: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn an_encrypted_replica_is_equal_after_an_interruption() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let tls = authority.link_flags();
     for (ours, theirs) in [("1", "2"), ("2", "1")] {
         let primary = Node::primary(&flags(&tls, &["-t", ours, "-m", "256", "-I", "64m"]));
@@ -73,7 +73,7 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
 /// Without TLS, a corrupted batch is requested again. With TLS, the link is closed and resumed.
 #[test]
 fn a_changed_byte_only_ends_an_encrypted_link() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let tls = authority.link_flags();
     let primary = Node::primary(&flags(&tls, &["-t", "2"]));
     let proxy = Proxy::start(primary.port());
@@ -96,7 +96,7 @@ fn a_changed_byte_only_ends_an_encrypted_link() {
 
 #[test]
 fn nodes_without_a_valid_certificate_are_refused() {
-    let (authority, untrusted) = (Authority::new(), Authority::new());
+    let (authority, untrusted) = (Authority::create(), Authority::create());
     let tls = authority.link_flags();
     let primary = Node::primary(&flags(&tls, &[]));
     let of = primary.port();
@@ -117,7 +117,7 @@ fn nodes_without_a_valid_certificate_are_refused() {
     await_log(&foreign, &["cannot connect", "received fatal alert"]);
     serves(foreign);
 
-    let late = Authority::new();
+    let late = Authority::create();
     late.install(&late.sign_until(2001));
     let late_flags = late.link_flags();
     let expired = Node::primary(&flags(&late_flags, &[]));
@@ -150,7 +150,7 @@ fn nodes_without_a_valid_certificate_are_refused() {
 
 #[test]
 fn the_secret_is_required_over_tls_too() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let (right, wrong) =
         (authority.write("right", "open sesame"), authority.write("wrong", "open barley"));
     let tls = authority.link_flags();
@@ -164,7 +164,7 @@ fn the_secret_is_required_over_tls_too() {
 
 #[test]
 fn nodes_are_compared_over_tls_from_both_sides() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let tls = authority.link_flags();
     let primary = Node::primary(&flags(&tls, &["-t", "2"]));
     write_some(&mut primary.connect(), 0, 5_000);
@@ -191,7 +191,7 @@ fn nodes_are_compared_over_tls_from_both_sides() {
 
 #[test]
 fn new_certificates_apply_to_new_links() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let tls = authority.link_flags();
     let primary = Node::primary(&flags(&tls, &[]));
     let proxy = Proxy::start(primary.port());

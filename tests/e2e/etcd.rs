@@ -294,7 +294,7 @@ fn etcd_can_require_certificates_and_a_login() {
     etcd.post("auth/user/grant", &json!({ "user": "root", "role": "root" }));
     etcd.post("auth/enable", &json!({}));
     etcd.stop();
-    let authority = Authority::new();
+    let authority = Authority::create();
     let [chain, key, ca] = ["chain.pem", "key.pem", "ca.pem"].map(|name| authority.path(name));
     authority.install(&authority.sign_unnamed());
     etcd.credentials = EtcdCredentials {
@@ -316,7 +316,7 @@ fn etcd_can_require_certificates_and_a_login() {
     authority.install(&authority.sign_unnamed());
     etcd.credentials.login = Some(("root".to_owned(), "wrong".to_owned()));
     await_value(|| refusal(&etcd), |reason| reason.contains("invalid user ID or password"));
-    let other = Authority::new();
+    let other = Authority::create();
     etcd.credentials.authorities = Some(other.path("ca.pem"));
     await_value(|| refusal(&etcd), |reason| reason.contains("certificate"));
 }

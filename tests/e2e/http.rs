@@ -91,7 +91,7 @@ fn statuses(server: &Server, header: &str) -> [u16; 4] {
 
 #[test]
 fn secrets_and_users_are_asked_for() {
-    let files = Authority::new();
+    let files = Authority::create();
     let [secret, users, own] = [("secret", "s3cret\n"), ("users", "ann:hers\n"), ("own", "mine")]
         .map(|(name, text)| files.write(name, text));
     let with_secret = ["--http", "-1", "--replication-port", "-1", "--replication-secret", &secret];
@@ -111,9 +111,9 @@ fn secrets_and_users_are_asked_for() {
 
 #[test]
 fn certificates_are_asked_for() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     authority.install(&authority.sign());
-    let (known, untrusted) = (authority.sign(), Authority::new().sign());
+    let (known, untrusted) = (authority.sign(), Authority::create().sign());
     let links = authority.link_flags();
     let links =
         [&["--http", "-1", "--replication-port", "-1"][..], &links.each_ref().map(String::as_str)]

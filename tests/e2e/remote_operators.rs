@@ -137,7 +137,7 @@ fn remote_operators_need_a_secret_or_certificate() {
 
 #[test]
 fn a_certificate_admits_a_remote_operator() {
-    let (authority, untrusted) = (Authority::new(), Authority::new());
+    let (authority, untrusted) = (Authority::create(), Authority::create());
     let tls = authority.link_flags();
     let node = Node::primary(&tls.each_ref().map(String::as_str));
     let port = node.port();

@@ -15,7 +15,7 @@ use crate::wait::{await_some, await_that, await_value};
 
 #[test]
 fn every_protocol_works_with_both_tls_versions() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     for workers in ["1", "2"] {
         let server = authority.server("", &["-t", workers]);
         for version in [&version::TLS12, &version::TLS13] {
@@ -33,7 +33,7 @@ fn every_protocol_works_with_both_tls_versions() {
 
 #[test]
 fn pipelines_keep_their_order() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("", &["-t", "2"]);
     let mut connection = authority.client().connect(server.port());
     let requests: String = (0..500)
@@ -48,7 +48,7 @@ fn pipelines_keep_their_order() {
 
 #[test]
 fn values_of_every_size_are_returned_unchanged() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     for options in ["", "ssl_wbuf_size=100"] {
         let server = authority.server(options, &["-t", "2", "-I", "4m"]);
         let mut connection = authority.client().connect(server.port());
@@ -73,8 +73,8 @@ fn values_of_every_size_are_returned_unchanged() {
 
 #[test]
 fn certificates_of_clients() {
-    let authority = Authority::new();
-    let untrusted = Authority::new();
+    let authority = Authority::create();
+    let untrusted = Authority::create();
     let (good, expired, foreign) = (authority.sign(), authority.sign_until(2001), untrusted.sign());
     let clients = [
         ("none", authority.client()),
@@ -112,7 +112,7 @@ fn certificates_of_clients() {
 
 #[test]
 fn listeners_of_every_kind() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let good = authority.sign();
     let options = authority.options(&format!("{},ssl_verify_mode=1", authority.trust()));
     let listen = "notls:127.0.0.1:0,btls:127.0.0.1:0;mtls:proto[ascii]:127.0.0.1:0";
@@ -131,7 +131,7 @@ fn listeners_of_every_kind() {
 
 #[test]
 fn new_certificates_apply_to_new_connections() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("", &["-t", "2", "-v"]);
     let mut old = authority.client().connect(server.port());
     assert_eq!(old.ask("mn"), "MN");
@@ -171,7 +171,7 @@ fn new_certificates_apply_to_new_connections() {
 /// pipe without data.
 #[test]
 fn refresh_certs_delays_no_other_client() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("", &["-t", "1"]);
     let [mut operator, mut client] = [(); 2].map(|()| authority.client().connect(server.port()));
     assert_eq!((operator.ask("mn"), client.ask("mn")), ("MN".into(), "MN".into()));
@@ -195,7 +195,7 @@ fn refresh_certs_delays_no_other_client() {
 
 #[test]
 fn plain_text_and_tls_on_the_wrong_port_are_refused() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let options = authority.options("");
     let server = Server::ringcached(&["-Z", "-o", &options, "-l", "notls:127.0.0.1:0"]);
     let [encrypted, plain] = server.ports()[..] else { panic!("{:?}", server.ports()) };
@@ -218,7 +218,7 @@ fn plain_text_and_tls_on_the_wrong_port_are_refused() {
 
 #[test]
 fn an_invalid_tls_record_ends_only_its_connection() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("", &["-t", "2"]);
     let mut established = authority.client().connect(server.port());
     assert_eq!(established.ask("set a 0 0 1\r\nx"), "STORED");
@@ -258,7 +258,7 @@ fn an_invalid_tls_record_ends_only_its_connection() {
 
 #[test]
 fn limits_hold_for_encrypted_connections() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("idle_timeout=1000,relaxed_privileges", &["-c", "2"]);
     let connect = || {
         let mut connection = authority.client().connect(server.port());
@@ -279,7 +279,7 @@ fn limits_hold_for_encrypted_connections() {
 /// Goal: `-R` counts the requests per receive, not per TLS record.
 #[test]
 fn many_tls_records_do_not_bypass_the_request_limit() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("", &["-t", "1", "-R", "2"]);
     let mut connection = authority.client().connect(server.port());
     assert_eq!(connection.ask("mn"), "MN");
@@ -292,7 +292,7 @@ fn many_tls_records_do_not_bypass_the_request_limit() {
 
 #[test]
 fn logins_are_required_over_tls_too() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let users = authority.write("users", "ann:secret\n");
     let server = authority.server("", &["-Y", &users]);
     let mut connection = authority.client().connect(server.port());
@@ -311,7 +311,7 @@ fn logins_are_required_over_tls_too() {
 
 #[test]
 fn quit_and_shutdown_send_close_notify() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let mut server = authority.server("", &["-A", "-t", "2"]);
     let mut connection = authority.client().connect(server.port());
     connection.send("mn\r\nquit\r\n");
@@ -325,7 +325,7 @@ fn quit_and_shutdown_send_close_notify() {
 
 #[test]
 fn settings_and_statistics_show_tls() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let options = "ssl_session_cache,ssl_min_version=3,ssl_ciphers=TLS_AES_128_GCM_SHA256";
     let server = authority.server(options, &["-l", "notls:127.0.0.1:0"]);
     assert!(
@@ -353,8 +353,8 @@ fn settings_and_statistics_show_tls() {
 
 #[test]
 fn invalid_configurations_are_refused() {
-    let authority = Authority::new();
-    let other = Authority::new();
+    let authority = Authority::create();
+    let other = Authority::create();
     let file = |authority: &Authority, name| authority.path(name).display().to_string();
     let (chain, key) = (file(&authority, "chain.pem"), file(&authority, "key.pem"));
     let garbage = authority
@@ -393,7 +393,7 @@ fn invalid_configurations_are_refused() {
 #[test]
 fn an_encrypted_send_counts_as_held_memory() {
     const VALUE_BYTES: usize = 15_000_000;
-    let authority = Authority::new();
+    let authority = Authority::create();
     let server = authority.server("ssl_wbuf_size=16384", &["-m", "1024", "-I", "16m"]);
     let [mut reader, mut observer] = [(); 2].map(|()| authority.client().connect(server.port()));
     let set = format!("set large 0 0 {VALUE_BYTES}\r\n{}", "x".repeat(VALUE_BYTES));

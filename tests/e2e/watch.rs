@@ -176,7 +176,7 @@ fn connection_events_include_the_reason_of_the_close() {
 /// Handshakes that fail, and encrypted connections that break later.
 #[test]
 fn failures_of_tls_are_streamed() {
-    let authority = Authority::new();
+    let authority = Authority::create();
     let options = authority.options("");
     let server = Server::ringcached(&["-Z", "-t", "2", "-l", "notls:127.0.0.1:0", "-o", &options]);
     let [encrypted, plain] = server.ports()[..] else { panic!("{:?}", server.ports()) };

@@ -35,7 +35,7 @@ pub struct Identity {
 
 impl Authority {
     /// Creates an authority.
-    pub fn new() -> Authority {
+    pub fn create() -> Authority {
         let mut params =
             CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
