@@ -219,7 +219,7 @@ impl Server {
         assert!(status.success(), "prlimit {limit}");
     }
 
-    /// Waits for the process to exit. Panics after [`START_TIMEOUT`].
+    /// Waits for the process to exit. Panics after 20 seconds.
     pub fn wait(&mut self) -> ExitStatus {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
