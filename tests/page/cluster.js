@@ -61,6 +61,12 @@ class Cluster {
     for (const at of numbers) await until(`node ${at} is ready`, async () => (await fetch(`${this.url(at)}readyz`)).ok);
   }
 
+  /** Kills a node, and waits until it has exited: on a busy machine it keeps its ports for seconds. */
+  async kill(at) {
+    this.processes[at].kill("SIGKILL");
+    await once(this.processes[at], "exit");
+  }
+
   /** Runs `ringctl cluster` on the first node. */
   async ringctl(...words) {
     const program = path.join(path.dirname(this.ringcached), "ringctl");

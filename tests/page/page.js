@@ -52,7 +52,7 @@ async function showsAFailover(page) {
   const { primary, group } = await until("a complete group", async () => (await cluster.ringctl("status")).groups.find(isVictim));
   const victim = cluster.list.indexOf(primary);
   const killedAt = Date.now();
-  cluster.processes[victim].kill("SIGKILL");
+  const killed = cluster.kill(victim);
   console.log(`failover: visible ${await timeOf(page, "events", `took over group ${group} from ${primary}`) - killedAt} ms after the kill`);
   await see(page, "#problems", `${primary} is down`);
   await see(page, "#groups .critical", "down");
@@ -60,6 +60,7 @@ async function showsAFailover(page) {
   if (options.screenshots) await sleep(4000);
   await isAccessible(page, "dark");
   await screenshot(page, "failover", { fullPage: true });
+  await killed;
   await cluster.start([victim]);
   await see(page, "#health", "Healthy");
 }
@@ -153,7 +154,7 @@ async function main() {
   await fitsAPhoneWhateverTheKeys(page);
   await servesTwentyBrowsers(page);
   assert.deepEqual(errors, []);
-  cluster.processes[0].kill("SIGKILL");
+  await cluster.kill(0);
   await see(page, "#health", "No connection");
   await cluster.start([0]);
   await see(page, "#health", "Healthy");
