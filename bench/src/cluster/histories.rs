@@ -1,5 +1,8 @@
-//! The row for linearizability in `stop` mode: a client at each node reads and writes the same few
-//! keys, and the history of each key is checked.
+//! The benchmark `histories` of `ringbench cluster`: checks that reads and writes are linearizable
+//! with `--without-majority stop`.
+//!
+//! `guarantees.rs` starts the nodes and disturbs them. Meanwhile one client thread per node reads
+//! and writes the same 12 keys. `registers.rs` then checks the history of each key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

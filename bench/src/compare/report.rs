@@ -1,5 +1,7 @@
 //! Formats the results of rows: text for a terminal, JSON for programs and plots, Markdown for
-//! `docs/benchmarks.md`.
+//! `docs/benchmarks.md`. A row is one named benchmark (`row.rs`).
+//!
+//! Only `RowReport::draw` writes files: the plots, as SVG.
 
 use std::path::Path;
 

@@ -32,7 +32,7 @@ pub const LINK_PEER_ABSENT_TIME: Duration = Duration::from_secs(10);
 pub const NODE_NUMBER_MAX: u8 = 63;
 /// First pause before a link reconnects; it doubles each time.
 pub const LINK_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Longest such pause.
+/// Longest pause before a link reconnects.
 pub const LINK_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a promotion waits for the links to close.
 pub const LINK_PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ pub const VERIFY_LISTS_SPARE: u32 = 4096;
 pub const VERIFY_READS_MAX: usize = 8;
 /// Pause between the first two reads; it doubles each time.
 pub const VERIFY_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Longest such pause.
+/// Longest pause between two reads of a key.
 pub const VERIFY_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Maximum number of differences that a report lists individually.
 pub const VERIFY_SHOWN_MAX: usize = 32;

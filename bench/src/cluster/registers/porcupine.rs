@@ -1,4 +1,7 @@
-//! Checks a history with Porcupine's general search, which shares no reasoning with our checker.
+//! Checks whether the reads and writes of one key are linearizable, with the library Porcupine.
+//!
+//! It is built only with the feature `porcupine`. `registers.rs` then asserts that its own checker,
+//! which uses a different algorithm, has the same result.
 
 use porcupine_rs::{Model, Operation, check_operations};
 

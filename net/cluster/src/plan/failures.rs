@@ -1,4 +1,5 @@
-//! Planning rules for nodes that join, fail and return, and for failover (section 6).
+//! Planning rules for nodes that join, fail and return, and for failover (section 6 of
+//! docs/cluster.md).
 
 use super::{View, set_state};
 use crate::heartbeat::Intent;

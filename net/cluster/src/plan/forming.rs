@@ -1,4 +1,5 @@
-//! Places roles on hosts, and forms the first topology of a cluster (section 10).
+//! Places roles on hosts, and forms the first topology of a cluster (section 10 of
+//! docs/cluster.md).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Replaces voters (section 10). The voters of the current topology decide on the change.
+//! Replaces voters (section 10 of docs/cluster.md). The voters of the current topology decide on
+//! the change.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

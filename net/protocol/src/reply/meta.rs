@@ -1,4 +1,7 @@
 //! The replies of meta commands: to `mg`, and the flags that all of them return.
+//!
+//! Encoding a hit can also change the record, in any shard and without a lock: it marks the record
+//! as used, and may take its win token (`W`), which tells one client to refresh the value.
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Expiry, Lookup, RecordRef, Token};
