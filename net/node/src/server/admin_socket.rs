@@ -26,7 +26,6 @@ pub(super) struct AdminListener {
 
 /// Binds the admin socket. Returns `None` with `--admin-socket off`, or if there is no port to
 /// derive a path from. `unix_socket` is the path of `-s`, and `service_directory` the runtime
-/// directory from systemd. `unix_socket` is the path of `-s`, and `service_directory` the runtime
 /// directory from systemd.
 ///
 /// Errors: the path of the command line cannot be bound. For the default path, that is only a
