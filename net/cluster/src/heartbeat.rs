@@ -61,7 +61,7 @@ pub struct HeartbeatAnswer {
 /// and is ignored when these have changed, so repeated and late reports are harmless.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// What the node is about to do.
+    /// Whether the node keeps running, restarts or exits.
     pub intent: Intent,
     /// Log position of the node's slowest shard. The replica with the highest one is promoted.
     pub position: u64,
@@ -134,7 +134,7 @@ pub struct CopyProgress {
     pub expected_bytes: u64,
 }
 
-/// What a node is about to do.
+/// The announcement of a node that it keeps running, restarts or exits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Intent {
     /// It keeps running.

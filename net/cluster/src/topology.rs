@@ -86,7 +86,7 @@ pub struct Settings {
     pub is_semi_sync: bool,
     /// In-sync replicas without which a primary refuses writes.
     pub min_replicas: u8,
-    /// What a node does when no majority of voters answers it.
+    /// The behaviour of a node when no majority of voters answers it.
     pub without_majority: WithoutMajority,
     /// A silent voter is replaced after this time.
     pub voter_timeout: Duration,
@@ -130,7 +130,7 @@ pub enum Balancing {
     Load,
 }
 
-/// What a node does when no majority of voters answers it (section 2).
+/// The behaviour of a node when no majority of voters answers it (section 2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithoutMajority {
     /// It serves its slots until it learns of a newer topology. Its clients may read old values.
@@ -195,7 +195,7 @@ impl Group {
 pub struct Handover {
     /// Identifies the hand-over. No number is used twice.
     pub number: u64,
-    /// What is transferred.
+    /// The slots or the role that it transfers.
     pub transfer: Transfer,
 }
 

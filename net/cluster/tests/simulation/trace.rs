@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ringcache_cluster::{Topology, Transfer};
 
-/// What differs between two topologies, in one line.
+/// Describes the difference between two topologies in one line.
 pub fn describe(old: Option<&Arc<Topology>>, new: &Topology) -> String {
     let mut out = String::new();
     // Writing to a string cannot fail.
