@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 
@@ -327,6 +327,9 @@ impl Writer {
             let is_stored = |number: &u32| {
                 let reply = client.ask(&format!("set {name}{number} 0 0 6\r\n{number:06}"));
                 count.fetch_add(1, Ordering::Relaxed);
+                if reply != "STORED" {
+                    eprintln!("{:?}: set {name}{number}: {reply}", SystemTime::now());
+                }
                 reply == "STORED"
             };
             numbers.filter(is_stored).collect()
@@ -476,21 +479,4 @@ fn a_node_can_be_drained() {
         let refused = nodes.node(0).ringctl(command);
         assert!(text(&refused.stderr).contains(reason), "{}", text(&refused.stderr));
     }
-}
-
-/// Goal: a list with nodes of two clusters does not merge them, because that would lose keys.
-#[test]
-fn two_clusters_stay_apart() {
-    let mut nodes = Nodes::new(3, &[]);
-    let addresses: Vec<String> =
-        nodes.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    (0..2).for_each(|at| nodes.start_with(at, &addresses[at]));
-    nodes.await_that("each node forms its own cluster", |status| status["cluster"].is_string());
-    let names =
-        [0, 1].map(|at| status(nodes.node(at))["cluster"].as_str().expect("an id").to_owned());
-    nodes.start_with(2, &addresses.join(","));
-    let third = &mut nodes.nodes[2].as_mut().expect("the node was started").server;
-    assert!(!third.wait().success());
-    let log = third.stderr();
-    assert!(names.iter().all(|name| log.contains(name)), "{names:?}: {log}");
 }

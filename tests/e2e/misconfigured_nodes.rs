@@ -4,9 +4,10 @@
 use std::fs;
 use std::path::Path;
 
+use crate::admin::text;
 use crate::cluster::{Nodes, status};
 use crate::moves::{fill, read_filled};
-use crate::server::Directory;
+use crate::server::{Directory, run_ringcached};
 use crate::wait::await_that;
 
 const KEYS: u64 = 300;
@@ -36,6 +37,18 @@ fn replace_files(from: &Path, to: &Path) {
     for file in fs::read_dir(from).expect("it is a folder of this test").flatten() {
         fs::copy(file.path(), to.join(file.file_name())).expect("the folder was just created");
     }
+}
+
+/// Runs a node that must exit with an error, possibly before it has answered any request.
+fn log_of_failed_start(nodes: &Nodes, at: usize) -> String {
+    let (list, port) = (nodes.list(nodes.ports.len()), nodes.ports[at].to_string());
+    let directory = nodes.voter_directory(at);
+    let mut flags = vec!["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off", "-t", "1"];
+    flags.extend(["--cluster", &list, "--replication-port", &port]);
+    flags.extend(["--cluster-dir", directory.to_str().expect("UTF-8")]);
+    let output = run_ringcached(&flags);
+    assert!(!output.status.success());
+    text(&output.stderr)
 }
 
 #[test]
@@ -79,10 +92,8 @@ fn a_node_with_the_voter_file_of_another_cluster_names_both() {
     (0..3).for_each(|at| other.kill(at));
     nodes.kill(2);
     replace_files(&other.voter_directory(0), &nodes.voter_directory(2));
-    nodes.start(2);
-    await_that("both are named", || {
-        ids.iter().all(|id| nodes.node(2).server.stderr().contains(id.as_str().expect("an id")))
-    });
+    let log = log_of_failed_start(&nodes, 2);
+    assert!(ids.iter().all(|id| log.contains(id.as_str().expect("an id"))), "{ids:?}: {log}");
     assert_eq!(records(&nodes), before);
 }
 
@@ -97,4 +108,18 @@ fn records_pass_through_nodes_whose_clocks_are_a_day_off() {
         assert_eq!(records(&nodes), before);
         assert_eq!(client.ask("mg latest f"), format!("HD f{at}"));
     }
+}
+
+/// Goal: a list with nodes of two clusters does not merge them, because that would lose keys.
+#[test]
+fn two_clusters_stay_apart() {
+    let mut nodes = Nodes::new(3, &[]);
+    let addresses: Vec<String> =
+        nodes.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    (0..2).for_each(|at| nodes.start_with(at, &addresses[at]));
+    nodes.await_that("each node forms its own cluster", |status| status["cluster"].is_string());
+    let names =
+        [0, 1].map(|at| status(nodes.node(at))["cluster"].as_str().expect("an id").to_owned());
+    let log = log_of_failed_start(&nodes, 2);
+    assert!(names.iter().all(|name| log.contains(name)), "{names:?}: {log}");
 }
