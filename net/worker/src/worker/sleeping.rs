@@ -74,7 +74,7 @@ impl Worker {
             || self.queues.has_work()
     }
 
-    /// The time until something must be checked without an event; `None` if nothing must.
+    /// The time until the earliest check that no event triggers; `None` if there is none.
     fn sleep_limit(&self, shard_has_work: bool) -> Option<Duration> {
         let waits_for_state =
             self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
