@@ -27,6 +27,9 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 /// Bytes of a huge page, on x86-64 and on most of ARM.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
+/// Distance of [`Arena::prefetch_ahead`].
+const PREFETCH_AHEAD_BYTES: u64 = 2048;
+
 /// Proof of clause 5 for a range. Only the pool creates it, for slabs and runs without an owner.
 pub(crate) struct UnusedRange {
     pub(crate) offset: u64,
@@ -269,6 +272,13 @@ impl Arena {
     #[inline]
     pub(crate) fn prefetch(&self, offset: u64) {
         prefetch(self.map.as_ptr().wrapping_add(offset as usize));
+    }
+
+    /// Prefetches three cache lines some way after `offset`, for code that goes through the small
+    /// records of a slab in order. The processor's own prefetcher stops at the end of each page.
+    #[inline]
+    pub(crate) fn prefetch_ahead(&self, offset: u64) {
+        (0..3).for_each(|line| self.prefetch(offset + PREFETCH_AHEAD_BYTES + line * LINE_BYTES));
     }
 }
 

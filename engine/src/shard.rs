@@ -313,7 +313,8 @@ impl Owner {
 
     /// The id of the slab that contains a location.
     pub(crate) fn slab_of(&self, shared: &Shared, location: Location) -> SlabId {
-        let number = (location.offset() / shared.slab_bytes) as usize;
+        // The size of a slab is a power of two, and a shift is faster than a division.
+        let number = (location.offset() >> shared.slab_bytes.trailing_zeros()) as usize;
         SlabId(shared.ids.as_slice()[number].load(Ordering::Relaxed))
     }
 }

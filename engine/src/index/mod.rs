@@ -165,7 +165,7 @@ impl Home<'_> {
 }
 
 /// The place of a key's entry. Valid until the next change of the index.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     table: u32,
     home: u64,
@@ -214,6 +214,7 @@ impl Index {
     }
 
     /// The table and home bucket in which a key of this order is stored at present.
+    #[inline]
     fn home<'s>(&self, shared: &'s IndexShared, order: Order) -> (u32, &'s Table, u64) {
         let (number, table) = shared.current();
         let moved = table.moved.load(Ordering::Relaxed);

@@ -7,6 +7,9 @@ use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, 
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
+/// Bytes of the header that the checksum covers.
+const CHECKED_HEADER_BYTES: usize = 14;
+
 /// The sizes and flags that determine the layout of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
@@ -148,38 +151,48 @@ impl Draft<'_> {
             shape.total(),
             "the reserved memory must match the record's length"
         );
-        let (header, rest) = bytes.split_at_mut(HEADER_BYTES);
-        let (fields, padding) = rest.split_at_mut(shape.end() - HEADER_BYTES);
-        self.fill_fields(fields);
-        padding.fill(0);
-        self.fill_header(header, |[key_len, kind]| {
-            self.crc.unwrap_or_else(|| {
-                checksum(self.version, shape.value_len as u32, key_len, kind, fields)
-            })
+        // The last word contains the padding.
+        bytes[shape.total() - RECORD_ALIGN..].fill(0);
+        self.fill_fields(&mut bytes[HEADER_BYTES..shape.end()]);
+        let crc = self.crc.unwrap_or_else(|| {
+            // One call over contiguous bytes is faster than two. The header replaces these bytes.
+            let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..shape.end()];
+            checked[..CHECKED_HEADER_BYTES].copy_from_slice(&self.checked_header());
+            crc32c::crc32c(checked)
         });
+        self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }
 
     /// Writes the header of a record whose other bytes are already in place.
     pub(crate) fn fill_header_of(&self, run: ReceivedRun, header: &mut [u8]) {
-        let shape = self.shape();
-        self.fill_header(header, |[key_len, kind]| {
-            let first = checksum(self.version, shape.value_len as u32, key_len, kind, &[]);
-            combine(first, run.crc, (shape.end() - HEADER_BYTES) as u32)
-        });
+        let first = crc32c::crc32c(&self.checked_header());
+        let rest_bytes = self.shape().end() - HEADER_BYTES;
+        self.fill_header(header, combine(first, run.crc, rest_bytes as u32));
     }
 
-    /// Writes the header. `crc` computes the checksum from the key length and the kind byte.
     #[inline]
-    fn fill_header(&self, header: &mut [u8], crc: impl FnOnce([u8; 2]) -> u32) {
+    fn checked_header(&self) -> [u8; CHECKED_HEADER_BYTES] {
         let shape = self.shape();
-        let kind = self.kind as u8
+        checked_header(self.version, shape.value_len as u32, shape.key_len as u8, self.kind_byte())
+    }
+
+    /// The kind, and a bit for each optional field.
+    #[inline]
+    fn kind_byte(&self) -> u8 {
+        let shape = self.shape();
+        self.kind as u8
             | if shape.has_flags { HAS_FLAGS } else { 0 }
-            | if shape.has_cas { HAS_CAS } else { 0 };
+            | if shape.has_cas { HAS_CAS } else { 0 }
+    }
+
+    #[inline]
+    fn fill_header(&self, header: &mut [u8], crc: u32) {
+        let (shape, kind) = (self.shape(), self.kind_byte());
         header[0..8].copy_from_slice(&self.version.0.to_le_bytes());
         header[8..12].copy_from_slice(&self.expiry.to_bits().to_le_bytes());
         header[12..16].copy_from_slice(&self.access.to_le_bytes());
         header[16..20].copy_from_slice(&(shape.value_len as u32).to_le_bytes());
-        header[20..24].copy_from_slice(&crc([shape.key_len as u8, kind]).to_le_bytes());
+        header[20..24].copy_from_slice(&crc.to_le_bytes());
         header[24..28].copy_from_slice(&[shape.key_len as u8, kind, self.token, self.mark]);
     }
 
@@ -211,10 +224,21 @@ pub(super) fn checksum(
     kind: u8,
     rest: &[u8],
 ) -> u32 {
-    let mut fixed = [0u8; 14];
+    crc32c::crc32c_append(crc32c::crc32c(&checked_header(version, value_len, key_len, kind)), rest)
+}
+
+/// The fields of the header that the checksum covers, in its order.
+#[inline]
+fn checked_header(
+    version: Version,
+    value_len: u32,
+    key_len: u8,
+    kind: u8,
+) -> [u8; CHECKED_HEADER_BYTES] {
+    let mut fixed = [0; CHECKED_HEADER_BYTES];
     fixed[0..8].copy_from_slice(&version.0.to_le_bytes());
     fixed[8..12].copy_from_slice(&value_len.to_le_bytes());
     fixed[12] = key_len;
     fixed[13] = kind;
-    crc32c::crc32c_append(crc32c::crc32c(&fixed), rest)
+    fixed
 }

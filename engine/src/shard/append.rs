@@ -62,7 +62,19 @@ impl Owner {
         draft: &Draft<'_>,
         now: Now,
     ) -> Result<Location, Shortage> {
-        let present = self.find(shared, hash, draft.key);
+        self.put_over(shared, hash, draft, self.find(shared, hash, draft.key), now)
+    }
+
+    /// Like [`Owner::put`], for a caller that knows the place of the key's `present` record.
+    #[inline]
+    pub(super) fn put_over(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        draft: &Draft<'_>,
+        present: Option<Place>,
+        now: Now,
+    ) -> Result<Location, Shortage> {
         let (queue, access) = self.initial_queue(shared, hash, draft.access, present);
         let draft = &Draft { access, ..*draft };
         let location = self.append(shared, draft, queue, now, shared.limit_for_writes());
@@ -229,6 +241,7 @@ impl Owner {
     }
 
     /// Whether a record fits into the open slabs of both queues.
+    #[inline]
     fn has_open_slabs(&self, shared: &Shared, bytes: u64, class: usize) -> bool {
         [Queue::Small, Queue::Main].into_iter().all(|queue| {
             let open = self.slabs.open(queue, class);
@@ -272,6 +285,7 @@ impl Owner {
         slab.expiry.include(draft.expiry);
         slab.version_max = slab.version_max.max(draft.version);
         slab.has_late |= draft.token & TOKEN_LATE != 0;
+        shared.arena.prefetch_ahead(offset);
         Some(publish(&shared.arena, Reservation { offset, bytes }, draft))
     }
 

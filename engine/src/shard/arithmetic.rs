@@ -58,7 +58,7 @@ impl Owner {
         if !has_grown {
             (draft.access, draft.token) = (access, token);
         }
-        let outcome = self.commit(shared, write, draft, false, now);
+        let outcome = self.commit(shared, write, draft, None, now);
         Outcome { number, expiry_before, ..outcome }
     }
 
@@ -79,7 +79,7 @@ impl Owner {
             ..Store::set(&digits[..digits_len], 0, expiry)
         };
         let outcome =
-            self.commit(shared, write, super::store::draft(write, &store, now), false, now);
+            self.commit(shared, write, super::store::draft(write, &store, now), None, now);
         match outcome.status {
             Status::Stored => Outcome { status: Status::Created, number, ..outcome },
             _ => outcome,

@@ -81,6 +81,8 @@ pub(super) struct Reclaimer {
     /// How memory is divided between the two eviction queues.
     pub balance: QueueBalance,
     pub rounds: ReclaimRounds,
+    /// Steps of all jobs so far. Making room moves or removes records only in a step.
+    pub steps: u64,
 }
 
 impl Owner {
@@ -217,6 +219,7 @@ impl Owner {
     /// Walks over up to `records` records of the job's slab, or fewer large ones. After the last
     /// record, the same step ends the job, so that evicting a large value frees its memory.
     fn step(&mut self, shared: &Shared, now: Now, records: usize, force: bool) {
+        self.reclaimer.steps += 1;
         let mut left = records;
         while let Some(job) = &self.reclaimer.job {
             let (id, from) = (job.id, job.offset);
@@ -264,6 +267,7 @@ impl Owner {
         while at < filled && count < BATCH {
             let location = Location::from_offset(start + at);
             let view = RecordView::at(&shared.arena, location);
+            shared.arena.prefetch_ahead(start + at);
             if !with_dead && view.is_dead() {
                 at += view.plausible_shape(filled - at).ok_or(CorruptSlab)?.total() as u64;
                 continue;

@@ -71,7 +71,12 @@ impl Owner {
             }
             _ => {}
         }
-        self.commit(shared, write, draft, store.mode == StoreMode::Set, now)
+        let outcome = self.commit(shared, write, draft, present, now);
+        if store.mode == StoreMode::Set && outcome.status == Status::NoMemory {
+            // No client may read a value that it believes to be replaced.
+            self.remove(shared, write, TOKEN_DISCARDED, now);
+        }
+        outcome
     }
 
     /// append and prepend: combines the present value and the new part in one record. Ignores
@@ -79,13 +84,8 @@ impl Owner {
     fn join(&mut self, shared: &Shared, write: &Write<'_>, store: &Store<'_>, now: Now) -> Outcome {
         let Some(place) = self.find_intact(shared, write, now) else {
             let Some(expiry) = store.vivify else { return Outcome::bare(Status::NotStored) };
-            return self.commit(
-                shared,
-                write,
-                Draft { expiry, ..draft(write, store, now) },
-                false,
-                now,
-            );
+            let draft = Draft { expiry, ..draft(write, store, now) };
+            return self.commit(shared, write, draft, None, now);
         };
         if store.compare.is_some() && !matches!(compare(shared, place, store), CasCheck::Passed) {
             return Outcome::bare(Status::Exists);
@@ -112,19 +112,20 @@ impl Owner {
             _ => [view.value(), store.value],
         };
         let joined = Draft { expiry, flags: view.flags(), value, ..draft(write, store, now) };
-        self.put_outcome(shared, write, joined, now)
+        self.put_outcome(shared, write, joined, Some(place), now)
     }
 
-    /// Makes room for a record and publishes it. With `or_remove`, a store without memory removes
-    /// the present record, so that no client reads a value that it believes to be replaced.
+    /// Makes room for a record and publishes it. `found` is the key's place if the caller has just
+    /// found it, which saves a second search unless records have to move.
     pub(super) fn commit(
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
         mut draft: Draft<'_>,
-        or_remove: bool,
+        found: Option<Place>,
         now: Now,
     ) -> Outcome {
+        let steps = self.reclaimer.steps;
         let has_room = match write.incoming() {
             // The value is already in its own run, so no room is needed.
             Some(incoming) => {
@@ -134,25 +135,26 @@ impl Owner {
             }
             None => self.make_room(shared, draft.shape().total(), draft.expiry, now),
         };
-        let outcome = match has_room {
-            Ok(()) => self.put_outcome(shared, write, draft, now),
-            Err(shortage) => self.fail(shared, shortage),
-        };
-        if or_remove && outcome.status == Status::NoMemory {
-            self.remove(shared, write, TOKEN_DISCARDED, now);
+        if let Err(shortage) = has_room {
+            return self.fail(shared, shortage);
         }
-        outcome
+        let search = || self.find(shared, write.hash, write.key);
+        let present = found.filter(|_| self.reclaimer.steps == steps).or_else(search);
+        debug_assert_eq!(present, search(), "records move only in a step");
+        self.put_outcome(shared, write, draft, present, now)
     }
 
+    #[inline]
     fn put_outcome(
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
         mut draft: Draft<'_>,
+        present: Option<Place>,
         now: Now,
     ) -> Outcome {
         draft.version = self.clock.next(now.unix_millis);
-        if let Err(shortage) = self.put(shared, write.hash, &draft, now) {
+        if let Err(shortage) = self.put_over(shared, write.hash, &draft, present, now) {
             return self.fail(shared, shortage);
         }
         Outcome {
@@ -189,7 +191,7 @@ impl Owner {
         }
         let store = Store { explicit_cas, ..Store::set(&[], 0, expiry) };
         let draft = Draft { token: TOKEN_TAKEN, ..draft(write, &store, now) };
-        let outcome = self.commit(shared, write, draft, false, now);
+        let outcome = self.commit(shared, write, draft, None, now);
         match outcome.status {
             Status::Stored => Outcome { status: Status::Created, ..outcome },
             _ => outcome,
