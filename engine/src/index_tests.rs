@@ -29,6 +29,21 @@ fn a_bucket_remembers_its_three_newest_ghosts() {
     assert!(index.find(&shared, KeyHash(9), |_| true).is_some(), "ghosts do not affect keys");
 }
 
+#[test]
+fn a_home_finds_a_tag_in_every_place_but_not_in_a_free_one() {
+    let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
+    let mut index = Index::new(&shared);
+    // Small hashes have the same home, and are their own tags.
+    let find = |n| shared.prefetch_home(KeyHash(n)).find(KeyHash(n));
+    let location = |n: u64| Location::from_offset(4096 - n * 8);
+    for n in 1..=BUCKET_PLACES {
+        assert_eq!(find(0), None, "a free place has the tag 0");
+        assert_eq!(find(n), None);
+        index.insert(&shared, KeyHash(n), location(n), |_| KeyHash(n)).expect("room");
+        (1..=n).for_each(|n| assert_eq!(find(n), Some(location(n))));
+    }
+}
+
 /// The hash of the key at a location is computed from the location.
 fn hash_of(location: Location) -> KeyHash {
     KeyHash(

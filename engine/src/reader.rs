@@ -54,8 +54,8 @@ pub struct PrefetchedBucket<'r> {
 }
 
 /// The result of probing a bucket: where the key's record may be. Its first cache lines are being
-/// prefetched.
-#[derive(Clone, Copy)]
+/// prefetched. The default is the result for a missing key.
+#[derive(Clone, Copy, Default)]
 pub struct Candidate<'r> {
     location: Option<Location>,
     _reader: PhantomData<&'r Reader>,
@@ -102,6 +102,9 @@ pub struct Token {
 }
 
 impl Reader {
+    /// Maximum number of keys for [`Reader::prefetch_keys`].
+    pub const PREFETCH_KEYS_MAX: usize = 16;
+
     pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
         shared.turns.begin(number);
         Self { shared, number, _not_sync: PhantomData }
@@ -124,12 +127,19 @@ impl Reader {
     pub fn probe<'r>(&'r self, bucket: PrefetchedBucket<'r>, hash: KeyHash) -> Candidate<'r> {
         // A hit in the home bucket is valid even if the index has grown since. Only a miss needs
         // the full search.
-        let location = bucket.home.find(hash).or_else(|| self.shard(hash).index.find(hash, Some));
+        let location = bucket.home.find(hash).or_else(|| self.search(hash));
         if let Some(location) = location {
             self.shared.arena.prefetch(location.offset());
             self.shared.arena.prefetch(location.offset() + LINE_BYTES);
         }
         Candidate { location, _reader: PhantomData }
+    }
+
+    /// The first location in the whole index whose tag matches. Not inlined, so that loops over
+    /// [`Reader::probe`] stay short.
+    #[inline(never)]
+    fn search(&self, hash: KeyHash) -> Option<Location> {
+        self.shard(hash).index.find(hash, Some)
     }
 
     /// Reads the record's length and prefetches the cache lines after those that [`Reader::probe`]
@@ -138,11 +148,26 @@ impl Reader {
     pub fn prefetch_record(&self, candidate: Candidate<'_>) {
         let Some(location) = candidate.location else { return };
         let arena = &self.shared.arena;
-        let total = (RecordView::at(arena, location).total() as u64).min(PREFETCH_BYTES_MAX);
-        for line in (2 * LINE_BYTES..total).step_by(LINE_BYTES as usize) {
-            arena.prefetch(location.offset() + line);
+        let bytes = (RecordView::at(arena, location).shape().end() as u64).min(PREFETCH_BYTES_MAX);
+        let end = location.offset() + bytes;
+        let mut line = location.offset() / LINE_BYTES * LINE_BYTES + 2 * LINE_BYTES;
+        while line < end {
+            arena.prefetch(line);
+            line += LINE_BYTES;
         }
-        arena.prefetch(location.offset() + total - 1);
+    }
+
+    /// Prefetches the buckets of the first [`Reader::PREFETCH_KEYS_MAX`] keys and the headers of
+    /// their records, for operations that are then executed one by one. Cost: waits for the
+    /// buckets, but not for the records.
+    pub fn prefetch_keys(&self, hashes: impl IntoIterator<Item = KeyHash>) {
+        let mut buckets = [None; Self::PREFETCH_KEYS_MAX];
+        for (bucket, hash) in buckets.iter_mut().zip(hashes) {
+            *bucket = Some((self.prefetch_bucket(hash), hash));
+        }
+        for (bucket, hash) in buckets.iter().map_while(|bucket| *bucket) {
+            self.probe(bucket, hash);
+        }
     }
 
     /// Compares the key of the record at `candidate`. If it is a different key, repeats the lookup
@@ -158,19 +183,23 @@ impl Reader {
     ) -> Lookup<'r> {
         let Some(location) = candidate.location else { return self.miss(hash) };
         let view = RecordView::at(&self.shared.arena, location);
-        if view.has_key(key) { self.classify(hash, view, now) } else { self.get(hash, key, now) }
+        let view = if view.has_key(key) { Some(view) } else { self.find(hash, key) };
+        view.map_or_else(|| self.miss(hash), |view| self.classify(hash, view, now))
     }
 
     /// Looks up a single key without prefetching. Cost: two or three cache lines.
     #[inline]
     pub fn get(&self, hash: KeyHash, key: &[u8], now: Now) -> Lookup<'_> {
+        self.find(hash, key).map_or_else(|| self.miss(hash), |view| self.classify(hash, view, now))
+    }
+
+    /// The record of a key, whatever its state.
+    #[inline]
+    fn find(&self, hash: KeyHash, key: &[u8]) -> Option<RecordView<'_>> {
         let arena = &self.shared.arena;
         let same_key =
             |location| Some(RecordView::at(arena, location)).filter(|view| view.has_key(key));
-        match self.shard(hash).index.find(hash, same_key) {
-            Some(view) => self.classify(hash, view, now),
-            None => self.miss(hash),
-        }
+        self.shard(hash).index.find(hash, same_key)
     }
 
     /// Counts a miss of a recently evicted key, which tunes the eviction queues. The bucket is

@@ -47,6 +47,17 @@ impl Bucket<'_> {
         (0..BUCKET_PLACES).fold(0, |bits, place| bits | u32::from(fits(place)) << place)
     }
 
+    /// One of the locations whose tag matches. May miss it if the tag is zero, as in a free place.
+    /// Cheaper than [`Bucket::matching`].
+    #[inline]
+    pub(super) fn any_matching(self, tag: u32) -> Option<Location> {
+        // The exclusive or clears a matching tag, so that its word becomes the smallest.
+        let wanted = u64::from(tag) << Location::BITS;
+        let word = |place: usize| self.0.0[place].load(Ordering::Acquire) ^ wanted;
+        let smallest = (0..BUCKET_PLACES).map(word).fold(u64::MAX, u64::min);
+        (1..1 << Location::BITS).contains(&smallest).then(|| Location::from_bits(smallest))
+    }
+
     /// The location at `place` if its tag matches.
     #[inline]
     pub(super) fn location_if(self, place: usize, tag: u32) -> Option<Location> {

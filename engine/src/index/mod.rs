@@ -154,13 +154,11 @@ impl IndexShared {
 pub(crate) struct Home<'s>(Bucket<'s>);
 
 impl Home<'_> {
-    /// The first location in this bucket whose tag matches. `None` does not mean that the key is
-    /// absent: it may be in a later bucket, or the index may have grown.
+    /// A location in this bucket whose tag matches. `None` does not mean that the key is absent: it
+    /// may be in a later bucket, or the index may have grown.
     #[inline]
     pub(crate) fn find(self, hash: KeyHash) -> Option<Location> {
-        let tag = hash.tag();
-        let fitting = self.0.matching(tag);
-        (fitting != 0).then(|| self.0.location_if(fitting.trailing_zeros() as usize, tag)).flatten()
+        self.0.any_matching(hash.tag())
     }
 }
 

@@ -34,8 +34,6 @@ pub const ITEM_ENDS_BYTES: u64 = 3;
 pub const PINNED_VALUE_BYTES_MIN: usize = 16 * 1024;
 /// Maximum number of reads in one batch; see `context/read_batch.rs`.
 pub const LOOKUP_BATCH: usize = 32;
-/// Number of reads between the prefetch of a piece of memory and its first use.
-pub const LOOKUP_DISTANCE: usize = 8;
 /// Writes of one session that may be in flight to other workers.
 pub const SESSION_WRITES_WAITING_MAX: usize = 1024;
 /// A session sends no further write while this many bytes of its keys and values are in flight.
@@ -94,5 +92,3 @@ const _: () = assert!(
     "the session and the engine compute the same item size"
 );
 const _: () = assert!(LINE_BYTES_MAX > 2 * KEY_BYTES_MAX, "a command with a key fits on a line");
-const _: () = assert!(LOOKUP_BATCH.is_power_of_two(), "indexes are masked");
-const _: () = assert!(LOOKUP_BATCH >= 3 * LOOKUP_DISTANCE, "a read has three prefetch stages");

@@ -144,31 +144,27 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     /// command must then return [`Flow::Wait`].
     #[inline]
     pub fn finish_reads(&mut self) -> bool {
-        loop {
-            let result =
-                self.reads.finish_reads(&self.read_context, self.pending_replies.sink(self.output));
-            if let Some(done) = self.finish_or_fetch(result) {
-                return done;
-            }
-        }
+        self.reads.is_empty() || self.answer_reads()
     }
 
-    /// Handles the result of a batch operation. `Some` is the result for the caller; `None` means
-    /// that a missing key is being fetched from the upstream and the operation must be repeated.
-    #[inline]
-    fn finish_or_fetch(&mut self, result: Result<(), ReplyDelay<'i>>) -> Option<bool> {
-        match result {
-            Ok(()) => Some(true),
-            Err(ReplyDelay::NeedsFetch(read)) if self.fetch_missing(&read) => None,
-            Err(delay) => {
-                self.waits_for_sends = matches!(delay, ReplyDelay::PinLimit(_));
-                let (ReplyDelay::OutputFull(read)
-                | ReplyDelay::NeedsFetch(read)
-                | ReplyDelay::PinLimit(read)) = delay;
-                self.reads.discard_pending();
-                self.unanswered = Some(read);
-                Some(false)
+    fn answer_reads(&mut self) -> bool {
+        loop {
+            let output = self.pending_replies.sink(self.output);
+            let Err(delay) = self.reads.finish_reads(&self.read_context, output) else {
+                return true;
+            };
+            if let ReplyDelay::NeedsFetch(read) = &delay
+                && self.fetch_missing(read)
+            {
+                continue;
             }
+            self.waits_for_sends = matches!(delay, ReplyDelay::PinLimit(_));
+            let (ReplyDelay::OutputFull(read)
+            | ReplyDelay::NeedsFetch(read)
+            | ReplyDelay::PinLimit(read)) = delay;
+            self.reads.discard_pending();
+            self.unanswered = Some(read);
+            return false;
         }
     }
 
@@ -235,14 +231,11 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         if !self.may_read(hash) {
             return self.defer(hash, key, reply);
         }
-        let read = BatchedRead { hash, key, input_at, reply };
-        loop {
-            let added =
-                self.reads.add(read, &self.read_context, self.pending_replies.sink(self.output));
-            if let Some(done) = self.finish_or_fetch(added) {
-                return done;
-            }
+        if self.reads.is_full() && !self.answer_reads() {
+            return false;
         }
+        self.reads.add(BatchedRead { hash, key, input_at, reply }, self.read_context.reader);
+        true
     }
 
     /// Delays a read until this session's earlier write to the same key is done. Later commands are

@@ -1,23 +1,26 @@
 //! Executes the reads of consecutive commands as a batch.
 //!
-//! A read accesses memory three times: the bucket, the record's header and the rest of the
-//! record. Each is prefetched several lookups before it is used. The cache misses of up to
-//! [`LOOKUP_BATCH`] keys therefore overlap with each other and with the parsing and encoding of
-//! neighbouring keys:
+//! A read accesses memory three times: the bucket, the record's header and the rest of the record.
+//! The bucket is prefetched when the read is added. The other two are prefetched for groups of
+//! [`GROUP`] reads, while earlier groups are answered:
 //!
 //! ```text
-//! added ---------------> probed ---------------> prefetched ---------------> answered
-//! prefetch bucket        prefetch header         prefetch value
+//! step n:   prefetch the values of group n + 1,   the headers of group n + 2,   answer group n
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Candidate, KeyHash, Lookup, PrefetchedBucket, Reader};
 
-use crate::limits::{LOOKUP_BATCH, LOOKUP_DISTANCE, PINNED_VALUE_BYTES_MIN};
+use crate::limits::{LOOKUP_BATCH, PINNED_VALUE_BYTES_MIN};
 use crate::reply::meta::PlainGet;
 use crate::reply::{self, ReadContext, Verb};
 use crate::wire::flags::Key;
 use crate::wire::frame::{RequestTag, TAG_BYTES};
+
+/// Number of reads whose prefetches directly follow each other. A prefetch instruction waits for
+/// its address translation, and these waits overlap only within a group. Larger groups were slower
+/// (docs/decisions/0006-hit-path.md).
+const GROUP: usize = 4;
 
 /// One read and how to encode its reply.
 #[derive(Clone, Copy)]
@@ -80,14 +83,13 @@ impl<'i> ReadReply<'i> {
     }
 }
 
-/// The reason why a read could not be answered yet.
+/// The reason why a read could not be answered yet. The later reads remain in the batch.
 pub enum ReplyDelay<'i> {
-    /// The output is full. The rest of the batch has been discarded.
+    /// The output is full.
     OutputFull(BatchedRead<'i>),
-    /// The value is large, and too many other large values are being sent. The rest of the batch
-    /// has been discarded.
+    /// The value is large, and too many other large values are being sent.
     PinLimit(BatchedRead<'i>),
-    /// The key is missing here, but the upstream may have it. The later reads remain in the batch.
+    /// The key is missing here, but the upstream may have it.
     NeedsFetch(BatchedRead<'i>),
 }
 
@@ -98,35 +100,17 @@ pub type ReadSlots<'i, 'r> = [Option<PendingRead<'i, 'r>>; LOOKUP_BATCH];
 /// A read of the batch.
 pub struct PendingRead<'i, 'r> {
     read: BatchedRead<'i>,
-    stage: ReadStage<'r>,
+    bucket: PrefetchedBucket<'r>,
+    /// Set when the bucket is probed.
+    candidate: Candidate<'r>,
 }
 
-/// The last stage that a read has completed.
-#[derive(Clone, Copy)]
-enum ReadStage<'r> {
-    BucketPrefetched(PrefetchedBucket<'r>),
-    Probed(Candidate<'r>),
-}
-
-impl<'r> ReadStage<'r> {
-    #[inline]
-    fn candidate(self, read: &BatchedRead<'_>, reader: &'r Reader) -> Candidate<'r> {
-        match self {
-            ReadStage::BucketPrefetched(bucket) => reader.probe(bucket, read.hash),
-            ReadStage::Probed(candidate) => candidate,
-        }
-    }
-}
-
-/// The pending reads, in the order of their commands. Each counter is the number of reads that have
-/// completed its stage during this call into the session. No counter exceeds the one declared
-/// before it.
+/// The pending reads, in the order of their commands.
 pub struct ReadBatch<'e, 'i, 'r> {
-    /// Read `n` is in slot `n % LOOKUP_BATCH`.
     slots: &'e mut ReadSlots<'i, 'r>,
+    /// Number of slots in use.
     added: usize,
-    probed: usize,
-    prefetched: usize,
+    /// Number of reads that were answered or returned in a [`ReplyDelay`].
     answered: usize,
 }
 
@@ -134,110 +118,104 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
     /// Creates an empty batch.
     #[inline]
     pub fn new(slots: &'e mut ReadSlots<'i, 'r>) -> Self {
-        Self { slots, added: 0, probed: 0, prefetched: 0, answered: 0 }
+        Self { slots, added: 0, answered: 0 }
     }
 
-    /// Adds a read, prefetches its bucket and advances earlier reads. `Err` holds the first read
-    /// that could not be answered; the new read has not been added then.
+    /// Whether no read is pending.
     #[inline]
-    pub fn add(
-        &mut self,
-        read: BatchedRead<'i>,
-        read_context: &ReadContext<'r>,
-        output: &mut SendBuffer,
-    ) -> Result<(), ReplyDelay<'i>> {
-        if self.added - self.answered == LOOKUP_BATCH {
-            self.answer_next(read_context, output)?;
-        }
-        let stage = ReadStage::BucketPrefetched(read_context.reader.prefetch_bucket(read.hash));
-        self.slots[self.added % LOOKUP_BATCH] = Some(PendingRead { read, stage });
-        self.added += 1;
-        if self.added - self.probed > LOOKUP_DISTANCE {
-            self.probe_next_record(read_context.reader);
-        }
-        if self.probed - self.prefetched > LOOKUP_DISTANCE {
-            self.prefetch_next_record(read_context.reader);
-        }
-        Ok(())
+    pub fn is_empty(&self) -> bool {
+        self.added == 0
     }
 
-    /// Answers all pending reads. Errors: as for [`ReadBatch::add`].
+    /// Whether [`ReadBatch::finish_reads`] must be called before another read is added.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        self.added == LOOKUP_BATCH
+    }
+
+    /// Adds a read and prefetches its bucket. Panics if the batch is full.
+    #[inline]
+    pub fn add(&mut self, read: BatchedRead<'i>, reader: &'r Reader) {
+        debug_assert_eq!(self.answered, 0, "a delayed batch is finished or discarded first");
+        let bucket = reader.prefetch_bucket(read.hash);
+        self.slots[self.added] =
+            Some(PendingRead { read, bucket, candidate: Candidate::default() });
+        self.added += 1;
+    }
+
+    /// Answers all pending reads. `Err` holds the first read that could not be answered. It has
+    /// left the batch, so the caller must either arrange its reply or discard the later reads too.
     #[inline]
     pub fn finish_reads(
         &mut self,
         read_context: &ReadContext<'r>,
         output: &mut SendBuffer,
     ) -> Result<(), ReplyDelay<'i>> {
-        while self.probed < self.added {
-            self.probe_next_record(read_context.reader);
-        }
-        while self.prefetched < self.added {
-            self.prefetch_next_record(read_context.reader);
-        }
+        let reader = read_context.reader;
+        probe(self.pending(0, 2 * GROUP), reader);
+        prefetch_values(self.pending(0, GROUP), reader);
         while self.answered < self.added {
-            self.answer_next(read_context, output)?;
+            prefetch_values(self.pending(GROUP, GROUP), reader);
+            probe(self.pending(2 * GROUP, GROUP), reader);
+            let end = self.added.min(self.answered + GROUP);
+            for pending in self.slots[self.answered..end].iter().flatten() {
+                self.answered += 1;
+                answer(pending, read_context, output)?;
+            }
         }
+        self.discard_pending();
         Ok(())
     }
 
     /// Discards all pending reads.
+    #[inline]
     pub fn discard_pending(&mut self) {
-        (self.probed, self.prefetched, self.answered) = (self.added, self.added, self.added);
+        (self.added, self.answered) = (0, 0);
     }
 
+    /// Up to `count` pending reads, after the first `skipped` ones.
     #[inline]
-    fn probe_next_record(&mut self, reader: &'r Reader) {
-        if let Some(PendingRead { read, stage }) = &mut self.slots[self.probed % LOOKUP_BATCH] {
-            *stage = ReadStage::Probed(stage.candidate(read, reader));
-        }
-        self.probed += 1;
+    fn pending(&mut self, skipped: usize, count: usize) -> &mut [Option<PendingRead<'i, 'r>>] {
+        let start = self.answered + skipped;
+        self.slots.get_mut(start..self.added.min(start + count)).unwrap_or_default()
     }
+}
 
-    #[inline]
-    fn prefetch_next_record(&mut self, reader: &'r Reader) {
-        if let Some(PendingRead { stage: ReadStage::Probed(candidate), .. }) =
-            &self.slots[self.prefetched % LOOKUP_BATCH]
-        {
-            reader.prefetch_record(*candidate);
-        }
-        self.prefetched += 1;
+#[inline]
+fn probe<'r>(reads: &mut [Option<PendingRead<'_, 'r>>], reader: &'r Reader) {
+    for pending in reads.iter_mut().flatten() {
+        pending.candidate = reader.probe(pending.bucket, pending.read.hash);
     }
+}
 
-    #[inline]
-    fn answer_next(
-        &mut self,
-        read_context: &ReadContext<'r>,
-        output: &mut SendBuffer,
-    ) -> Result<(), ReplyDelay<'i>> {
-        let index = self.answered % LOOKUP_BATCH;
-        if let Some(PendingRead { read, stage }) = &self.slots[index] {
-            if output.is_full() {
-                let read = *read;
-                self.discard_pending();
-                return Err(ReplyDelay::OutputFull(read));
-            }
-            let candidate = stage.candidate(read, read_context.reader);
-            let found =
-                read_context.reader.compare(candidate, read.hash, read.key, read_context.now);
-            if matches!(found, Lookup::Miss(_)) && read_context.should_fetch(read.hash, read.key) {
-                self.answered += 1;
-                return Err(ReplyDelay::NeedsFetch(*read));
-            }
-            if let Lookup::Hit(record) = &found
-                && record.value().len() >= PINNED_VALUE_BYTES_MIN
-                && read_context.may_wait
-                && read.reply.has_value()
-                && record.is_pin_limit_reached()
-            {
-                let read = *read;
-                self.discard_pending();
-                return Err(ReplyDelay::PinLimit(read));
-            }
-            encode_read(read, found, read_context, output);
-        }
-        self.answered += 1;
-        Ok(())
+#[inline]
+fn prefetch_values(reads: &[Option<PendingRead<'_, '_>>], reader: &Reader) {
+    reads.iter().flatten().for_each(|pending| reader.prefetch_record(pending.candidate));
+}
+
+#[inline]
+fn answer<'i, 'r>(
+    PendingRead { read, candidate, .. }: &PendingRead<'i, 'r>,
+    read_context: &ReadContext<'r>,
+    output: &mut SendBuffer,
+) -> Result<(), ReplyDelay<'i>> {
+    if output.is_full() {
+        return Err(ReplyDelay::OutputFull(*read));
     }
+    let found = read_context.reader.compare(*candidate, read.hash, read.key, read_context.now);
+    if matches!(found, Lookup::Miss(_)) && read_context.should_fetch(read.hash, read.key) {
+        return Err(ReplyDelay::NeedsFetch(*read));
+    }
+    if let Lookup::Hit(record) = &found
+        && record.value().len() >= PINNED_VALUE_BYTES_MIN
+        && read_context.may_wait
+        && read.reply.has_value()
+        && record.is_pin_limit_reached()
+    {
+        return Err(ReplyDelay::PinLimit(*read));
+    }
+    encode_read(read, found, read_context, output);
+    Ok(())
 }
 
 #[inline]

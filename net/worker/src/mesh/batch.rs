@@ -3,7 +3,6 @@
 use ringcache_engine::{
     IncomingRecord, KeyHash, Now, Op, Outcome, Reader, Shard, Status, Store, Write, WriteRefusal,
 };
-use ringcache_protocol::limits::LOOKUP_DISTANCE;
 use ringcache_uring::connection::ConnectionId;
 
 use crate::limits::{MESH_BATCH_BYTES, MESH_BATCH_WRITES};
@@ -89,15 +88,9 @@ impl WriteBatch {
             return true;
         }
         let done = self.outcomes.len();
-        for soon in self.writes[done..].iter().take(2 * LOOKUP_DISTANCE) {
-            reader.prefetch_bucket(soon.hash);
-        }
         for (number, batched) in self.writes.iter().enumerate().skip(done) {
-            if let Some(later) = self.writes.get(number + 2 * LOOKUP_DISTANCE) {
-                reader.prefetch_bucket(later.hash);
-            }
-            if let Some(next) = self.writes.get(number + LOOKUP_DISTANCE) {
-                reader.probe(reader.prefetch_bucket(next.hash), next.hash);
+            if (number - done).is_multiple_of(Reader::PREFETCH_KEYS_MAX) {
+                reader.prefetch_keys(self.writes[number..].iter().map(|write| write.hash));
             }
             let key_end = batched.at + batched.key_bytes;
             let incoming = batched.incoming.as_ref();

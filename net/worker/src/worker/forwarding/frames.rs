@@ -1,7 +1,7 @@
 //! Handles the frames of other nodes: replies to the commands of this worker's clients, and
 //! commands to execute.
 
-use ringcache_engine::{KeyHash, Version};
+use ringcache_engine::{KeyHash, Reader, Version};
 use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
 
@@ -11,20 +11,14 @@ use crate::forwarding::frame::{ForwardKind, InvalidFrame, parse_flush};
 use crate::worker::message::ForwardEnd;
 
 /// Number of forwarded commands whose records are prefetched together.
-pub(super) const PREFETCH_FRAMES: usize = 16;
+pub(super) const PREFETCH_FRAMES: usize = Reader::PREFETCH_KEYS_MAX;
 
 impl Worker {
     /// Prefetches the index buckets and records of the next reads. They are executed one by one, so
     /// their cache misses would not overlap otherwise.
     pub(super) fn prefetch_frames(&self, link: &ForwardLink) {
-        let (reader, mut hashes) = (&self.local.reader, [None; PREFETCH_FRAMES]);
-        for (hash, command) in hashes.iter_mut().zip(link.reader.upcoming()) {
-            *hash = peek::first_key(command).map(KeyHash::of);
-            hash.inspect(|hash| _ = reader.prefetch_bucket(*hash));
-        }
-        for hash in hashes.into_iter().flatten() {
-            reader.probe(reader.prefetch_bucket(hash), hash);
-        }
+        let keys = link.reader.upcoming().take(PREFETCH_FRAMES).filter_map(peek::first_key);
+        self.local.reader.prefetch_keys(keys.map(KeyHash::of));
     }
 
     /// Handles one frame. Returns false if there is none, or if the other node has to wait.
