@@ -2,7 +2,7 @@
 //!
 //! A read accesses memory three times: the bucket, the record's header and the rest of the record.
 //! The bucket is prefetched when the read is added. The other two are prefetched for groups of
-//! [`GROUP`] reads, while earlier groups are answered:
+//! four reads, while earlier groups are answered:
 //!
 //! ```text
 //! step n:   prefetch the values of group n + 1,   the headers of group n + 2,   answer group n
