@@ -27,7 +27,7 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 /// Bytes of a huge page, on x86-64 and on most of ARM.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
-/// Distance of [`Arena::prefetch_ahead`].
+/// How far ahead [`Arena::prefetch_ahead`] prefetches.
 const PREFETCH_AHEAD_BYTES: u64 = 2048;
 
 /// Proof of clause 5 for a range. Only the pool creates it, for slabs and runs without an owner.
@@ -274,8 +274,8 @@ impl Arena {
         prefetch(self.map.as_ptr().wrapping_add(offset as usize));
     }
 
-    /// Prefetches three cache lines some way after `offset`, for code that goes through the small
-    /// records of a slab in order. The processor's own prefetcher stops at the end of each page.
+    /// Prefetches three cache lines, [`PREFETCH_AHEAD_BYTES`] after `offset`. For code that reads
+    /// or writes a slab sequentially: the processor's own prefetcher stops at the end of a page.
     #[inline]
     pub(crate) fn prefetch_ahead(&self, offset: u64) {
         (0..3).for_each(|line| self.prefetch(offset + PREFETCH_AHEAD_BYTES + line * LINE_BYTES));

@@ -158,8 +158,8 @@ impl Reader {
     }
 
     /// Prefetches the buckets of the first [`Reader::PREFETCH_KEYS_MAX`] keys and the headers of
-    /// their records, for operations that are then executed one by one. Cost: waits for the
-    /// buckets, but not for the records.
+    /// their records, for operations that are then executed one by one. Cost: a probe per key,
+    /// which waits for the bucket.
     pub fn prefetch_keys(&self, hashes: impl IntoIterator<Item = KeyHash>) {
         let mut buckets = [None; Self::PREFETCH_KEYS_MAX];
         for (bucket, hash) in buckets.iter_mut().zip(hashes) {

@@ -1,10 +1,9 @@
 //! Checks whether the history of one key is linearizable: whether each operation could have
 //! happened at one moment between its request and its reply.
 //!
-//! Every write has a unique value, so the search that a general checker needs is not necessary
-//! (Gibbons and Korach, "Testing shared memories", 1997). A write and the reads that returned its
-//! value must follow each other without another write between them. So for every pair of values,
-//! all operations of one value must be able to precede all operations of the other:
+//! Every write has a unique value, so the check needs no search (Gibbons and Korach, "Testing
+//! shared memories", 1997). No other write can come between a write and the reads that returned its
+//! value. So the operations of any two values must not be forced to interleave:
 //!
 //! ```text
 //! time      ------------------------------->

@@ -47,11 +47,11 @@ impl Bucket<'_> {
         (0..BUCKET_PLACES).fold(0, |bits, place| bits | u32::from(fits(place)) << place)
     }
 
-    /// One of the locations whose tag matches. May miss it if the tag is zero, as in a free place.
-    /// Cheaper than [`Bucket::matching`].
+    /// Any location whose tag matches. Cheaper than [`Bucket::matching`], but finds nothing for the
+    /// tag 0 while the bucket has a free place.
     #[inline]
     pub(super) fn any_matching(self, tag: u32) -> Option<Location> {
-        // The exclusive or clears a matching tag, so that its word becomes the smallest.
+        // XOR turns a matching tag into zeros, so the word with that tag becomes the smallest.
         let wanted = u64::from(tag) << Location::BITS;
         let word = |place: usize| self.0.0[place].load(Ordering::Acquire) ^ wanted;
         let smallest = (0..BUCKET_PLACES).map(word).fold(u64::MAX, u64::min);

@@ -151,11 +151,12 @@ impl Draft<'_> {
             shape.total(),
             "the reserved memory must match the record's length"
         );
-        // The last word contains the padding.
+        // Zeroes the padding. The fields then overwrite the rest of this word.
         bytes[shape.total() - RECORD_ALIGN..].fill(0);
         self.fill_fields(&mut bytes[HEADER_BYTES..shape.end()]);
         let crc = self.crc.unwrap_or_else(|| {
-            // One call over contiguous bytes is faster than two. The header replaces these bytes.
+            // One checksum call is faster than two, so the checked fields are put directly before
+            // the other bytes. `fill_header` overwrites them afterwards.
             let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..shape.end()];
             checked[..CHECKED_HEADER_BYTES].copy_from_slice(&self.checked_header());
             crc32c::crc32c(checked)
@@ -227,7 +228,7 @@ pub(super) fn checksum(
     crc32c::crc32c_append(crc32c::crc32c(&checked_header(version, value_len, key_len, kind)), rest)
 }
 
-/// The fields of the header that the checksum covers, in its order.
+/// The header fields that the checksum covers, in the order in which it reads them.
 #[inline]
 fn checked_header(
     version: Version,

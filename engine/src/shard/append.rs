@@ -65,7 +65,7 @@ impl Owner {
         self.put_over(shared, hash, draft, self.find(shared, hash, draft.key), now)
     }
 
-    /// Like [`Owner::put`], for a caller that knows the place of the key's `present` record.
+    /// Like [`Owner::put`], without the search: `present` is the key's place, if it has one.
     #[inline]
     pub(super) fn put_over(
         &mut self,

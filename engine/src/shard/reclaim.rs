@@ -81,7 +81,7 @@ pub(super) struct Reclaimer {
     /// How memory is divided between the two eviction queues.
     pub balance: QueueBalance,
     pub rounds: ReclaimRounds,
-    /// Steps of all jobs so far. Making room moves or removes records only in a step.
+    /// Number of calls to `step`. While it is unchanged, reclamation has not changed the index.
     pub steps: u64,
 }
 

@@ -115,8 +115,8 @@ impl Owner {
         self.put_outcome(shared, write, joined, Some(place), now)
     }
 
-    /// Makes room for a record and publishes it. `found` is the key's place if the caller has just
-    /// found it, which saves a second search unless records have to move.
+    /// Makes room for a record and publishes it. `found` is the key's place, if the caller has just
+    /// looked it up. It saves a second search, unless memory has to be reclaimed first.
     pub(super) fn commit(
         &mut self,
         shared: &Shared,

@@ -2,7 +2,7 @@
 //!
 //! A read accesses memory three times: the bucket, the record's header and the rest of the record.
 //! The bucket is prefetched when the read is added. The other two are prefetched for groups of
-//! four reads, while earlier groups are answered:
+//! `GROUP` reads, while earlier groups are answered:
 //!
 //! ```text
 //! step n:   prefetch the values of group n + 1,   the headers of group n + 2,   answer group n
@@ -143,8 +143,9 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         self.added += 1;
     }
 
-    /// Answers all pending reads. `Err` holds the first read that could not be answered. It has
-    /// left the batch, so the caller must either arrange its reply or discard the later reads too.
+    /// Answers all pending reads. `Err` holds the first read that could not be answered, which is
+    /// removed from the batch. The caller must either fetch its key from the upstream and call this
+    /// again, or call [`ReadBatch::discard_pending`].
     #[inline]
     pub fn finish_reads(
         &mut self,

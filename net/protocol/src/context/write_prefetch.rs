@@ -41,7 +41,7 @@ fn prefetch_group(input: &[u8], reader: &Reader) -> usize {
         count += 1;
         bytes += write.bytes;
     }
-    // The cache misses of a single write have nothing to overlap with.
+    // Prefetching only pays off if the cache misses of several writes overlap.
     if count > 1 {
         reader.prefetch_keys(keys[..count].iter().map(|key| KeyHash::of(key)));
     }
@@ -54,7 +54,8 @@ mod tests {
 
     use super::*;
 
-    /// The end of the group after each of `commands`, as a number of commands.
+    /// For each command, the index of the command after its group. An end beyond the input counts
+    /// as one more command.
     fn group_ends(commands: &[&str]) -> Vec<usize> {
         let options = EngineOptions { memory_bytes: 8 << 20, ..EngineOptions::default() };
         let (engine, _shards) = Engine::open(&options, 1).expect("memory");
