@@ -8,13 +8,13 @@
 //! always reported. A frame with inconsistent lengths closes the connection, because the start of
 //! the next frame is unknown.
 
-use ringcache_engine::Outcome;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, KEY_BYTES_MAX};
 use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::{KeyHash, Op, Outcome, Write};
 
 use crate::command::routing;
 use crate::context::{CommandContext, Flow, Login};
-use crate::reply::ReadContext;
+use crate::reply::{ReadContext, ReplyTemplate, Verb};
 
 pub mod admin;
 pub mod arithmetic;
@@ -59,6 +59,20 @@ impl<'i> BinaryRequest<'i> {
     #[inline]
     pub fn bytes(&self) -> usize {
         self.head_bytes + self.value_bytes
+    }
+
+    /// Executes the request as one write to its key, and consumes no value. `encode_reply` is
+    /// called if the outcome is known immediately.
+    #[inline]
+    fn execute(
+        &self,
+        context: &mut CommandContext<'_, '_, '_>,
+        op: Op<'_>,
+        encode_reply: impl FnOnce(&Outcome, &mut SendBuffer),
+    ) -> Flow {
+        let write = Write { hash: KeyHash::of(self.key), key: self.key, op };
+        let template = ReplyTemplate { verb: Verb::Binary, silent: false };
+        context.execute(&write, template, &self.tag.to_bytes(), self.head_bytes, encode_reply)
     }
 
     /// Replies with an error and discards the value.

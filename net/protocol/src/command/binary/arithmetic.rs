@@ -6,11 +6,11 @@
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Arithmetic, KeyHash, Op, Outcome, Status, Write};
+use ringcache_engine::{Arithmetic, Op, Outcome, Status};
 
 use super::BinaryRequest;
 use crate::context::{CommandContext, Flow};
-use crate::reply::{ReadContext, ReplyTemplate, Verb};
+use crate::reply::ReadContext;
 use crate::wire::exptime::expiry;
 use crate::wire::frame::{FrameStatus, Opcode, RequestTag, Response, push_error, push_error_text};
 
@@ -35,15 +35,9 @@ pub fn arithmetic(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequ
         create,
         expiry: None,
     };
-    let write = Write { hash: KeyHash::of(request.key), key: request.key, op: Op::Arithmetic(op) };
-    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
-    context.execute(
-        &write,
-        template,
-        &request.tag.to_bytes(),
-        request.bytes(),
-        |outcome, output| encode_reply(request.tag, outcome, read_context, output),
-    )
+    request.execute(context, Op::Arithmetic(op), |outcome, output| {
+        encode_reply(request.tag, outcome, read_context, output)
+    })
 }
 
 /// Updates the counters and encodes the reply.

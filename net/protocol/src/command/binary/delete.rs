@@ -1,12 +1,11 @@
 //! `delete` and `deleteq`. The request has a key; the response has no body.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Delete, KeyHash, Op, Outcome, Status, Write};
+use ringcache_engine::{Delete, Op, Outcome, Status};
 
 use super::BinaryRequest;
 use crate::context::{CommandContext, Flow};
 use crate::counters::CommandCounters;
-use crate::reply::{ReplyTemplate, Verb};
 use crate::wire::frame::{FrameStatus, RequestTag, Response, push_error};
 
 /// Executes the command.
@@ -14,15 +13,9 @@ pub fn delete(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<
     let read_context = context.read_context();
     let compare = (request.cas != 0).then(|| read_context.comparable_cas(request.cas));
     let op = Op::Delete(Delete { compare, ..Delete::default() });
-    let write = Write { hash: KeyHash::of(request.key), key: request.key, op };
-    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
-    context.execute(
-        &write,
-        template,
-        &request.tag.to_bytes(),
-        request.bytes(),
-        |outcome, output| encode_reply(request.tag, outcome, read_context.counters, output),
-    )
+    request.execute(context, op, |outcome, output| {
+        encode_reply(request.tag, outcome, read_context.counters, output)
+    })
 }
 
 /// Updates the counters and encodes the reply. A record with another CAS unique counts as neither a

@@ -8,7 +8,7 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Expiry, KeyHash, Lookup, Op, Outcome, Status, Write};
+use ringcache_engine::{Expiry, Lookup, Op, Outcome, Status};
 
 use super::BinaryRequest;
 use crate::context::touching::{TouchProgress, read_after_touch};
@@ -25,15 +25,9 @@ pub const EXTRAS_BYTES: usize = 4;
 pub fn touch(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     let read_context = context.read_context();
     let op = Op::Touch { expiry: requested_expiry(context, request), fetches: true };
-    let write = Write { hash: KeyHash::of(request.key), key: request.key, op };
-    let template = ReplyTemplate { verb: Verb::Binary, silent: false };
-    context.execute(
-        &write,
-        template,
-        &request.tag.to_bytes(),
-        request.head_bytes,
-        |outcome, output| encode_reply(request.tag, outcome, read_context, output),
-    )
+    request.execute(context, op, |outcome, output| {
+        encode_reply(request.tag, outcome, read_context, output)
+    })
 }
 
 /// Updates the counters and encodes the reply to `touch`.
