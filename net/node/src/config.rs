@@ -1,8 +1,10 @@
 //! The command line, parsed and validated once.
 //!
 //! Nothing else reads flags or the environment. Each field's comment names its flag. `flags` has
-//! the syntax of flags, `options` the sub-options of `-o`, `listen` the addresses of `-l`.
+//! the syntax of flags, `amounts` that of numbers, `options` the sub-options of `-o`, `listen` the
+//! addresses of `-l`.
 
+mod amounts;
 mod cluster;
 mod error;
 mod flags;
@@ -33,6 +35,7 @@ use crate::limits::{
     WORKERS_DEFAULT,
 };
 use crate::machine;
+use amounts::{Unit, without_remark};
 pub use error::ConfigError;
 use error::{failure, usage};
 use flags::Flags;
@@ -283,13 +286,13 @@ impl Config {
 
     fn read_limits(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("conn-limit") {
-            let max = i32::MAX as u32;
             let message = "Maximum connections must be greater than 0";
-            self.clients.connections_max = number("-c", text, 1, max, message)?;
+            self.clients.connections_max = Unit::Things.read("-c", text, 1, message)?;
         }
         if let Some(text) = flags.text("threads") {
-            self.workers =
-                number("-t", text, 1, u16::MAX, "Number of threads must be greater than 0")?;
+            let message = "Number of threads must be greater than 0";
+            let workers = Unit::Things.read("-t", text, 1, message)?;
+            self.workers = workers.try_into().unwrap_or(u16::MAX);
         }
         if self.workers > SHARDS_MAX {
             return Err(failure(format!("Number of threads must be at most {SHARDS_MAX} (-t)")));
@@ -303,7 +306,7 @@ impl Config {
         }
         if let Some(text) = flags.text("max-reqs-per-event") {
             let message = "Number of requests per event must be greater than 0";
-            self.reported.requests_per_turn = number("-R", text, 1, i32::MAX as u32, message)?;
+            self.reported.requests_per_turn = Unit::Things.read("-R", text, 1, message)?;
             self.sessions.requests_limit = self.reported.requests_per_turn;
         }
         if let Some(text) = flags.text("spin-us") {
@@ -311,8 +314,11 @@ impl Config {
             self.clients.spin_us = number("--spin-us", text, 0, SPIN_US_MAX, &message)?;
         }
         if let Some(text) = flags.text("listen-backlog") {
-            let message = "Listen backlog must be a number that is not negative";
-            self.sockets.backlog = number("-b", text, 0, i32::MAX as u32, message)?;
+            let message = "Listen backlog must be a number, or -1 for the kernel's maximum";
+            self.sockets.backlog = match text {
+                "-1" => i32::MAX.unsigned_abs(),
+                _ => Unit::Things.read("-b", text, 0, message)?,
+            };
         }
         Ok(())
     }
@@ -322,7 +328,8 @@ impl Config {
             let max = MEMORY_BYTES_MAX >> 20;
             let message =
                 format!("Memory limit must be a number of megabytes up to {max} (-m {text})");
-            let megabytes: u64 = text.parse().map_err(|_| usage(&message))?;
+            let unclear = || usage(format!("{message}{}", Unit::Mebibytes.hint()));
+            let megabytes = Unit::Mebibytes.parse(text).ok_or_else(unclear)?;
             self.memory.bytes = megabytes
                 .checked_mul(1 << 20)
                 .filter(|b| *b <= MEMORY_BYTES_MAX)
@@ -350,15 +357,15 @@ impl Config {
     /// Validates flags that have no effect, so that memcached's command lines keep working.
     fn read_ignored(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("slab-growth-factor") {
-            let factor =
-                text.parse().ok().filter(|factor: &f64| *factor > 1.0 && factor.is_finite());
+            let factor = without_remark(text).parse().ok();
+            let factor = factor.filter(|factor: &f64| *factor > 1.0 && factor.is_finite());
             self.reported.growth_factor = factor
                 .ok_or_else(|| failure(format!("Factor must be greater than 1 (-f {text})")))?;
             self.ignored_options.push(format!("-f {text}"));
         }
         if let Some(text) = flags.text("slab-min-size") {
             let message = "Chunk size must be greater than 0";
-            self.reported.chunk_bytes = number("-n", text, 1, i32::MAX as u32, message)?;
+            self.reported.chunk_bytes = Unit::Bytes.read("-n", text, 1, message)?;
             self.ignored_options.push(format!("-n {text}"));
         }
         if let Some(text) = flags.text("prefix-delimiter") {
@@ -368,7 +375,7 @@ impl Config {
         }
         if let Some(text) = flags.text("napi-ids") {
             let message = "Maximum number of NAPI IDs must be greater than 0";
-            self.reported.napi_ids = number("-N", text, 1, i32::MAX as u32, message)?;
+            self.reported.napi_ids = Unit::Things.read("-N", text, 1, message)?;
             if self.reported.napi_ids > u32::from(self.workers) {
                 let (ids, workers) = (self.reported.napi_ids, self.workers);
                 let message = "cannot be greater than number of threads";
@@ -383,18 +390,16 @@ impl Config {
     }
 }
 
-/// Parses `-I`: bytes, or with a suffix KiB or MiB.
+/// Parses `-I`.
 fn item_bytes(text: &str) -> Result<u32, ConfigError> {
-    let (digits, shift) = match text.as_bytes().last() {
-        Some(b'k' | b'K') => (&text[..text.len() - 1], 10),
-        Some(b'm' | b'M') => (&text[..text.len() - 1], 20),
-        _ => (text, 0),
+    let too_small = |hint: &str| {
+        usage(format!(
+            "Item max size cannot be less than {ITEM_BYTES_MIN} bytes. (-I {text}){hint}"
+        ))
     };
-    let bytes = digits.parse::<u64>().unwrap_or(0).saturating_mul(1 << shift);
+    let bytes = Unit::Bytes.parse(text).ok_or_else(|| too_small(Unit::Bytes.hint()))?;
     if bytes < u64::from(ITEM_BYTES_MIN) {
-        let message =
-            format!("Item max size cannot be less than {ITEM_BYTES_MIN} bytes. (-I {text})");
-        return Err(usage(message));
+        return Err(too_small(""));
     }
     match u32::try_from(bytes) {
         Ok(bytes) if bytes <= ITEM_BYTES_MAX => Ok(bytes),
@@ -402,7 +407,7 @@ fn item_bytes(text: &str) -> Result<u32, ConfigError> {
     }
 }
 
-/// Parses the value of `flag`; `message` is the error text.
+/// Parses the value of a flag that memcached does not have; `message` is the error text.
 fn number<N: FromStr + PartialOrd>(
     flag: &str,
     text: &str,

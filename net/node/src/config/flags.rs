@@ -56,8 +56,7 @@ impl Flags {
 
     /// Returns all values of a repeatable flag, in order.
     pub(super) fn texts(&self, name: &str) -> impl Iterator<Item = &str> {
-        // memcached ignores white space before a value, and most of its number parsers also ignore
-        // trailing text.
+        // memcached ignores white space before a value, and after a number.
         self.0.get_many::<String>(name).into_iter().flatten().map(|text| text.trim())
     }
 
@@ -185,8 +184,9 @@ fn memory_flags() -> [Arg; 9] {
         with_value(
             "memory-limit",
             'm',
-            "num",
-            "memory for records and their index, in megabytes (default: 64)",
+            "size",
+            "memory for records and their index, in megabytes or with a suffix: 512m, 2g \
+             (default: 64)",
         ),
         switch("disable-evictions", 'M', "return an error when memory is full instead of evicting"),
         with_value("conn-limit", 'c', "num", "maximum number of connections (default: 1024)"),
@@ -200,7 +200,7 @@ fn memory_flags() -> [Arg; 9] {
             "max-item-size",
             'I',
             "size",
-            "largest item, with suffix k or m (default: 1m, 1k to 1024m)",
+            "largest item, in bytes or with a suffix (default: 1m, 1k to 1g)",
         ),
         path(
             "memory-file",

@@ -1,9 +1,10 @@
 //! Listening addresses: the ports of `-p` and `-U`, the socket of `-s`, and the addresses of `-l`.
-//! An address is `host`, `host:port`, `[v6]:port`, a bare IPv6 address or `*`, optionally
-//! optionally optionally with memcached's prefixes.
+//! An address is `host`, `host:port`, `[v6]:port`, a bare IPv6 address or `*`, optionally with
+//! memcached's prefixes.
 
 use ringcache_worker::options::{Encryption, ListenerSettings};
 
+use super::amounts::{Unit, without_remark};
 use super::flags::Flags;
 use super::{Binding, Config, ConfigError, EXIT_USAGE, number, usage};
 use crate::limits::UDP_LIMIT_KIB_MAX;
@@ -29,10 +30,10 @@ impl Listen {
 impl Config {
     pub(super) fn read_addresses(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("port") {
-            self.sockets.port = port("-p", text)?;
+            self.sockets.port = port("-p", "tcp", text)?;
         }
         if let Some(text) = flags.text("udp-port") {
-            self.sockets.udp_port = port("-U", text)?;
+            self.sockets.udp_port = port("-U", "udp", text)?;
             if self.sockets.udp_port.is_some() && flags.text("port").is_none() {
                 self.sockets.port = self.sockets.udp_port;
             }
@@ -56,7 +57,10 @@ impl Config {
             self.sockets.listen_text = Some(before + list);
         }
         if let Some(text) = flags.text("unix-mask") {
-            let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+            // A fourth digit, as in 1777, means nothing for a socket.
+            let mode = u32::from_str_radix(without_remark(text), 8).ok();
+            let mode = mode.filter(|mode| *mode == 0 || *mode <= 0o7777 && mode & 0o777 != 0);
+            let mode = mode.map(|mode| mode & 0o777);
             self.sockets.socket_mode = mode.ok_or_else(|| {
                 usage(format!("Invalid access mask {text}: octal, up to 777 (-a)"))
             })?;
@@ -107,14 +111,25 @@ impl Config {
     }
 }
 
-/// Parses a port. `None` means off, `Some(0)` lets the kernel choose.
-fn port(flag: &str, text: &str) -> Result<Option<u16>, ConfigError> {
-    match text {
-        "-1" => Ok(Some(0)),
-        "0" => Ok(None),
-        _ => Ok(Some(
-            text.parse().map_err(|_| usage(format!("Invalid port number {text} ({flag})")))?,
-        )),
+/// Parses a port. `None` means off, `Some(0)` lets the kernel choose. Also accepts the forms of a
+/// container's ports if they name only one: `11211:11211` and `11211/tcp`.
+fn port(flag: &str, transport: &str, text: &str) -> Result<Option<u16>, ConfigError> {
+    let ports = without_remark(text);
+    let ports = match ports.split_once('/') {
+        Some((ports, suffix)) if suffix.eq_ignore_ascii_case(transport) => ports,
+        _ => ports,
+    };
+    let port = match ports.split_once(':') {
+        Some((outer, inner)) if outer == inner => inner,
+        _ => ports,
+    };
+    if port == "-1" {
+        return Ok(Some(0));
+    }
+    match Unit::Things.parse(port).and_then(|port| port.try_into().ok()) {
+        Some(0) => Ok(None),
+        Some(port) => Ok(Some(port)),
+        None => Err(usage(format!("Invalid port number {text} ({flag})"))),
     }
 }
 

@@ -3,6 +3,7 @@
 //! Most of them tune parts that Ringcache does not have, such as size classes, LRU queues and the
 //! crawler. They are validated, ignored and reported, so that existing command lines keep working.
 
+use super::amounts::{Unit, without_remark};
 use super::{Config, ConfigError, EXIT_FAILURE, EXIT_USAGE, tuning};
 
 /// Applies one `-o` list to `config`, from left to right.
@@ -29,7 +30,8 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
     let Some(known) = SUB_OPTIONS.iter().find(|known| known.name == name) else {
         return Err(ConfigError::new(EXIT_FAILURE, format!("Illegal suboption \"{part}\" (-o)")));
     };
-    known.check(value)?;
+    let value = known.plain_value(value)?;
+    let value = value.as_deref();
     match name {
         "slab_sizes" => {
             check_sizes(value.unwrap_or_default(), config)?;
@@ -150,23 +152,24 @@ enum ValueKind {
     /// No value; one that is given is ignored.
     Switch,
     /// An optional number in this inclusive range.
-    OptionalNumber(u64, u64),
+    OptionalNumber(Unit, u64, u64),
     /// A number in this inclusive range.
-    Number(u64, u64),
+    Number(Unit, u64, u64),
     /// A decimal number greater than the first and at most the second.
     Fraction(f64, f64),
-    /// One of these words.
+    /// One of these words, in any letter case.
     Word(&'static [&'static str]),
     /// Any text.
     Text,
 }
 
 impl SubOption {
-    fn check(&self, value: Option<&str>) -> Result<(), ConfigError> {
+    /// Checks a value, and returns it in its plain form: a number is in the option's own unit.
+    fn plain_value(&self, value: Option<&str>) -> Result<Option<String>, ConfigError> {
         let name = self.name;
         let fail = |text: String| Err(ConfigError::new(EXIT_FAILURE, text));
         let text = match (&self.value_kind, value) {
-            (ValueKind::Switch, _) | (ValueKind::OptionalNumber(..), None) => return Ok(()),
+            (ValueKind::Switch, _) | (ValueKind::OptionalNumber(..), None) => return Ok(None),
             (ValueKind::Number(..), None) => {
                 return fail(format!("Missing numeric argument for {name}"));
             }
@@ -174,24 +177,27 @@ impl SubOption {
             (_, Some(text)) => text,
         };
         match self.value_kind {
-            ValueKind::Number(min, max) | ValueKind::OptionalNumber(min, max) => {
-                match text.parse::<u64>() {
-                    Ok(number) if (min..=max).contains(&number) => Ok(()),
-                    Ok(_) => fail(format!("{name} must be between {min} and {max}")),
-                    Err(_) => fail(format!("could not parse argument to {name}")),
+            ValueKind::Number(unit, min, max) | ValueKind::OptionalNumber(unit, min, max) => {
+                match unit.parse(text) {
+                    Some(number) if (min..=max).contains(&number) => Ok(Some(number.to_string())),
+                    Some(_) => fail(format!("{name} must be between {min} and {max}")),
+                    None => fail(format!("could not parse argument to {name}{}", unit.hint())),
                 }
             }
-            ValueKind::Fraction(min, max) => match text.parse::<f64>() {
-                Ok(number) if number > min && number <= max => Ok(()),
+            ValueKind::Fraction(min, max) => match without_remark(text).parse::<f64>() {
+                Ok(number) if number > min && number <= max => Ok(Some(number.to_string())),
                 Ok(number) if !number.is_nan() => {
                     fail(format!("{name} must be > {min} and <= {max}"))
                 }
                 _ => fail(format!("could not parse argument to {name}")),
             },
-            ValueKind::Word(words) if !words.contains(&text) => {
-                fail(format!("Unknown {name} option ({})", words.join(", ")))
+            ValueKind::Word(words) => {
+                match words.iter().find(|word| word.eq_ignore_ascii_case(text)) {
+                    Some(word) => Ok(Some((*word).to_owned())),
+                    None => fail(format!("Unknown {name} option ({})", words.join(", "))),
+                }
             }
-            ValueKind::Word(_) | ValueKind::Text | ValueKind::Switch => Ok(()),
+            ValueKind::Text | ValueKind::Switch => Ok(Some(text.to_owned())),
         }
     }
 }
@@ -235,37 +241,37 @@ const I32: u64 = i32::MAX as u64;
 const SUB_OPTIONS: &[SubOption] = &[
     sub("maxconns_fast", ValueKind::Switch),
     sub("no_maxconns_fast", ValueKind::Switch),
-    sub("idle_timeout", ValueKind::Number(0, I32)),
+    sub("idle_timeout", ValueKind::Number(Unit::Seconds, 0, I32)),
     sub("track_sizes", ValueKind::Switch),
-    sub("hashpower", ValueKind::Number(12, 32)),
+    sub("hashpower", ValueKind::Number(Unit::Things, 12, 32)),
     sub("no_hashexpand", ValueKind::Switch),
     sub("hash_algorithm", ValueKind::Word(&["jenkins", "murmur3", "xxh3"])),
     sub("slab_reassign", ValueKind::Switch),
     sub("no_slab_reassign", ValueKind::Switch),
-    sub("slab_automove", ValueKind::OptionalNumber(0, 2)),
+    sub("slab_automove", ValueKind::OptionalNumber(Unit::Things, 0, 2)),
     sub("no_slab_automove", ValueKind::Switch),
     sub("slab_automove_ratio", ValueKind::Fraction(0.0, 1.0)),
-    sub("slab_automove_window", ValueKind::Number(3, 1800)),
+    sub("slab_automove_window", ValueKind::Number(Unit::Seconds, 3, 1800)),
     sub("slab_automove_freeratio", ValueKind::Fraction(f64::NEG_INFINITY, f64::INFINITY)),
     sub("slab_sizes", ValueKind::Text),
-    sub("slab_chunk_max", ValueKind::Number(1, 1024)),
+    sub("slab_chunk_max", ValueKind::Number(Unit::Kibibytes, 1, 1024)),
     sub("no_chunked_items", ValueKind::Switch),
-    sub("tail_repair_time", ValueKind::Number(10, I32)),
+    sub("tail_repair_time", ValueKind::Number(Unit::Seconds, 10, I32)),
     sub("lru_crawler", ValueKind::Switch),
     sub("no_lru_crawler", ValueKind::Switch),
-    sub("lru_crawler_sleep", ValueKind::Number(0, 1_000_000)),
-    sub("lru_crawler_tocrawl", ValueKind::Number(0, U32)),
+    sub("lru_crawler_sleep", ValueKind::Number(Unit::Microseconds, 0, 1_000_000)),
+    sub("lru_crawler_tocrawl", ValueKind::Number(Unit::Things, 0, U32)),
     sub("lru_maintainer", ValueKind::Switch),
     sub("no_lru_maintainer", ValueKind::Switch),
-    sub("hot_lru_pct", ValueKind::Number(1, 79)),
-    sub("warm_lru_pct", ValueKind::Number(1, 79)),
+    sub("hot_lru_pct", ValueKind::Number(Unit::Percent, 1, 79)),
+    sub("warm_lru_pct", ValueKind::Number(Unit::Percent, 1, 79)),
     sub("hot_max_factor", ValueKind::Fraction(0.0, f64::INFINITY)),
     sub("warm_max_factor", ValueKind::Fraction(0.0, f64::INFINITY)),
-    sub("temporary_ttl", ValueKind::Number(0, I32)),
-    sub("read_buf_mem_limit", ValueKind::Number(0, U32)),
+    sub("temporary_ttl", ValueKind::Number(Unit::Seconds, 0, I32)),
+    sub("read_buf_mem_limit", ValueKind::Number(Unit::Mebibytes, 0, U32)),
     sub("resp_obj_mem_limit", ValueKind::Switch),
-    sub("watcher_logbuf_size", ValueKind::Number(0, U32)),
-    sub("worker_logbuf_size", ValueKind::Number(0, U32)),
+    sub("watcher_logbuf_size", ValueKind::Number(Unit::Kibibytes, 0, U32)),
+    sub("worker_logbuf_size", ValueKind::Number(Unit::Kibibytes, 0, U32)),
     sub("inline_ascii_resp", ValueKind::Switch),
     sub("no_inline_ascii_resp", ValueKind::Switch),
     sub("modern", ValueKind::Switch),
@@ -273,28 +279,28 @@ const SUB_OPTIONS: &[SubOption] = &[
     sub("drop_privileges", ValueKind::Switch),
     sub("no_drop_privileges", ValueKind::Switch),
     sub("relaxed_privileges", ValueKind::Switch),
-    sub("sock_cookie_id", ValueKind::Number(0, U32)),
+    sub("sock_cookie_id", ValueKind::Number(Unit::Things, 0, U32)),
     sub("ssl_chain_cert", ValueKind::Text),
     sub("ssl_key", ValueKind::Text),
-    sub("ssl_verify_mode", ValueKind::Number(0, 3)),
+    sub("ssl_verify_mode", ValueKind::Number(Unit::Things, 0, 3)),
     sub("ssl_keyformat", ValueKind::Word(&["PEM", "DER", "1", "2"])),
     sub("ssl_ciphers", ValueKind::Text),
     sub("ssl_ca_cert", ValueKind::Text),
-    sub("ssl_wbuf_size", ValueKind::Number(1, U32)),
+    sub("ssl_wbuf_size", ValueKind::Number(Unit::Kibibytes, 1, U32)),
     sub("ssl_session_cache", ValueKind::Switch),
     sub("ssl_kernel_tls", ValueKind::Switch),
-    sub("ssl_min_version", ValueKind::Number(0, 3)),
-    sub("ext_page_size", ValueKind::Number(0, U32)),
-    sub("ext_wbuf_size", ValueKind::Number(0, U32)),
-    sub("ext_threads", ValueKind::Number(0, U32)),
-    sub("ext_io_depth", ValueKind::Number(0, U32)),
-    sub("ext_item_size", ValueKind::Number(0, U32)),
-    sub("ext_item_age", ValueKind::Number(0, U32)),
-    sub("ext_low_ttl", ValueKind::Number(0, U32)),
-    sub("ext_recache_rate", ValueKind::Number(0, U32)),
-    sub("ext_compact_under", ValueKind::Number(0, U32)),
-    sub("ext_drop_under", ValueKind::Number(0, U32)),
-    sub("ext_max_sleep", ValueKind::Number(0, U32)),
+    sub("ssl_min_version", ValueKind::Number(Unit::Things, 0, 3)),
+    sub("ext_page_size", ValueKind::Number(Unit::Mebibytes, 0, U32)),
+    sub("ext_wbuf_size", ValueKind::Number(Unit::Mebibytes, 0, U32)),
+    sub("ext_threads", ValueKind::Number(Unit::Things, 0, U32)),
+    sub("ext_io_depth", ValueKind::Number(Unit::Things, 0, U32)),
+    sub("ext_item_size", ValueKind::Number(Unit::Bytes, 0, U32)),
+    sub("ext_item_age", ValueKind::Number(Unit::Seconds, 0, U32)),
+    sub("ext_low_ttl", ValueKind::Number(Unit::Seconds, 0, U32)),
+    sub("ext_recache_rate", ValueKind::Number(Unit::Things, 0, U32)),
+    sub("ext_compact_under", ValueKind::Number(Unit::Things, 0, U32)),
+    sub("ext_drop_under", ValueKind::Number(Unit::Things, 0, U32)),
+    sub("ext_max_sleep", ValueKind::Number(Unit::Microseconds, 0, U32)),
     sub("ext_max_frag", ValueKind::Fraction(f64::NEG_INFINITY, f64::INFINITY)),
     sub("ext_drop_unread", ValueKind::Switch),
 ];

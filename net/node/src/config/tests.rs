@@ -1,5 +1,6 @@
 //! Tests of command lines and the resulting configuration, as tables.
 
+mod amounts;
 mod hostile;
 
 use std::ffi::OsString;
@@ -252,7 +253,7 @@ fn refused_lines_have_memcacheds_exit_code() {
         ("-t abc", 1, "Number of threads must be greater than 0"),
         ("-t 257", 1, "Number of threads must be at most 256"),
         ("-R 0", 1, "Number of requests per event must be greater than 0"),
-        ("-b -1", 1, "Listen backlog must be"),
+        ("-b -2", 1, "Listen backlog must be"),
         (
             "-B x",
             64,
