@@ -18,7 +18,7 @@ use ringcache_engine::limits::SLOTS;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Now, RecordRef, Shard, ShardId, Slot, SlotCursor};
 
-use crate::limits::{CACHEDUMP_BYTES_MAX, DUMP_STEP_BYTES, DUMP_STEP_RECORDS, SIZE_CLASS_BYTES};
+use crate::limits::{DUMP_STEP_BYTES, DUMP_STEP_RECORDS, SIZE_CLASS_BYTES};
 use crate::wire::base64;
 use crate::wire::number::push_u64;
 
@@ -29,7 +29,8 @@ pub enum DumpFormat {
     Metadata,
     /// `lru_crawler mgdump`: the `mg` command that reads the record.
     MetaGet,
-    /// `stats cachedump`: key, size and expiry of some records.
+    /// `stats cachedump`: key, size and expiry of records. memcached ends the reply for each size
+    /// class after 2 MiB. Here one class has all records, so the reply has no such limit.
     Listing {
         /// Maximum number of records; 0: no limit.
         records_max: u32,
@@ -73,7 +74,6 @@ pub struct DumpStep {
     lines: Vec<u8>,
     /// Remaining records of a listing.
     records_left: u32,
-    bytes_left: usize,
     /// Number of records per size class, over all steps so far.
     sizes: BTreeMap<u64, u64>,
 }
@@ -90,7 +90,6 @@ impl DumpStep {
             cursor: whole_shard(),
             lines: Vec::new(),
             records_left,
-            bytes_left: CACHEDUMP_BYTES_MAX,
             sizes: BTreeMap::new(),
         }
     }
@@ -121,17 +120,10 @@ impl DumpStep {
     }
 
     fn list(&mut self, record: &RecordRef<'_>, now: Now) {
-        let before = self.lines.len();
-        push_listing(record, now, &mut self.lines);
-        if self.lines.len() == before {
-            return;
+        if self.records_left > 0 && is_plain(record.key()) {
+            push_listing(record, now, &mut self.lines);
+            self.records_left -= 1;
         }
-        if self.lines.len() > self.bytes_left || self.records_left == 0 {
-            self.lines.truncate(before);
-            self.records_left = 0;
-            return;
-        }
-        self.records_left -= 1;
     }
 }
 
@@ -171,9 +163,6 @@ impl Dump {
     /// last step.
     pub fn finish_step(&mut self, mut step: Box<DumpStep>, output: &mut SendBuffer) {
         output.push(&step.lines);
-        if matches!(step.format, DumpFormat::Listing { .. }) {
-            step.bytes_left -= step.lines.len();
-        }
         step.lines.clear();
         if step.records_left == 0 || (step.cursor.is_done() && self.shard + 1 == self.shards) {
             for (class, count) in &step.sizes {
@@ -280,9 +269,6 @@ fn push_meta_get(key: &[u8], lines: &mut Vec<u8>) {
 }
 
 fn push_listing(record: &RecordRef<'_>, now: Now, lines: &mut Vec<u8>) {
-    if !is_plain(record.key()) {
-        return;
-    }
     lines.extend_from_slice(b"ITEM ");
     lines.extend_from_slice(record.key());
     lines.extend_from_slice(b" [");

@@ -64,8 +64,6 @@ pub const VERBOSITY_MAX: u8 = 2;
 pub const DUMP_STEP_BYTES: usize = 16 * 1024;
 /// Records that one step of a dump visits.
 pub const DUMP_STEP_RECORDS: u32 = 256;
-/// Maximum length of a `stats cachedump` reply, as in memcached.
-pub const CACHEDUMP_BYTES_MAX: usize = 2 << 20;
 /// Width of a size class of `stats sizes`, in bytes.
 pub const SIZE_CLASS_BYTES: u64 = 32;
 /// memcached's number of size classes; higher class numbers are invalid.

@@ -74,7 +74,7 @@ fn a_dump_includes_all_earlier_writes_once() {
 }
 
 #[test]
-fn a_listing_is_limited_to_two_mebibytes() {
+fn a_listing_has_all_keys_up_to_its_limit() {
     for shards in SHARDS {
         let mut world = World::new(shards);
         for key in 0..9_000 {
@@ -86,7 +86,11 @@ fn a_listing_is_limited_to_two_mebibytes() {
             assert_eq!(text.lines().count(), limit + 1, "{shards} shards");
         }
         let all = world.ask("stats cachedump 1 0\r\n");
-        assert!(all.len() <= (2 << 20) + 5 && all.len() > (2 << 20) - 300, "{} bytes", all.len());
+        assert!(all.len() > 2 << 20, "more than memcached lists of one class");
+        assert_eq!(
+            all.split(|byte| *byte == b'\n').filter(|l| l.starts_with(b"ITEM")).count(),
+            9_000
+        );
         assert!(all.ends_with(b" s]\r\nEND\r\n"));
     }
 }
