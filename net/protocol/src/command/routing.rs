@@ -9,6 +9,7 @@ use ringcache_engine::KeyHash;
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
 use crate::command::binary::BinaryRequest;
+use crate::command::meta::debug::has_base64_key;
 use crate::command::text::store::parse_data_bytes;
 use crate::context::{CommandContext, Flow};
 use crate::reply::{ReplyTemplate, Verb};
@@ -82,7 +83,10 @@ pub fn forward_line(
         return None;
     }
     let mut key_buffer = [0; KEY_BYTES_MAX];
-    let is_base64 = is_meta && Tokens::of(tokens.rest()).any(|flag| flag[0] == b'b');
+    let is_base64 = match verb {
+        b"me" => has_base64_key(tokens.rest()),
+        _ => is_meta && Tokens::of(tokens.rest()).any(|flag| flag[0] == b'b'),
+    };
     let key = if is_base64 {
         base64::decode(key_token, &mut key_buffer).map(|length| &key_buffer[..length])?
     } else {

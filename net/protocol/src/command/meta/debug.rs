@@ -21,12 +21,13 @@ pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
         return context.reply(BAD_FORMAT, command.line_bytes);
     }
     let mut key_buffer = [0; KEY_BYTES_MAX];
-    let key = match tokens.next() {
-        Some(b"b") => match base64::decode(key_token, &mut key_buffer) {
+    let key = if has_base64_key(tokens.rest()) {
+        match base64::decode(key_token, &mut key_buffer) {
             Some(length) => &key_buffer[..length],
             None => return context.reply(BAD_FORMAT, command.line_bytes),
-        },
-        _ => key_token,
+        }
+    } else {
+        key_token
     };
     let hash = KeyHash::of(key);
     if !context.may_read(hash) {
@@ -39,6 +40,12 @@ pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
         Lookup::Miss(_) => context.sink().push(b"EN\r\n"),
     }
     Flow::Consumed(command.line_bytes)
+}
+
+/// Whether `flags` mark the key as base64. Unlike other meta commands, `me` reads only its first
+/// flag.
+pub fn has_base64_key(flags: &[u8]) -> bool {
+    Tokens::of(flags).next() == Some(b"b")
 }
 
 /// Appends the reply. `key_token` is the key as the client sent it.

@@ -1,7 +1,7 @@
 //! Sessions of a node that serves only some of the keys and forwards commands for the others. A
 //! client must not notice the difference.
 
-use ringcache_engine::{Slot, SlotSet};
+use ringcache_engine::{KeyHash, Slot, SlotSet};
 
 use super::frames::Frame;
 use super::{TestMesh, World};
@@ -194,4 +194,22 @@ fn a_full_connection_makes_clients_wait() {
         world.received,
         b"STORED\r\nSTORED\r\nVALUE a 0 1\r\nx\r\nVALUE b 0 1\r\ny\r\nEND\r\n"
     );
+}
+
+#[test]
+fn me_is_routed_by_the_key_that_it_reads() {
+    // "a2V5" is "key" in base64.
+    for (flags, key) in
+        [("", "a2V5"), (" b", "key"), (" b x", "key"), (" x b", "a2V5"), (" bx", "a2V5")]
+    {
+        let command = format!("me a2V5{flags}\r\n");
+        let mut owner = proxy(1);
+        let served = &mut owner.cluster.as_mut().expect("just created").served;
+        served.insert(KeyHash::of(key.as_bytes()).slot());
+        assert_eq!(owner.ask(format!("set {key} 0 0 1\r\nx\r\n")), b"STORED\r\n");
+        owner.send_at_once(command.as_bytes());
+        assert_eq!(owner.forwards(), 0, "{command}");
+        owner.take_output();
+        assert!(owner.received.starts_with(b"ME a2V5 "), "{command}");
+    }
 }
