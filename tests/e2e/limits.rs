@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::frames::{Frame, code};
 use crate::server::{Connection, Server, Transport};
+use crate::wait::await_value;
 
 /// The number of connections to open, if the limit on open files allows it.
 const CONNECTIONS: usize = 10_000;
@@ -110,6 +112,45 @@ fn every_connection_is_listed() {
             "{listed}"
         );
     }
+}
+
+/// The names are those that memcached shows for the same input.
+#[test]
+fn each_connection_shows_its_state() {
+    let server = Server::ringcached(&["-t", "2"]);
+    let set = Frame::request(code::APPEND).key("key").value("value").bytes();
+    let inputs: [(&[u8], &str); 10] = [
+        (b"", "conn_new_cmd"),
+        (b"mn\r\n", "conn_read"),
+        (b"mn\r\nset k 0", "conn_read"),
+        (b"set k 0 0 5\r\n", "conn_nread"),
+        (b"set k 0 0 5\r\nvalue\r", "conn_nread"),
+        (b"set k 0 0 500000\r\nvalue", "conn_nread"),
+        (b"set k 0 0 5000000\r\nvalue", "conn_swallow"),
+        (&set[..25], "conn_read"),
+        (&set[..set.len() - 1], "conn_nread"),
+        (b"watch\r\n", "conn_watch"),
+    ];
+    let mut asking = server.connect();
+    for (input, state) in inputs {
+        let mut connection = server.connect();
+        connection.send(input);
+        let mut expected = vec!["conn_listening", "conn_parse_cmd", state];
+        expected.sort_unstable();
+        await_value(|| states(&mut asking), |states| *states == expected);
+        drop(connection);
+        await_value(|| states(&mut asking), |states| states.len() == 2);
+    }
+}
+
+/// The states in `stats conns`, sorted.
+fn states(connection: &mut Connection) -> Vec<String> {
+    connection.send("stats conns\r\n");
+    let listed = String::from_utf8(connection.receive_until(b"END\r\n")).expect("stats are text");
+    let states = listed.lines().filter_map(|line| line.split_once(":state "));
+    let mut states: Vec<String> = states.map(|(_, state)| state.to_owned()).collect();
+    states.sort_unstable();
+    states
 }
 
 #[test]

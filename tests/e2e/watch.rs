@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
+use crate::frames::{Frame, code};
 use crate::server::{Address, Connection, REPLY_TIMEOUT, Server};
 use crate::wait::await_that;
 
@@ -173,6 +174,31 @@ fn connection_events_include_the_reason_of_the_close() {
     assert!(event(&mut watcher).starts_with("type=conn_new"));
 }
 
+#[test]
+fn a_close_after_a_protocol_error_is_an_error() {
+    let server = Server::ringcached(&["-t", "2"]);
+    let mut watcher = server.connect();
+    await_that("the probe that waited for the server is closed", || {
+        watcher.stat("stats", "curr_connections").as_deref() == Some("1")
+    });
+    assert_eq!(watcher.ask("watch connevents"), "OK");
+    for (input, reason) in [
+        (b"quit\r\n".to_vec(), "normal"),
+        (Frame::request(code::QUIT).bytes(), "normal"),
+        (b"GET / HTTP/1.1\r\n".to_vec(), "error"),
+        (vec![b'x'; 3000], "error"),
+        (Frame::request(code::NOOP).key("k").bytes(), "error"),
+        ([Frame::request(code::NOOP).bytes(), vec![0; 24]].concat(), "error"),
+        (vec![0x16, 3, 1, 0, 200, 1, 0, 0], "error"),
+    ] {
+        let mut connection = server.connect();
+        connection.send(&input);
+        assert!(event(&mut watcher).starts_with("type=conn_new"));
+        let closed = event(&mut watcher);
+        assert!(closed.contains(&format!(" reason={reason} ")), "{input:?}: {closed}");
+    }
+}
+
 /// Handshakes that fail, and encrypted connections that break later.
 #[test]
 fn failures_of_tls_are_streamed() {
@@ -203,6 +229,8 @@ fn failures_of_tls_are_streamed() {
         ])
         .expect("sent");
     assert!(!next_failure().is_empty());
+    let closed = event(&mut watcher);
+    assert!(closed.contains(" reason=error "), "{closed}");
 }
 
 #[test]

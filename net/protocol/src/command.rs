@@ -9,6 +9,7 @@ use ringcache_engine::{Status, StoreMode};
 
 use crate::context::pending_replies::ReadyReply;
 use crate::context::{CommandContext, Flow};
+use crate::observe::events::CloseReason;
 use crate::reply::{FORBIDDEN, OK, ReadContext, UNKNOWN, Verb, refused};
 use crate::wire::line::{self, CommandLine, Tokens, is_noreply};
 
@@ -66,7 +67,7 @@ pub fn run_line<'i>(
         b"touch" => text::touch::touch(context, command),
         b"version" => text::admin::version(context, command),
         b"config" if context.session.cluster.is_some() => text::admin::config(context, command),
-        b"quit" => Flow::Close,
+        b"quit" => Flow::Close(CloseReason::Normal),
         b"stats" => text::admin::stats(context, command),
         b"flush_all" => text::admin::flush_all(context, command),
         b"verbosity" | b"cache_memlimit" | b"refresh_certs" | b"debugtime" | b"slabs" | b"lru"
@@ -84,7 +85,7 @@ pub fn run_line<'i>(
         b"lru" => text::tuning::lru(context, command),
         b"lru_crawler" => text::crawler::lru_crawler(context, command),
         b"watch" => text::watch::watch(context, command),
-        _ if line::is_http(command.args) => Flow::Close,
+        _ if line::is_http(command.args) => Flow::Close(CloseReason::Error),
         _ => context.reply_unless(is_noreply(line), UNKNOWN, line_bytes),
     }
 }

@@ -20,8 +20,10 @@ use crate::dump::DumpStep;
 use crate::fetch::FetchRequest;
 use crate::limits::{LINE_BYTES_MIN, LOOKUP_BATCH};
 use crate::node_control::Misuse;
+use crate::observe::events::CloseReason;
 use crate::options::Binding;
 use crate::reply::{BAD_FORMAT, ReadContext};
+use crate::wire::frame::{BinaryHeader, HEADER_BYTES};
 use crate::wire::line::CommandLine;
 use crate::wire::tls::FirstBytes;
 use crate::wire::{line, scan};
@@ -49,6 +51,17 @@ pub enum SessionProgress {
     Close,
 }
 
+/// The part of a request that a session expects next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AwaitedInput {
+    /// A command, or the rest of one.
+    Command,
+    /// The value of a complete command.
+    Value,
+    /// The value of a refused command, which is discarded.
+    RefusedValue,
+}
+
 /// The protocol state of one client connection. An idle session holds no buffer.
 #[derive(Default)]
 pub struct Session {
@@ -67,7 +80,8 @@ pub struct Session {
     pending_replies: PendingReplies,
     /// A dump or a stream of events that occupies the connection. Later input waits until it ends.
     stream: Option<Box<Stream>>,
-    is_closing: bool,
+    /// Set by the command that ends the session.
+    close_reason: Option<CloseReason>,
     /// Whether this is the session of a datagram, which executes one command per call; see
     /// `session/datagram.rs`.
     is_datagram: bool,
@@ -97,7 +111,7 @@ impl Session {
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        if self.is_closing {
+        if self.close_reason.is_some() {
             return self.close();
         }
         if let Some(stream) = &self.stream {
@@ -212,6 +226,30 @@ impl Session {
         self.stream.as_ref().is_some_and(|stream| stream.is_watch())
     }
 
+    /// The reason why the session has ended the connection, if it has.
+    pub fn close_reason(&self) -> Option<CloseReason> {
+        self.close_reason
+    }
+
+    /// The part of a request that the session expects next, if it accepts input.
+    #[inline]
+    pub fn awaited_input(&self) -> AwaitedInput {
+        if self.discard_left > 0 {
+            return AwaitedInput::RefusedValue;
+        }
+        if self.input.is_empty() {
+            return AwaitedInput::Command;
+        }
+        let unread = &self.input[self.consumed..];
+        let has_command = match self.dialect {
+            Dialect::Binary(_) => BinaryHeader::read(unread).is_some_and(|header| {
+                unread.len() >= HEADER_BYTES + header.extras_bytes + header.key_bytes
+            }),
+            _ => unread.get(self.scanned..).is_some_and(|rest| scan::find(b'\n', rest).is_some()),
+        };
+        if has_command { AwaitedInput::Value } else { AwaitedInput::Command }
+    }
+
     fn has_buffered_input(&self) -> bool {
         !self.input.is_empty()
     }
@@ -225,7 +263,7 @@ impl Session {
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        if self.is_closing {
+        if self.close_reason.is_some() {
             return self.close();
         }
         if let Some(stream) = &mut self.stream {
@@ -259,7 +297,6 @@ impl Session {
     }
 
     fn close(&mut self) -> SessionProgress {
-        self.is_closing = true;
         (self.input, self.consumed) = (Vec::new(), 0);
         self.upload.cancel();
         if self.pending_replies.is_empty() { SessionProgress::Close } else { SessionProgress::Hold }
@@ -310,7 +347,7 @@ impl Session {
         if let (Some(record), 0) = (uploaded, consumed) {
             self.upload = Upload::Receiving(record);
         }
-        if self.is_closing {
+        if self.close_reason.is_some() {
             progress = self.close();
         }
         (consumed, progress)
@@ -364,12 +401,12 @@ impl Session {
                     context.input_at += consumed;
                     return SessionProgress::Hold;
                 }
-                Flow::Close => {
+                Flow::Close(reason) => {
                     // Earlier reads are still answered, as far as the output has space.
                     if !context.finish_reads() {
                         return SessionProgress::Hold;
                     }
-                    self.is_closing = true;
+                    self.close_reason = Some(reason);
                     return SessionProgress::Close;
                 }
             }
@@ -390,7 +427,7 @@ impl Session {
             return if line::may_grow(rest) {
                 Flow::NeedInput(rest.len() + 1)
             } else {
-                Flow::Close
+                Flow::Close(CloseReason::Error)
             };
         };
         let end = scanned + end;
@@ -450,5 +487,5 @@ impl Session {
 /// Closes without a reply, which a client that expects TLS could not read.
 fn refuse_tls(context: &SessionContext<'_>) -> Flow {
     context.node.log_misuse(context.session_id, context.now, Misuse::UnexpectedTls);
-    Flow::Close
+    Flow::Close(CloseReason::Error)
 }

@@ -41,13 +41,35 @@ pub struct ClientInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ClientState {
-    /// Waiting for requests.
+    /// Nothing has been received yet.
+    New,
+    /// Waiting for a command.
     Reading,
+    /// Waiting for the value of a command.
+    ReadingValue,
+    /// Waiting for the value of a refused command.
+    Discarding,
+    /// Executing commands, as the connection that sent `stats conns` is.
+    Executing,
     /// Waiting until replies are sent or another worker has finished a write.
     Holding,
+    /// Receiving events or a dump.
+    Streaming,
     /// Being closed.
     Closing,
 }
+
+/// memcached's name for each [`ClientState`].
+const STATE_NAMES: [(ClientState, &str); 8] = [
+    (ClientState::New, "conn_new_cmd"),
+    (ClientState::Reading, "conn_read"),
+    (ClientState::ReadingValue, "conn_nread"),
+    (ClientState::Discarding, "conn_swallow"),
+    (ClientState::Executing, "conn_parse_cmd"),
+    (ClientState::Holding, "conn_mwrite"),
+    (ClientState::Streaming, "conn_watch"),
+    (ClientState::Closing, "conn_closing"),
+];
 
 /// One line of `stats conns`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +121,7 @@ impl Clients {
         let client = Arc::new(ClientInfo {
             socket,
             worker,
-            state: AtomicU8::new(ClientState::Reading as u8),
+            state: AtomicU8::new(ClientState::New as u8),
             active_seconds: AtomicU32::new(now_seconds),
         });
         let mut list = self.list(worker);
@@ -187,12 +209,10 @@ impl ClientInfo {
         }
     }
 
-    /// Sets the connection's state. Stores only if it has changed.
+    /// Sets the connection's state.
     #[inline]
     pub fn mark(&self, state: ClientState) {
-        if self.state.load(Ordering::Relaxed) != state as u8 {
-            self.state.store(state as u8, Ordering::Relaxed);
-        }
+        self.state.store(state as u8, Ordering::Relaxed);
     }
 
     /// Returns the seconds since the last received byte.
@@ -201,11 +221,9 @@ impl ClientInfo {
     }
 
     fn line(&self, now_seconds: u32) -> ClientLine {
-        let state = match self.state.load(Ordering::Relaxed) {
-            reading if reading == ClientState::Reading as u8 => "conn_read",
-            holding if holding == ClientState::Holding as u8 => "conn_mwrite",
-            _ => "conn_closing",
-        };
+        let number = self.state.load(Ordering::Relaxed);
+        let named = STATE_NAMES.into_iter().find(|(state, _)| *state as u8 == number);
+        let (_, state) = named.expect("every state has a name");
         ClientLine {
             socket: self.socket,
             worker: Some(self.worker),

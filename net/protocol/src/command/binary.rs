@@ -14,6 +14,7 @@ use ringcache_engine::{KeyHash, Op, Outcome, Write};
 
 use crate::command::routing;
 use crate::context::{CommandContext, Flow, Login};
+use crate::observe::events::CloseReason;
 use crate::reply::{ReadContext, ReplyTemplate, Verb};
 
 pub mod admin;
@@ -118,7 +119,7 @@ pub fn run<'i>(
     login: &mut Login,
 ) -> Flow {
     if input[0] != REQUEST {
-        return Flow::Close;
+        return Flow::Close(CloseReason::Error);
     }
     let Some(header) = BinaryHeader::read(input) else { return Flow::NeedInput(HEADER_BYTES) };
     let key_at = HEADER_BYTES + header.extras_bytes;
@@ -239,5 +240,5 @@ fn close_with(
         return Flow::Wait;
     }
     push_error(tag, status, context.sink());
-    Flow::Close
+    Flow::Close(CloseReason::Error)
 }

@@ -14,6 +14,7 @@ use crate::context::write_prefetch::WritePrefetch;
 use crate::context::{SessionContext, WriteDispatch};
 use crate::dump;
 use crate::dump::{Crawl, Dump};
+use crate::observe::events::CloseReason;
 use crate::reply::{ReadContext, ReplyTemplate, Verb, refused};
 use crate::wire::frame::TAG_BYTES;
 
@@ -52,7 +53,7 @@ pub enum Flow {
     /// Consume this many bytes. The stream in `CommandContext::stream` now owns the connection.
     TakeOver(usize),
     /// Close the connection after sending the replies to all earlier commands.
-    Close,
+    Close(CloseReason),
 }
 
 /// The authentication state of a client.

@@ -80,7 +80,7 @@ pub struct Peer {
 /// The reason why a connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// The connection failed.
+    /// The connection failed, or the client violated the protocol.
     Error,
     /// The client closed it.
     Normal,

@@ -50,7 +50,8 @@ impl Session {
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        self.upload = if self.is_closing { Upload::None } else { Upload::Receiving(record) };
+        self.upload =
+            if self.close_reason.is_some() { Upload::None } else { Upload::Receiving(record) };
         self.handle_bytes(next, context, output)
     }
 
@@ -99,7 +100,7 @@ impl Session {
     /// Buffers input for later. The buffer grows with the bytes received, not with the length that
     /// a client announces.
     pub(super) fn buffer_input(&mut self, input: &[u8]) {
-        if input.is_empty() || self.is_closing {
+        if input.is_empty() || self.close_reason.is_some() {
             return;
         }
         let length = self.input.len() + input.len();

@@ -4,7 +4,8 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use ringcache_protocol::session::Session;
+use ringcache_protocol::observe::events::CloseReason;
+use ringcache_protocol::session::{AwaitedInput, Session};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
@@ -13,7 +14,7 @@ use super::latency::Timing;
 use super::memory::ConnectionMemory;
 use super::table::Table;
 use super::tls::ClientTls;
-use crate::clients::ClientInfo;
+use crate::clients::{ClientInfo, ClientState};
 use crate::limits::{
     FAST_TURN_BYTES, NONBLOCKING_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
     UPLOAD_DIRECT_BYTES_MIN,
@@ -153,6 +154,30 @@ impl Connection {
             is_queued_to_resume: false,
             client,
         }
+    }
+
+    /// The state that `stats conns` shows between two calls into the session.
+    #[inline]
+    pub fn state(&self) -> ClientState {
+        if self.phase >= Phase::Draining {
+            ClientState::Closing
+        } else if self.session.is_streaming() {
+            ClientState::Streaming
+        } else if self.is_paused || self.waits_for_memory {
+            ClientState::Holding
+        } else {
+            match self.session.awaited_input() {
+                AwaitedInput::Command => ClientState::Reading,
+                AwaitedInput::Value => ClientState::ReadingValue,
+                AwaitedInput::RefusedValue => ClientState::Discarding,
+            }
+        }
+    }
+
+    /// The reason to close the connection that its input has given: a command, or an error.
+    pub fn close_reason(&self) -> Option<CloseReason> {
+        let has_tls_error = self.tls.as_ref().is_some_and(|tls| tls.is_broken());
+        self.session.close_reason().or(has_tls_error.then_some(CloseReason::Error))
     }
 
     /// Whether there is data to send.

@@ -114,6 +114,7 @@ impl Worker {
         }
         let bytes = self.driver.bytes(chunk);
         connection.client.mark_active(self.local.now.seconds.0);
+        connection.client.mark(ClientState::Executing);
         connection.held_bytes += bytes.len();
         self.latency.note_input(&mut connection.timing, &connection.session, bytes);
         connection.note_received(self.local.counters().turns.value() as u32, bytes.len());
@@ -203,6 +204,7 @@ impl Worker {
         };
         let mut outgoing = connection.output.take().unwrap_or_else(|| self.spare.take());
         outgoing.output.reserved = reserved;
+        connection.client.mark(ClientState::Executing);
         let before = Backlog::new(&connection.session, &outgoing, 0);
         let progress = call(
             &mut connection.session,
@@ -243,13 +245,7 @@ impl Worker {
         if progress == SessionProgress::Close || (!resumes && connection.phase == Phase::Ended) {
             connection.phase = connection.phase.max(Phase::Draining);
         }
-        connection.client.mark(if connection.phase >= Phase::Draining {
-            ClientState::Closing
-        } else if connection.is_paused || connection.waits_for_memory {
-            ClientState::Holding
-        } else {
-            ClientState::Reading
-        });
+        connection.client.mark(connection.state());
         self.queue_send(connection_id);
         self.queue_resume(connection_id);
         self.suspend_long_request(connection_id);
@@ -300,7 +296,10 @@ impl Worker {
         let end = if self.shutdown.is_some() { CloseReason::Shutdown } else { CloseReason::Normal };
         let Some(connection) = self.connections.find(connection_id) else { return };
         match connection.phase {
-            Phase::Draining if connection.is_drained() => self.close(connection_id, end),
+            Phase::Draining if connection.is_drained() => {
+                let reason = connection.close_reason().unwrap_or(end);
+                self.close(connection_id, reason);
+            }
             // The reason was reported when the connection started to close.
             Phase::Closing => self.close(connection_id, end),
             _ => {}

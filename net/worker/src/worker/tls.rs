@@ -17,6 +17,7 @@ use super::connections::{Connection, Phase};
 use super::fairness::{Backlog, count_work};
 use super::handshakes::TlsConnection;
 use super::{Local, Worker};
+use crate::clients::ClientState;
 use crate::tls::{Channel, ChannelError};
 
 /// The additional state of an encrypted connection.
@@ -54,6 +55,11 @@ impl ClientTls {
             // Best effort: the peer may be gone already.
             let _ = sys::send_now(socket.as_fd(), &last);
         }
+    }
+
+    /// Whether the connection has had a TLS error.
+    pub fn is_broken(&self) -> bool {
+        self.channel.is_broken()
     }
 }
 
@@ -93,6 +99,7 @@ impl Worker {
         let connection =
             self.connections.find(connection_id).expect("the caller has checked its phase");
         let must_wait = connection.must_wait(is_crowded, self.driver.bytes(chunk).len());
+        connection.client.mark(ClientState::Executing);
         let Connection { session, output, tls, timing, .. } = connection;
         let channel =
             &mut tls.as_mut().expect("the caller has checked that it is encrypted").channel;

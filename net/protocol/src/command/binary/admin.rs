@@ -7,6 +7,7 @@ use super::BinaryRequest;
 use crate::MEMCACHED_VERSION;
 use crate::command::text::admin::{flush_node, may_flush};
 use crate::context::{CommandContext, Flow, WriteProgress};
+use crate::observe::events::CloseReason;
 use crate::reply::{ReplyTemplate, Verb};
 use crate::wire::exptime::expiry;
 use crate::wire::frame::{FrameStatus, RequestTag, Response, push_error, push_value};
@@ -60,7 +61,7 @@ pub fn version(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest
 /// `quit` and `quitq`: close the connection.
 pub fn quit(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {
     succeed(context, request);
-    Flow::Close
+    Flow::Close(CloseReason::Normal)
 }
 
 fn succeed(context: &mut CommandContext<'_, '_, '_>, request: &BinaryRequest<'_>) -> Flow {

@@ -10,6 +10,7 @@ use crate::context::{CommandContext, Flow, WriteProgress};
 use crate::limits::{MEMORY_LIMIT_MIB_MAX, MEMORY_LIMIT_MIB_MIN, VERBOSITY_MAX};
 use crate::node_control::ClockChange;
 use crate::observe::PrefixDump;
+use crate::observe::events::CloseReason;
 use crate::reply::{BAD_FORMAT, OK, ReplyTemplate, UNKNOWN, Verb};
 use crate::wire::exptime::expiry;
 use crate::wire::line::{CommandLine, Tokens, is_noreply};
@@ -212,5 +213,5 @@ pub fn shutdown(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'
         _ => return context.reply_unless(silent, BAD_SHUTDOWN_MODE, command.line_bytes),
     };
     context.session.node.shut_down(keeps_memory);
-    Flow::Close
+    Flow::Close(CloseReason::Shutdown)
 }

@@ -12,6 +12,7 @@ use crate::command::text::store::DataBlock;
 use crate::context::{CommandContext, Flow, Login};
 use crate::limits::{AUTH_BYTES_MAX, LINE_BYTES_MAX};
 use crate::node_control::Misuse;
+use crate::observe::events::CloseReason;
 use crate::wire::line::{CommandLine, Tokens};
 use crate::wire::number::parse_u32;
 
@@ -34,13 +35,13 @@ pub fn authenticate(
 ) -> Flow {
     let Some(end) = memchr(b'\n', input) else {
         return if input.len() > LINE_BYTES_MAX {
-            Flow::Close
+            Flow::Close(CloseReason::Error)
         } else {
             Flow::NeedInput(input.len() + 1)
         };
     };
     if end < COMMAND_BYTES_MIN {
-        return Flow::Close;
+        return Flow::Close(CloseReason::Error);
     }
     let line = &input[..end];
     let line = line.strip_suffix(b"\r").unwrap_or(line);
