@@ -236,11 +236,13 @@ fn the_server_survives_a_lack_of_descriptors() {
 }
 
 #[test]
-fn a_connection_limit_above_the_hard_limit_is_refused() {
-    let output = crate::server::run_limited(64, &["-c", "10000", "-l", "127.0.0.1", "-p", "-1"]);
+fn a_limit_of_open_files_without_room_for_a_client_is_refused() {
+    // Not even root may raise the limit as far as this -c needs.
+    let flags = ["-c", "2147483647", "-t", "4", "-l", "127.0.0.1", "-p", "-1"];
+    let output = crate::server::run_limited(32, &flags);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_ne!(output.status.code(), Some(0));
-    assert!(!text.is_empty() && !text.contains("panicked"), "{text}");
+    assert_eq!(output.status.code(), Some(71));
+    assert!(text.contains("the limit of open files is 32, but at least"), "{text}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The command line: output, exit codes, and created files.
 
+mod machine;
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;

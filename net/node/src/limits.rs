@@ -22,6 +22,8 @@ pub const EXECUTOR_RING_DEPTH: usize = 32;
 /// File descriptors of the process in addition to connections and workers: listeners, standard
 /// streams and others.
 pub const DESCRIPTORS_RESERVED: u64 = 24;
+/// The part of [`DESCRIPTORS_RESERVED`] without which a node cannot start.
+pub const DESCRIPTORS_AT_START: u64 = 12;
 /// Most entries that are preallocated in the kernel's table of open files; they take 512 KiB.
 pub const RESERVED_FILES_MAX: u64 = 64 * 1024;
 /// File descriptors of one worker: its own ring, its eventfd, and glommio's rings and eventfds.

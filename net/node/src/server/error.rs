@@ -38,16 +38,16 @@ pub enum ServeError {
         /// The address that other machines could reach.
         address: SocketAddr,
     },
-    /// `-c` needs more file descriptors than the process may open.
+    /// The limit of open files does not allow a single client.
     #[error(
-        "failed to set the limit of open files to {needed} ({source}): try running as root, or ask \
-         for less with -c"
+        "the limit of open files is {allowed}, but at least {needed} are needed: raise it \
+         (ulimit -n, LimitNOFILE=, --ulimit nofile=), or lower -t"
     )]
     OpenFiles {
-        /// Descriptors needed for `-c` connections and the process itself.
+        /// The highest limit that the process may set.
+        allowed: u64,
+        /// Descriptors needed for the process itself and one client.
         needed: u64,
-        /// The error of the system call.
-        source: io::Error,
     },
     /// The user of `-u` does not exist.
     #[error("cannot find the user {0} to switch to")]

@@ -75,7 +75,8 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     sys::block_signals();
     sys::ignore_file_size_signal();
     driver::check()?;
-    let link_descriptors = open_files::raise_limit(&descriptor_needs(&config))?;
+    let descriptors = open_files::raise_limit(&descriptor_needs(&config))?;
+    config.clients.connections_max = descriptors.clients;
     if config.process.core_dumps {
         allow_core_dumps()?;
     }
@@ -103,7 +104,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         &config.sockets,
         config.workers,
         credentials,
-        link_descriptors,
+        descriptors.links,
         sockets.client_port(),
     )?;
     parts.auth.load()?;

@@ -1,0 +1,76 @@
+//! Starts on machines that lack something: descriptors, memory, CPU time, IPv6, system calls or a
+//! recent kernel. Other programs imitate these machines.
+
+use std::fs::{self, File};
+use std::process::{Child, Command};
+
+use crate::server::{Address, Connection, Directory, is_root, ringcached_path};
+use crate::wait::await_some;
+
+/// A node that another program has started in its own process. Dropping it kills the process.
+struct WrappedNode {
+    child: Child,
+    directory: Directory,
+}
+
+impl WrappedNode {
+    /// Runs `wrapper` with the node's command line as further arguments, and waits for the start.
+    fn start(mut wrapper: Command, flags: &[&str]) -> Self {
+        let directory = Directory::create();
+        let path = |name| directory.path().join(name);
+        wrapper.arg(ringcached_path()).args(["-p", "-1", "-l", "127.0.0.1"]).args(flags);
+        wrapper.arg("--admin-socket").arg(path("admin"));
+        wrapper.env("MEMCACHED_PORT_FILENAME", path("ports"));
+        wrapper.stderr(File::create(path("log")).expect("the directory was just created"));
+        let mut node = Self { child: wrapper.spawn().expect("it is installed"), directory };
+        await_some("the node starts", || {
+            let status = node.child.try_wait().expect("it is a child process");
+            assert!(status.is_none(), "{wrapper:?}: {}", node.file("log"));
+            (!node.file("ports").is_empty()).then_some(())
+        });
+        node
+    }
+
+    fn file(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.path().join(name)).unwrap_or_default()
+    }
+
+    fn connect(&self) -> Connection {
+        let ports = self.file("ports");
+        let port = ports.lines().find_map(|line| line.strip_prefix("TCP INET: ")?.parse().ok());
+        let address = Address::Tcp(([127, 0, 0, 1], port.expect("a port is listed")).into());
+        Connection::open(&address).expect("the node listens there")
+    }
+}
+
+impl Drop for WrappedNode {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn a_low_limit_of_open_files_lowers_the_connection_limit() {
+    for (limit, flags) in [
+        (128, &["-c", "128"][..]),
+        (128, &["-c", "100000", "-U", "-1"]),
+        (128, &["--http", "-1", "--replication-port", "-1"]),
+        (32, &["-c", "32"]),
+    ] {
+        let mut prlimit = Command::new("prlimit");
+        prlimit.arg(format!("--nofile=16:{limit}"));
+        if is_root() {
+            prlimit.args(["setpriv", "--bounding-set=-sys_resource", "--inh-caps=-sys_resource"]);
+        }
+        let node = WrappedNode::start(prlimit, &[&["-t", "2"], flags].concat());
+        let mut first = node.connect();
+        let accepted = first.stat("stats", "max_connections").expect("it is listed");
+        let warning = format!("open files is {limit}, so the node accepts {accepted} connections");
+        assert!(node.file("log").contains(&warning), "{}", node.file("log"));
+        let count: usize = accepted.parse().expect("a number");
+        let mut others: Vec<Connection> = (1..count).map(|_| node.connect()).collect();
+        others.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
+        assert_eq!(node.connect().receive_line(), "ERROR Too many open connections", "{flags:?}");
+    }
+}
