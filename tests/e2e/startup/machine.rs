@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::process::{Child, Command};
 
-use crate::server::{Address, Connection, Directory, is_root, ringcached_path};
+use crate::server::{Address, Connection, Directory, is_root, ringcached_path, run, skip};
 use crate::wait::await_some;
 
 /// A node that another program has started in its own process. Dropping it kills the process.
@@ -50,6 +50,22 @@ impl Drop for WrappedNode {
     }
 }
 
+/// A command that runs the shell script `setup` in a new namespace, such as `--net`, and then its
+/// further arguments. Returns `None` if this machine does not allow that.
+pub fn in_namespace(kind: &str, setup: &str) -> Option<Command> {
+    let command = || {
+        let mut unshare = Command::new("unshare");
+        unshare.args((!is_root()).then_some("--map-root-user"));
+        unshare.args([kind, "sh", "-ec", &format!("{setup}; exec \"$@\""), "sh"]);
+        unshare
+    };
+    if !command().arg("true").output().is_ok_and(|output| output.status.success()) {
+        skip(&format!("cannot set up a namespace with `{setup}`"));
+        return None;
+    }
+    Some(command())
+}
+
 #[test]
 fn a_low_limit_of_open_files_lowers_the_connection_limit() {
     for (limit, flags) in [
@@ -72,5 +88,22 @@ fn a_low_limit_of_open_files_lowers_the_connection_limit() {
         let mut others: Vec<Connection> = (1..count).map(|_| node.connect()).collect();
         others.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
         assert_eq!(node.connect().receive_line(), "ERROR Too many open connections", "{flags:?}");
+    }
+}
+
+#[test]
+fn the_addresses_of_the_package_work_without_ipv6() {
+    let setup = "ip link set lo up; echo 1 > /proc/sys/net/ipv6/conf/lo/disable_ipv6";
+    let configuration = include_str!("../../../net/node/packaging/systemd/ringcached.conf");
+    let (_, addresses) =
+        configuration.trim_end_matches(['"', '\n']).rsplit_once("-l ").expect("-l");
+    let Some(wrapper) = in_namespace("--net", setup) else { return };
+    let flags = ["-l", addresses, "-U", "-1", "--replication-port", "-1", "--http", "-1"];
+    let node = WrappedNode::start(wrapper, &flags);
+    assert!(node.file("log").contains("not listening on ::1"), "{}", node.file("log"));
+    for addresses in ["::1", "127.0.0.1,2001:db8::1"] {
+        let Some(mut wrapper) = in_namespace("--net", setup) else { return };
+        let output = run(wrapper.arg(ringcached_path()).args(["-p", "-1", "-l", addresses]));
+        assert_eq!(output.status.code(), Some(71), "{addresses}: {output:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Resolves the addresses of `-l` into socket addresses.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use ringcache_worker::options::ListenerSettings;
 
@@ -89,6 +89,27 @@ impl AddressGroup {
             _ => Ok(sockets),
         }
     }
+}
+
+/// Removes `::1` and `::` from the addresses of `-l` if IPv6 is off and another address remains, so
+/// that one configuration serves machines with and without IPv6. Any other missing address is a
+/// mistake, and fails the start.
+pub(super) fn skip_missing_ipv6(addresses: &mut Vec<Listen>) {
+    let is_missing = |listen: &Listen| {
+        let address = listen.host.as_ref().and_then(|host| host.parse::<Ipv6Addr>().ok());
+        address.is_some_and(|address| {
+            (address.is_loopback() || address.is_unspecified())
+                && UdpSocket::bind((address, 0)).is_err_and(|error| is_missing_family(&error))
+        })
+    };
+    let (missing, present): (Vec<_>, Vec<_>) = addresses.iter().cloned().partition(is_missing);
+    if present.is_empty() {
+        return;
+    }
+    for host in missing.into_iter().filter_map(|listen| listen.host) {
+        tracing::warn!("-l: not listening on {host}, because IPv6 is off on this machine");
+    }
+    *addresses = present;
 }
 
 fn wildcard_addresses(port: u16) -> Vec<SocketAddr> {

@@ -75,6 +75,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     sys::block_signals();
     sys::ignore_file_size_signal();
     driver::check()?;
+    addresses::skip_missing_ipv6(&mut config.sockets.listen);
     let descriptors = open_files::raise_limit(&descriptor_needs(&config))?;
     config.clients.connections_max = descriptors.clients;
     if config.process.core_dumps {
