@@ -4,7 +4,9 @@
 use std::fs::{self, File};
 use std::process::{Child, Command};
 
-use crate::server::{Address, Connection, Directory, is_root, ringcached_path, run, skip};
+use crate::server::{
+    Address, Connection, Directory, is_root, peer_program, ringcached_path, run, skip,
+};
 use crate::wait::await_some;
 
 /// A node that another program has started in its own process. Dropping it kills the process.
@@ -106,4 +108,37 @@ fn the_addresses_of_the_package_work_without_ipv6() {
         let output = run(wrapper.arg(ringcached_path()).args(["-p", "-1", "-l", addresses]));
         assert_eq!(output.status.code(), Some(71), "{addresses}: {output:?}");
     }
+}
+
+/// Runs a node whose system call `call` fails with `error`, as under a seccomp filter. Returns its
+/// message.
+fn refusal(wrapper: &[&str], call: &str, error: &str) -> Option<String> {
+    let mut strace = Command::new(peer_program("strace")?);
+    strace.args(["-Df", "-o/dev/null", &format!("--inject={call}:error={error}")]).args(wrapper);
+    let output = run(strace.arg(ringcached_path()).args(["-p", "-1", "-l", "127.0.0.1"]));
+    assert_eq!(output.status.code(), Some(71), "{call}, {error}: {output:?}");
+    Some(String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[test]
+fn a_refused_system_call_of_io_uring_is_named() {
+    for call in ["io_uring_enter", "io_uring_register"] {
+        for error in ["EPERM", "ENOSYS"] {
+            let Some(text) = refusal(&[], call, error) else { return };
+            assert!(text.starts_with(&format!("{call} is refused")), "{text}");
+            assert!(text.contains("seccomp"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn an_old_kernel_version_only_explains_a_failure() {
+    const OLD_VERSION: [&str; 2] = ["setarch", "--uname-2.6"];
+    let mut setarch = Command::new(OLD_VERSION[0]);
+    setarch.arg(OLD_VERSION[1]);
+    assert_eq!(WrappedNode::start(setarch, &[]).connect().ask("mn"), "MN");
+    let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EINVAL") else { return };
+    assert!(text.contains("the kernel is 2.6.") && text.contains("6.1 or later"), "{text}");
+    let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EPERM") else { return };
+    assert!(text.contains("kernel.io_uring_disabled"), "{text}");
 }

@@ -14,13 +14,28 @@ const LOCKED_BYTES_MIN: u64 = 512 * 1024;
 /// The reason why this machine cannot run a node, and what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsupportedMachine {
-    /// The kernel is older than Linux 6.1.
+    /// io_uring does not work, and the kernel is older than Linux 6.1.
     #[error(
-        "the kernel is {release}, but at least 6.1 is needed for io_uring with deferred task work"
+        "{cause}; the kernel is {release}, but io_uring with deferred task work needs 6.1 or \
+         later, or a distribution's backport"
     )]
     KernelTooOld {
         /// The kernel release, as `uname -r` prints it.
         release: String,
+        /// The failure of the ring.
+        cause: Box<UnsupportedMachine>,
+    },
+    /// A ring can be created, but another system call of io_uring fails.
+    #[error(
+        "{name} is refused here ({source}): allow io_uring_setup, io_uring_enter and \
+         io_uring_register in the seccomp profile of the container or the SystemCallFilter= of the \
+         unit"
+    )]
+    CallRefused {
+        /// The system call.
+        name: &'static str,
+        /// Its error.
+        source: io::Error,
     },
     /// A seccomp profile or a sysctl forbids io_uring.
     #[error(
@@ -72,21 +87,33 @@ impl UnsupportedMachine {
 /// Checks that this machine can run a node. Call it before workers start. Raises the limit of
 /// locked memory if that is allowed.
 pub fn check() -> Result<(), UnsupportedMachine> {
-    let release = sys::kernel_release();
-    if version(&release).is_some_and(|version| version < KERNEL_MIN) {
-        return Err(UnsupportedMachine::KernelTooOld { release });
-    }
     if sys::raise_limit(sys::Resource::LockedMemory, LOCKED_BYTES_MIN).is_err() {
         let bytes = sys::limit(sys::Resource::LockedMemory).map_or(0, |limit| limit.soft);
         return Err(UnsupportedMachine::LockedMemory { bytes });
     }
+    // Distributions backport io_uring, so the version only explains a failure.
+    try_ring().map_err(|cause| {
+        let release = sys::kernel_release();
+        let is_old = version(&release).is_some_and(|version| version < KERNEL_MIN);
+        if is_old && !matches!(cause, UnsupportedMachine::NoMemory) {
+            UnsupportedMachine::KernelTooOld { release, cause: Box::new(cause) }
+        } else {
+            cause
+        }
+    })
+}
+
+/// Uses each of the three system calls once. glommio and the workers panic if one is refused.
+fn try_ring() -> Result<(), UnsupportedMachine> {
     let ring: IoUring = IoUring::builder()
         .setup_single_issuer()
         .setup_defer_taskrun()
         .build(8)
         .map_err(UnsupportedMachine::of)?;
+    let refused = |name| move |source| UnsupportedMachine::CallRefused { name, source };
     let mut probe = Probe::new();
-    ring.submitter().register_probe(&mut probe).map_err(UnsupportedMachine::of)?;
+    ring.submitter().register_probe(&mut probe).map_err(refused("io_uring_register"))?;
+    ring.submit().map_err(refused("io_uring_enter"))?;
     let needed = [
         (opcode::AcceptMulti::CODE, "accept"),
         (opcode::RecvMulti::CODE, "receive"),
