@@ -142,3 +142,30 @@ fn an_old_kernel_version_only_explains_a_failure() {
     let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EPERM") else { return };
     assert!(text.contains("kernel.io_uring_disabled"), "{text}");
 }
+
+#[test]
+fn a_sleeping_worker_does_not_count_as_waiting_for_io() {
+    const NO_IOWAIT: u64 = 1 << 7;
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("Linux has it");
+    let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+    if version < vec![6, 15] {
+        return eprintln!("skipped: the flag needs Linux 6.15");
+    }
+    let Some(strace) = peer_program("strace") else { return };
+    let mut strace = Command::new(strace);
+    strace.args(["-Df", "--trace=io_uring_enter", "--raw=io_uring_enter"]);
+    let node = WrappedNode::start(strace, &["-t", "1"]);
+    assert_eq!(node.connect().ask("mn"), "MN");
+    let sleep_flags = |line: &str| {
+        let arguments = line.split_once("io_uring_enter(")?.1.split(", ");
+        let mut numbers =
+            arguments.map(|text| u64::from_str_radix(text.trim_start_matches("0x"), 16));
+        let (awaited, flags) = (numbers.nth(2)?.ok()?, numbers.next()?.ok()?);
+        (awaited > 0).then_some(flags)
+    };
+    let sleeps = await_some("the worker sleeps", || {
+        let sleeps: Vec<u64> = node.file("log").lines().filter_map(sleep_flags).collect();
+        (sleeps.len() > 1).then_some(sleeps)
+    });
+    assert!(sleeps.iter().all(|flags| flags & NO_IOWAIT != 0), "{sleeps:x?}");
+}

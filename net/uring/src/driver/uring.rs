@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
-use io_uring::{CompletionQueue, IoUring, SubmissionQueue, Submitter, cqueue, opcode};
+use io_uring::{CompletionQueue, EnterFlags, IoUring, SubmissionQueue, Submitter, cqueue, opcode};
 use ringcache_engine::IncomingRecord;
 
 use super::request_table::RequestTable;
@@ -58,6 +58,7 @@ pub struct Driver {
     alarm: Alarm,
     /// Whether `IORING_OP_MSG_RING` can wake other workers. Otherwise their eventfds are used.
     supports_messages: bool,
+    sleep_flags: EnterFlags,
 }
 
 /// The pending read of the worker's eventfd, which wakes this ring.
@@ -94,6 +95,9 @@ impl Driver {
             .map_err(UnsupportedMachine::of)?;
         let ring: &'static mut IoUring = Box::leak(Box::new(ring));
         let descriptor = ring.as_raw_fd();
+        // A worker always has requests pending, so by default its sleep counts as waiting for I/O.
+        let mut sleep_flags = EnterFlags::GETEVENTS;
+        sleep_flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
         let (mut submitter, submissions, completions) = ring.split();
         if let Err(error) = submitter.register_ring_fd() {
             tracing::debug!(%error, "cannot register the ring's descriptor");
@@ -113,6 +117,7 @@ impl Driver {
             event: Event { descriptor: event.as_raw_fd(), counter: Box::leak(Box::new(0)) },
             alarm: Alarm { time: Box::leak(Box::new(Timespec::new())), is_set: false },
             supports_messages: true,
+            sleep_flags,
         };
         driver.read_event();
         Ok(driver)
@@ -320,16 +325,13 @@ impl Driver {
                     && self.postponed.is_empty() =>
             {
                 let time = Timespec::from(time);
-                self.submitter.submit_with_args(
-                    self.nonblocking_sends + 1,
-                    &SubmitArgs::new().timespec(&time),
-                )
+                self.submit_and_sleep(Some(&SubmitArgs::new().timespec(&time)))
             }
             Wait::Alarm
                 if self.nonblocking_sends < COMPLETIONS_MAX as usize / 2
                     && self.postponed.is_empty() =>
             {
-                self.submitter.submit_and_wait(self.nonblocking_sends + 1)
+                self.submit_and_sleep(None)
             }
             Wait::No if self.has_nothing_to_submit() => Ok(0),
             _ => self.submitter.submit(),
@@ -340,6 +342,14 @@ impl Driver {
             Ok(_) | Err(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN) => {}
             Err(number) => panic!("io_uring failed: {}", io::Error::from_raw_os_error(number)),
         }
+    }
+
+    fn submit_and_sleep(&self, limit: Option<&SubmitArgs<'_, '_>>) -> io::Result<usize> {
+        let mut flags = self.sleep_flags;
+        flags.set(EnterFlags::EXT_ARG, limit.is_some());
+        let (queued, awaited) = (self.submissions.len() as u32, self.nonblocking_sends as u32 + 1);
+        // SAFETY: there is an argument only with `EXT_ARG`, and it has the layout for that flag.
+        unsafe { self.submitter.enter(queued, awaited, flags.bits(), limit) }
     }
 
     /// Whether completions or deferred task work are pending, not counting the completions of
