@@ -1,6 +1,6 @@
 //! The command line: output, exit codes, and created files.
 
-mod machine;
+pub mod machine;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

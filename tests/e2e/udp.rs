@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::frames::{Frame, code};
 use crate::ports::free_port;
-use crate::server::{REPLY_TIMEOUT, Server, run_ringcached};
+use crate::server::{REPLY_TIMEOUT, Server, run, run_ringcached};
+use crate::startup::machine::in_namespace;
 use crate::wait::await_that;
 
 /// A reply counts as absent if nothing arrives for this long.
@@ -28,7 +29,12 @@ impl Client {
     }
 
     fn at(host: &str, port: u16) -> Client {
-        let socket = UdpSocket::bind((host, 0)).expect("loopback has free ports");
+        Client::between(host, host, port)
+    }
+
+    /// The socket is connected, so it drops datagrams from any other address than `host`.
+    fn between(own: &str, host: &str, port: u16) -> Client {
+        let socket = UdpSocket::bind((own, 0)).expect("loopback has free ports");
         socket.connect((host, port)).expect("a datagram socket connects immediately");
         socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a positive time");
         Client { socket, request: 0 }
@@ -323,6 +329,36 @@ fn both_families_are_served() {
     let mut client = Client::at("::1", server.listed_ports("UDP INET6: ")[0]);
     assert_eq!(client.ask("set k 0 0 1\r\nv\r\n"), "STORED\r\n");
     assert_eq!(Client::of(&server).ask("get k\r\n"), "VALUE k 0 1\r\nv\r\nEND\r\n");
+}
+
+/// The node listens on all addresses, so the test runs itself again in a network namespace.
+#[test]
+fn a_reply_leaves_from_the_address_that_was_asked() {
+    const IS_ISOLATED: &str = "RINGCACHE_TEST_IS_ISOLATED";
+    if std::env::var_os(IS_ISOLATED).is_none() {
+        let setup = "ip link set lo up; ip address add fd00::2 dev lo nodad";
+        let Some(mut test) = in_namespace("--net", setup) else { return };
+        test.arg(std::env::current_exe().expect("Linux has /proc/self/exe")).env(IS_ISOLATED, "1");
+        let output = run(test.arg("udp::a_reply_leaves_from_the_address_that_was_asked"));
+        let text = String::from_utf8_lossy(&output.stdout);
+        return assert!(text.contains("ok. 1 passed"), "{text}");
+    }
+    let server = Server::ringcached(&[&FLAGS[..], &["-t", "2", "-l", "*"]].concat());
+    let (v4, v6) = (server.listed_ports("UDP INET: ")[1], server.listed_ports("UDP INET6: ")[0]);
+    let value = "v".repeat(3 * PART_BYTES);
+    for (own, host, port) in [
+        ("127.0.0.1", "127.0.0.2", v4),
+        ("127.0.0.1", "127.0.0.1", v4),
+        ("::1", "fd00::2", v6),
+        ("fd00::2", "::1", v6),
+    ] {
+        let mut client = Client::between(own, host, port);
+        for key in 0..8 {
+            let set = format!("set {key} 0 0 {}\r\n{value}\r\n", value.len());
+            assert_eq!(client.ask(set), "STORED\r\n", "{host}");
+            assert!(client.ask(format!("get {key}\r\n")).contains(&value), "{host}");
+        }
+    }
 }
 
 /// Goal: the replies are exactly memcached's. Method: both servers get the same datagrams. The

@@ -14,9 +14,11 @@ use std::time::Duration;
 use memmap2::Mmap;
 
 mod address;
+mod packet_info;
 mod process;
 
 pub use address::RawAddress;
+pub use packet_info::PacketInfo;
 pub use process::{
     Daemon, Signal, User, become_user, block_signals, daemonize, find_user, is_root,
     request_by_signal, user_id, wait_for_signal,
@@ -214,7 +216,8 @@ pub fn listen(socket: &OwnedFd, backlog: u32) -> io::Result<()> {
 
 /// Creates a bound UDP socket. With `is_shared`, it joins the other sockets on the same address
 /// (`SO_REUSEPORT`), and the kernel distributes datagrams among them by source. Pass `false` for
-/// the first socket, which could otherwise join those of another process.
+/// the first socket, which could otherwise join those of another process. A socket on all addresses
+/// receives a [`PacketInfo`] with each datagram.
 pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: no pointers; on success the descriptor is new and ours.
@@ -224,6 +227,11 @@ pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
     let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
     if address.is_ipv6() {
         enable_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY)?;
+    }
+    match address {
+        _ if !address.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => enable_option(&socket, libc::IPPROTO_IP, libc::IP_PKTINFO)?,
+        SocketAddr::V6(_) => enable_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)?,
     }
     if is_shared {
         enable_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
@@ -458,40 +466,4 @@ fn checked(result: libc::c_int) -> io::Result<libc::c_int> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::{ErrorKind, Read, Write};
-    use std::net::{TcpListener, TcpStream};
-    use std::os::fd::AsFd;
-    use std::time::Duration;
-
-    use super::{reset_on_close, set_acknowledge_timeout};
-
-    fn connection() -> (TcpStream, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
-        let address = listener.local_addr().expect("it is bound");
-        let client = TcpStream::connect(address).expect("it listens");
-        (client, listener.accept().expect("a client has connected").0)
-    }
-
-    #[test]
-    fn a_reset_reaches_the_other_end() {
-        let (client, mut accepted) = connection();
-        reset_on_close(client.as_fd()).expect("every socket has this option");
-        drop(client);
-        let error = accepted.read(&mut [0]).expect_err("not the regular end of the stream");
-        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    }
-
-    #[test]
-    fn a_connection_ends_if_data_is_not_acknowledged() {
-        let (mut client, _accepted) = connection();
-        set_acknowledge_timeout(client.as_fd(), Duration::from_millis(100)).expect("it is TCP");
-        client.set_write_timeout(Some(Duration::from_secs(20))).expect("a positive time");
-        let error = loop {
-            if let Err(error) = client.write_all(&[0; 64 * 1024]) {
-                break error;
-            }
-        };
-        assert_eq!(error.kind(), ErrorKind::TimedOut);
-    }
-}
+mod tests;

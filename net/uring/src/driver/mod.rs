@@ -16,7 +16,7 @@ mod zero_copy;
 use std::io;
 use std::os::fd::OwnedFd;
 
-pub use datagram::OutgoingDatagram;
+pub use datagram::{DatagramEnds, OutgoingDatagram};
 pub use outgoing::Outgoing;
 pub use support::{UnsupportedMachine, check};
 pub use uring::{Chunk, Driver};

@@ -18,7 +18,6 @@ mod in_flight;
 use std::collections::VecDeque;
 use std::io;
 use std::mem;
-use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
@@ -29,7 +28,9 @@ use ringcache_engine::IncomingRecord;
 
 use super::request_table::RequestTable;
 use super::tag::Tag;
-use super::{Completion, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine, Wait};
+use super::{
+    Completion, DatagramEnds, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine, Wait,
+};
 use crate::connection::ConnectionId;
 use crate::limits::{COMPLETIONS_MAX, RECEIVE_BUFFER_BYTES, SUBMISSIONS_MAX};
 use crate::wakers::Wakers;
@@ -250,8 +251,8 @@ impl Driver {
         self.cancel(Tag::ReceiveDatagrams(number));
     }
 
-    /// Source and content of a received datagram; `None` if it was truncated.
-    pub fn datagram(&self, chunk: &Chunk) -> Option<(SocketAddr, &[u8])> {
+    /// Addresses and content of a received datagram; `None` if it was truncated.
+    pub fn datagram(&self, chunk: &Chunk) -> Option<(DatagramEnds, &[u8])> {
         self.datagrams.as_ref().expect("a datagram was received").read(chunk)
     }
 

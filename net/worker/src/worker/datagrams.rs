@@ -6,7 +6,6 @@
 //! datagrams in any case.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 use ringcache_engine::send_buffer::SendBuffer;
@@ -16,7 +15,9 @@ use ringcache_protocol::session::datagram::{Datagram, DatagramReply, DatagramSta
 use ringcache_protocol::wire::frame::RESPONSE;
 use ringcache_protocol::wire::udp::{DatagramRequest, InvalidDatagram, ReplyDatagrams};
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::driver::{Chunk, Driver, OutgoingDatagram, Received, UnsupportedMachine};
+use ringcache_uring::driver::{
+    Chunk, DatagramEnds, Driver, OutgoingDatagram, Received, UnsupportedMachine,
+};
 
 use super::Worker;
 use super::table::Table;
@@ -50,7 +51,7 @@ struct PendingRequest {
 /// The sender of a request, to which the replies are sent.
 struct Origin {
     socket: u32,
-    source: SocketAddr,
+    ends: DatagramEnds,
     request: u16,
     /// Reply bytes that may still be sent without charging the allowance of the source address.
     free_bytes: usize,
@@ -149,7 +150,7 @@ impl SendQueue {
         // Error replies always use the allowance. Otherwise two nodes could answer each other's
         // errors endlessly.
         let free = if is_error(reply) { 0 } else { cost.min(origin.free_bytes) };
-        let source = origin.source.ip();
+        let source = origin.ends.remote.ip();
         if cost > free && !limits.allowances.take(source, cost - free, limits.now_millis) {
             return limits.counters.udp_limited.add(1);
         }
@@ -161,7 +162,7 @@ impl SendQueue {
             if !parts.write_next(&mut datagram.bytes) {
                 return self.spare.push(datagram);
             }
-            (datagram.socket, datagram.to) = (origin.socket, origin.source);
+            (datagram.socket, datagram.ends) = (origin.socket, origin.ends);
             self.waiting.push_back(datagram);
         }
     }
@@ -215,11 +216,11 @@ impl Worker {
     fn execute_datagram(&mut self, socket: u32, chunk: &Chunk) {
         let Self { datagrams, driver, local, .. } = self;
         let datagrams = datagrams.as_mut().expect("the datagram arrived on one of its sockets");
-        let Some((source, bytes)) = driver.datagram(chunk) else {
+        let Some((ends, bytes)) = driver.datagram(chunk) else {
             return local.counters().udp_malformed.add(1);
         };
         // A system service, or another node, would treat the reply as a request.
-        let port = source.port();
+        let port = ends.remote.port();
         if port < UDP_SOURCE_PORT_MIN || local.shared.options.udp_port == Some(port) {
             return local.counters().udp_dropped.add(1);
         }
@@ -234,7 +235,7 @@ impl Worker {
         };
         local.counters().udp_requests.add(1);
         let origin =
-            Origin { socket, source, request: request.id, free_bytes: free_bytes(bytes.len()) };
+            Origin { socket, ends, request: request.id, free_bytes: free_bytes(bytes.len()) };
         let mut pending = PendingRequest { datagram: Datagram::new(), origin };
         let stage = pending.resume(
             local.context_and_shared(connection_id),

@@ -6,20 +6,19 @@
 #![allow(unsafe_code)]
 
 use std::mem;
-use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::types::{Fd, RecvMsgOut};
 use io_uring::{Submitter, opcode, squeue};
 
 use super::buffers::{Chunk, DATAGRAM_GROUP, ReceiveBuffers};
-use crate::driver::{OutgoingDatagram, Received, UnsupportedMachine};
+use crate::driver::{DatagramEnds, OutgoingDatagram, Received, UnsupportedMachine};
 use crate::limits::UDP_BUFFER_BYTES;
-use crate::sys::RawAddress;
+use crate::sys::{PacketInfo, RawAddress};
 
 /// The UDP part of a ring.
 pub struct DatagramRing {
-    /// Template for received messages: it reserves space for the source address (1).
+    /// Template for received messages: it reserves space for both addresses (1).
     template: *mut libc::msghdr,
     buffers: ReceiveBuffers<UDP_BUFFER_BYTES>,
     sends: Vec<Option<Box<InFlightDatagram>>>,
@@ -30,6 +29,7 @@ pub struct DatagramRing {
 struct InFlightDatagram {
     datagram: Box<OutgoingDatagram>,
     to: RawAddress,
+    from: Option<PacketInfo>,
     piece: libc::iovec,
     header: libc::msghdr,
 }
@@ -40,6 +40,7 @@ impl DatagramRing {
         // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
         let mut template: libc::msghdr = unsafe { mem::zeroed() };
         template.msg_namelen = RawAddress::BYTES_MAX;
+        template.msg_controllen = PacketInfo::BYTES_MAX;
         Ok(Self {
             template: Box::leak(Box::new(template)),
             buffers: ReceiveBuffers::for_datagrams(submitter).map_err(UnsupportedMachine::of)?,
@@ -57,17 +58,18 @@ impl DatagramRing {
         self.buffers.received(result, flags)
     }
 
-    /// Source and content of a datagram; `None` if it was truncated or its source is not an
+    /// Addresses and content of a datagram; `None` if it was truncated or its source is not an
     /// internet address.
-    pub fn read(&self, chunk: &Chunk) -> Option<(SocketAddr, &[u8])> {
+    pub fn read(&self, chunk: &Chunk) -> Option<(DatagramEnds, &[u8])> {
         // SAFETY: the template is never freed (1), and nothing writes it: the kernel copies it.
         let template = unsafe { &*self.template };
         let bytes = self.buffers.bytes(chunk);
         let message = RecvMsgOut::parse(bytes, template).ok()?;
         let is_whole = !message.is_name_data_truncated() && !message.is_payload_truncated();
-        let source = RawAddress::parse(message.name_data()).filter(|_| is_whole)?;
+        let remote = RawAddress::parse(message.name_data()).filter(|_| is_whole)?;
+        let ends = DatagramEnds { remote, local: PacketInfo::reply_source(message.control_data()) };
         // The content is at the end of the buffer.
-        Some((source, &bytes[bytes.len() - message.payload_data().len()..]))
+        Some((ends, &bytes[bytes.len() - message.payload_data().len()..]))
     }
 
     /// Returns a buffer to the kernel immediately.
@@ -113,8 +115,9 @@ impl InFlightDatagram {
     fn new(datagram: Box<OutgoingDatagram>) -> Box<Self> {
         // SAFETY: all-zero is a valid msghdr and a valid iovec.
         let (header, piece) = unsafe { (mem::zeroed(), mem::zeroed()) };
-        let to = RawAddress::of(&datagram.to);
-        let mut send = Box::new(Self { datagram, to, piece, header });
+        let to = RawAddress::of(&datagram.ends.remote);
+        let from = datagram.ends.local.map(PacketInfo::of);
+        let mut send = Box::new(Self { datagram, to, from, piece, header });
         send.piece = libc::iovec {
             iov_base: send.datagram.bytes.as_mut_ptr().cast(),
             iov_len: send.datagram.bytes.len(),
@@ -123,6 +126,10 @@ impl InFlightDatagram {
         send.header.msg_namelen = send.to.bytes();
         send.header.msg_iov = &raw mut send.piece;
         send.header.msg_iovlen = 1;
+        if let Some(control) = send.from.as_ref().map(PacketInfo::as_bytes) {
+            send.header.msg_control = control.as_ptr().cast_mut().cast();
+            send.header.msg_controllen = control.len();
+        }
         send
     }
 }
