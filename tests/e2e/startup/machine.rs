@@ -169,3 +169,20 @@ fn a_sleeping_worker_does_not_count_as_waiting_for_io() {
     });
     assert!(sleeps.iter().all(|flags| flags & NO_IOWAIT != 0), "{sleeps:x?}");
 }
+
+#[test]
+fn flags_above_the_limits_of_a_container_cause_warnings() {
+    // The files of both versions, because the kernel decides which one the node looks for.
+    let setup = "mount -t tmpfs none /sys/fs/cgroup; cd /sys/fs/cgroup; \
+                 mkdir memory cpu cpu,cpuacct; \
+                 for group in . *; do \
+                     echo 134217728 | tee $group/memory.max > $group/memory.limit_in_bytes; \
+                     echo 100000 100000 > $group/cpu.max; \
+                 done";
+    for (flags, warns) in [(["-m", "1024", "-t", "4"], true), (["-m", "64", "-t", "1"], false)] {
+        let Some(wrapper) = in_namespace("--mount", setup) else { return };
+        let log = WrappedNode::start(wrapper, &flags).file("log");
+        assert_eq!(log.contains("limit of this container or cgroup, 128 MiB"), warns, "{log}");
+        assert_eq!(log.contains("quota of this container or cgroup, 1.00 cores"), warns, "{log}");
+    }
+}

@@ -56,6 +56,7 @@ use crate::admin::monitor::{Monitor, MonitorOptions};
 use crate::admin::replication::ReplicationCommands;
 use crate::config::Config;
 use crate::http::{HttpAccess, NodeSite};
+use crate::machine::Capacity;
 use crate::node::{Node, NodeParts};
 use crate::peer::credentials::Credentials;
 use crate::socket_file::SocketFile;
@@ -63,7 +64,7 @@ use admin_socket::AdminListener;
 pub use error::ServeError;
 use handshakes::Handshakes;
 use memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
-use open_files::DescriptorNeeds;
+use open_files::{DescriptorNeeds, DescriptorShares};
 use restoring::VerifiedBackups;
 use sockets::Sockets;
 use start_report::StartReport;
@@ -75,9 +76,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     sys::block_signals();
     sys::ignore_file_size_signal();
     driver::check()?;
-    addresses::skip_missing_ipv6(&mut config.sockets.listen);
-    let descriptors = open_files::raise_limit(&descriptor_needs(&config))?;
-    config.clients.connections_max = descriptors.clients;
+    let descriptors = fit_to_machine(&mut config)?;
     if config.process.core_dumps {
         allow_core_dumps()?;
     }
@@ -136,6 +135,18 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let node = Arc::new(Node::from_parts(parts, config, engine, started));
     register_reloads(&node);
     run(&node, shards, worker_parts, start_report, opened, admin_listener, memory_file)
+}
+
+/// Removes from the configuration what this machine cannot provide, and warns about what it may
+/// lack later.
+fn fit_to_machine(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+    for warning in Capacity::of_process().warnings(config.memory.bytes, config.workers) {
+        tracing::warn!("{warning}");
+    }
+    addresses::skip_missing_ipv6(&mut config.sockets.listen);
+    let descriptors = open_files::raise_limit(&descriptor_needs(config))?;
+    config.clients.connections_max = descriptors.clients;
+    Ok(descriptors)
 }
 
 /// Opens the sockets for clients and operators, and switches to the user of `-u`.
