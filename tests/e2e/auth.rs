@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::certificates::Authority;
 use crate::frames::{Frame, code, status};
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, run, run_ringcached};
 
@@ -83,6 +84,25 @@ fn text_logins_follow_changes_of_the_user_file() {
         "STORED",
         "the previous users remain"
     );
+}
+
+#[test]
+fn users_and_certificates_work_as_windows_saves_them() {
+    let files = Authority::create();
+    let users = files.write("users", "#old:pw\n\nann:secret \n");
+    let options = files.options("");
+    let pem_files = options.split(',').filter_map(|option| Some(option.split_once('=')?.1));
+    for path in pem_files.chain([users.as_str()]) {
+        let text = fs::read_to_string(path).expect("it was written").replace('\n', "\r\n");
+        let text = format!("\u{feff}{text}");
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        fs::write(path, utf16).expect("the file is writable");
+    }
+    let server = files.server("", &["-Y", &users]);
+    let mut client = files.client().connect(server.port());
+    assert_eq!(client.ask("set a 0 0 7\r\n#old pw"), "CLIENT_ERROR authentication failure");
+    assert_eq!(client.ask("set a 0 0 10\r\nann secret"), "STORED");
+    assert!(server.stderr().contains("line 1 is a comment"), "{}", server.stderr());
 }
 
 #[test]

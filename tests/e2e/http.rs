@@ -90,6 +90,28 @@ fn statuses(server: &Server, header: &str) -> [u16; 4] {
 }
 
 #[test]
+fn a_password_works_as_editors_save_it() {
+    let files = Authority::create();
+    let path = files.write("password", "");
+    let utf16 = "\u{feff}mine\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let contents: [Vec<u8>; 3] = ["\u{feff}mine\r\n".into(), "# ours\n\nmine \n".into(), utf16];
+    for content in contents {
+        std::fs::write(&path, &content).expect("the file is writable");
+        for flag in ["--http-password", "--replication-secret"] {
+            let flags = ["--http", "-1", "--replication-port", "-1", flag, &path];
+            let server = Server::ringcached(&flags);
+            let status = |password: &str| get(&server, "/", &[&login(&format!(":{password}"))]).0;
+            assert_eq!([status("mine"), status("# ours"), status("")], [200, 401, 401], "{flag}");
+            if let Ok(whole) = str::from_utf8(content.trim_ascii()) {
+                assert_eq!(status(whole), 200, "{flag}: a script may send the file as it is");
+            }
+            let is_reported = server.stderr().contains("as part of the secret");
+            assert_eq!(is_reported, flag == "--replication-secret", "{}", server.stderr());
+        }
+    }
+}
+
+#[test]
 fn secrets_and_users_are_asked_for() {
     let files = Authority::create();
     let [secret, users, own] = [("secret", "s3cret\n"), ("users", "ann:hers\n"), ("own", "mine")]

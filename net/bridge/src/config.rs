@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ringcache_replication::credential_text::to_utf8;
 use serde::Deserialize;
 use toml::Value;
 
@@ -59,8 +60,10 @@ pub(crate) enum ErrorPolicy {
 impl Config {
     /// Errors: the file cannot be read, is invalid, or names an unset environment variable.
     pub(crate) fn read(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path).or_stop(path.display())?;
-        let mut config = Self::parse(&text).or_stop(path.display())?;
+        let file = std::fs::read(path).or_stop(path.display())?;
+        let file = to_utf8(&file);
+        let text = str::from_utf8(&file).or_stop(path.display())?;
+        let mut config = Self::parse(text).or_stop(path.display())?;
         if config.state.as_os_str().is_empty() {
             config.state = path.with_extension("state");
         }
@@ -160,6 +163,17 @@ mod tests {
         for (right, wrong) in [("servers", "sever"), ("cache", "cash"), ("p]", "\"../p\"]")] {
             let error = Config::parse(&FILE.replace(right, wrong)).err().unwrap();
             assert!(error.contains(wrong.trim_end_matches(']')), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_file_may_have_a_byte_order_mark_and_be_in_utf16() {
+        let text = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), &utf16] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, bytes).unwrap();
+            assert!(Config::read(file.path()).unwrap().pipelines.contains_key("p"));
         }
     }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringcache_replication::credential_text::plain_text;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -58,7 +59,7 @@ impl TlsConfig {
         match (&self.cert, &self.key) {
             (None, None) => Ok(None),
             (Some(cert), Some(key)) => {
-                let key = PrivateKeyDer::from_pem_file(key).or_stop(key.display())?;
+                let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?).or_stop(key.display())?;
                 Ok(Some((certificates(cert)?, key)))
             }
             _ => Err(Error::fatal("`tls` needs both `cert` and `key`, or neither")),
@@ -115,5 +116,11 @@ pub(crate) fn host_of(address: &str) -> &str {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).or_stop(path.display())
+    let certificates: Result<_, _> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect();
+    certificates.or_stop(path.display())
+}
+
+/// Reads a PEM file, however an editor has saved it.
+pub(crate) fn read_pem(path: &Path) -> Result<Vec<u8>> {
+    Ok(plain_text(&std::fs::read(path).or_stop(path.display())?))
 }

@@ -11,7 +11,7 @@ use std::sync::RwLock;
 use ringcache_engine::{OncePerSecond, Seconds};
 
 use crate::files;
-use crate::limits::USER_FILE_BYTES_MAX;
+use crate::limits::{USER_DOUBTS_SHOWN_MAX, USER_FILE_BYTES_MAX};
 
 pub mod users;
 
@@ -73,6 +73,12 @@ impl Auth {
         let users = Users::parse(&text, *format)
             .map_err(|reason| UserFileError::Malformed { path: path.clone(), reason })?;
         let count = users.count();
+        for doubt in users.doubts().iter().take(USER_DOUBTS_SHOWN_MAX) {
+            tracing::warn!("{}, {doubt}", path.display());
+        }
+        if count == 0 {
+            tracing::warn!("{} has no user:password line: nobody can log in", path.display());
+        }
         self.replace(users);
         Ok(count)
     }

@@ -58,6 +58,8 @@ pub const UDP_LIMIT_KIB_MAX: u64 = 1 << 30;
 pub const USER_LINE_BYTES_MAX: usize = 255;
 /// Most users in a user file.
 pub const USERS_MAX: usize = 1024;
+/// Doubtful lines of a user file that are logged.
+pub const USER_DOUBTS_SHOWN_MAX: usize = 16;
 /// Largest user file.
 pub const USER_FILE_BYTES_MAX: u64 = 1 << 20;
 

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! limits                            all limits
+//! credential_text                   files of secrets, users and keys, as editors save them
 //! role history guarantee            roles, comparable positions, a primary's guarantee
 //! wire                              handshake, frames, messages, heartbeat
 //! counters                          counters of a link
@@ -30,6 +31,7 @@
 #![forbid(unsafe_code)]
 
 pub mod counters;
+pub mod credential_text;
 pub mod guarantee;
 pub mod history;
 pub mod limits;

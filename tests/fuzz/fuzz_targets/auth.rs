@@ -54,10 +54,18 @@ fuzz_target!(|data: &[u8]| {
 fn read_users(text: &[u8]) {
     for layout in [UserFileFormat::Pairs, UserFileFormat::Fields] {
         let Ok(users) = Users::parse(text, layout) else { continue };
-        for line in text.split(|byte| *byte == b'\n') {
-            let line = line.split(|byte| matches!(byte, b'\r' | 0)).next().unwrap_or_default();
+        // Other bytes can mean another encoding.
+        if !text.iter().all(|byte| matches!(byte, b'\n' | b' '..=b'~')) {
+            continue;
+        }
+        let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        for line in lines.filter(|line| !line.starts_with(b"#")) {
             let Some(end) = line.iter().position(|byte| *byte == b':') else { continue };
             let (name, password) = (&line[..end], &line[end + 1..]);
+            if password.is_empty() || password.trim_ascii().starts_with(b":") {
+                continue;
+            }
+            let (name, password) = (name.trim_ascii(), password.trim_ascii());
             assert!(users.admits(name, password), "a user of the file is refused");
             assert!(
                 !users.admits(name, &[password, b"\0"].concat()),

@@ -12,7 +12,7 @@ use crate::database::{
 };
 use crate::error::{Error, ErrorContext, Result};
 use crate::rows::{CellKind, Row};
-use crate::tls::{KEEPALIVE, TlsConfig};
+use crate::tls::{KEEPALIVE, TlsConfig, read_pem};
 
 const BINARY_CHARACTER_SET: u16 = 63;
 /// Room for everything in a packet except the parameters.
@@ -48,8 +48,12 @@ fn tls_options(tls: &TlsConfig) -> Result<SslOpts> {
     // The library would report a mistake in the files as a network error.
     tls.client()?;
     let roots = tls.authorities()?.iter().map(|root| root.to_vec().into()).collect();
-    let files = tls.cert.clone().zip(tls.key.clone());
-    let identity = files.map(|(cert, key)| ClientIdentity::new(cert.into(), key.into()));
+    let identity = match (&tls.cert, &tls.key) {
+        (Some(cert), Some(key)) => {
+            Some(ClientIdentity::new(read_pem(cert)?.into(), read_pem(key)?.into()))
+        }
+        _ => None,
+    };
     let options = SslOpts::default().with_disable_built_in_roots(true);
     Ok(options.with_root_certs(roots).with_client_identity(identity))
 }

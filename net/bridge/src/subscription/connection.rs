@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ring::rand::{RandomlyConstructable, SystemRandom};
+use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::wire::greeting::{
     GREETING_BYTES, Greeting, GreetingError, Hello, Purpose,
 };
@@ -37,6 +38,9 @@ impl NodeDialler {
     pub fn new(secret_file: Option<&Path>, tls: Option<&TlsConfig>) -> Result<Self> {
         let secret = secret_file.map(|path| std::fs::read(path).or_stop(path.display()));
         let secret = secret.transpose()?.map(|secret| secret.trim_ascii().to_vec());
+        if let Some(warning) = secret.as_deref().and_then(secret_warning) {
+            tracing::warn!("`secret_file`: {warning}");
+        }
         Ok(Self { secret, tls: tls.cloned(), id: u128::from_le_bytes(random()?) })
     }
 

@@ -4,11 +4,12 @@
 //! length of what the client sent and on the number of users, so it does not reveal how much of a
 //! password was correct.
 
+use ringcache_replication::credential_text::{is_comment, lines, to_utf8, trim};
 use subtle::{Choice, ConstantTimeEq};
 
 use crate::limits::{USER_LINE_BYTES_MAX, USERS_MAX};
 
-/// The format of a user file.
+/// The format of a user file. Both formats allow empty lines, and comments that start with `#`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserFileFormat {
     /// `-Y`: every line is `user:password`.
@@ -32,10 +33,27 @@ pub enum BadLine {
     TooMany(usize),
 }
 
+/// A line that may not mean what its author intended. The messages contain no part of the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DoubtfulLine {
+    /// The line has the form `#user:password`, which memcached reads as a user.
+    #[error("line {0} is a comment, so the user in it cannot log in")]
+    DisabledUser(usize),
+    /// The line has no colon, which [`UserFileFormat::Fields`] allows.
+    #[error("line {0} is ignored: expected user:password")]
+    Ignored(usize),
+    /// The password is followed by ` #`.
+    #[error("line {0}: the # and the text after it are part of the password, not a comment")]
+    TrailingComment(usize),
+}
+
 /// The users of a file.
 #[derive(Default)]
 pub struct Users {
-    users: Vec<User>,
+    /// A line with blanks around its name or password has two entries: with and without them.
+    logins: Vec<User>,
+    count: usize,
+    doubts: Vec<DoubtfulLine>,
 }
 
 struct User {
@@ -48,35 +66,62 @@ struct User {
 struct Field([u8; USER_LINE_BYTES_MAX + 1]);
 
 impl Users {
-    /// Parses the text of a user file.
-    pub fn parse(text: &[u8], format: UserFileFormat) -> Result<Self, BadLine> {
-        let mut users = Vec::new();
-        for (at, line) in lines(text).enumerate() {
-            let number = at + 1;
-            if line.len() > USER_LINE_BYTES_MAX {
-                return Err(BadLine::TooLong(number));
-            }
-            let Some(end) = line.iter().position(|&byte| byte == b':') else {
-                match format {
-                    UserFileFormat::Pairs => return Err(BadLine::Malformed(number)),
-                    UserFileFormat::Fields => continue,
+    /// Parses a user file.
+    pub fn parse(file: &[u8], format: UserFileFormat) -> Result<Self, BadLine> {
+        let mut users = Self::default();
+        for (number, line) in (1..).zip(lines(&to_utf8(file))) {
+            // As in memcached, these bytes end the password.
+            let line = line.split(|byte| matches!(byte, b'\r' | 0)).next().unwrap_or_default();
+            match split_pair(line) {
+                _ if trim(line).is_empty() => {}
+                Some((name, _)) if is_comment(line) && !trim(name).contains(&b' ') => {
+                    users.doubts.push(DoubtfulLine::DisabledUser(number));
                 }
-            };
-            if users.len() == USERS_MAX {
-                return Err(BadLine::TooMany(number));
+                _ if is_comment(line) => {}
+                _ if trim(line).len() > USER_LINE_BYTES_MAX => {
+                    return Err(BadLine::TooLong(number));
+                }
+                Some(_) if users.count == USERS_MAX => return Err(BadLine::TooMany(number)),
+                Some((name, password)) => {
+                    if password.windows(2).any(|pair| matches!(pair, [b' ' | b'\t', b'#'])) {
+                        users.doubts.push(DoubtfulLine::TrailingComment(number));
+                    }
+                    users.add(name, password, format);
+                }
+                None if format == UserFileFormat::Pairs => return Err(BadLine::Malformed(number)),
+                None => users.doubts.push(DoubtfulLine::Ignored(number)),
             }
-            users.push(User {
-                name: Field::of(&line[..end]),
-                password: Field::of(&line[end + 1..]),
-                format,
-            });
         }
-        Ok(Self { users })
+        Ok(users)
+    }
+
+    /// Blanks around a name or password are usually a mistake. But memcached counts them, so
+    /// clients may send them.
+    fn add(&mut self, name: &[u8], password: &[u8], format: UserFileFormat) {
+        self.count += 1;
+        // Trimming must not allow the empty password.
+        let trimmed_password = match trim(password) {
+            [] | [b':', ..] => password,
+            trimmed => trimmed,
+        };
+        let mut forms = vec![(name, password), (trim(name), trimmed_password)];
+        forms.dedup();
+        forms.retain(|(name, password)| name.len().max(password.len()) <= USER_LINE_BYTES_MAX);
+        self.logins.extend(forms.into_iter().map(|(name, password)| User {
+            name: Field::of(name),
+            password: Field::of(password),
+            format,
+        }));
     }
 
     /// Returns the number of users.
     pub fn count(&self) -> usize {
-        self.users.len()
+        self.count
+    }
+
+    /// Returns the lines that deserve a warning.
+    pub fn doubts(&self) -> &[DoubtfulLine] {
+        &self.doubts
     }
 
     /// Whether there is a user with this name and password.
@@ -86,7 +131,7 @@ impl Users {
             return false;
         }
         let mut is_found = Choice::from(0);
-        for user in &self.users {
+        for user in &self.logins {
             is_found |= user.name.is(name) & user.has_password(password);
         }
         is_found.into()
@@ -122,17 +167,15 @@ impl Field {
     }
 }
 
-/// Splits the text into lines, which end with `\n`, `\r\n` or a zero byte. The last line needs no
-/// terminator.
-fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let text = text.strip_suffix(b"\n").unwrap_or(text);
-    let lines = text.split(|&byte| byte == b'\n').filter(move |_| !text.is_empty());
-    lines.map(|line| line.split(|&byte| byte == b'\r' || byte == 0).next().unwrap_or_default())
+/// Splits a line at its first colon.
+fn split_pair(line: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = line.iter().position(|&byte| byte == b':')?;
+    Some((&line[..end], &line[end + 1..]))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BadLine, UserFileFormat, Users};
+    use super::{BadLine, DoubtfulLine, UserFileFormat, Users};
     use crate::limits::{USER_LINE_BYTES_MAX, USERS_MAX};
 
     fn admits(text: &str, format: UserFileFormat, name: &str, password: &str) -> bool {
@@ -186,6 +229,48 @@ mod tests {
     }
 
     #[test]
+    fn a_file_works_as_editors_save_it() {
+        for format in [UserFileFormat::Pairs, UserFileFormat::Fields] {
+            for file in [
+                "\u{feff}ann:secret\r\nbob:other\r\n",
+                "ann:secret\n\u{feff}bob:other\n",
+                "ann:secret\rbob:other\r",
+                "\u{feff}# users\n\n \t\nann:secret\n  # note: two\nbob:other\n\n",
+                "  ann:secret \t\r\nbob : other\u{a0}",
+            ] {
+                let utf16 = format!("\u{feff}{file}");
+                let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                for bytes in [file.as_bytes(), &utf16] {
+                    let users = Users::parse(bytes, format).unwrap();
+                    assert!(users.admits(b"ann", b"secret"), "{file:?}");
+                    assert!(users.admits(b"bob", b"other"), "{file:?}");
+                    assert_eq!((users.count(), users.doubts()), (2, &[][..]), "{file:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn blanks_in_a_password_keep_their_meaning() {
+        for format in [UserFileFormat::Pairs, UserFileFormat::Fields] {
+            assert!(admits("ann: se cret \n", format, "ann", " se cret "));
+            assert!(!admits("ann:se cret\n", format, "ann", "secret"));
+            assert!(!admits("ann:secret\n", format, "ann", "secret "));
+            assert!(!admits("ann: \n", format, "ann", "") && !admits("ann: :x", format, "ann", ""));
+        }
+    }
+
+    #[test]
+    fn doubtful_lines_are_reported() {
+        let file = b"#old:pw\nann secret\nbob:other # the boss\ncat:#1\n";
+        let users = Users::parse(file, UserFileFormat::Fields).unwrap();
+        assert!(!users.admits(b"#old", b"pw") && !users.admits(b"old", b"pw"));
+        assert!(users.admits(b"bob", b"other # the boss") && users.admits(b"cat", b"#1"));
+        use DoubtfulLine::{DisabledUser, Ignored, TrailingComment};
+        assert_eq!(users.doubts(), [DisabledUser(1), Ignored(2), TrailingComment(3)]);
+    }
+
+    #[test]
     fn an_empty_file_has_no_users() {
         for format in [UserFileFormat::Pairs, UserFileFormat::Fields] {
             assert_eq!(Users::parse(b"", format).unwrap().count(), 0);
@@ -199,7 +284,7 @@ mod tests {
         let parse =
             |text: &str, format| Users::parse(text.as_bytes(), format).map(|users| users.count());
         assert_eq!(parse("a:b\nnothing\n", UserFileFormat::Pairs), Err(BadLine::Malformed(2)));
-        assert_eq!(parse("a:b\n\nc:d", UserFileFormat::Pairs), Err(BadLine::Malformed(2)));
+        assert_eq!(parse("a:b\n\n# c\nd", UserFileFormat::Pairs), Err(BadLine::Malformed(4)));
         assert_eq!(parse("# a file\n\na:b\n", UserFileFormat::Fields), Ok(1));
         let long = format!("a:b\nc:{}", "x".repeat(USER_LINE_BYTES_MAX - 1));
         assert_eq!(parse(&long, UserFileFormat::Pairs), Err(BadLine::TooLong(2)));

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use memchr::memmem;
+use ringcache_replication::credential_text::plain_text;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -40,7 +41,8 @@ pub enum TlsFileError {
 
 /// Reads a certificate chain (PEM): the server's certificate and the intermediate ones.
 pub fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_file(path)?).collect();
+    let read: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(&plain_text(&read_file(path)?)).collect();
     let certificates = read.map_err(|error| malformed(path, error))?;
     if certificates.is_empty() {
         Err(malformed(path, "there is no certificate in it"))
@@ -61,6 +63,7 @@ pub fn read_authorities(path: &Path) -> Result<Arc<RootCertStore>, TlsFileError>
 /// Reads the private key of a certificate.
 pub fn read_key(path: &Path, format: KeyFormat) -> Result<PrivateKeyDer<'static>, TlsFileError> {
     let bytes = read_file(path)?;
+    let bytes = if format == KeyFormat::Pem { plain_text(&bytes) } else { bytes };
     if memmem::find(&bytes, b"ENCRYPTED").is_some() {
         let name = path.display();
         let reason =

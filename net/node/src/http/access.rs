@@ -4,11 +4,14 @@
 //! other nodes, so it also requires the credentials between nodes, unless it has a separate
 //! password.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
 use ringcache_engine::OncePerSecond;
 use ringcache_http::{HttpRequest, HttpResponse, StatusCode, header};
+use ringcache_replication::credential_text::{plain_text, visible_password};
 use ringcache_worker::clock::Clock;
 use ringcache_worker::options::Encryption;
 use subtle::ConstantTimeEq;
@@ -16,8 +19,9 @@ use subtle::ConstantTimeEq;
 use crate::auth::Auth;
 use crate::certificates::Tls;
 use crate::config::HttpOptions;
-use crate::machine;
-use crate::peer::credentials::{Credentials, CredentialsError};
+use crate::limits::LINK_SECRET_BYTES_MAX;
+use crate::peer::credentials::{Certificates, Credentials, CredentialsError};
+use crate::{files, machine};
 
 /// The kind of content that a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,8 +32,11 @@ pub(super) enum Content {
 
 /// The rules for the port of `--http`.
 pub struct HttpAccess {
-    /// The credentials between nodes, or only the password of `--http-password`.
-    credentials: Credentials,
+    /// The password of `--http-password`, or else the secret between nodes: as the file has it, and
+    /// as a person would type it.
+    passwords: Vec<Vec<u8>>,
+    /// The certificates between nodes, unless there is a password of `--http-password`.
+    node_tls: Option<Arc<Certificates>>,
     has_own_password: bool,
     /// The users of the cache.
     auth: Arc<Auth>,
@@ -50,15 +57,20 @@ impl HttpAccess {
         auth: Arc<Auth>,
         client_tls: Arc<Tls>,
     ) -> Result<Self, CredentialsError> {
-        let credentials = match &options.password_file {
-            Some(path) => Credentials::read(Some(path), None)?,
-            None => Credentials {
-                secret: node_credentials.secret.clone(),
-                tls: node_credentials.tls.clone(),
-            },
+        let (passwords, node_tls) = match &options.password_file {
+            Some(path) => {
+                let unusable = |source| CredentialsError::Secret { path: path.clone(), source };
+                (read_passwords(path).map_err(unusable)?, None)
+            }
+            None => {
+                let secret = node_credentials.secret.clone();
+                let visible = secret.as_deref().and_then(visible_password);
+                (secret.into_iter().chain(visible).collect(), node_credentials.tls.clone())
+            }
         };
         Ok(Self {
-            credentials,
+            passwords,
+            node_tls,
             has_own_password: options.password_file.is_some(),
             auth,
             client_tls,
@@ -80,7 +92,7 @@ impl HttpAccess {
     /// Returns the TLS configuration for HTTPS. One that requires client certificates takes
     /// precedence.
     pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
-        match (self.client_tls.mutual_encryption(), &self.credentials.tls) {
+        match (self.client_tls.mutual_encryption(), &self.node_tls) {
             (Some(encryption), _) => self.client_tls.config(encryption),
             (None, Some(certificates)) => Some(certificates.accepting()),
             (None, None) => self.client_tls.config(Encryption::ServerOnly),
@@ -95,9 +107,8 @@ impl HttpAccess {
         content: Content,
     ) -> Result<(), HttpResponse> {
         let is_page = content == Content::Page;
-        let needs_login = self.auth.has_file()
-            || self.has_own_password
-            || is_page && self.credentials.secret.is_some();
+        let needs_login =
+            self.auth.has_file() || self.has_own_password || is_page && !self.passwords.is_empty();
         let needs_tls = match is_page {
             true => self.tls().is_some(),
             false => {
@@ -127,7 +138,7 @@ impl HttpAccess {
                 digest(&SHA256, secret).as_ref().ct_eq(digest(&SHA256, &password).as_ref()).into()
             };
             let is_user = !self.has_own_password && self.auth.authenticates(&user, &password);
-            if is_user || self.credentials.secret.as_deref().is_some_and(is_secret) {
+            if is_user || self.passwords.iter().map(Vec::as_slice).any(is_secret) {
                 return Ok(());
             }
             if let Some(unlogged) = self.failed_logins.admit(clock.now().seconds) {
@@ -162,4 +173,21 @@ impl HttpAccess {
             "unknown host name: use the node's IP address, or allow the name with --http-name";
         Err(HttpResponse::text(StatusCode::FORBIDDEN, advice))
     }
+}
+
+/// Reads the file of `--http-password`. Returns both forms of the password.
+fn read_passwords(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let file = files::read(path, LINK_SECRET_BYTES_MAX as u64)?;
+    if plain_text(&file).trim_ascii().is_empty() {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "there is no password in it"));
+    }
+    let visible = visible_password(&file);
+    if visible.is_none() {
+        tracing::warn!(
+            "--http-password: {} is not one line of text and comments, so all of its bytes are \
+             the password",
+            path.display()
+        );
+    }
+    Ok(visible.into_iter().chain([file.trim_ascii().to_vec()]).collect())
 }

@@ -38,6 +38,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringcache_engine::{Engine, EngineOptions, Shard, ShardId};
 use ringcache_protocol::limits::ITEM_CAS_BYTES;
+use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::history::ReplicationState;
 use ringcache_uring::driver;
 use ringcache_uring::sys::{self, Resource};
@@ -87,6 +88,9 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     }
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
+    if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
+        tracing::warn!("--replication-secret: {warning}");
+    }
     let http_options = config.http.clone().unwrap_or_default();
     let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
     let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
