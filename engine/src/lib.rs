@@ -65,7 +65,7 @@ pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot,
 pub use incoming::IncomingRecord;
 pub use log::{LargeRecord, LogCursor, LogStep};
 pub use marks::{CopyMark, SourceShard};
-pub use metadata::{LoadRefusal, LoadSummary};
+pub use metadata::{LoadRefusal, LoadSummary, UnsupportedFormat};
 pub use reader::{
     Candidate, Lookup, Miss, PinnedValue, PrefetchedBucket, Reader, RecordRef, SleepingReader,
     Token,

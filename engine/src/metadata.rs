@@ -14,7 +14,10 @@
 //! Little-endian. The first CRC32C covers everything after it. A slab's CRC32C covers its filled
 //! bytes in the memory file, including the words that change in place. So only unchanged slabs are
 //! loaded. A forged file can at worst cause a refusal: every number is validated against the others
-//! before it is used.
+//! before it is used. `format.rs` describes how the earlier formats differ.
+
+mod format;
+mod outcome;
 
 use std::ops::Range;
 
@@ -23,92 +26,18 @@ use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, ITEM_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 use crate::memory::{Arena, FrozenRange, LABEL_BYTES};
 use crate::pool::{FreeSpace, SlabNumber, run_slabs};
-use crate::record::{HEADER_BYTES, RecordError};
+use crate::record::HEADER_BYTES;
 use crate::slab::{Queue, RUN_MARGIN, records_start};
 use crate::time::Seconds;
 use crate::version::Version;
 
-const MAGIC: [u8; 8] = *b"RINGBOOK";
-const LABEL_MAGIC: [u8; 8] = *b"RINGMEMO";
-/// Version of the memory file's format.
-const FILE_FORMAT: u32 = 2;
-/// Version of the metadata format. No checksum covers it, so it differs from the previous version
-/// in two bits: a single bit flip cannot turn one into the other.
-const FORMAT: u32 = 4;
-/// The previous format, which has no seed: its keys were hashed by another function.
-const FORMAT_WITHOUT_SEED: u32 = 2;
-/// Version of the record's format (docs/memory.md).
-const RECORD_FORMAT: u32 = 1;
+pub use format::UnsupportedFormat;
+pub(crate) use format::{Format, check_formats, identity_of, label};
+use format::{MAGIC, RECORD_FORMAT};
+pub use outcome::{LoadRefusal, LoadSummary};
+
 /// Bytes that the checksum does not cover: itself and everything before it.
 const UNCOVERED_BYTES: usize = 28;
-
-/// The result of loading saved memory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LoadSummary {
-    /// Number of records loaded.
-    pub records: u64,
-    /// Bytes of these records.
-    pub bytes: u64,
-    /// Saved records that have expired since.
-    pub expired: u64,
-    /// Saved records for which there was no space. This happens only if `-t` or `-m` has changed.
-    pub lost: u64,
-}
-
-impl LoadSummary {
-    pub(crate) fn plus(self, other: Self) -> Self {
-        Self {
-            records: self.records + other.records,
-            bytes: self.bytes + other.bytes,
-            expired: self.expired + other.expired,
-            lost: self.lost + other.lost,
-        }
-    }
-}
-
-/// Why saved memory can't be loaded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LoadRefusal {
-    /// The metadata has an unknown format.
-    #[error("its metadata has an unknown format")]
-    UnknownFormat,
-    /// The metadata has an unsupported format version.
-    #[error(
-        "its metadata has format {format}.{record_format}, which this version does not support"
-    )]
-    Format {
-        /// Format version of the metadata.
-        format: u32,
-        /// Format version of the records.
-        record_format: u32,
-    },
-    /// The metadata is truncated or corrupted.
-    #[error("its metadata is truncated or corrupted")]
-    Corrupted,
-    /// The metadata belongs to another file, or to another state of this one.
-    #[error("its metadata belongs to another memory file")]
-    Identity,
-    /// Two values in the metadata contradict each other.
-    #[error("inconsistent metadata: {0}")]
-    Inconsistent(&'static str),
-    /// The system can't map the size that the file needs.
-    #[error("cannot map its {0} bytes")]
-    Mapping(u64),
-    /// The slab has changed since the metadata was written.
-    #[error("slab {slab} has changed since the server stopped")]
-    Slab {
-        /// Number of the slab.
-        slab: u32,
-    },
-    /// The slab is unchanged but contains an invalid record.
-    #[error("invalid record in slab {slab}: {reason}")]
-    Record {
-        /// Number of the slab.
-        slab: u32,
-        /// Why the record is invalid.
-        reason: RecordError,
-    },
-}
 
 /// Identifies the memory file and the state of it that the metadata describes.
 pub(crate) type Identity = [u8; 16];
@@ -116,12 +45,13 @@ pub(crate) type Identity = [u8; 16];
 /// The description of a memory file that the next process needs to load it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Metadata {
+    pub(crate) format: Format,
     pub(crate) identity: Identity,
     pub(crate) arena_bytes: u64,
     pub(crate) slab_bytes: u64,
-    /// The hash seed, which determines the shard of each key. `None` in the previous format.
+    /// The hash seed, which determines the shard of each key. `None` in earlier formats.
     pub(crate) seed: Option<HashSeed>,
-    /// The sum of [`ShardStats::lost`](crate::ShardStats::lost). Zero in the previous format.
+    /// The sum of [`ShardStats::lost`](crate::ShardStats::lost). Zero in earlier formats.
     pub(crate) lost: u64,
     pub(crate) shards: Vec<ShardMetadata>,
 }
@@ -158,6 +88,8 @@ pub(crate) enum SlabForm {
     Sealed = 0,
     Open = 1,
     Run = 2,
+    /// A run of format 1, whose record starts at its first byte. It is never loaded in place.
+    RunWithoutMargin = 3,
 }
 
 impl ShardMetadata {
@@ -169,7 +101,15 @@ impl ShardMetadata {
 
 impl SlabMetadata {
     pub(crate) fn run_bytes(&self) -> u64 {
-        if self.form == SlabForm::Run { self.filled + RUN_MARGIN } else { 0 }
+        match self.form {
+            SlabForm::Run => self.filled + RUN_MARGIN,
+            SlabForm::RunWithoutMargin => self.filled,
+            SlabForm::Sealed | SlabForm::Open => 0,
+        }
+    }
+
+    fn is_run(&self) -> bool {
+        matches!(self.form, SlabForm::Run | SlabForm::RunWithoutMargin)
     }
 
     pub(crate) fn is_alive(&self, record: u32) -> bool {
@@ -179,7 +119,9 @@ impl SlabMetadata {
     /// Bytes that the slab counts towards the memory limit.
     pub(crate) fn cost(&self, slab_bytes: u64) -> u64 {
         match self.form {
-            SlabForm::Run => self.run_bytes().next_multiple_of(crate::memory::PAGE_BYTES),
+            SlabForm::Run | SlabForm::RunWithoutMargin => {
+                self.run_bytes().next_multiple_of(crate::memory::PAGE_BYTES)
+            }
             SlabForm::Sealed | SlabForm::Open => slab_bytes,
         }
     }
@@ -211,33 +153,22 @@ impl SlabMetadata {
     /// The range of slab numbers that it occupies.
     pub(crate) fn extent(&self, slab_bytes: u64) -> Range<u64> {
         let first = u64::from(self.number.0);
-        let slabs =
-            if self.form == SlabForm::Run { run_slabs(self.run_bytes(), slab_bytes) } else { 1 };
+        let slabs = if self.is_run() { run_slabs(self.run_bytes(), slab_bytes) } else { 1 };
         first..first + u64::from(slabs)
     }
 }
 
-/// The label of the memory file with this identity.
-pub(crate) fn label(identity: Identity) -> [u8; LABEL_BYTES] {
-    let mut label = [0; LABEL_BYTES];
-    label[..8].copy_from_slice(&LABEL_MAGIC);
-    label[8..12].copy_from_slice(&FILE_FORMAT.to_le_bytes());
-    label[12..28].copy_from_slice(&identity);
-    label
-}
-
-/// The identity in a label.
-pub(crate) fn identity_of(label: &[u8; LABEL_BYTES]) -> Identity {
-    label[12..28].try_into().expect("sixteen bytes")
-}
-
 impl Metadata {
-    /// Serializes the metadata.
+    /// The label of the memory file that this metadata describes.
+    pub(crate) fn label(&self) -> [u8; LABEL_BYTES] {
+        self.format.label(self.identity)
+    }
+
+    /// Serializes metadata of the current format.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&MAGIC);
-        let format = if self.seed.is_some() { FORMAT } else { FORMAT_WITHOUT_SEED };
-        out.extend_from_slice(&format.to_le_bytes());
+        out.extend_from_slice(&(self.format as u32).to_le_bytes());
         out.extend_from_slice(&RECORD_FORMAT.to_le_bytes());
         out.extend_from_slice(&[0; UNCOVERED_BYTES - 16]);
         out.extend_from_slice(&self.identity);
@@ -259,15 +190,7 @@ impl Metadata {
     /// Parses and validates metadata. Never panics, whatever the bytes are.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, LoadRefusal> {
         let mut decoder = Decoder(bytes);
-        let magic = decoder.bytes(8).ok_or(LoadRefusal::UnknownFormat)?;
-        if magic != MAGIC {
-            return Err(LoadRefusal::UnknownFormat);
-        }
-        let (format, record_format) = (decoder.u32()?, decoder.u32()?);
-        let has_seed = format != FORMAT_WITHOUT_SEED;
-        if (has_seed && format != FORMAT) || record_format != RECORD_FORMAT {
-            return Err(LoadRefusal::Format { format, record_format });
-        }
+        let format = Format::decode(&mut decoder)?;
         let (length, crc) = (decoder.u64()?, decoder.u32()?);
         if length != bytes.len() as u64 {
             return Err(LoadRefusal::Corrupted);
@@ -279,24 +202,22 @@ impl Metadata {
             decoder.bytes(16).ok_or(LoadRefusal::Corrupted)?.try_into().expect("sixteen bytes");
         let (arena_bytes, slab_bytes, shards) =
             (decoder.u64()?, u64::from(decoder.u32()?), decoder.u32()?);
-        let (seed, lost) =
-            if has_seed { (Some(HashSeed(decoder.u128()?)), decoder.u64()?) } else { (None, 0) };
+        let (seed, lost) = match format {
+            Format::Current => (Some(HashSeed(decoder.u128()?)), decoder.u64()?),
+            Format::WithoutSeed => (None, 0),
+            Format::First => format::skip_free_space(&mut decoder).map(|()| (None, 0))?,
+        };
         if shards == 0 || shards > u32::from(SHARDS_MAX) {
             return Err(LoadRefusal::Inconsistent("the number of shards"));
         }
         let shards = (0..shards)
-            .map(|_| ShardMetadata::decode(&mut decoder))
+            .map(|_| ShardMetadata::decode(&mut decoder, format))
             .collect::<Result<Vec<_>, _>>()?;
-        let metadata = Self { identity, arena_bytes, slab_bytes, seed, lost, shards };
+        let metadata = Self { format, identity, arena_bytes, slab_bytes, seed, lost, shards };
         if !decoder.0.is_empty() {
             return Err(LoadRefusal::Inconsistent("bytes after the last shard"));
         }
         metadata.check()?;
-        // In the previous format large records may start at other offsets.
-        let mut slabs = metadata.shards.iter().flat_map(|shard| &shard.slabs);
-        if !has_seed && slabs.any(|slab| slab.form == SlabForm::Run) {
-            return Err(LoadRefusal::Format { format, record_format });
-        }
         Ok(metadata)
     }
 
@@ -318,7 +239,7 @@ impl Metadata {
             let mut opened = [[false; TTL_CLASSES]; 2];
             for slab in &shard.slabs {
                 slab.check(self.slab_bytes)?;
-                if slab.form == SlabForm::Run {
+                if slab.is_run() {
                     continue;
                 }
                 let opened = &mut opened[slab.queue as usize][slab.class];
@@ -399,19 +320,20 @@ impl ShardMetadata {
         }
     }
 
-    fn decode(decoder: &mut Decoder<'_>) -> Result<Self, LoadRefusal> {
+    fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Self, LoadRefusal> {
         let (position, flushed) = (Version(decoder.u64()?), Version(decoder.u64()?));
         let flush_at = Some(Seconds(decoder.u32()?)).filter(|at| at.0 != 0);
         let prices = [decoder.u64()?, decoder.u64()?, decoder.u64()?];
         let count = decoder.u32()?;
-        let slabs =
-            (0..count).map(|_| SlabMetadata::decode(decoder)).collect::<Result<Vec<_>, _>>()?;
+        let slabs = (0..count)
+            .map(|_| SlabMetadata::decode(decoder, format))
+            .collect::<Result<Vec<_>, _>>()?;
         Ok(Self { position, flushed, flush_at, prices, slabs })
     }
 }
 
 impl SlabMetadata {
-    fn decode(decoder: &mut Decoder<'_>) -> Result<Self, LoadRefusal> {
+    fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Self, LoadRefusal> {
         let number = SlabNumber(decoder.u32()?);
         let &[queue, class, form, _] = decoder.bytes(4).ok_or(LoadRefusal::Corrupted)? else {
             return Err(LoadRefusal::Corrupted);
@@ -424,7 +346,7 @@ impl SlabMetadata {
         let form = match form {
             0 => SlabForm::Sealed,
             1 => SlabForm::Open,
-            2 => SlabForm::Run,
+            2 => format.run_form()?,
             _ => return Err(LoadRefusal::Inconsistent("the form of a slab")),
         };
         let (filled, records, crc) = (decoder.u64()?, decoder.u32()?, decoder.u32()?);
@@ -436,10 +358,12 @@ impl SlabMetadata {
     fn check(&self, slab_bytes: u64) -> Result<(), LoadRefusal> {
         let most = match self.form {
             // A record has its key, flags and CAS in addition to the value.
-            SlabForm::Run => u64::from(ITEM_BYTES_MAX) + u64::from(SLAB_BYTES_MIN),
+            SlabForm::Run | SlabForm::RunWithoutMargin => {
+                u64::from(ITEM_BYTES_MAX) + u64::from(SLAB_BYTES_MIN)
+            }
             SlabForm::Sealed | SlabForm::Open => slab_bytes,
         };
-        let is_run_of_one = self.form != SlabForm::Run || (self.records == 1 && self.filled > 0);
+        let is_run_of_one = !self.is_run() || (self.records == 1 && self.filled > 0);
         let fits =
             self.filled <= most && u64::from(self.records) * HEADER_BYTES as u64 <= self.filled;
         let surplus = self.live.last().map_or(0, |last| match self.records % 8 {

@@ -21,7 +21,10 @@ use crate::engine::{Contents, Engine, OpenError, build, check, reserve};
 use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, SLAB_BYTES_MAX};
 use crate::memory::Arena;
-use crate::metadata::{LoadRefusal, LoadSummary, Metadata, identity_of, label};
+use crate::metadata::{
+    Format, LoadRefusal, LoadSummary, Metadata, UnsupportedFormat, check_formats, identity_of,
+    label,
+};
 use crate::shard::Shard;
 use crate::shared::EngineOptions;
 use crate::time::Now;
@@ -67,6 +70,9 @@ impl Engine {
     /// [`Engine::save`] from when the file was last used. Before this call, the caller must make
     /// sure that no later start uses the same metadata. One thread per shard reads all records;
     /// these threads have ended when this returns.
+    ///
+    /// A file of an earlier release is converted. A file that can't be loaded is emptied, so call
+    /// [`Engine::check_formats`] first to preserve the file of a newer release.
     pub fn open_in_file(
         options: &EngineOptions,
         readers_max: u16,
@@ -98,6 +104,15 @@ impl Engine {
         Ok((engine, shards, outcome))
     }
 
+    /// Checks that this release can read the formats of a memory file and its metadata. The first
+    /// 64 bytes of each are enough. Empty, truncated and corrupted files pass: no release can load
+    /// them.
+    ///
+    /// Errors: one of them has a newer format, or `metadata` was not written by [`Engine::save`].
+    pub fn check_formats(file: &[u8], metadata: Option<&[u8]>) -> Result<(), UnsupportedFormat> {
+        check_formats(file, metadata)
+    }
+
     /// Returns the hash seed of the node that saved this metadata, if it is readable and contains
     /// one. With the same seed [`Engine::open_in_file`] leaves the records in place; with another
     /// one it copies them.
@@ -127,6 +142,7 @@ impl Engine {
         });
         shared.arena.flush()?;
         let metadata = Metadata {
+            format: Format::Current,
             identity: identity_of(&shared.arena.label()),
             arena_bytes: shared.arena.bytes(),
             slab_bytes: shared.slab_bytes,

@@ -26,14 +26,22 @@ fn metadata() -> Metadata {
         slabs,
     };
     let (arena_bytes, slab_bytes, seed) = (64 * 4096, 4096, Some(HashSeed(5 << 100)));
-    Metadata { identity: [3; 16], arena_bytes, slab_bytes, seed, lost: 6, shards: vec![shard] }
+    Metadata {
+        format: Format::Current,
+        identity: [3; 16],
+        arena_bytes,
+        slab_bytes,
+        seed,
+        lost: 6,
+        shards: vec![shard],
+    }
 }
 
 #[test]
 fn metadata_survives_encoding() {
     assert_eq!(Metadata::decode(&metadata().encode()), Ok(metadata()));
-    let mut former = Metadata { seed: None, lost: 0, ..metadata() };
-    let refusal = LoadRefusal::Format { format: FORMAT_WITHOUT_SEED, record_format: RECORD_FORMAT };
+    let mut former = Metadata { format: Format::WithoutSeed, seed: None, lost: 0, ..metadata() };
+    let refusal = LoadRefusal::Format { format: 2, record_format: RECORD_FORMAT };
     assert_eq!(Metadata::decode(&former.encode()), Err(refusal), "it has a large record");
     former.shards[0].slabs.retain(|slab| slab.form != SlabForm::Run);
     assert_eq!(Metadata::decode(&former.encode()), Ok(former));

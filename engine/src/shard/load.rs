@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::hash::KeyHash;
 use crate::marks::Marks;
-use crate::metadata::{LoadRefusal, LoadSummary, ShardMetadata, SlabForm, SlabMetadata};
+use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabForm, SlabMetadata};
 use crate::record::{Location, ParsedRecord, RecordKind, RecordView, parse_without_checksum};
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
@@ -83,19 +83,20 @@ impl Shard {
     pub(crate) fn install_slabs(
         &mut self,
         slabs: &[&SlabMetadata],
-        slab_bytes: u64,
+        metadata: &Metadata,
         now: Now,
     ) -> Result<LoadSummary, LoadRefusal> {
         let shared = &*Arc::clone(&self.shared);
         let (mut loaded, mut waits_left) = (LoadSummary::default(), WAITS_MAX);
         for slab in slabs {
-            let bytes = slab.bytes(&shared.arena, slab_bytes);
+            let bytes = slab.bytes(&shared.arena, metadata.slab_bytes);
             let (mut at, mut record) = (0, 0);
             while at < bytes.len() && record < slab.records {
                 let received = parse_without_checksum(&bytes[at..]);
-                let received = received
+                let mut received = received
                     .map_err(|reason| LoadRefusal::Record { slab: slab.number.0, reason })?;
                 if slab.is_alive(record) {
+                    received.draft.access = metadata.format.access(received.draft.access, now);
                     loaded =
                         loaded.plus(self.install_saved(shared, &received, &mut waits_left, now)?);
                 }

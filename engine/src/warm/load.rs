@@ -49,7 +49,7 @@ fn open(
 ) -> Result<Arena, LoadRefusal> {
     let refused = LoadRefusal::Mapping(size(options.memory_bytes));
     let mut arena = map(options, memory, size, false).map_err(|_| refused)?;
-    if arena.label() != label(metadata.identity) {
+    if arena.label() != metadata.label() {
         return Err(LoadRefusal::Identity);
     }
     arena.set_label(&label(memory.identity)).map_err(|_| refused)?;
@@ -168,7 +168,7 @@ fn install_stride(
     })?;
     let busy = AtomicUsize::new(count);
     let loaded = for_each_shard(shards, |_, shard| {
-        let loaded = shard.install_slabs(stride, metadata.slab_bytes, now);
+        let loaded = shard.install_slabs(stride, metadata, now);
         busy.fetch_sub(1, Ordering::Relaxed);
         // The others may need memory that this shard has to free.
         while busy.load(Ordering::Relaxed) > 0 {

@@ -10,7 +10,10 @@
 //!
 //! A start reads the metadata and deletes it durably before it touches the first record. If this
 //! process later crashes, the next one therefore finds no metadata and starts empty. Only a
-//! graceful stop preserves the records.
+//! graceful stop preserves the records. Files of a newer or unknown format prevent the start, and
+//! are not changed.
+
+mod formats;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -18,7 +21,9 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use ringcache_engine::{Engine, EngineOptions, HashSeed, MemoryFile, Shard, StartOutcome};
+use ringcache_engine::{
+    Engine, EngineOptions, HashSeed, MemoryFile, Shard, StartOutcome, UnsupportedFormat,
+};
 use ringcache_replication::history::ReplicationState;
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
@@ -29,6 +34,8 @@ use super::{ServeError, hash_seed, saved_state};
 use crate::files::{self, PRIVATE_MODE, PrivateFileError, Replacement, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
 
+/// The metadata has the name of the memory file, followed by this.
+const METADATA_SUFFIX: &str = ".meta";
 /// Size of the blocks that `st_blocks` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -45,6 +52,18 @@ pub enum MemoryFileError {
         free: u64,
         /// Bytes needed for `-m`.
         needed: u64,
+    },
+    /// The file or its metadata has a newer or unknown format.
+    #[error(
+        "{reason}. Nothing was changed: start the release that wrote the file, or delete {file} \
+         and {file}{METADATA_SUFFIX} to start with an empty cache",
+        file = file.display()
+    )]
+    Format {
+        /// The format that was found, and those that this release reads.
+        reason: UnsupportedFormat,
+        /// The memory file.
+        file: PathBuf,
     },
     /// A system call failed.
     #[error("{0}")]
@@ -94,13 +113,17 @@ impl LockedMemoryFile {
     /// Opens and locks the file at `path`.
     ///
     /// Errors: the path does not exist or is not a regular file; another process or user owns the
-    /// file; the file system has less than `needed` bytes free.
+    /// file; it has a newer or unknown format; the file system has less than `needed` bytes free.
     pub(super) fn lock(path: &Path, needed: u64) -> Result<Self, ServeError> {
         let lock = || -> Result<Self, MemoryFileError> {
             // A daemon changes its working directory before it writes the metadata.
             let absolute = std::path::absolute(path)?;
             let file = open_locked(&absolute, needed)?;
-            Ok(Self { path: path.to_owned(), metadata: with_suffix(&absolute, ".meta"), file })
+            Ok(Self {
+                path: path.to_owned(),
+                metadata: with_suffix(&absolute, METADATA_SUFFIX),
+                file,
+            })
         };
         lock().map_err(|source| ServeError::MemoryFile { path: path.display().to_string(), source })
     }
@@ -126,7 +149,8 @@ impl LockedMemoryFile {
         let (engine, shards, outcome) =
             Engine::open_in_file(options, options.shards, memory, saved, clock.now())?;
         let is_loaded = matches!(outcome, StartOutcome::Loaded(_));
-        log_outcome(&path, outcome);
+        let evictions = shards.iter().map(|shard| engine.stats(shard.id()).evictions).sum();
+        log_outcome(&path, outcome, evictions);
         let replication_state = replication_state.filter(|_| is_loaded).unwrap_or_default();
         Ok(InitialState {
             engine,
@@ -166,7 +190,7 @@ impl OpenMemoryFile {
     }
 }
 
-fn log_outcome(path: &Path, outcome: StartOutcome) {
+fn log_outcome(path: &Path, outcome: StartOutcome, evictions: u64) {
     let file = path.display();
     match outcome {
         StartOutcome::Empty => tracing::info!(%file, "no saved records: the cache starts empty"),
@@ -186,6 +210,10 @@ fn log_outcome(path: &Path, outcome: StartOutcome) {
                 expired,
                 "loaded the records of an earlier process"
             );
+            let dropped = loaded.lost + evictions;
+            if dropped > 0 {
+                tracing::warn!(%file, dropped, "saved records do not fit into the memory of -m");
+            }
         }
     }
 }
@@ -196,6 +224,7 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
     if file.metadata()?.mode() & 0o077 == 0 {
         return Ok(file);
     }
+    formats::check(path, &file)?;
     // A process that has opened the file keeps its access even if the mode changes.
     tracing::warn!(
         file = %path.display(),
@@ -209,6 +238,7 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
 fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
     let file = open_private(path)?;
     files::lock(&file)?;
+    formats::check(path, &file)?;
     let allocated = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
     match sys::free_bytes(file.as_fd())? {
         Some(free) if free + allocated < needed => {
@@ -238,10 +268,14 @@ fn take_metadata(path: &Path, file: &File) -> Result<Option<Vec<u8>>, MemoryFile
     }
 }
 
+/// Opens the metadata without waiting for a pipe or following a link.
+fn open_metadata(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)
+}
+
 /// Reads the metadata of a memory file with `memory_bytes` bytes.
 fn read_metadata(path: &Path, memory_bytes: u64) -> io::Result<Vec<u8>> {
-    let flags = libc::O_NONBLOCK | libc::O_NOFOLLOW;
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    let file = open_metadata(path)?;
     let metadata = file.metadata()?;
     let bytes_max = METADATA_BYTES_MIN.max(memory_bytes / 64);
     if !metadata.is_file() || metadata.len() > bytes_max {

@@ -6,23 +6,30 @@
 //! +------------+-------------------+----------------+---------------------
 //! | u32 length | replication state | CRC32C of both | engine metadata ...
 //! +------------+-------------------+----------------+---------------------
+//!
+//! state   history u128, hash seed u128, zero 9 bytes, number of shards u16; then the shards
+//! shard   position u64, reached u64
 //! ```
 //!
-//! The replication state is encoded as the [`FollowRequest`] message that a replica sends to its
-//! primary.
+//! Little-endian. Before metadata of format 1, the state has no seed.
 
 use std::time::Duration;
 
-use ringcache_engine::Shard;
-use ringcache_replication::history::ReplicationState;
+use ringcache_engine::{HashSeed, Shard, Version};
+use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::Roles;
 use ringcache_replication::state::Replication;
-use ringcache_replication::wire::message::FollowRequest;
 
 /// How long to wait for the replication thread to return its state. That thread may have a low
 /// priority, and without its state the next start needs a full copy.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+/// The magic and the version with which metadata of format 1 starts.
+const FIRST_METADATA: &[u8] = b"RINGBOOK\x01\0\0\0";
+const ZERO_BYTES: usize = 9;
+/// The seed of a state whose keys were hashed by an earlier function. It differs from the seed of
+/// every node, so that the offsets of its shards are never applied to today's shards.
+const UNSEEDED: HashSeed = HashSeed(u128::from_le_bytes(*b"XXH3 has no seed"));
 
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
@@ -41,7 +48,7 @@ pub(super) fn of(replication: Option<&Replication>, shards: &[Shard]) -> Replica
 
 /// Encodes the state with its length and checksum.
 pub(super) fn to_bytes(state: ReplicationState) -> Vec<u8> {
-    let state = FollowRequest { state, ..FollowRequest::default() }.to_bytes();
+    let state = encode(&state);
     let mut bytes = (state.len() as u32).to_le_bytes().to_vec();
     bytes.extend_from_slice(&state);
     bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
@@ -60,8 +67,38 @@ fn read(bytes: &[u8]) -> Option<(ReplicationState, &[u8])> {
     let (head, rest) = bytes.split_at_checked(length.checked_add(4)?)?;
     let (checksum, metadata) = rest.split_first_chunk()?;
     let is_intact = crc32c::crc32c(head) == u32::from_le_bytes(*checksum);
-    let state = || FollowRequest::parse(&head[4..]).map(|follow| follow.state).unwrap_or_default();
+    let state = || decode(&head[4..], !metadata.starts_with(FIRST_METADATA)).unwrap_or_default();
     is_intact.then(|| (state(), metadata))
+}
+
+fn encode(state: &ReplicationState) -> Vec<u8> {
+    let mut bytes = [state.history.0.to_le_bytes(), state.seed.0.to_le_bytes()].concat();
+    bytes.extend_from_slice(&[0; ZERO_BYTES]);
+    bytes.extend_from_slice(&(state.offsets.len() as u16).to_le_bytes());
+    for offset in &state.offsets {
+        bytes.extend_from_slice(&offset.position.0.to_le_bytes());
+        bytes.extend_from_slice(&offset.reached.0.to_le_bytes());
+    }
+    bytes
+}
+
+/// The length does not tell whether there is a seed, because a shard has 16 bytes too.
+fn decode(mut bytes: &[u8], has_seed: bool) -> Option<ReplicationState> {
+    let history = HistoryId(u128::from_le_bytes(take(&mut bytes)?));
+    let seed = if has_seed { HashSeed(u128::from_le_bytes(take(&mut bytes)?)) } else { UNSEEDED };
+    take::<ZERO_BYTES>(&mut bytes)?;
+    let shards = u16::from_le_bytes(take(&mut bytes)?);
+    let mut version = || take(&mut bytes).map(u64::from_le_bytes).map(Version);
+    let offsets =
+        (0..shards).map(|_| Some(ShardOffset { position: version()?, reached: version()? }));
+    let offsets = offsets.collect::<Option<_>>()?;
+    bytes.is_empty().then_some(ReplicationState { history, offsets, seed })
+}
+
+fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Option<[u8; BYTES]> {
+    let (taken, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*taken)
 }
 
 #[cfg(test)]

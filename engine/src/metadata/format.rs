@@ -1,0 +1,142 @@
+//! The versions of a memory file and its metadata, and how the earlier ones differ.
+//!
+//! Format 1 differs from the current one as follows:
+//!
+//! - Its header has no seed and no count of lost records. Lists of the free space follow it: 26
+//!   lists of slab numbers (count u32, numbers u32), then one of ranges (count u32, 2 x u32 each).
+//! - Keys were hashed by another function, so all records are installed again.
+//! - A large record starts at the first byte of its run.
+//! - The time of a record's last access is Unix time. So are all expiry times, which need no
+//!   conversion.
+//! - The label of the file has version 1.
+
+use std::fmt;
+
+use super::{Decoder, Identity, LoadRefusal, SlabForm};
+use crate::memory::LABEL_BYTES;
+use crate::time::Now;
+
+pub(super) const MAGIC: [u8; 8] = *b"RINGBOOK";
+const LABEL_MAGIC: [u8; 8] = *b"RINGMEMO";
+/// Version of the memory file's format.
+const FILE_FORMAT: u32 = 2;
+const FIRST_FILE_FORMAT: u32 = 1;
+/// Version of the record's format (docs/memory.md).
+pub(super) const RECORD_FORMAT: u32 = 1;
+/// Format 1 lists warm slabs, cold slabs, and 24 classes of runs.
+const FIRST_FREE_LISTS: usize = 26;
+/// The bits of a record's access word that contain the time, in all formats.
+const ACCESS_SECONDS_MASK: u32 = (1 << 27) - 1;
+
+/// Version of the metadata format. No checksum covers it, so any two versions differ in two bits: a
+/// single bit flip cannot turn one into another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    First = 1,
+    /// Like the current one without the seed and the count of lost records. No release wrote it.
+    WithoutSeed = 2,
+    Current = 4,
+}
+
+/// A memory file or its metadata has a format that this release can't read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum UnsupportedFormat {
+    /// The memory file has this version.
+    #[error(
+        "it has format {0}, but this version reads formats {FIRST_FILE_FORMAT} to {FILE_FORMAT}"
+    )]
+    File(u32),
+    /// The metadata is refused with [`LoadRefusal::Format`] or [`LoadRefusal::UnknownFormat`].
+    #[error(transparent)]
+    Metadata(LoadRefusal),
+}
+
+/// Names the released formats of the metadata in error messages.
+pub(super) struct ReadableFormats;
+
+impl fmt::Display for ReadableFormats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (first, current) = (Format::First as u32, Format::Current as u32);
+        write!(f, "formats {first}.{RECORD_FORMAT} and {current}.{RECORD_FORMAT}")
+    }
+}
+
+impl Format {
+    /// Reads the magic and the versions with which all metadata starts.
+    pub(super) fn decode(decoder: &mut Decoder<'_>) -> Result<Self, LoadRefusal> {
+        if decoder.bytes(MAGIC.len()) != Some(&MAGIC) {
+            return Err(LoadRefusal::UnknownFormat);
+        }
+        let (format, record_format) = (decoder.u32()?, decoder.u32()?);
+        [Self::First, Self::WithoutSeed, Self::Current]
+            .into_iter()
+            .find(|known| *known as u32 == format && record_format == RECORD_FORMAT)
+            .ok_or(LoadRefusal::Format { format, record_format })
+    }
+
+    /// The layout of large records.
+    pub(super) fn run_form(self) -> Result<SlabForm, LoadRefusal> {
+        match self {
+            Self::First => Ok(SlabForm::RunWithoutMargin),
+            // It was written with and without a margin.
+            Self::WithoutSeed => {
+                Err(LoadRefusal::Format { format: self as u32, record_format: RECORD_FORMAT })
+            }
+            Self::Current => Ok(SlabForm::Run),
+        }
+    }
+
+    /// Converts the access word of a saved record to the steady clock.
+    pub(crate) fn access(self, saved: u32, now: Now) -> u32 {
+        if self != Self::First {
+            return saved;
+        }
+        let seconds = saved.wrapping_sub(now.wall.0).wrapping_add(now.seconds.0);
+        saved & !ACCESS_SECONDS_MASK | seconds & ACCESS_SECONDS_MASK
+    }
+
+    /// The label of a memory file whose metadata has this format.
+    pub(super) fn label(self, identity: Identity) -> [u8; LABEL_BYTES] {
+        let version = if self == Self::First { FIRST_FILE_FORMAT } else { FILE_FORMAT };
+        let mut label = [0; LABEL_BYTES];
+        label[..8].copy_from_slice(&LABEL_MAGIC);
+        label[8..12].copy_from_slice(&version.to_le_bytes());
+        label[12..28].copy_from_slice(&identity);
+        label
+    }
+}
+
+/// The label of the memory file with this identity.
+pub(crate) fn label(identity: Identity) -> [u8; LABEL_BYTES] {
+    Format::Current.label(identity)
+}
+
+/// The identity in a label.
+pub(crate) fn identity_of(label: &[u8; LABEL_BYTES]) -> Identity {
+    label[12..28].try_into().expect("sixteen bytes")
+}
+
+/// Skips the lists of format 1. The free space follows from the slabs that are in use.
+pub(super) fn skip_free_space(decoder: &mut Decoder<'_>) -> Result<(), LoadRefusal> {
+    for entry_bytes in [4; FIRST_FREE_LISTS].into_iter().chain([8]) {
+        let bytes = (decoder.u32()? as usize).saturating_mul(entry_bytes);
+        decoder.bytes(bytes).ok_or(LoadRefusal::Corrupted)?;
+    }
+    Ok(())
+}
+
+/// Implements [`Engine::check_formats`](crate::Engine::check_formats).
+pub(crate) fn check_formats(file: &[u8], metadata: Option<&[u8]>) -> Result<(), UnsupportedFormat> {
+    let metadata = metadata.filter(|metadata| !MAGIC.starts_with(metadata));
+    match metadata.map(|metadata| Format::decode(&mut Decoder(metadata))) {
+        None | Some(Ok(_) | Err(LoadRefusal::Corrupted)) => {}
+        Some(Err(refusal)) => return Err(UnsupportedFormat::Metadata(refusal)),
+    }
+    match file.strip_prefix(&LABEL_MAGIC).map(|rest| Decoder(rest).u32()) {
+        Some(Ok(version)) if !(FIRST_FILE_FORMAT..=FILE_FORMAT).contains(&version) => {
+            Err(UnsupportedFormat::File(version))
+        }
+        _ => Ok(()),
+    }
+}
