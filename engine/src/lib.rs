@@ -10,6 +10,12 @@
 //! *follower* is any consumer of a shard's log, such as a replica or a backup, and the *owner* of a
 //! shard is the thread that writes it.
 //!
+//! **The hash seed belongs to the process, and is zero unless you set it.** All engines of a
+//! process share it. Anyone who knows it can choose keys that collide and evict each other, so call
+//! [`HashSeed::set_own`] with a random value before the first key is hashed.
+//!
+//! Public items stay available in later releases; `docs/compatibility.md` has the details.
+//!
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!
 //! ```text
@@ -22,6 +28,7 @@
 //! shard                                            the only writer of a part of the data
 //! log slot_cursor digest repeat copy clear         records for other nodes and for files
 //! engine warm                                      opening a node's memory, and warm restarts
+//! deprecated                                       the names of earlier releases
 //! ```
 
 pub mod hash;
@@ -34,6 +41,7 @@ pub mod write;
 
 mod clear;
 mod copy;
+mod deprecated;
 mod digest;
 mod engine;
 mod expiry;
@@ -59,6 +67,8 @@ mod warm;
 
 pub use clear::ClearCursor;
 pub use copy::{Authority, SweepCursor};
+#[allow(deprecated)]
+pub use deprecated::*;
 pub use digest::{Cut, RecordDigest, SlotDigest, SlotDigests, SlotSet};
 pub use engine::{Engine, OpenError};
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
