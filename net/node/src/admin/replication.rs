@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
-use ringcache_engine::{RecordDigest, Version};
+use ringcache_engine::{Now, RecordDigest, Version};
 use ringcache_monitor::admin::ProgressLine;
 use ringcache_replication::counters::{SenderCounters, Totals};
 use ringcache_replication::guarantee::{AckMode, Guarantee};
@@ -136,8 +136,9 @@ impl ReplicationCommands {
         let replication = &*self.local.replication;
         let histories = replication.histories().clone();
         let at = self.local.shared.began.elapsed();
+        let now = self.local.shared.clock.now();
         let links: Vec<Value> =
-            replication.links.all().iter().map(|entry| describe_link(entry, at)).collect();
+            replication.links.all().iter().map(|entry| describe_link(entry, at, now)).collect();
         let state = self.state();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
         let followed = (state.history != HistoryId::NONE).then(|| state.history.to_string());
@@ -158,6 +159,7 @@ impl ReplicationCommands {
             "followed_history": followed,
             "former_history": histories.former.map(|former| former.history.to_string()),
             "position": position.map(|position| position.0.to_string()),
+            "position_age_ms": position.and_then(|position| age_millis(position, now)),
             "positions": positions,
             "refuses_empty_primary": replication.refuses_empty(),
             "links": links,
@@ -349,7 +351,14 @@ fn describe_report(report: &Report) -> Value {
     })
 }
 
-fn describe_link(entry: &LinkInfo, at: Duration) -> Value {
+/// The time since the write at `position`, if there was one. It compares the wall clocks of two
+/// nodes, and grows while the primary has no writes, so it does not measure lag.
+fn age_millis(position: Version, now: Now) -> Option<u64> {
+    let written = position.unix_millis();
+    (written > Version::ZERO.unix_millis()).then(|| now.unix_millis.saturating_sub(written))
+}
+
+fn describe_link(entry: &LinkInfo, at: Duration, now: Now) -> Value {
     match entry {
         LinkInfo::Sender { node, address, shard, counters } => json!({
             "link": "replica",
@@ -380,12 +389,14 @@ fn describe_link(entry: &LinkInfo, at: Duration) -> Value {
             "sent_bytes": counters.sent_bytes.value(),
         }),
         LinkInfo::Receiver { node, address, shard, counters, .. } => {
+            let position = Version(counters.position.load(Ordering::Relaxed));
             json!({
                 "link": "primary",
                 "node": format!("{node:032x}"),
                 "address": address,
                 "shard": shard,
-                "position": counters.position.load(Ordering::Relaxed).to_string(),
+                "position": position.0.to_string(),
+                "position_age_ms": age_millis(position, now),
                 "copying": counters.copying.load(Ordering::Relaxed) != 0,
                 "applied": counters.applied.value(),
                 "no_memory": counters.no_memory.value(),
