@@ -80,12 +80,13 @@ impl BackupHeader {
             return Err(FileFault::Foreign);
         }
         let damaged = || Damage::Header.at(0);
-        let fixed = file.get(..HEADER_FIXED_BYTES).ok_or_else(damaged)?;
-        match u16_at(fixed, 8) {
+        // Everything after the version may differ in a newer format, including the header's size.
+        match u16_at(file.get(..10).ok_or_else(damaged)?, 8) {
             0 => return Err(damaged()),
             format if format > FORMAT => return Err(FileFault::Newer(format)),
             _ => {}
         }
+        let fixed = file.get(..HEADER_FIXED_BYTES).ok_or_else(damaged)?;
         let shards = u16_at(fixed, 52);
         let bytes = HEADER_FIXED_BYTES + usize::from(shards) * 8 + CRC_BYTES;
         let whole = file
@@ -356,6 +357,7 @@ mod tests {
         let mut bytes = header().encode();
         bytes[8] = 2;
         assert!(matches!(BackupHeader::decode(&bytes), Err(FileFault::Newer(2))));
+        assert!(matches!(BackupHeader::decode(&bytes[..10]), Err(FileFault::Newer(2))));
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub enum FileFault {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The file is not a backup.
-    #[error("not a backup of Ringcache")]
+    #[error("not a backup of Ringcache; this version reads up to format {}", format::FORMAT)]
     Foreign,
     /// The file has a newer format.
     #[error("written in format {0}; this version reads up to {max}", max = format::FORMAT)]

@@ -1,21 +1,42 @@
 //! The checkpoint file, in which a pipeline saves the position to resume from.
+//!
+//! It is a JSON object. Format 1 has no field `format`; every later format must have it.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::error::{ErrorContext, Result};
 
+/// The format that this release reads and writes.
+const FORMAT: u64 = 1;
+
 /// The positions of the source and the target after the same batch.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Checkpoint {
     /// The fingerprint of the configuration that the positions belong to.
     pub(crate) fingerprint: u64,
     pub(crate) source: Option<Value>,
     pub(crate) target: Option<Value>,
+}
+
+impl Checkpoint {
+    /// Errors: the bytes have a newer or unknown format.
+    fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let unknown =
+            |error| format!("unknown format ({error}); this version reads format {FORMAT}");
+        let mut fields: Map<String, Value> = serde_json::from_slice(bytes).map_err(unknown)?;
+        match fields.remove("format") {
+            Some(format) if format != FORMAT => {
+                Err(format!("it has format {format}, but this version reads format {FORMAT}"))
+            }
+            _ => serde_json::from_value(fields.into()).map_err(unknown),
+        }
+    }
 }
 
 /// A pipeline's checkpoint file, locked against other processes.
@@ -42,7 +63,7 @@ impl CheckpointFile {
         let context = format!("cannot read {} (--restart discards it)", self.path.display());
         match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            bytes => serde_json::from_slice(&bytes.or_stop(&context)?).or_stop(&context),
+            bytes => Checkpoint::decode(&bytes.or_stop(&context)?).map(Some).or_stop(&context),
         }
     }
 
