@@ -67,6 +67,8 @@ mod peers;
 mod placement;
 /// A proxy that cuts links and corrupts their data.
 mod proxy;
+/// The files and names of earlier releases.
+mod released;
 /// `ringctl` from another machine.
 mod remote_operators;
 /// Primaries and replicas: equal copies, promotions, semi-synchronous writes, and invalid

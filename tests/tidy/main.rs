@@ -7,6 +7,7 @@ mod dependencies;
 mod layers;
 mod names;
 mod pages;
+mod promises;
 
 use std::fs;
 use std::path::{Path, PathBuf};

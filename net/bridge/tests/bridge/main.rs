@@ -11,6 +11,7 @@ mod kafka;
 mod migrate;
 mod postgres;
 mod rabbitmq;
+mod released;
 mod sql;
 mod sql_kills;
 mod sql_speed;

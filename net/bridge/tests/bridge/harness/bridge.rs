@@ -1,5 +1,6 @@
 //! Starts `ringcache-bridge`, and checks how it exits.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use super::{Folder, Process};
@@ -9,8 +10,14 @@ pub struct Bridge {
 }
 
 impl Bridge {
+    /// The bridge that was just built, or the one in `RINGCACHE_TEST_BRIDGE`.
+    pub fn program() -> PathBuf {
+        let built = env!("CARGO_BIN_EXE_ringcache-bridge");
+        std::env::var_os("RINGCACHE_TEST_BRIDGE").unwrap_or(built.into()).into()
+    }
+
     pub fn command() -> Command {
-        Command::new(env!("CARGO_BIN_EXE_ringcache-bridge"))
+        Command::new(Self::program())
     }
 
     /// Starts `run` with this configuration. Bridges in one folder share their checkpoints.

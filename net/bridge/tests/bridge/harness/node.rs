@@ -1,9 +1,8 @@
 //! Starts `ringcached` as a single node or as a cluster.
 
-use std::path::Path;
 use std::process::Command;
 
-use super::{Client, Folder, Process, free_port, wait_for};
+use super::{Bridge, Client, Folder, Process, free_port, wait_for};
 
 pub struct Node {
     pub process: Process,
@@ -12,7 +11,7 @@ pub struct Node {
 }
 
 fn program(name: &str) -> Command {
-    let path = Path::new(env!("CARGO_BIN_EXE_ringcache-bridge")).with_file_name(name);
+    let path = Bridge::program().with_file_name(name);
     assert!(path.exists(), "{name} is not built: run `cargo build` first");
     Command::new(path)
 }
