@@ -13,7 +13,7 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use ringcache_replication::wire::frame::{self, FrameKind};
-use ringcache_replication::wire::greeting::{Greeting, Hello, Purpose};
+use ringcache_replication::wire::greeting::{Greeting, GreetingError, Hello, Purpose, versions};
 use ringcache_uring::driver::Outgoing;
 use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 use ringcache_uring::sys;
@@ -65,26 +65,51 @@ impl PeerStream {
         hello: Hello,
         credentials: &Credentials,
     ) -> io::Result<(Self, Hello)> {
-        let time = if is_urgent(hello.purpose) { CLUSTER_DIAL_TIME } else { LINK_DIAL_TIME };
+        let connect = || Self::connect(tunnel, address, hello.purpose, credentials);
+        let mut stream = connect()?;
+        match stream.greet(Greeting::dial(hello, credentials.secret.as_deref())) {
+            Ok(other) => Ok((stream, other)),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                let conflict = connect().ok().and_then(|stream| stream.probe_version(hello));
+                Err(conflict.map_or(error, io::Error::other))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Opens a connection that is ready for the greeting.
+    fn connect(
+        tunnel: &str,
+        address: &str,
+        purpose: Purpose,
+        credentials: &Credentials,
+    ) -> io::Result<Self> {
+        let time = if is_urgent(purpose) { CLUSTER_DIAL_TIME } else { LINK_DIAL_TIME };
         let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name has no address");
         for resolved in tunnel.to_socket_addrs()? {
             match TcpStream::connect_timeout(&resolved, time) {
                 Ok(socket) => {
                     let mut stream = Self::begin(socket)?;
-                    stream.set_acknowledge_timeout(hello.purpose)?;
+                    stream.set_acknowledge_timeout(purpose)?;
                     if let Some(certificates) = &credentials.tls {
                         let handshake =
                             Handshake::dial(certificates.dialling(), server_name(address)?);
                         stream.tls_handshake(handshake.map_err(io::Error::other)?)?;
                     }
-                    let other =
-                        stream.greet(Greeting::dial(hello, credentials.secret.as_deref()))?;
-                    return Ok((stream, other));
+                    return Ok(stream);
                 }
                 Err(error) => last_error = error,
             }
         }
         Err(last_error)
+    }
+
+    /// Finds out whether a node that closes connections without an answer has another version.
+    fn probe_version(mut self, hello: Hello) -> Option<GreetingError> {
+        let mut prefix = [0; versions::PREFIX_BYTES];
+        self.deadline = Some(Instant::now() + CLUSTER_DIAL_TIME);
+        self.write_all(&versions::probe(hello)).and_then(|()| self.read_exact(&mut prefix)).ok()?;
+        versions::check_prefix(&prefix).err()
     }
 
     /// Authenticates an accepted connection and returns the other node's introduction.
@@ -160,9 +185,13 @@ impl PeerStream {
                 let reason = "the other node closed the connection: see its log";
                 return Err(io::Error::new(ErrorKind::UnexpectedEof, reason));
             }
-            if let Some(other) =
-                greeting.handle_bytes(&buffer[..count]).map_err(io::Error::other)?
-            {
+            let outcome = greeting.handle_bytes(&buffer[..count]);
+            if let Err(GreetingError::Version(_)) = outcome {
+                // The other end may have closed already; the version is the better error.
+                let _ = self.write_all(&greeting.take_unsent());
+                self.hang_up();
+            }
+            if let Some(other) = outcome.map_err(io::Error::other)? {
                 self.write_all(&greeting.take_unsent())?;
                 greeting
                     .into_early()

@@ -13,6 +13,8 @@
 //! is zeros, which a node with a secret refuses. The proof authenticates the nodes, but only TLS
 //! protects the data that follows.
 
+pub mod versions;
+
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
@@ -96,9 +98,11 @@ pub enum GreetingError {
         "the other node speaks TLS, and this one has no certificate for it (--replication-tls-cert)"
     )]
     Encrypted,
-    /// The other node uses another version of the protocol.
+    /// The other end uses another version of the protocol.
     #[error(
-        "the other node uses version {0} of the replication protocol, this one uses {LINK_VERSION}"
+        "the other end uses version {0} of the replication protocol, but this program uses version \
+         {LINK_VERSION}: {step}",
+        step = versions::upgrade_step(*.0)
     )]
     Version(u16),
     /// The purpose is unknown, perhaps of a later version.
@@ -120,9 +124,13 @@ pub enum GreetingError {
 
 impl Hello {
     fn to_bytes(self) -> [u8; HELLO_BYTES] {
+        self.to_bytes_of(LINK_VERSION)
+    }
+
+    fn to_bytes_of(self, version: u16) -> [u8; HELLO_BYTES] {
         let mut bytes = Vec::with_capacity(HELLO_BYTES);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&LINK_VERSION.to_le_bytes());
+        bytes.extend_from_slice(&version.to_le_bytes());
         bytes.extend_from_slice(&[0; 2]);
         bytes.extend_from_slice(&self.node.to_le_bytes());
         bytes.extend_from_slice(&self.incarnation.to_le_bytes());
@@ -135,13 +143,6 @@ impl Hello {
     }
 
     fn parse(bytes: &[u8; HELLO_BYTES]) -> Result<Self, GreetingError> {
-        if bytes[..8] != MAGIC {
-            return Err(GreetingError::Foreign);
-        }
-        let version = u16::from_le_bytes([bytes[8], bytes[9]]);
-        if version != LINK_VERSION {
-            return Err(GreetingError::Version(version));
-        }
         let (front, crc) = bytes.split_at(HELLO_BYTES - 4);
         if crc32c::crc32c(front).to_le_bytes() != crc {
             return Err(GreetingError::Damaged);
@@ -208,20 +209,20 @@ impl Greeting {
     }
 
     /// Processes received bytes. Returns the other side's hello when the handshake is complete.
-    /// Even then, [`Greeting::take_unsent`] may have bytes that must be sent.
+    /// Even then, [`Greeting::take_unsent`] may have bytes that must be sent. So may it after
+    /// [`GreetingError::Version`]: they tell the other side this one's version.
     pub fn handle_bytes(&mut self, bytes: &[u8]) -> Result<Option<Hello>, GreetingError> {
         self.received.extend_from_slice(bytes);
         if self.other.is_none() {
             if is_tls(&self.received) {
                 return Err(GreetingError::Encrypted);
             }
-            let Some(hello) = self.received.first_chunk::<HELLO_BYTES>() else {
-                // A program that is not a node may never send a whole hello, so its first bytes are
-                // checked at once.
-                let known = self.received.len().min(MAGIC.len());
-                let is_foreign = self.received[..known] != MAGIC[..known];
-                return if is_foreign { Err(GreetingError::Foreign) } else { Ok(None) };
-            };
+            versions::check_prefix(&self.received).inspect_err(|error| {
+                if !self.is_dialer && matches!(error, GreetingError::Version(_)) {
+                    self.unsent = [&self.own.to_bytes()[..], &[0; PROOF_BYTES]].concat();
+                }
+            })?;
+            let Some(hello) = self.received.first_chunk::<HELLO_BYTES>() else { return Ok(None) };
             let hello = Hello::parse(hello)?;
             self.check(&hello)?;
             self.received.drain(..HELLO_BYTES);
@@ -284,7 +285,7 @@ fn is_tls(bytes: &[u8]) -> bool {
 mod tests {
     use super::{Greeting, GreetingError, HELLO_BYTES, Hello, Purpose};
 
-    fn hello(node: u128, shard: u16) -> Hello {
+    pub(super) fn hello(node: u128, shard: u16) -> Hello {
         Hello {
             node,
             incarnation: 3,
