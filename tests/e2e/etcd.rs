@@ -251,6 +251,33 @@ fn foreign_values_are_not_overwritten() {
     assert_eq!(etcd.post("kv/range", &json!({ "key": key }))["kvs"][0]["value"], value);
 }
 
+#[test]
+fn a_topology_of_a_newer_format_is_refused_and_kept() {
+    let Some(etcd) = EtcdServer::started() else { return };
+    let founder = Founder {
+        node: NodeId(1),
+        voter: VoterId(1),
+        address: "127.0.0.1:1".into(),
+        client_port: 0,
+        is_witness: false,
+    };
+    let first = first_topology(ClusterId(1), &[founder], Settings::default());
+    let write = Some((0, Arc::new(Topology { format: 3, ..first })));
+    let stored = || etcd.post("kv/range", &json!({ "key": "cmluZ2NhY2hlL3Rlc3Q=" }))["kvs"].take();
+    await_that("etcd has the topology", || {
+        // A second attempt fails, because it reads what the first one has written.
+        let _ = etcd.client("test").execute(&StoreRequest { number: 1, write: write.clone() });
+        stored().is_array()
+    });
+    let (before, ports) = (stored(), free_ports().map(|port| port.to_string()));
+    let node = ["-l", "127.0.0.1", "-p", &ports[0], "--replication-port", &ports[1]];
+    let node = run_ringcached(&[&node[..], &["--cluster", &etcd.cluster()]].concat());
+    let log = String::from_utf8_lossy(&node.stderr).into_owned();
+    let expected = "cluster format 3, but this node reads only format 2: upgrade this node";
+    assert!(!node.status.success() && log.contains(expected), "{log}");
+    assert_eq!(stored(), before);
+}
+
 /// Goal: of two leaders that propose at the same time, one succeeds, and both learn which one.
 #[test]
 fn one_of_two_leaders_succeeds() {

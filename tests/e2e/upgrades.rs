@@ -1,6 +1,8 @@
 //! Nodes that are stopped gracefully and restarted with their memory, as for an upgrade: no node
 //! needs a full copy, and no record is lost.
 
+mod versions;
+
 use crate::proxy::Proxy;
 use crate::replication::{Node, await_complete_copy, await_equal, write_some};
 use crate::server::Directory;

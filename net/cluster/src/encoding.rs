@@ -3,22 +3,23 @@
 //! All numbers are little-endian. A message, and each half of a voter file, is a **frame**: the
 //! length of its payload, a checksum, and the payload, which begins with the version of its format.
 //! Every list and text has a limit, so untrusted input is safe to decode. There is one encoding for
-//! each value.
+//! each value in each format. [`Writer`] and [`Reader`] hide the differences between the formats.
 
 mod message;
 mod topology;
 mod voter_file;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use message::{Envelope, MESSAGE_BYTES_MAX};
-pub use voter_file::{VOTER_FILE_BYTES, VoterFile, VoterFileWrite};
+pub use message::{Envelope, MESSAGE_HEAD_BYTES, REFUSAL_BYTES};
+pub use voter_file::{VOTER_FILE_BYTES, VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite};
 
+use crate::format::{self, FormatMismatch, FormatRange, OptionalFields};
 use crate::ids::Address;
 use crate::topology::Topology;
-use crate::topology::limits::{ADDRESS_BYTES_MAX, TOPOLOGY_BYTES_MAX};
+use crate::topology::limits::ADDRESS_BYTES_MAX;
 
 /// Bytes of a frame before its payload: the length of the payload and its checksum (CRC-32C).
 pub const FRAME_HEADER_BYTES: usize = 8;
@@ -26,9 +27,12 @@ pub const FRAME_HEADER_BYTES: usize = 8;
 /// Why a message or a voter file cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The data has the format of another version of Ringcache.
-    #[error("format {0} belongs to another version of Ringcache")]
-    Format(u16),
+    /// A topology or a message has the format of another version of Ringcache.
+    #[error("it has cluster {}", .0.explain("this node"))]
+    Format(FormatMismatch),
+    /// A voter file belongs to another version of Ringcache.
+    #[error("it has voter file {}", .0.explain("this node"))]
+    VoterFile(FormatMismatch),
     /// The bytes end early, are followed by others, or exceed a limit.
     #[error("the data is truncated or too long")]
     Size,
@@ -55,23 +59,26 @@ fn open_frame(bytes: &[u8], payload_bytes_max: usize) -> Result<&[u8], DecodeErr
     if crc32c::crc32c(payload) == checksum { Ok(payload) } else { Err(DecodeError::Checksum) }
 }
 
-struct Writer(pub Vec<u8>);
+struct Writer {
+    bytes: Vec<u8>,
+    format: u16,
+}
 
 impl Writer {
     /// Begins a frame. [`Writer::into_frame`] completes it.
-    fn frame() -> Self {
-        Self(vec![0; FRAME_HEADER_BYTES])
+    fn frame(format: u16) -> Self {
+        Self { bytes: vec![0; FRAME_HEADER_BYTES], format }
     }
 
     fn into_frame(mut self) -> Vec<u8> {
-        let (header, payload) = self.0.split_at_mut(FRAME_HEADER_BYTES);
+        let (header, payload) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
         header[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
         header[4..].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
-        self.0
+        self.bytes
     }
 
     pub fn u8(&mut self, value: u8) -> &mut Self {
-        self.0.push(value);
+        self.bytes.push(value);
         self
     }
 
@@ -80,12 +87,12 @@ impl Writer {
     }
 
     pub fn u16(&mut self, value: u16) -> &mut Self {
-        self.0.extend(value.to_le_bytes());
+        self.bytes.extend(value.to_le_bytes());
         self
     }
 
     pub fn u64(&mut self, value: u64) -> &mut Self {
-        self.0.extend(value.to_le_bytes());
+        self.bytes.extend(value.to_le_bytes());
         self
     }
 
@@ -95,7 +102,7 @@ impl Writer {
 
     pub fn address(&mut self, value: &str) -> &mut Self {
         self.u16(value.len() as u16);
-        self.0.extend(value.as_bytes());
+        self.bytes.extend(value.as_bytes());
         self
     }
 
@@ -104,11 +111,24 @@ impl Writer {
         items: impl IntoIterator<Item = &'a T>,
         write: impl Fn(&mut Self, &T),
     ) -> &mut Self {
-        let at = self.0.len();
-        self.u8(0);
-        for item in items {
-            self.0[at] += 1;
-            write(self, item);
+        let items: Vec<&T> = items.into_iter().collect();
+        self.small(items.len() as u16);
+        items.into_iter().for_each(|item| write(self, item));
+        self
+    }
+
+    /// Writes a count or an id: 8 bits in format 2, later 16.
+    pub fn small(&mut self, value: u16) -> &mut Self {
+        if self.format < format::WIDE { self.u8(value as u8) } else { self.u16(value) }
+    }
+
+    /// Writes the length of all fields, then the tag, the length and the value of each.
+    pub fn fields(&mut self, fields: &OptionalFields) -> &mut Self {
+        if self.format >= format::WIDE {
+            self.u16(fields.bytes() as u16);
+            for (tag, value) in fields.iter() {
+                self.u16(tag).u16(value.len() as u16).bytes.extend(value);
+            }
         }
         self
     }
@@ -123,18 +143,36 @@ impl Writer {
 
     fn topology(&mut self, topology: &Topology) -> &mut Self {
         let bytes = topology.encode();
-        self.0.extend((bytes.len() as u32).to_le_bytes());
-        self.0.extend(bytes);
+        self.bytes.extend((bytes.len() as u32).to_le_bytes());
+        self.bytes.extend(bytes);
         self
     }
 }
 
-struct Reader<'a>(pub &'a [u8]);
+struct Reader<'a> {
+    rest: &'a [u8],
+    /// The format of the bytes.
+    format: u16,
+    /// The formats that the topologies in them may have.
+    formats: FormatRange,
+}
 
 impl<'a> Reader<'a> {
+    /// A reader for numbers that are the same in all formats.
+    fn new(rest: &'a [u8]) -> Self {
+        Self { rest, format: format::FIRST, formats: FormatRange::RELEASED }
+    }
+
+    /// Reads the format at the start of `bytes`.
+    fn in_format(bytes: &'a [u8], formats: FormatRange) -> Result<Self, DecodeError> {
+        let mut input = Self::new(bytes);
+        let format = formats.check(input.u16()?).map_err(DecodeError::Format)?;
+        Ok(Self { format, formats, ..input })
+    }
+
     fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        let (first, rest) = self.0.split_at_checked(length).ok_or(DecodeError::Size)?;
-        self.0 = rest;
+        let (first, rest) = self.rest.split_at_checked(length).ok_or(DecodeError::Size)?;
+        self.rest = rest;
         Ok(first)
     }
 
@@ -152,6 +190,23 @@ impl<'a> Reader<'a> {
 
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         self.bytes().map(u64::from_le_bytes)
+    }
+
+    pub fn small(&mut self) -> Result<u16, DecodeError> {
+        if self.format < format::WIDE { self.u8().map(u16::from) } else { self.u16() }
+    }
+
+    pub fn fields(&mut self) -> Result<OptionalFields, DecodeError> {
+        let length = if self.format < format::WIDE { 0 } else { self.u16()? };
+        let (mut input, mut fields) = (Self::new(self.take(length.into())?), BTreeMap::new());
+        while !input.rest.is_empty() {
+            let (tag, length) = (input.u16()?, input.u16()?);
+            if fields.last_key_value().is_some_and(|(last, _)| *last >= tag) {
+                return Err(DecodeError::Invalid("optional fields are not in order"));
+            }
+            fields.insert(tag, input.take(length.into())?.to_vec());
+        }
+        Ok(OptionalFields::from_decoded(fields))
     }
 
     pub fn flag(&mut self) -> Result<bool, DecodeError> {
@@ -188,7 +243,7 @@ impl<'a> Reader<'a> {
         count_max: usize,
         read: impl Fn(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
-        let count = usize::from(self.u8()?);
+        let count = usize::from(self.small()?);
         if count > count_max {
             return Err(DecodeError::Size);
         }
@@ -216,23 +271,16 @@ impl<'a> Reader<'a> {
 
     fn topology(&mut self) -> Result<Arc<Topology>, DecodeError> {
         let length = u32::from_le_bytes(self.bytes()?) as usize;
-        if length > TOPOLOGY_BYTES_MAX {
-            return Err(DecodeError::Size);
-        }
-        Topology::decode(self.take(length)?).map(Arc::new)
-    }
-
-    /// Checks the version at the start of a payload.
-    fn version(&mut self, expected: u16) -> Result<(), DecodeError> {
-        let version = self.u16()?;
-        if version == expected { Ok(()) } else { Err(DecodeError::Format(version)) }
+        Topology::decode(self.take(length)?, self.formats).map(Arc::new)
     }
 
     /// Checks that nothing follows.
     fn end(&self) -> Result<(), DecodeError> {
-        if self.0.is_empty() { Ok(()) } else { Err(DecodeError::Size) }
+        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Size) }
     }
 }
 
+#[cfg(test)]
+mod format_tests;
 #[cfg(test)]
 mod tests;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::format::OptionalFields;
 use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
 use crate::topology::{HandoverToken, Placement, Settings, Topology};
 
@@ -22,7 +23,7 @@ pub struct Heartbeat {
     pub voter: Option<VoterId>,
     /// Whether the node votes but never holds data.
     pub is_witness: bool,
-    /// Newest topology format that the node can read.
+    /// Newest format that the node accepts for its cluster.
     pub format: u16,
     /// Ascending for each node, so that late heartbeats can be ignored.
     pub number: u64,
@@ -39,6 +40,8 @@ pub struct Heartbeat {
     pub report: NodeReport,
     /// Nodes and voters that the sender's voter has not heard for 500 ms.
     pub silence: Silence,
+    /// Fields of later versions. Format 2 omits them.
+    pub fields: OptionalFields,
 }
 
 /// A voter's answer to a heartbeat.

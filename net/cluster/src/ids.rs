@@ -36,4 +36,4 @@ pub struct ClusterId(pub u64);
 /// Identifies a group: a primary and its replicas. The number of a group that was given up can be
 /// used again; its term cannot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct GroupId(pub u8);
+pub struct GroupId(pub u16);

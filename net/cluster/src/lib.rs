@@ -15,7 +15,7 @@
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!
 //! ```text
-//! ids timing random               identifiers, timeouts, seeded random numbers
+//! ids timing random format        identifiers, timeouts, seeded random numbers, formats
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
 //! heartbeat                       the reports that nodes send to the voters
 //! register store                  where the topology is stored: Paxos, or an external store
@@ -31,6 +31,7 @@
 
 mod command;
 mod encoding;
+mod format;
 mod heartbeat;
 mod ids;
 mod lease;
@@ -49,9 +50,10 @@ mod topology;
 
 pub use command::{PlacementCommand, PlacementError};
 pub use encoding::{
-    DecodeError, Envelope, FRAME_HEADER_BYTES, MESSAGE_BYTES_MAX, VOTER_FILE_BYTES, VoterFile,
-    VoterFileWrite,
+    DecodeError, Envelope, FRAME_HEADER_BYTES, MESSAGE_HEAD_BYTES, REFUSAL_BYTES, VOTER_FILE_BYTES,
+    VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite,
 };
+pub use format::{FormatMismatch, FormatRange, OptionalFields};
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,
@@ -61,7 +63,7 @@ pub use node::{
     ClusterMessage, ClusterNode, Effect, Introduction, NodeOptions, RecoveryError, WaitReason,
 };
 pub use observations::Observations;
-pub use plan::{Founder, first_topology, forecast, plan};
+pub use plan::{FormatTooOld, Founder, NodeFormats, first_topology, forecast, plan};
 pub use register::{
     AcceptedProposal, Ballot, Proposer, ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome,
     Voter, VoterState, VoterWrite,

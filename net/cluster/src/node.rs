@@ -3,6 +3,7 @@
 
 mod backend;
 mod external_store;
+mod formats;
 mod joining;
 mod leading;
 mod messages;
@@ -18,6 +19,7 @@ use leading::Succession;
 pub use messages::{ClusterMessage, Effect};
 pub use recovering::RecoveryError;
 
+use crate::format::{FormatRange, OptionalFields};
 use crate::heartbeat::{
     CopyProgress, Heartbeat, Intent, NodeLoad, NodeReport, RequestRate, SettingsRequest, Silence,
 };
@@ -25,7 +27,7 @@ use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
 use crate::lease::Lease;
 use crate::observations::Observations;
 use crate::ownership::Ownership;
-use crate::plan::Founder;
+use crate::plan::{FormatTooOld, Founder};
 use crate::random::Random;
 use crate::register::VoterState;
 use crate::timing;
@@ -46,6 +48,9 @@ pub struct NodeOptions {
     pub listed: Vec<Address>,
     /// Settings of the cluster, if this node forms it.
     pub settings: Settings,
+    /// The formats that the node accepts for its cluster: those that it reads, without those above
+    /// `--cluster-format`.
+    pub formats: FormatRange,
     /// A random number.
     pub seed: u64,
 }
@@ -107,8 +112,9 @@ impl ClusterNode {
             client_port: options.client_port,
             is_witness: options.is_witness,
         };
+        let (listed, fields) = (options.listed.clone(), OptionalFields::default());
         let mut this = Self {
-            joining: Joining::new(Introduction { founder, listed: options.listed.clone() }),
+            joining: Joining::new(Introduction { founder, listed, fields }),
             unannounced: None,
             ownership: Ownership::new(options.node),
             lease: Lease::default(),
@@ -233,9 +239,24 @@ impl ClusterNode {
     }
 
     /// Requests other settings or another placement, in place of an earlier request. The request
-    /// ends with its term, whether or not it was granted. `None` withdraws it.
-    pub fn request_settings(&mut self, request: Option<SettingsRequest>, now: Time) {
-        self.report.settings = request;
+    /// ends with its term, whether or not it was granted.
+    ///
+    /// Errors: the settings need a newer format than the cluster has.
+    pub fn request_settings(
+        &mut self,
+        request: SettingsRequest,
+        now: Time,
+    ) -> Result<(), FormatTooOld> {
+        self.check_format(&request.settings, now)?;
+        self.report.settings = Some(request);
+        self.expedite_heartbeat(true, now);
+        self.run_pending(now);
+        Ok(())
+    }
+
+    /// Withdraws the request of [`request_settings`](Self::request_settings).
+    pub fn withdraw_settings(&mut self, now: Time) {
+        self.report.settings = None;
         self.expedite_heartbeat(true, now);
         self.run_pending(now);
     }
@@ -309,6 +330,7 @@ impl ClusterNode {
     }
 
     fn look_for_cluster(&mut self, now: Time) {
+        let format = self.format();
         let Backend::Register { voter, .. } = &mut self.backend else {
             return self.look_for_cluster_in_store(now);
         };
@@ -324,11 +346,9 @@ impl ClusterNode {
         }
         if let Ok(founders) = self.joining.founders(now) {
             let cluster = ClusterId(self.random.next());
-            let first = Arc::new(crate::plan::first_topology(
-                cluster,
-                &founders,
-                self.options.settings.clone(),
-            ));
+            let first =
+                crate::plan::first_topology(cluster, &founders, self.options.settings.clone());
+            let first = Arc::new(Topology { format, ..first });
             let write = voter.learn(&first, now);
             self.unannounced = write.as_ref().map(|write| (write.number, first));
             self.effects.extend(write.map(Effect::Persist));
@@ -345,7 +365,7 @@ impl ClusterNode {
             client_port: self.options.client_port,
             voter: self.backend.can_vote(now).then(|| self.voter()),
             is_witness: self.options.is_witness,
-            format: limits::FORMAT,
+            format: self.accepted_format(),
             number: self.heartbeat_number,
             epoch: topology.epoch,
             node_term: topology.node(node).map(|node| node.term),
@@ -357,6 +377,7 @@ impl ClusterNode {
                 ..self.report.clone()
             },
             silence: self.silence.clone(),
+            fields: OptionalFields::default(),
         };
         self.lease.sent(heartbeat.number, topology, now);
         for address in self.heartbeat_targets(topology, now) {

@@ -6,6 +6,7 @@
 //! That's why two leaders at the same time do no harm.
 
 mod failures;
+mod formats;
 mod forming;
 mod groups;
 mod handovers;
@@ -15,9 +16,11 @@ mod voters;
 
 use std::time::Duration;
 
+pub(crate) use formats::of_nodes as formats_of_nodes;
+pub use formats::{FormatTooOld, NodeFormats};
 pub use forming::{Founder, first_topology};
 
-use crate::heartbeat::{Intent, NodeLoad, NodeReport, Silence};
+use crate::heartbeat::{Intent, NodeLoad, NodeReport, SettingsRequest, Silence};
 use crate::ids::{Address, Epoch, NodeId, Time, VoterId};
 use crate::observations::Observations;
 use crate::timing;
@@ -47,7 +50,7 @@ const RULES: [Rule; 19] = [
     failures::remove_nodes,
     handovers::begin,
     load::pin_hot_slots,
-    change_format,
+    formats::raise,
 ];
 
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
@@ -183,24 +186,15 @@ impl View<'_> {
 fn change_settings(view: &View<'_>, next: &mut Topology) -> bool {
     let reports = next.nodes.iter().filter_map(|node| view.report(node.id));
     let mut requests = reports.filter_map(|report| report.settings.as_ref());
-    let Some(request) = requests.find(|request| request.term == next.settings_term) else {
+    let is_current = |request: &&SettingsRequest| {
+        request.term == next.settings_term && request.settings.format_needed() <= next.format
+    };
+    let Some(request) = requests.find(is_current) else {
         return false;
     };
     (next.settings, next.placement) = (request.settings.clone(), request.placement.clone());
     next.settings_term = next.epoch;
     true
-}
-
-/// A newer format is used as soon as all live nodes can read it.
-fn change_format(view: &View<'_>, next: &mut Topology) -> bool {
-    let live = next.nodes.iter().filter(|node| node.is_up);
-    let formats = live.map(|node| {
-        view.observations.heartbeat(node.id).map_or(next.format, |heartbeat| heartbeat.format)
-    });
-    let format = formats.min().unwrap_or(next.format).min(crate::topology::limits::FORMAT);
-    let is_newer = format > next.format;
-    next.format = next.format.max(format);
-    is_newer
 }
 
 /// Marks a node as up or down.

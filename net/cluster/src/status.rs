@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::heartbeat::NodeLoad;
 use crate::ids::{NodeId, Time};
 use crate::node::ClusterNode;
+use crate::plan::NodeFormats;
 use crate::settings;
 use crate::topology::limits::NODES_MAX;
 use crate::topology::{
@@ -26,6 +27,8 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         "cluster": format!("{:016x}", topology.cluster.0),
         "epoch": topology.epoch,
         "leader": leader,
+        "format": topology.format,
+        "node_formats": node.node_formats(now).map(describe_formats),
         "has_majority": !node.is_deaf(now) && !node.lacks_store(now),
         "etcd": match topology.control_plane {
             ControlPlane::Register => None,
@@ -63,6 +66,10 @@ pub fn rejection(node: &ClusterNode) -> Option<String> {
              requests: drain and stop another node to let it join"
         )
     })
+}
+
+fn describe_formats(formats: NodeFormats) -> Value {
+    formats.into_iter().map(|(address, format)| (address.to_string(), format)).collect()
 }
 
 fn describe_handover(

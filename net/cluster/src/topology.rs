@@ -10,6 +10,7 @@ use std::time::Duration;
 pub use placement::{Placement, SlotPin};
 pub use slots::{SlotMap, SlotRange};
 
+use crate::format::OptionalFields;
 use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
 
 /// Bounds of a topology.
@@ -26,12 +27,13 @@ pub mod limits {
     pub const HOT_SLOTS_MAX: usize = 16;
     /// Bytes of an address: the longest host name, a colon and a port.
     pub const ADDRESS_BYTES_MAX: usize = 259;
-    /// Bytes of an encoded topology.
-    pub const TOPOLOGY_BYTES_MAX: usize = 64 * 1024;
     /// Highest valid epoch. It is never reached, and low enough that arithmetic cannot overflow.
     pub const EPOCH_MAX: u64 = 1 << 48;
-    /// Newest format of an encoded topology that this version reads and writes.
-    pub const FORMAT: u16 = 2;
+
+    /// Bytes of an encoded topology in a format.
+    pub const fn topology_bytes_max(format: u16) -> usize {
+        if format < crate::format::WIDE { 64 << 10 } else { 1 << 20 }
+    }
 }
 
 /// The record that the nodes of a cluster agree on.
@@ -41,7 +43,7 @@ pub struct Topology {
     pub epoch: Epoch,
     /// The cluster that this topology describes.
     pub cluster: ClusterId,
-    /// Newest format that all live nodes can read.
+    /// The format of this topology, and of the messages of all nodes that have it.
     pub format: u16,
     /// Where this topology is stored.
     pub control_plane: ControlPlane,
@@ -65,6 +67,8 @@ pub struct Topology {
     pub slots: SlotMap,
     /// Transfers that have begun and have neither been committed nor cancelled.
     pub handovers: Vec<Handover>,
+    /// Fields of later versions.
+    pub fields: OptionalFields,
 }
 
 /// The system that stores the topology and orders its changes (section 11).
@@ -100,6 +104,15 @@ pub struct Settings {
     pub balance: Balancing,
     /// Rate limit for the slots that a primary receives, in megabytes per second. 0 means no limit.
     pub move_rate: u64,
+    /// Settings of later versions.
+    pub fields: OptionalFields,
+}
+
+impl Settings {
+    /// The oldest format that can hold these settings.
+    pub fn format_needed(&self) -> u16 {
+        self.fields.format_needed()
+    }
 }
 
 impl Default for Settings {
@@ -115,6 +128,7 @@ impl Default for Settings {
             settling_time: Duration::from_secs(10),
             balance: Balancing::Load,
             move_rate: 0,
+            fields: OptionalFields::default(),
         }
     }
 }
@@ -146,6 +160,15 @@ pub struct VoterEntry {
     pub id: VoterId,
     /// Address of the node that has the file.
     pub address: Address,
+    /// Fields of later versions.
+    pub fields: OptionalFields,
+}
+
+impl VoterEntry {
+    /// An entry without optional fields.
+    pub fn new(id: VoterId, address: Address) -> Self {
+        Self { id, address, fields: OptionalFields::default() }
+    }
 }
 
 /// A node as the topology shows it.
@@ -159,13 +182,15 @@ pub struct Member {
     pub client_port: u16,
     /// Smallest number that no other node had when this one was added. Not part of
     /// versions yet.
-    pub number: u8,
+    pub number: u16,
     /// Whether the node votes but never holds data.
     pub is_witness: bool,
     /// False after a majority of voters has reported the node as silent, or after it has exited.
     pub is_up: bool,
     /// Epoch in which `is_up` last changed.
     pub term: Epoch,
+    /// Fields of later versions.
+    pub fields: OptionalFields,
 }
 
 /// A primary and its replicas.

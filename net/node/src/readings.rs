@@ -1,7 +1,7 @@
 //! Reads the counters of a node and the topology of its cluster, for `net/monitor`. No worker is
 //! involved.
 
-use ringcache_cluster::{ClusterNode, Handover, Member, Time, Topology, Transfer};
+use ringcache_cluster::{ClusterNode, GroupId, Handover, Member, Time, Topology, Transfer};
 use ringcache_monitor::latency::LatencySums;
 use ringcache_monitor::layout::{
     ClusterLayout, MemberLayout, MoveProgress, OwnedSlots, ShownRole, SlotMove,
@@ -79,7 +79,7 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
     let ranges = topology.slots.ranges().map(|(range, group)| OwnedSlots {
         first: range.first,
         count: range.count,
-        group: group.map(|group| group.0),
+        group: group.map(group_number),
     });
     Some(ClusterLayout {
         id: format!("{:016x}", topology.cluster.0),
@@ -107,7 +107,7 @@ fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
             None if member.is_witness => ShownRole::Witness,
             None => ShownRole::Spare,
         },
-        group: group.map(|group| group.id.0),
+        group: group.map(|group| group_number(group.id)),
         is_up: member.is_up,
         is_in_sync: group.is_some_and(|group| group.in_sync.contains(&member.id)),
     }
@@ -123,9 +123,15 @@ fn slot_move(node: &ClusterNode, handover: &Handover, now: Time) -> Option<SlotM
         number: handover.number,
         first: range.first,
         count: range.count,
-        from: (*source)?.0,
-        to: target.0,
+        from: group_number((*source)?),
+        to: group_number(*target),
         progress: copy
             .map(|copy| MoveProgress::new(copy.received_bytes, copy.expected_bytes, seconds)),
     })
+}
+
+/// The monitor numbers groups with 8 bits, which is enough for the largest cluster.
+fn group_number(group: GroupId) -> u8 {
+    const { assert!(ringcache_cluster::limits::NODES_MAX <= 256) };
+    group.0 as u8
 }

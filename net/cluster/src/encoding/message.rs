@@ -1,6 +1,7 @@
 //! Encodes and decodes the messages between the nodes of a cluster.
 
 use super::{DecodeError, FRAME_HEADER_BYTES, Reader, Writer, open_frame, read_header};
+use crate::format::FormatRange;
 use crate::heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,
@@ -9,19 +10,25 @@ use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
 use crate::node::{ClusterMessage, Introduction};
 use crate::plan::Founder;
 use crate::register::{AcceptedProposal, Ballot, RegisterReply, RegisterRequest, VoteOutcome};
-use crate::topology::limits::{HOT_SLOTS_MAX, NODES_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX};
+use crate::topology::limits::{HOT_SLOTS_MAX, NODES_MAX, SLOTS, VOTERS_MAX, topology_bytes_max};
 use crate::topology::{HandoverToken, Placement, Settings};
 
-/// Version of this format.
-const VERSION: u16 = 2;
+/// The first bytes of a message, which all formats share: the frame's header and the format.
+pub const MESSAGE_HEAD_BYTES: usize = FRAME_HEADER_BYTES + 2;
+/// Length of the result of [`FormatRange::encode_refusal`].
+pub const REFUSAL_BYTES: usize = FRAME_HEADER_BYTES + 4;
 
 /// Largest payload of a message: two topologies, and the fields of a request. An introduction with
 /// the longest addresses and a heartbeat are smaller.
-pub const MESSAGE_BYTES_MAX: usize = 2 * TOPOLOGY_BYTES_MAX + 1024;
+pub(super) const fn message_bytes_max(format: u16) -> usize {
+    2 * topology_bytes_max(format) + 1024
+}
 
 /// A message with the address of its sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
+    /// The format of its bytes.
+    pub format: u16,
     /// The address of the sender, to which replies are sent.
     pub from: Address,
     /// The message.
@@ -29,38 +36,70 @@ pub struct Envelope {
 }
 
 impl Envelope {
+    /// Wraps a message of a node that writes `format`. A message with a newer topology gets the
+    /// format of that topology.
+    pub fn new(format: u16, from: Address, message: ClusterMessage) -> Self {
+        Self { format: message.newest_format().unwrap_or(format).max(format), from, message }
+    }
+
     /// Returns the frame of this message.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Writer::frame();
-        out.u16(VERSION).address(&self.from);
+        let mut out = Writer::frame(self.format);
+        out.u16(self.format).address(&self.from);
         write_message(&mut out, &self.message);
         out.into_frame()
     }
 
-    /// Returns the length of the payload that follows a header.
+    /// Returns the length of the whole frame that begins with `head`.
     ///
-    /// Errors: it exceeds [`MESSAGE_BYTES_MAX`].
-    pub fn payload_bytes(header: &[u8; FRAME_HEADER_BYTES]) -> Result<usize, DecodeError> {
+    /// Errors: its format is not one of `formats`; the length is not valid in that format.
+    pub fn frame_bytes(
+        head: &[u8; MESSAGE_HEAD_BYTES],
+        formats: FormatRange,
+    ) -> Result<usize, DecodeError> {
+        let (header, format) = head.split_first_chunk().expect("a head begins with a header");
         let (length, _) = read_header(header);
-        if length <= MESSAGE_BYTES_MAX { Ok(length) } else { Err(DecodeError::Size) }
+        let valid = format.len()..=message_bytes_max(Reader::in_format(format, formats)?.format);
+        valid.contains(&length).then_some(FRAME_HEADER_BYTES + length).ok_or(DecodeError::Size)
     }
 
     /// Reads a complete frame.
     ///
-    /// Errors: the frame is truncated, corrupted or invalid, or has the format of another version.
-    pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
-        let payload = open_frame(frame, MESSAGE_BYTES_MAX)?;
-        if frame.len() > FRAME_HEADER_BYTES + payload.len() {
+    /// Errors: the frame is truncated, corrupted or invalid; its format is not one of `formats`.
+    pub fn decode(frame: &[u8], formats: FormatRange) -> Result<Self, DecodeError> {
+        let head = frame.first_chunk().ok_or(DecodeError::Size)?;
+        if frame.len() != Self::frame_bytes(head, formats)? {
             return Err(DecodeError::Size);
         }
-        Self::decode_payload(payload)
+        Self::decode_payload(open_frame(frame, frame.len())?, formats)
     }
 
-    pub(super) fn decode_payload(payload: &[u8]) -> Result<Self, DecodeError> {
-        let mut input = Reader(payload);
-        input.version(VERSION)?;
-        let envelope = Self { from: input.address()?, message: read_message(&mut input)? };
+    pub(super) fn decode_payload(
+        payload: &[u8],
+        formats: FormatRange,
+    ) -> Result<Self, DecodeError> {
+        let mut input = Reader::in_format(payload, formats)?;
+        let (format, from) = (input.format, input.address()?);
+        let envelope = Self { format, from, message: read_message(&mut input)? };
         input.end().map(|()| envelope)
+    }
+}
+
+impl FormatRange {
+    /// The answer of a node with these formats to a message in another one. These bytes are the
+    /// same in all formats.
+    pub fn encode_refusal(self) -> Vec<u8> {
+        let mut out = Writer::frame(self.oldest);
+        out.u16(self.oldest).u16(self.newest);
+        out.into_frame()
+    }
+
+    /// Reads the formats of a node that has refused a message.
+    ///
+    /// Errors: the bytes are something else.
+    pub fn decode_refusal(frame: &[u8; REFUSAL_BYTES]) -> Result<Self, DecodeError> {
+        let mut input = Reader::new(open_frame(frame, REFUSAL_BYTES)?);
+        Ok(Self { oldest: input.u16()?, newest: input.u16()? })
     }
 }
 
@@ -175,6 +214,7 @@ fn write_introduction(out: &mut Writer, introduction: &Introduction) {
     let Founder { node, voter, address, client_port, is_witness } = &introduction.founder;
     out.u64(node.0).u64(voter.0).address(address).u16(*client_port).flag(*is_witness);
     out.list(&introduction.listed, |out, address| _ = out.address(address));
+    out.fields(&introduction.fields);
 }
 
 fn read_introduction(input: &mut Reader<'_>) -> Result<Introduction, DecodeError> {
@@ -185,7 +225,11 @@ fn read_introduction(input: &mut Reader<'_>) -> Result<Introduction, DecodeError
         client_port: input.u16()?,
         is_witness: input.flag()?,
     };
-    Ok(Introduction { founder, listed: input.list(NODES_MAX, Reader::address)? })
+    Ok(Introduction {
+        founder,
+        listed: input.list(NODES_MAX, Reader::address)?,
+        fields: input.fields()?,
+    })
 }
 
 fn write_heartbeat(out: &mut Writer, heartbeat: &Heartbeat) {
@@ -200,6 +244,7 @@ fn write_heartbeat(out: &mut Writer, heartbeat: &Heartbeat) {
     write_report(out, &heartbeat.report);
     out.list(&heartbeat.silence.nodes, |out, node| _ = out.u64(node.0));
     out.list(&heartbeat.silence.voters, |out, voter| _ = out.u64(voter.0));
+    out.fields(&heartbeat.fields);
 }
 
 fn read_heartbeat(input: &mut Reader<'_>) -> Result<Heartbeat, DecodeError> {
@@ -221,13 +266,14 @@ fn read_heartbeat(input: &mut Reader<'_>) -> Result<Heartbeat, DecodeError> {
             nodes: input.set(NODES_MAX, |input| input.u64().map(NodeId))?,
             voters: input.set(VOTERS_MAX, |input| input.u64().map(VoterId))?,
         },
+        fields: input.fields()?,
     })
 }
 
 fn write_report(out: &mut Writer, report: &NodeReport) {
     out.u8(report.intent as u8).u64(report.position);
     out.option(report.in_sync.as_ref(), |out, request| {
-        out.u8(request.group.0).u64(request.term);
+        out.small(request.group.0).u64(request.term);
         out.list(&request.replicas, |out, node| _ = out.u64(node.0));
     });
     out.token(report.ready).token(report.stalled);
@@ -244,7 +290,7 @@ fn read_report(input: &mut Reader<'_>) -> Result<NodeReport, DecodeError> {
         intent: input.one_of([Intent::Stay, Intent::Restart, Intent::Exit])?,
         position: input.u64()?,
         in_sync: input.option(|input| {
-            let (group, term) = (GroupId(input.u8()?), input.u64()?);
+            let (group, term) = (GroupId(input.small()?), input.u64()?);
             let replicas = input.set(NODES_MAX, |input| input.u64().map(NodeId))?;
             Ok(InSyncRequest { group, term, replicas })
         })?,

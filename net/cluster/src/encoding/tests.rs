@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::message::message_bytes_max;
 use super::voter_file::read_state;
 use super::*;
 use crate::limits::{NODES_MAX, VOTERS_MAX};
@@ -14,10 +15,29 @@ use crate::{
     SettingsRequest, Silence, VoteOutcome, VoterId, VoterState, first_topology,
 };
 
-/// Creates random values of everything that is encoded.
-struct Source(Random);
+const FORMATS: FormatRange = FormatRange::KNOWN;
+
+/// Creates random values of everything that is encoded, for one format.
+pub(super) struct Source(Random, u16);
 
 impl Source {
+    pub fn new(seed: u64, format: u16) -> Self {
+        Self(Random::new(seed), format)
+    }
+
+    fn fields(&mut self) -> OptionalFields {
+        let count_max = if self.1 < format::WIDE { 0 } else { 2 };
+        let field = |source: &mut Self| (source.number() as u16, source.list(5, |_| 0xfe));
+        let fields = self.list(count_max, field).into_iter().collect();
+        OptionalFields::from_decoded(fields)
+    }
+
+    /// A message in any format.
+    fn envelope(&mut self) -> Envelope {
+        self.1 = FORMATS.oldest + self.0.below(2) as u16;
+        Envelope::new(self.1, self.address(), self.message())
+    }
+
     fn number(&mut self) -> u64 {
         self.0.next()
     }
@@ -45,29 +65,35 @@ impl Source {
     }
 
     fn introduction(&mut self) -> Introduction {
-        Introduction { founder: self.founder(), listed: self.list(NODES_MAX, Self::address) }
+        let (founder, listed) = (self.founder(), self.list(NODES_MAX, Self::address));
+        Introduction { founder, listed, fields: self.fields() }
     }
 
     fn settings(&mut self) -> Settings {
         Settings {
             replicas: self.0.below(3) as u8,
             is_semi_sync: self.0.below(2) == 0,
+            fields: self.fields(),
             ..Settings::default()
         }
     }
 
-    fn topology(&mut self) -> Arc<Topology> {
+    pub fn topology(&mut self) -> Arc<Topology> {
         let mut founders = vec![Founder { is_witness: false, ..self.founder() }];
         founders.extend(self.list(7, Self::founder));
         let (cluster, settings) = (ClusterId(self.number()), self.settings());
-        Arc::new(first_topology(cluster, &founders, settings))
+        let mut topology = first_topology(cluster, &founders, settings);
+        (topology.format, topology.fields) = (self.1, self.fields());
+        topology.nodes.iter_mut().for_each(|node| node.fields = self.fields());
+        topology.voters.iter_mut().for_each(|voter| voter.fields = self.fields());
+        Arc::new(topology)
     }
 
     fn ballot(&mut self) -> Ballot {
         Ballot { counter: self.number(), node: NodeId(self.number()) }
     }
 
-    fn accepted(&mut self) -> AcceptedProposal {
+    pub fn accepted(&mut self) -> AcceptedProposal {
         AcceptedProposal { ballot: self.ballot(), topology: self.topology() }
     }
 
@@ -108,7 +134,9 @@ impl Source {
                 intent: [Intent::Stay, Intent::Restart, Intent::Exit][self.0.below(3) as usize],
                 position: self.number(),
                 in_sync: self.option(|source| InSyncRequest {
-                    group: GroupId(source.number() as u8),
+                    group: GroupId(
+                        source.number() as u16 >> if source.1 < format::WIDE { 8 } else { 0 },
+                    ),
                     term: source.number(),
                     replicas: source
                         .list(NODES_MAX, |source| NodeId(source.number()))
@@ -135,6 +163,7 @@ impl Source {
                     .into_iter()
                     .collect(),
             },
+            fields: self.fields(),
         }
     }
 
@@ -178,7 +207,7 @@ impl Source {
         }
     }
 
-    fn state(&mut self) -> VoterState {
+    pub fn state(&mut self) -> VoterState {
         VoterState {
             id: VoterId(self.number()),
             committed: self.option(Self::topology),
@@ -201,13 +230,13 @@ impl Source {
 
 #[test]
 fn messages_are_read_as_they_were_written() {
-    let mut source = Source(Random::new(1));
+    let mut source = Source::new(1, 2);
     for _ in 0..3_000 {
-        let envelope = Envelope { from: source.address(), message: source.message() };
+        let envelope = source.envelope();
         let frame = envelope.encode();
         let header = frame.first_chunk().expect("a frame has a header");
-        assert_eq!(Envelope::payload_bytes(header), Ok(frame.len() - FRAME_HEADER_BYTES));
-        assert_eq!(Envelope::decode(&frame), Ok(envelope));
+        assert_eq!(Envelope::frame_bytes(header, FORMATS), Ok(frame.len()));
+        assert_eq!(Envelope::decode(&frame, FORMATS), Ok(envelope));
     }
 }
 
@@ -215,16 +244,16 @@ fn messages_are_read_as_they_were_written() {
 /// always refused, because of its checksum.
 #[test]
 fn changed_bytes_are_refused_or_mean_something_else() {
-    let mut source = Source(Random::new(2));
+    let mut source = Source::new(2, 2);
     let (mut accepted, mut refused) = (0, 0);
     for _ in 0..20_000 {
-        let envelope = Envelope { from: source.address(), message: source.message() };
+        let envelope = source.envelope();
         let original = envelope.encode();
         let mut frame = original.clone();
         source.damage(&mut frame);
-        assert!(frame == original || Envelope::decode(&frame).is_err());
+        assert!(frame == original || Envelope::decode(&frame, FORMATS).is_err());
         let Some(payload) = frame.get(FRAME_HEADER_BYTES..) else { continue };
-        match Envelope::decode_payload(payload) {
+        match Envelope::decode_payload(payload, FORMATS) {
             Ok(envelope) => {
                 assert_eq!(&envelope.encode()[FRAME_HEADER_BYTES..], payload);
                 accepted += 1;
@@ -232,8 +261,8 @@ fn changed_bytes_are_refused_or_mean_something_else() {
             Err(_) => refused += 1,
         }
         let noise: Vec<u8> = (0..source.0.below(200)).map(|_| source.0.next() as u8).collect();
-        assert!(Envelope::decode(&noise).is_err());
-        let _ = read_state(payload);
+        assert!(Envelope::decode(&noise, FORMATS).is_err());
+        let _ = read_state(payload, FORMATS);
     }
     assert!(accepted > 1_000 && refused > 1_000, "{accepted} accepted, {refused} refused");
 }
@@ -241,38 +270,58 @@ fn changed_bytes_are_refused_or_mean_something_else() {
 #[test]
 fn longest_messages_are_accepted() {
     let address: Address = "a".repeat(ADDRESS_BYTES_MAX).into();
-    let mut source = Source(Random::new(3));
+    let mut source = Source::new(3, 2);
     let founder = Founder { address: address.clone(), ..source.founder() };
-    let introduction = Introduction { founder, listed: vec![address.clone(); NODES_MAX] };
-    let envelope = Envelope { from: address, message: ClusterMessage::Inquiry(introduction) };
-    assert_eq!(Envelope::decode(&envelope.encode()), Ok(envelope));
-    let too_long = (MESSAGE_BYTES_MAX as u64 + 1).to_le_bytes();
-    assert_eq!(Envelope::payload_bytes(&too_long), Err(DecodeError::Size));
+    let listed = vec![address.clone(); NODES_MAX];
+    let introduction = Introduction { founder, listed, fields: source.fields() };
+    let envelope = Envelope::new(2, address, ClusterMessage::Inquiry(introduction));
+    assert_eq!(Envelope::decode(&envelope.encode(), FORMATS), Ok(envelope));
+    for format in [2, 3] {
+        let mut too_long = Writer { bytes: vec![], format };
+        too_long.u64(message_bytes_max(format) as u64 + 1).u16(format);
+        let head = too_long.bytes.first_chunk().expect("it is a head");
+        assert_eq!(Envelope::frame_bytes(head, FORMATS), Err(DecodeError::Size));
+    }
 }
 
 /// Writes states to a file. Some writes are interrupted, fail, or reach the disk only in part.
+/// With odd seeds, the format changes, so the file is replaced.
 #[test]
 fn voter_file_survives_interrupted_writes() {
     for seed in 0..300 {
-        let mut source = Source(Random::new(seed));
+        let mut source = Source::new(seed, 2);
         let mut disk = vec![0; VOTER_FILE_BYTES];
-        let mut confirmed: Option<VoterState> = None;
-        let (mut file, _) = VoterFile::read(&disk).expect("it is empty");
+        let (mut confirmed, mut unconfirmed): (Option<VoterState>, _) = (None, vec![]);
+        let (mut file, _) = VoterFile::read(&disk, FORMATS).expect("it is empty");
         for _ in 0..20 {
+            source.1 = 2 + source.0.below(1 + seed % 2) as u16;
             let state = source.state();
-            let VoterFileWrite { at, bytes } = file.next_write(&state);
             let is_whole = source.0.below(3) > 0;
-            let written =
-                if is_whole { bytes.len() } else { source.0.below(bytes.len() as u64) as usize };
-            disk[at as usize..][..written].copy_from_slice(&bytes[..written]);
+            let mut is_renamed = false;
+            match file.next_write(&state) {
+                VoterFileWrite::Half { at, bytes } => {
+                    let part = source.0.below(bytes.len() as u64) as usize;
+                    let written = if is_whole { bytes.len() } else { part };
+                    disk[at as usize..][..written].copy_from_slice(&bytes[..written]);
+                }
+                // The sync of the directory can fail after the rename.
+                VoterFileWrite::Replace(bytes) if is_whole || source.0.below(2) == 0 => {
+                    (disk, is_renamed) = (bytes, true);
+                }
+                VoterFileWrite::Replace(_) => {}
+            }
+            unconfirmed.extend(is_renamed.then(|| state.clone()));
             if is_whole {
                 confirmed = Some(state.clone());
+                unconfirmed.clear();
                 file.confirm();
             }
             if source.0.below(2) == 0 {
-                let (read, found) = VoterFile::read(&disk).expect("one half is complete");
+                let (read, found) = VoterFile::read(&disk, FORMATS).expect("one half is complete");
                 // The missing bytes may have been there before.
-                assert!(found == confirmed || found.as_ref() == Some(&state), "seed {seed}");
+                unconfirmed.push(state);
+                let is_newer = unconfirmed.drain(..).any(|state| found == Some(state));
+                assert!(found == confirmed || is_newer, "seed {seed}");
                 (file, confirmed) = (read, found);
             }
         }
@@ -282,19 +331,22 @@ fn voter_file_survives_interrupted_writes() {
 #[test]
 fn corrupted_and_newer_voter_files_are_refused() {
     let mut disk = vec![0; VOTER_FILE_BYTES];
-    let (mut file, _) = VoterFile::read(&disk).expect("it is empty");
+    let (mut file, _) = VoterFile::read(&disk, FORMATS).expect("it is empty");
     for _ in 0..2 {
-        let VoterFileWrite { at, bytes } = file.next_write(&Source(Random::new(4)).state());
+        let VoterFileWrite::Half { at, bytes } = file.next_write(&Source::new(4, 2).state()) else {
+            panic!("format 2 needs no other file");
+        };
         disk[at as usize..][..bytes.len()].copy_from_slice(&bytes);
         file.confirm();
     }
     let half = VOTER_FILE_BYTES / 2;
     let mut corrupted = disk.clone();
     (corrupted[20], corrupted[half + 20]) = (!disk[20], !disk[half + 20]);
-    assert_eq!(VoterFile::read(&corrupted), Err(DecodeError::Checksum));
-    let mut newer = Writer::frame();
+    assert_eq!(VoterFile::read(&corrupted, FORMATS), Err(DecodeError::Checksum));
+    let mut newer = Writer::frame(2);
     newer.u16(9).u64(0);
     let newer = newer.into_frame();
     disk[half..][..newer.len()].copy_from_slice(&newer);
-    assert_eq!(VoterFile::read(&disk), Err(DecodeError::Format(9)));
+    let mismatch = FormatMismatch { found: 9, readable: FormatRange { oldest: 1, newest: 2 } };
+    assert_eq!(VoterFile::read(&disk, FORMATS), Err(DecodeError::VoterFile(mismatch)));
 }

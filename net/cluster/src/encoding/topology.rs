@@ -8,53 +8,57 @@ use std::collections::BTreeSet;
 
 use super::{Reader, Writer};
 use crate::encoding::DecodeError;
+use crate::format::{self, FormatRange};
 use crate::ids::{ClusterId, GroupId, NodeId, VoterId};
 use crate::topology::limits::{
-    EPOCH_MAX, FORMAT, NODES_MAX, PINS_MAX, SLOTS, TOPOLOGY_BYTES_MAX, VOTERS_MAX,
+    EPOCH_MAX, NODES_MAX, PINS_MAX, SLOTS, VOTERS_MAX, topology_bytes_max,
 };
 use crate::topology::{
     Balancing, ControlPlane, Group, Handover, Member, MoveReason, Placement, Settings, SlotMap,
     SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority,
 };
 
-/// A list of more than this number of ranges takes more bytes than one byte per slot.
-const RANGES_MAX: usize = SLOTS as usize / 3;
+/// A list of more than this number of ranges takes more bytes than one group id per slot.
+fn ranges_max(format: u16) -> usize {
+    usize::from(SLOTS) / if format < format::WIDE { 3 } else { 2 }
+}
 
 impl Topology {
-    /// The bytes of this topology: at most [`TOPOLOGY_BYTES_MAX`], usually about 1 KiB.
+    /// The bytes of this topology in its own format: usually about 1 KiB.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Writer(Vec::with_capacity(1024));
-        out.u16(FORMAT).u64(self.epoch).u64(self.cluster.0).u16(self.format);
+        let mut out = Writer { bytes: Vec::with_capacity(1024), format: self.format };
+        out.u16(self.format).u64(self.epoch).u64(self.cluster.0).u16(self.format);
         out.flag(self.control_plane == ControlPlane::Store);
         self.settings.encode(&mut out);
         self.placement.encode(&mut out);
         out.u64(self.settings_term).u64(self.voters_term).u64(self.leader.0);
-        out.list(&self.voters, |out, voter| _ = out.u64(voter.id.0).address(&voter.address));
+        out.list(&self.voters, |out, voter| {
+            out.u64(voter.id.0).address(&voter.address).fields(&voter.fields);
+        });
         out.list(&self.nodes, |out, node| {
-            out.u64(node.id.0).address(&node.address).u16(node.client_port).u8(node.number);
-            out.flag(node.is_witness).flag(node.is_up).u64(node.term);
+            out.u64(node.id.0).address(&node.address).u16(node.client_port).small(node.number);
+            out.flag(node.is_witness).flag(node.is_up).u64(node.term).fields(&node.fields);
         });
         out.list(&self.groups, |out, group| {
-            out.u8(group.id.0).u64(group.primary.0).u64(group.term);
+            out.small(group.id.0).u64(group.primary.0).u64(group.term);
             out.list(&group.replicas, |out, node| {
                 _ = out.u64(node.0).flag(group.in_sync.contains(node))
             });
         });
         out.list(&self.handovers, |out, handover| handover.encode(out));
         self.slots.encode(&mut out);
-        out.0
+        out.fields(&self.fields);
+        out.bytes
     }
 
     /// Reads a topology. Everything that other code relies on is checked, so untrusted input is
     /// safe.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        if bytes.len() > TOPOLOGY_BYTES_MAX {
+    ///
+    /// Errors: its format is not one of `formats`; it is truncated or invalid.
+    pub fn decode(bytes: &[u8], formats: FormatRange) -> Result<Self, DecodeError> {
+        let mut input = Reader::in_format(bytes, formats)?;
+        if bytes.len() > topology_bytes_max(input.format) {
             return Err(DecodeError::Size);
-        }
-        let mut input = Reader(bytes);
-        match input.u16()? {
-            FORMAT => {}
-            other => return Err(DecodeError::Format(other)),
         }
         let topology = Self {
             epoch: input.u64()?,
@@ -70,15 +74,18 @@ impl Topology {
             voters_term: input.u64()?,
             leader: VoterId(input.u64()?),
             voters: input.list(VOTERS_MAX, |input| {
-                Ok(VoterEntry { id: VoterId(input.u64()?), address: input.address()? })
+                let (id, address) = (VoterId(input.u64()?), input.address()?);
+                Ok(VoterEntry { id, address, fields: input.fields()? })
             })?,
             nodes: input.list(NODES_MAX, Member::decode)?,
             groups: input.list(NODES_MAX, Group::decode)?,
             handovers: input.list(NODES_MAX, Handover::decode)?,
             slots: SlotMap::decode(&mut input)?,
+            fields: input.fields()?,
         };
-        if !input.0.is_empty() {
-            return Err(DecodeError::Size);
+        input.end()?;
+        if topology.format != input.format {
+            return Err(DecodeError::Invalid("the topology names two formats"));
         }
         topology.check().map_err(DecodeError::Invalid).map(|()| topology)
     }
@@ -145,7 +152,7 @@ impl Settings {
         out.flag(self.without_majority == WithoutMajority::Stop);
         out.duration(self.voter_timeout).duration(self.removal_timeout);
         out.duration(self.copy_timeout).duration(self.settling_time);
-        out.u8(self.balance as u8).u64(self.move_rate);
+        out.u8(self.balance as u8).u64(self.move_rate).fields(&self.fields);
     }
 
     pub(super) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -164,6 +171,7 @@ impl Settings {
             settling_time: input.duration()?,
             balance: input.one_of([Balancing::Off, Balancing::Memory, Balancing::Load])?,
             move_rate: input.u64()?,
+            fields: input.fields()?,
         })
     }
 }
@@ -173,7 +181,7 @@ impl Placement {
         out.list(&self.drained, |out, node| _ = out.u64(node.0));
         out.list(&self.pins, |out, pin| {
             out.u16(pin.range.first).u16(pin.range.count);
-            out.u8(pin.group.0).u8(pin.home.0).flag(pin.is_manual);
+            out.small(pin.group.0).small(pin.home.0).flag(pin.is_manual);
         });
     }
 
@@ -182,7 +190,7 @@ impl Placement {
             drained: input.set(NODES_MAX, |input| input.u64().map(NodeId))?,
             pins: input.list(PINS_MAX, |input| {
                 let (range, group, home) =
-                    (input.range()?, GroupId(input.u8()?), GroupId(input.u8()?));
+                    (input.range()?, GroupId(input.small()?), GroupId(input.small()?));
                 Ok(SlotPin { range, group, home, is_manual: input.flag()? })
             })?,
         };
@@ -199,17 +207,18 @@ impl Member {
             id: NodeId(input.u64()?),
             address: input.address()?,
             client_port: input.u16()?,
-            number: input.u8()?,
+            number: input.small()?,
             is_witness: input.flag()?,
             is_up: input.flag()?,
             term: input.u64()?,
+            fields: input.fields()?,
         })
     }
 }
 
 impl Group {
     fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (id, primary, term) = (GroupId(input.u8()?), NodeId(input.u64()?), input.u64()?);
+        let (id, primary, term) = (GroupId(input.small()?), NodeId(input.u64()?), input.u64()?);
         let replicas = input.list(NODES_MAX, |input| Ok((NodeId(input.u64()?), input.flag()?)))?;
         if !replicas.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(DecodeError::Invalid("replicas are not in order"));
@@ -226,8 +235,10 @@ impl Group {
     }
 }
 
-/// Means "no group" where a group can be missing.
-const NO_GROUP: u8 = u8::MAX;
+/// The id that means "no group" where a group can be missing.
+fn no_group(format: u16) -> u16 {
+    if format < format::WIDE { u8::MAX.into() } else { u16::MAX }
+}
 
 impl Handover {
     fn encode(&self, out: &mut Writer) {
@@ -235,22 +246,22 @@ impl Handover {
         match &self.transfer {
             Transfer::Slots { range, source, target, reason } => {
                 out.flag(false).u16(range.first).u16(range.count);
-                out.u8(source.map_or(NO_GROUP, |group| group.0)).u8(target.0).u8(*reason as u8)
+                out.owner(*source).small(target.0).u8(*reason as u8)
             }
-            Transfer::Role { group, target } => out.flag(true).u8(group.0).u64(target.0),
+            Transfer::Role { group, target } => out.flag(true).small(group.0).u64(target.0),
         };
     }
 
     fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let number = input.u64()?;
         let transfer = if input.flag()? {
-            Transfer::Role { group: GroupId(input.u8()?), target: NodeId(input.u64()?) }
+            Transfer::Role { group: GroupId(input.small()?), target: NodeId(input.u64()?) }
         } else {
             let range = input.range()?;
             Transfer::Slots {
                 range,
                 source: input.owner()?,
-                target: GroupId(input.u8()?),
+                target: GroupId(input.small()?),
                 reason: input.one_of([MoveReason::Share, MoveReason::Drain, MoveReason::Pin])?,
             }
         };
@@ -259,17 +270,16 @@ impl Handover {
 }
 
 impl SlotMap {
-    /// Number of ranges, then the ranges; or 0, then one byte per slot if that is shorter.
+    /// Number of ranges, then the ranges; or 0, then one group per slot if that is shorter.
     fn encode(&self, out: &mut Writer) {
         let ranges = self.ranges().count();
-        let is_short = ranges <= RANGES_MAX;
+        let is_short = ranges <= ranges_max(out.format);
         out.u16(if is_short { ranges as u16 } else { 0 });
         for (range, owner) in self.ranges() {
-            let owner = owner.map_or(NO_GROUP, |group| group.0);
             if is_short {
-                out.u16(range.count).u8(owner);
+                out.u16(range.count).owner(owner);
             } else {
-                range.slots().for_each(|_| _ = out.u8(owner));
+                range.slots().for_each(|_| _ = out.owner(owner));
             }
         }
     }
@@ -288,16 +298,22 @@ impl SlotMap {
         }
         let slots = Self::from_ranges(owners);
         let is_shortest = usize::from(ranges)
-            == Some(slots.ranges().count()).filter(|n| *n <= RANGES_MAX).unwrap_or(0);
+            == Some(slots.ranges().count()).filter(|n| *n <= ranges_max(input.format)).unwrap_or(0);
         is_shortest
             .then_some(slots)
             .ok_or(DecodeError::Invalid("slots are not encoded in the shortest way"))
     }
 }
 
+impl Writer {
+    fn owner(&mut self, owner: Option<GroupId>) -> &mut Self {
+        self.small(owner.map_or(no_group(self.format), |group| group.0))
+    }
+}
+
 impl Reader<'_> {
     fn owner(&mut self) -> Result<Option<GroupId>, DecodeError> {
-        self.u8().map(|group| (group != NO_GROUP).then_some(GroupId(group)))
+        self.small().map(|group| (group != no_group(self.format)).then_some(GroupId(group)))
     }
 
     fn range(&mut self) -> Result<SlotRange, DecodeError> {

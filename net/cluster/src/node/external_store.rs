@@ -6,11 +6,11 @@ use std::sync::Arc;
 use super::backend::Backend;
 use super::joining::Joining;
 use super::{ClusterMessage, ClusterNode, Effect};
+use crate::format::OptionalFields;
 use crate::ids::{ClusterId, Time};
 use crate::plan::first_topology;
 use crate::store::{StoreContent, StoreReply};
 use crate::timing;
-use crate::topology::limits::FORMAT;
 use crate::topology::{
     ControlPlane, Placement, Settings, SlotMap, Topology, VoterEntry, WithoutMajority,
 };
@@ -70,7 +70,7 @@ impl ClusterNode {
     /// Looks for a topology in the store. If there is none, one node writes an invitation, and
     /// forms the cluster with all nodes that accept it.
     pub(super) fn look_for_cluster_in_store(&mut self, now: Time) {
-        let cluster = ClusterId(self.random.next());
+        let (cluster, format) = (ClusterId(self.random.next()), self.format());
         let Backend::Store(store) = &mut self.backend else { return };
         if !store.is_idle(now) {
             return;
@@ -99,7 +99,7 @@ impl ClusterNode {
         };
         let revision = store.content().map_or(0, |content| content.revision);
         let write = next.map(|next| {
-            (revision, Arc::new(Topology { control_plane: ControlPlane::Store, ..next }))
+            (revision, Arc::new(Topology { format, control_plane: ControlPlane::Store, ..next }))
         });
         let request = store.request(write, None, now);
         self.effects.push(Effect::SendToStore(request));
@@ -117,18 +117,19 @@ fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Top
     Topology {
         epoch: 0,
         cluster,
-        format: FORMAT,
+        format: settings.format_needed(),
         control_plane: ControlPlane::Store,
         settings: settings.clone(),
         placement: Placement::default(),
         settings_term: 0,
-        voters: vec![VoterEntry { id: inviter.voter, address: inviter.address.clone() }],
+        voters: vec![VoterEntry::new(inviter.voter, inviter.address.clone())],
         voters_term: 0,
         leader: inviter.voter,
         nodes: vec![],
         groups: vec![],
         slots: SlotMap::default(),
         handovers: vec![],
+        fields: OptionalFields::default(),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use std::time::Duration;
 
+use crate::format::OptionalFields;
 use crate::ids::{Address, NodeId, Time};
 use crate::plan::Founder;
 use crate::timing;
@@ -21,6 +22,8 @@ pub struct Introduction {
     pub founder: Founder,
     /// The addresses of `--cluster`, in order. Empty: the topology is in an external store.
     pub listed: Vec<Address>,
+    /// Fields of later versions. Format 2 omits them.
+    pub fields: OptionalFields,
 }
 
 /// Why a node without a cluster waits.

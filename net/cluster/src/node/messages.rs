@@ -6,7 +6,7 @@ use super::backend::Backend;
 use super::{ClusterNode, Introduction};
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
 use crate::ids::{Address, ClusterId, NodeId, Time};
-use crate::register::{ProposerEvent, RegisterReply, RegisterRequest, VoterWrite};
+use crate::register::{ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
 use crate::store::StoreRequest;
 use crate::topology::{ControlPlane, Topology};
 
@@ -36,6 +36,24 @@ pub enum ClusterMessage {
     Activities(Vec<(NodeId, NodeActivity)>),
 }
 
+impl ClusterMessage {
+    /// The newest format of the topologies in this message. It exceeds the format of the sender
+    /// while the voters decide on a rise.
+    pub(crate) fn newest_format(&self) -> Option<u16> {
+        let topology = match self {
+            Self::Topology(topology) => topology,
+            Self::Request(request) => request.proposal.as_ref().unwrap_or(&request.base),
+            Self::Reply(reply) => match &reply.outcome {
+                VoteOutcome::Promised(Some(accepted)) => &accepted.topology,
+                VoteOutcome::Rejected { committed, .. } => committed,
+                _ => return None,
+            },
+            _ => return None,
+        };
+        Some(topology.format)
+    }
+}
+
 /// An action that the caller of a [`ClusterNode`] must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -45,7 +63,7 @@ pub enum Effect {
     /// Pass the request to the external store, then the outcome to
     /// [`ClusterNode::receive_from_store`].
     SendToStore(StoreRequest),
-    /// Send the message to the node at this address.
+    /// Send the message to the node at this address, in [`ClusterNode::format`].
     Send(Address, ClusterMessage),
     /// This node's roles and slots may have changed.
     Applied(Arc<Topology>),
@@ -128,8 +146,9 @@ impl ClusterNode {
 
     fn receive_heartbeat(&mut self, from: &Address, heartbeat: &Heartbeat, now: Time) {
         let Some(topology) = self.topology().cloned() else { return };
-        if topology.cluster != heartbeat.cluster {
-            // Tells the sender that it looks for its cluster at the wrong address.
+        if topology.cluster != heartbeat.cluster || heartbeat.format < topology.format {
+            // Tells the sender that it looks for its cluster at the wrong address, or that it is
+            // too old. It must not become a member.
             return self.send(from, ClusterMessage::Topology(topology));
         }
         self.needs_plan |= self.observations.record_heartbeat(heartbeat, now);

@@ -65,6 +65,6 @@ pub(super) fn with_only_voter(
     address: &Address,
 ) -> Topology {
     let epoch = topology.epoch + epochs;
-    let voters = vec![VoterEntry { id: voter, address: address.clone() }];
+    let voters = vec![VoterEntry::new(voter, address.clone())];
     Topology { epoch, voters, voters_term: epoch, leader: voter, ..topology.clone() }
 }

@@ -2,6 +2,7 @@
 //! docs/cluster.md).
 
 use super::{View, set_state};
+use crate::format::OptionalFields;
 use crate::heartbeat::Intent;
 use crate::ids::NodeId;
 use crate::timing;
@@ -87,8 +88,8 @@ pub(super) fn add_nodes(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
     let live = view.observations.live_heartbeats(view.now);
     for heartbeat in live.filter(|heartbeat| heartbeat.report.intent != Intent::Exit) {
-        let is_used = |number: &u8| next.nodes.iter().any(|node| node.number == *number);
-        let number = (0..NODES_MAX as u8).find(|number| !is_used(number));
+        let is_used = |number: &u16| next.nodes.iter().any(|node| node.number == *number);
+        let number = (0..NODES_MAX as u16).find(|number| !is_used(number));
         let (Some(number), None) = (number, next.node(heartbeat.node)) else { continue };
         next.nodes.push(Member {
             id: heartbeat.node,
@@ -98,6 +99,7 @@ pub(super) fn add_nodes(view: &View<'_>, next: &mut Topology) -> bool {
             is_witness: heartbeat.is_witness,
             is_up: true,
             term: next.epoch,
+            fields: OptionalFields::default(),
         });
     }
     next.nodes.len() > count

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::format::OptionalFields;
 use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId, host};
-use crate::topology::limits::{FORMAT, NODES_MAX, SLOTS};
+use crate::topology::limits::{NODES_MAX, SLOTS};
 use crate::topology::{
     ControlPlane, Group, Member, Placement, Settings, SlotMap, SlotRange, Topology, VoterEntry,
 };
@@ -31,7 +32,7 @@ pub fn first_topology(cluster: ClusterId, founders: &[Founder], settings: Settin
     let mut topology = Topology {
         epoch: 1,
         cluster,
-        format: FORMAT,
+        format: settings.format_needed(),
         control_plane: ControlPlane::Register,
         placement: Placement::default(),
         settings_term: 1,
@@ -41,24 +42,25 @@ pub fn first_topology(cluster: ClusterId, founders: &[Founder], settings: Settin
         nodes: founders
             .iter()
             .enumerate()
-            .map(|(number, founder)| founder.to_member(number as u8))
+            .map(|(number, founder)| founder.to_member(number as u16))
             .collect(),
         groups: form_groups(founders, settings.replicas),
         slots: SlotMap::default(),
         handovers: vec![],
+        fields: OptionalFields::default(),
         settings,
     };
     let count = topology.groups.len() as u32;
     let border = |group: u32| (u32::from(SLOTS) * group / count) as u16;
     for group in 0..count {
         let range = SlotRange { first: border(group), count: border(group + 1) - border(group) };
-        topology.slots.assign(range, Some(GroupId(group as u8)));
+        topology.slots.assign(range, Some(GroupId(group as u16)));
     }
     topology
 }
 
 impl Founder {
-    fn to_member(&self, number: u8) -> Member {
+    fn to_member(&self, number: u16) -> Member {
         let Self { node, ref address, client_port, is_witness, .. } = *self;
         Member {
             id: node,
@@ -68,6 +70,7 @@ impl Founder {
             is_witness,
             is_up: true,
             term: 1,
+            fields: OptionalFields::default(),
         }
     }
 }
@@ -91,7 +94,7 @@ fn choose_voters(founders: &[Founder]) -> Vec<VoterEntry> {
         };
         // Nodes with a copied voter file have the same id and can only vote once.
         let Some(next) = rest.min_by_key(shares_host) else { break };
-        voters.push(VoterEntry { id: next.voter, address: next.address.clone() });
+        voters.push(VoterEntry::new(next.voter, next.address.clone()));
     }
     voters
 }
@@ -111,7 +114,13 @@ fn form_groups(founders: &[Founder], replicas: u8) -> Vec<Group> {
         spares.retain(|(node, _)| *node != primary && !replicas.contains(node));
         // New nodes are empty, so all of them have the same data.
         let in_sync = replicas.clone();
-        groups.push(Group { id: GroupId(groups.len() as u8), primary, replicas, in_sync, term: 1 });
+        groups.push(Group {
+            id: GroupId(groups.len() as u16),
+            primary,
+            replicas,
+            in_sync,
+            term: 1,
+        });
     }
     groups
 }

@@ -141,8 +141,8 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
     let Some((primary, replicas)) = forming::choose_group(&spares, &primaries, wanted) else {
         return false;
     };
-    let is_free = |id: &u8| next.group(GroupId(*id)).is_none();
-    let Some(id) = (0..crate::topology::limits::NODES_MAX as u8).find(is_free) else {
+    let is_free = |id: &u16| next.group(GroupId(*id)).is_none();
+    let Some(id) = (0..crate::topology::limits::NODES_MAX as u16).find(is_free) else {
         return false;
     };
     let group = Group { id: GroupId(id), primary, replicas, in_sync: [].into(), term: next.epoch };

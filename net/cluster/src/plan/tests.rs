@@ -40,6 +40,7 @@ fn heartbeat(topology: &Topology, node: NodeId, report: NodeReport) -> Heartbeat
         is_deaf: false,
         report,
         silence: Silence::default(),
+        fields: Default::default(),
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
         else {
             break;
         };
-        voters.push(VoterEntry { id, address });
+        voters.push(VoterEntry::new(id, address));
         // A restarted node has the voter file of its predecessor, which may still seem to be live.
         candidates.retain(|other| other.voter != Some(id));
     }

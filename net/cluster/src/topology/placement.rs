@@ -67,7 +67,7 @@ mod tests {
         for _ in 0..2000 {
             let first = random.below(64) as u16;
             let range = SlotRange { first, count: 1 + random.below(64 - u64::from(first)) as u16 };
-            let group = Some(GroupId(random.below(4) as u8)).filter(|group| group.0 > 0);
+            let group = Some(GroupId(random.below(4) as u16)).filter(|group| group.0 > 0);
             match group {
                 Some(group) => {
                     placement.pin(SlotPin { range, group, home: group, is_manual: true })

@@ -146,7 +146,7 @@ mod tests {
         for _ in 0..500 {
             let first = random.below(SLOTS.into()) as u16;
             let count = 1 + random.below((SLOTS - first).into()) as u16;
-            let owner = Some(GroupId(random.below(4) as u8)).filter(|group| group.0 > 0);
+            let owner = Some(GroupId(random.below(4) as u16)).filter(|group| group.0 > 0);
             slots.assign(SlotRange { first, count }, owner);
             owners[usize::from(first)..usize::from(first + count)].fill(owner);
             assert!((0..SLOTS).all(|slot| slots.owner(slot) == owners[usize::from(slot)]));

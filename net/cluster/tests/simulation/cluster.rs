@@ -9,7 +9,7 @@ use crate::data::SLOTS_WITH_KEY;
 use crate::random::Random;
 use crate::world::{MS, World, WorldOptions};
 
-fn random_options(random: &mut Random) -> WorldOptions {
+pub fn random_options(random: &mut Random) -> WorldOptions {
     let machines = 1 + random.below(7);
     WorldOptions {
         machines,
@@ -33,7 +33,7 @@ fn random_options(random: &mut Random) -> WorldOptions {
 impl World {
     /// Injects a random fault at a machine. Most cuts last about as long as it takes to mark a node
     /// as down.
-    fn inject_fault(&mut self, at: usize) {
+    pub fn inject_fault(&mut self, at: usize) {
         let time = match self.random.below(3) {
             0 => self.random.next() % (2_000 * MS),
             _ => 450 * MS + self.random.next() % (350 * MS),
@@ -120,7 +120,7 @@ impl World {
         })
     }
 
-    fn start_stopped(&mut self) {
+    pub fn start_stopped(&mut self) {
         for at in 0..self.machines.len() {
             if self.machines[at].process.is_none() {
                 self.start(at);
@@ -128,7 +128,19 @@ impl World {
         }
     }
 
-    fn is_healthy(&self) -> bool {
+    /// Ends all faults.
+    pub fn heal(&mut self) {
+        self.cuts.clear();
+        self.store.down_until = 0;
+        self.start_stopped();
+        // Only one request is granted per term, so the operator repeats them, as `ringctl` does.
+        for _ in 0..4 {
+            (0..self.machines.len()).for_each(|at| self.cancel_drain(at));
+            self.run_for(250 * MS);
+        }
+    }
+
+    pub fn is_healthy(&self) -> bool {
         let newest = self.oracle.newest();
         let has_newest = |machine: &crate::world::Machine| {
             let topology = machine.process.as_ref().and_then(|process| process.node.topology());
@@ -176,14 +188,7 @@ fn survive_random_faults(adapt: fn(WorldOptions) -> WorldOptions) {
                 world.start_stopped();
             }
         }
-        world.cuts.clear();
-        world.store.down_until = 0;
-        world.start_stopped();
-        // Only one request is granted per term, so the operator repeats them, as `ringctl` does.
-        for _ in 0..4 {
-            (0..world.machines.len()).for_each(|at| world.cancel_drain(at));
-            world.run_for(250 * MS);
-        }
+        world.heal();
         world.run_until(40_000 * MS, World::is_healthy);
         (0..SLOTS_WITH_KEY.len()).for_each(|key| world.use_key(key));
         let counts = [world.oracle.failovers, world.oracle.moves, world.oracle.cancelled_moves];

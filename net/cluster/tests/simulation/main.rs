@@ -4,6 +4,7 @@
 //!   writes.
 //! - `scenarios`: single faults, each with its expected outcome.
 //! - `store`: clusters with an external store instead of the register.
+//! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
 //! - `cluster`: whole nodes under random faults. `world` has their machines and the network, `data`
 //!   their records, and `oracle` checks the guarantees.
 //!
@@ -16,7 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 mod cluster;
 mod data;
+mod formats;
 mod oracle;
+mod programs;
 mod random;
 mod register;
 mod scenarios;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringcache_cluster::{GroupId, Settings, Topology, Transfer, WithoutMajority};
+use ringcache_cluster::{FormatRange, GroupId, Settings, Topology, Transfer, WithoutMajority};
 
 use crate::data::SLOTS_WITH_KEY;
 use crate::trace::describe;
@@ -66,7 +66,7 @@ impl Oracle {
         }
         assert_eq!(topology.check(), Ok(()), "epoch {}", topology.epoch);
         assert!(
-            Topology::decode(&topology.encode()).as_ref() == Ok(topology),
+            Topology::decode(&topology.encode(), FormatRange::KNOWN).as_ref() == Ok(topology),
             "the encoding changes the topology"
         );
         if let Some(last) = self.committed.get(&(topology.epoch - 1)) {

@@ -46,7 +46,7 @@ fn address(proposer: usize) -> Address {
 }
 
 fn voters(ids: impl Iterator<Item = u64>) -> Vec<VoterEntry> {
-    ids.map(|id| VoterEntry { id: VoterId(id), address: id.to_string().into() }).collect()
+    ids.map(|id| VoterEntry::new(VoterId(id), id.to_string().into())).collect()
 }
 
 /// `author` names the proposal, `parent` the one that it is based on.
@@ -59,6 +59,7 @@ fn topology(epoch: u64, author: u64, parent: u64) -> Topology {
         is_witness: false,
         is_up: true,
         term: 0,
+        fields: Default::default(),
     };
     Topology {
         epoch,
@@ -75,6 +76,7 @@ fn topology(epoch: u64, author: u64, parent: u64) -> Topology {
         groups: vec![],
         slots: SlotMap::default(),
         handovers: vec![],
+        fields: Default::default(),
     }
 }
 

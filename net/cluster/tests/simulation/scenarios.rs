@@ -30,7 +30,7 @@ pub fn is_served(world: &World) -> bool {
 }
 
 /// The same cluster with either control plane.
-fn both(options: WorldOptions) -> [WorldOptions; 2] {
+pub fn both(options: WorldOptions) -> [WorldOptions; 2] {
     [options.clone(), crate::store::with_store(options)]
 }
 

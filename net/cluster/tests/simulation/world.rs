@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringcache_cluster::{
-    Address, ClusterMessage, ClusterNode, Effect, Intent, NodeId, NodeLoad, NodeOptions,
-    PlacementCommand, RecoveryError, Settings, SettingsRequest, StoreReply, StoreRequest, Time,
-    Topology, VoterState, VoterWrite,
+    Address, ClusterMessage, ClusterNode, Effect, Envelope, FormatRange, Intent, NodeId, NodeLoad,
+    NodeOptions, PlacementCommand, RecoveryError, Settings, SettingsRequest, StoreReply,
+    StoreRequest, Time, Topology, VoterState, VoterWrite,
 };
 
 use crate::data::{Data, DataMessage, SLOTS_WITH_KEY};
 use crate::oracle::Oracle;
+use crate::programs::Program;
 use crate::random::Random;
 use crate::store::{STORE, Store};
 
@@ -36,7 +37,7 @@ pub struct WorldOptions {
 }
 
 pub enum Message {
-    Cluster(ClusterMessage),
+    Cluster(Envelope),
     Data(NodeId, DataMessage),
 }
 
@@ -66,6 +67,8 @@ pub struct Machine {
     pub address: Address,
     pub process: Option<Process>,
     pub disk: Option<VoterState>,
+    /// `None`: the released program, and nothing is encoded, which is faster.
+    pub program: Option<Program>,
     /// A suspended process receives nothing until this time, and then everything.
     pub suspended_until: Micros,
     /// Until this time, the node learns of no new topology from others, but receives all other
@@ -103,6 +106,8 @@ pub struct World {
     pub has_lost_disk: bool,
     /// One-way cuts: no message from the first to the second machine arrives before this time.
     pub cuts: BTreeMap<(usize, usize), Micros>,
+    /// The newest format that each process has accepted.
+    accepted_formats: BTreeMap<NodeId, u16>,
     events: BTreeMap<(Micros, u64), Event>,
     last_id: u64,
 }
@@ -114,6 +119,7 @@ impl World {
             address: format!("host{}:{at}", at / options.nodes_per_host).into(),
             process: None,
             disk: None,
+            program: None,
             suspended_until: 0,
             late_news_until: 0,
             late_requests_until: 0,
@@ -134,6 +140,7 @@ impl World {
             oracle,
             cuts: BTreeMap::new(),
             has_lost_disk: false,
+            accepted_formats: BTreeMap::new(),
             events: BTreeMap::new(),
             last_id: 0,
         }
@@ -153,6 +160,12 @@ impl World {
             .map(|machine| machine.address.clone())
             .collect();
         let machine = &mut self.machines[at];
+        if let Some(program) = machine.program.as_mut().filter(|_| self.options.listed > 0) {
+            let Some(saved) = program.open_file(machine.disk.is_none()) else { return };
+            machine.disk = saved;
+        }
+        let formats = machine.program.as_ref().map_or(FormatRange::RELEASED, Program::accepted);
+        self.accepted_formats.insert(id, formats.newest);
         let options = NodeOptions {
             node: id,
             address: machine.address.clone(),
@@ -160,6 +173,7 @@ impl World {
             is_witness: false,
             listed,
             settings: self.options.settings.clone(),
+            formats,
             seed,
         };
         let mut node = ClusterNode::new(options, machine.disk.clone(), machine.clock(self.now));
@@ -170,9 +184,40 @@ impl World {
         self.run_effects(at);
     }
 
-    /// Ends the process of a machine. Writes that are not synced are lost.
+    /// Ends the process of a machine. Writes that are not synced are lost, or torn.
     pub fn crash(&mut self, at: usize) {
+        let interrupted = self.pending_write(at).cloned();
+        if let (Some(state), Some(program)) = (interrupted, &mut self.machines[at].program) {
+            program.write_file(&state, Some(&mut self.random));
+        }
         self.machines[at].process = None;
+    }
+
+    /// The state that a machine is writing to its voter file.
+    fn pending_write(&self, at: usize) -> Option<&VoterState> {
+        let process = self.machines[at].process.as_ref()?.id;
+        self.events.values().find_map(|event| match event {
+            Event::Synced(_, writer, write) if *writer == process => Some(&write.state),
+            _ => None,
+        })
+    }
+
+    /// Whether the next write of a machine's voter file has a topology in this format.
+    pub fn is_writing_format(&self, at: usize, format: u16) -> bool {
+        self.pending_write(at).is_some_and(|state| {
+            let accepted = state.accepted.iter().map(|accepted| &accepted.topology);
+            accepted.chain(&state.committed).any(|topology| topology.format == format)
+        })
+    }
+
+    /// Checks that the format never falls, and rises only if all members accept the new one.
+    fn check_format(&self, next: &Topology) {
+        let Some(last) = self.oracle.newest().filter(|last| last.epoch < next.epoch) else {
+            return;
+        };
+        let accepts = |node: NodeId| self.accepted_formats[&node] >= next.format;
+        assert!(next.format >= last.format, "the format has fallen");
+        assert!(next.format == last.format || next.nodes.iter().all(|node| accepts(node.id)));
     }
 
     pub fn announce(&mut self, at: usize, intent: Intent) {
@@ -188,7 +233,7 @@ impl World {
         let Some(Process { id, node, .. }) = &mut self.machines[at].process else { return };
         let Some(mut wanted) = node.topology().map(|known| Topology::clone(known)) else { return };
         if command(*id).apply(&mut wanted, node.observations()).is_ok() {
-            node.request_settings(Some(SettingsRequest::of(wanted)), now);
+            node.request_settings(SettingsRequest::of(wanted), now).expect("no setting is new");
         }
     }
 
@@ -274,12 +319,17 @@ impl World {
             }
             Event::Synced(at, _, write) => {
                 let now = self.machines[at].clock(self.now);
+                let program = self.machines[at].program.as_mut();
+                program.into_iter().for_each(|program| program.write_file(&write.state, None));
                 self.machines[at].disk = Some(write.state);
                 let process = self.machines[at].process.as_mut().expect("checked above");
                 process.node.persisted(write.number, now);
             }
             Event::StoreRequestArrives(..) => unreachable!("the store has received it above"),
-            Event::StoreReplyArrives(at, _, reply) => {
+            Event::StoreReplyArrives(at, _, mut reply) => {
+                if let Some(program) = &mut self.machines[at].program {
+                    reply = program.read_store(reply);
+                }
                 let now = self.machines[at].clock(self.now);
                 let process = self.machines[at].process.as_mut().expect("checked above");
                 process.node.receive_from_store(reply, now);
@@ -292,12 +342,19 @@ impl World {
         if self.is_cut(from, to) {
             return;
         }
-        let sender = self.machines[from].address.clone();
+        if let (Message::Cluster(envelope), Some(program)) =
+            (&message, &mut self.machines[to].program)
+            && !program.can_read(envelope)
+        {
+            return;
+        }
         let now = self.machines[to].clock(self.now);
         let mut id = self.new_id();
         let process = self.machines[to].process.as_mut().expect("checked by the caller");
         match message {
-            Message::Cluster(message) => process.node.receive(&sender, message, now),
+            Message::Cluster(envelope) => {
+                process.node.receive(&envelope.from, envelope.message, now)
+            }
             Message::Data(node, message) => {
                 // Each import of a key takes a new number.
                 id += 1 << 40;
@@ -333,7 +390,7 @@ impl World {
     fn run_effects(&mut self, at: usize) {
         self.check(at);
         let Some(process) = self.machines[at].process.as_mut() else { return };
-        let id = process.id;
+        let (id, format) = (process.id, process.node.format());
         for effect in process.node.take_effects() {
             match effect {
                 Effect::Persist(write) => {
@@ -345,9 +402,12 @@ impl World {
                 Effect::SendToStore(request) => self.send_to_store(at, id, request),
                 Effect::Send(to, message) => {
                     let port = to.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-                    self.send(at, port.expect("addresses of this run"), Message::Cluster(message));
+                    let envelope =
+                        Envelope::new(format, self.machines[at].address.clone(), message);
+                    self.send(at, port.expect("addresses of this run"), Message::Cluster(envelope));
                 }
                 Effect::Applied(topology) => {
+                    self.check_format(&topology);
                     self.oracle.note_topology(&topology, self.now / MS);
                     let process =
                         self.machines[at].process.as_mut().expect("it has just sent this");
@@ -377,9 +437,12 @@ impl World {
         let is_late = self.random.percent(self.options.late);
         let delay = 50 + self.random.next() % if is_late { 400 * MS } else { 2 * MS };
         let late_until = match &message {
-            Message::Cluster(ClusterMessage::Topology(_)) => self.machines[to].late_news_until,
-            Message::Cluster(ClusterMessage::Request(_)) => self.machines[to].late_requests_until,
-            _ => 0,
+            Message::Cluster(envelope) => match envelope.message {
+                ClusterMessage::Topology(_) => self.machines[to].late_news_until,
+                ClusterMessage::Request(_) => self.machines[to].late_requests_until,
+                _ => 0,
+            },
+            Message::Data(..) => 0,
         };
         let delay = delay + late_until.saturating_sub(self.now);
         self.schedule(delay, Event::Deliver { from, to, message });

@@ -1,5 +1,6 @@
 //! The commands of `ringctl cluster`.
 
+mod formats;
 mod hot;
 mod placement;
 
@@ -15,6 +16,7 @@ use ringcache_replication::state::{LinkInfo, Replication};
 use serde_json::{Value, json};
 
 use super::AdminError;
+use super::members::MemberDialler;
 use crate::cluster::{Cluster, ClusterStopped};
 pub(super) use hot::hot;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
@@ -33,6 +35,7 @@ impl From<ClusterStopped> for AdminError {
 pub(super) struct ClusterContext<'n> {
     pub cluster: &'n Cluster,
     pub replication: &'n Replication,
+    pub members: &'n MemberDialler,
     /// The zero point of the times in `replication`.
     pub began: Instant,
 }
@@ -78,7 +81,7 @@ pub(super) fn set(
     name: &str,
     value: &str,
 ) -> Result<Value, AdminError> {
-    let topology = change(context.cluster, |wanted, _| {
+    let topology = change(context, |wanted, _| {
         settings::set(&mut wanted.settings, name, value).map_err(AdminError)?;
         settings::check(&wanted.settings).map_err(AdminError)
     })?;
@@ -97,9 +100,10 @@ fn snapshot(cluster: &Cluster) -> Result<(Topology, Observations), AdminError> {
 /// `edit` must be idempotent: it is repeated until it changes nothing, because another operator may
 /// change the topology concurrently.
 fn change(
-    cluster: &Cluster,
+    context: ClusterContext<'_>,
     edit: impl Fn(&mut Topology, &Observations) -> Result<(), AdminError>,
 ) -> Result<Topology, AdminError> {
+    let cluster = context.cluster;
     let (mut known, observations) = snapshot(cluster)?;
     if edit(&mut known, &observations).is_err() {
         // The operator may have sent the previous command to a node whose topology is newer. Give
@@ -115,14 +119,15 @@ fn change(
             return Ok(Some(topology));
         }
         if requested.replace(topology.settings_term) != Some(topology.settings_term) {
-            cluster
-                .call(|node, now| node.request_settings(Some(SettingsRequest::of(wanted)), now))?;
+            let request = SettingsRequest::of(wanted);
+            let sent = cluster.call(|node, now| node.request_settings(request, now))?;
+            sent.map_err(|refusal| formats::explain(refusal, &topology, context.members))?;
         }
         Ok(None)
     });
     if changed.is_err() && requested.is_some() {
         // A command that has failed must not take effect hours later, when the voters return.
-        cluster.call(|node, now| node.request_settings(None, now))?;
+        cluster.call(|node, now| node.withdraw_settings(now))?;
     }
     changed
 }

@@ -113,7 +113,12 @@ impl AdminContext {
             let reason = "this node belongs to no cluster: it was started without --cluster";
             return Err(AdminError(reason.to_owned()));
         };
-        Ok(ClusterContext { cluster, replication, began: self.shared.began })
+        Ok(ClusterContext {
+            cluster,
+            replication,
+            members: &self.members,
+            began: self.shared.began,
+        })
     }
 
     fn status(&self) -> Value {

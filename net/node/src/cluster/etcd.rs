@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use ringcache_cluster::{DecodeError, Revision, StoreContent, StoreReply, StoreRequest, Topology};
+use ringcache_cluster::{
+    DecodeError, FormatRange, Revision, StoreContent, StoreReply, StoreRequest, Topology,
+};
 use serde_json::{Value, json};
 
 use super::latest::Latest;
@@ -115,9 +117,13 @@ impl Etcd {
     fn record_failure(&mut self, error: &EtcdError) {
         let (since, logged) = self.failure.get_or_insert_with(|| (Instant::now(), None));
         if logged.is_none() && since.elapsed() >= LOG_AFTER {
-            let error = error.to_string();
-            tracing::warn!("no answer from etcd, trying again: {error}");
-            *logged = Some(error);
+            match error {
+                EtcdError::Gateway(_) => {
+                    tracing::warn!("no answer from etcd, trying again: {error}")
+                }
+                _ => tracing::error!("nothing can change on this node: {error}"),
+            }
+            *logged = Some(error.to_string());
         }
     }
 
@@ -159,7 +165,7 @@ impl Etcd {
         let topology = value
             .strip_prefix(VALUE_PREFIX)
             .ok_or_else(|| EtcdError::ForeignValue(self.key.clone()))?;
-        let topology = Topology::decode(topology)
+        let topology = Topology::decode(topology, FormatRange::RELEASED)
             .map_err(|source| EtcdError::Value { key: self.key.clone(), source })?;
         self.has_cluster = true;
         let revision = read_revision(&found["mod_revision"])?;

@@ -52,6 +52,7 @@ pub(super) struct Member {
     started: Time,
     next_tick: Time,
     next_report: Time,
+    has_warned_of_format: bool,
 }
 
 impl Member {
@@ -77,6 +78,7 @@ impl Member {
             started: now,
             next_tick: now,
             next_report: now + REPORT_INTERVAL,
+            has_warned_of_format: false,
         }
     }
 
@@ -177,6 +179,15 @@ impl Member {
 
     fn apply(&mut self, topology: &Topology) {
         log_topology(topology);
+        if self.node.is_past_format_limit()
+            && !std::mem::replace(&mut self.has_warned_of_format, true)
+        {
+            tracing::warn!(
+                "--cluster-format has no effect: the cluster already uses format {}, and a format \
+                 cannot be lowered",
+                self.node.format()
+            );
+        }
         let assignment = Assignment::of(topology, self.node.id());
         let number = match &self.assignment {
             Some((_, current)) if *current == assignment => None,
@@ -199,7 +210,7 @@ impl Member {
             match effect {
                 Effect::Persist(write) => self.outboxes.writes.put(write),
                 Effect::SendToStore(request) => self.outboxes.requests.put(request),
-                Effect::Send(to, message) => self.peers.send(&to, message),
+                Effect::Send(to, message) => self.peers.send(&to, message, self.node.format()),
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::ForeignCluster { ours, theirs } => {
                     self.handle_foreign_cluster(ours, theirs)
@@ -240,6 +251,7 @@ fn log_topology(topology: &Topology) {
     let up = topology.nodes.iter().filter(|node| node.is_up).count();
     tracing::info!(
         epoch,
+        format = topology.format,
         cluster = format_args!("{cluster:016x}"),
         nodes = topology.nodes.len(),
         up,

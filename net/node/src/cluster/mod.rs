@@ -40,8 +40,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::{
-    Address, ClusterNode, Envelope, Intent, NodeId, NodeOptions, Settings, SlotRange, StoreReply,
-    StoreRequest, Time, VoterState, VoterWrite,
+    Address, ClusterNode, Envelope, FormatRange, Intent, NodeId, NodeOptions, Settings, SlotRange,
+    StoreReply, StoreRequest, Time, VoterState, VoterWrite,
 };
 use ringcache_uring::sys;
 use ringcache_worker::channel::{self, SyncSender, TrySendError};
@@ -80,6 +80,8 @@ pub struct ClusterOptions {
     /// `--replicas`, `--replication-mode`, `--min-replicas` and `--without-majority`: used only if
     /// this node forms the cluster.
     pub settings: Settings,
+    /// The formats of this program, without those above `--cluster-format`.
+    pub formats: FormatRange,
     /// `--witness`: vote, but hold no data.
     pub is_witness: bool,
     /// `--cluster-dir`: the directory of the voter file.
@@ -249,7 +251,7 @@ impl Cluster {
     ///
     /// Errors: the connection breaks, or the other node sends something else.
     pub fn receive(&self, mut stream: PeerStream) -> io::Result<()> {
-        peers::receive(&mut stream, |envelope| {
+        peers::receive(&mut stream, FormatRange::RELEASED, |envelope| {
             match self.events.try_send(Event::Received(envelope)) {
                 Ok(()) | Err(TrySendError::Full(_)) => true,
                 Err(TrySendError::Disconnected(_)) => false,
@@ -290,7 +292,7 @@ impl OpenedCluster {
         let (storage, saved) = match &cluster.etcd {
             Some(options) => (Storage::Etcd(Box::new(Etcd::new(options))), None),
             None => {
-                let (disk, saved) = VoterDisk::open(&cluster.directory)?;
+                let (disk, saved) = VoterDisk::open(&cluster.directory, FormatRange::RELEASED)?;
                 (Storage::Disk(disk), saved)
             }
         };
@@ -309,6 +311,7 @@ impl OpenedCluster {
             is_witness: cluster.is_witness,
             listed: cluster.listed.clone(),
             settings: cluster.settings.clone(),
+            formats: cluster.formats,
             seed: random_word(),
         };
         let (events, received_events) = channel::bounded(EVENTS_MAX);

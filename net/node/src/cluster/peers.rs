@@ -4,17 +4,21 @@
 //! Messages may be lost. Queues are therefore bounded, and messages for a broken connection are
 //! dropped: nodes retransmit everything that still matters.
 
+mod connection;
+
 use std::collections::{HashMap, VecDeque};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::limits::NODES_MAX;
-use ringcache_cluster::{Address, ClusterMessage, Envelope, FRAME_HEADER_BYTES};
+use ringcache_cluster::{Address, ClusterMessage, Envelope};
 
 use crate::peer::PeerStream;
 use crate::threads;
+pub use connection::{FormatConflict, receive};
+use connection::{MessageFrame, MessageSender};
 
 /// Connects to the replication port of another node.
 pub type Dial = Arc<dyn Fn(&str) -> io::Result<PeerStream> + Send + Sync>;
@@ -25,10 +29,6 @@ const QUEUED_MAX: usize = 64;
 const PEERS_MAX: usize = 3 * NODES_MAX;
 /// A connection without messages is closed after this time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// The other end closes its connection after this time without a message.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Timeout of one send. After this time the connection counts as lost.
-const SEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// First pause after a failure; it doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Longest such pause.
@@ -57,9 +57,10 @@ impl Peers {
         }
     }
 
-    /// Sends a message to the node at `to`. Never blocks.
-    pub fn send(&mut self, to: &Address, message: ClusterMessage) {
-        let frame = Envelope { from: self.from.clone(), message }.encode();
+    /// Sends a message to the node at `to`, in the format that this node writes. Never blocks.
+    pub fn send(&mut self, to: &Address, message: ClusterMessage, format: u16) {
+        let envelope = Envelope::new(format, self.from.clone(), message);
+        let frame = MessageFrame { format: envelope.format, bytes: envelope.encode() };
         let frame = match self.mailboxes.get(to) {
             Some(mailbox) => match mailbox.put(frame) {
                 Ok(()) => return,
@@ -94,7 +95,7 @@ struct Mailbox {
 
 #[derive(Default)]
 struct MailboxState {
-    frames: VecDeque<Vec<u8>>,
+    frames: VecDeque<MessageFrame>,
     /// The node has sent a message since the last pause.
     is_alive: bool,
     /// The thread has ended.
@@ -108,7 +109,7 @@ impl Mailbox {
 
     /// Adds a message, and drops the oldest one if there are too many. Returns the message if the
     /// thread has ended.
-    fn put(&self, frame: Vec<u8>) -> Result<(), Vec<u8>> {
+    fn put(&self, frame: MessageFrame) -> Result<(), MessageFrame> {
         let mut state = self.lock();
         if state.is_closed {
             return Err(frame);
@@ -123,7 +124,7 @@ impl Mailbox {
     }
 
     /// Removes the oldest message. If none arrives in time, the mailbox is closed.
-    fn take(&self, time: Duration) -> Option<Vec<u8>> {
+    fn take(&self, time: Duration) -> Option<MessageFrame> {
         let is_empty = |state: &mut MailboxState| state.frames.is_empty();
         let waited = self.changed.wait_timeout_while(self.lock(), time, is_empty);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -147,17 +148,20 @@ impl Mailbox {
 /// Sends the messages of a mailbox until it has been empty for [`IDLE_TIME_MAX`]. Connects when
 /// necessary.
 fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Result<PeerStream>) {
-    let (mut stream, mut pause, mut failure) = (None, PAUSE_MIN, String::new());
+    let (mut sender, mut pause, mut failure) = (MessageSender::default(), PAUSE_MIN, String::new());
+    // A node that refuses the format still accepts the first messages of each connection.
+    let mut is_refused = false;
     while let Some(frame) = mailbox.take(IDLE_TIME_MAX) {
-        match send(&mut stream, &frame, address, dial) {
+        match sender.send(&frame, || dial(address)) {
+            Ok(()) if is_refused && !sender.has_passed_trial() => {}
             Ok(()) => {
                 if !std::mem::take(&mut failure).is_empty() {
                     tracing::info!(node = %address, "connected");
                 }
-                pause = PAUSE_MIN;
+                (pause, is_refused) = (PAUSE_MIN, false);
             }
             Err(error) => {
-                stream = None;
+                is_refused = error.get_ref().is_some_and(|cause| cause.is::<FormatConflict>());
                 // A wrong secret, certificate or version needs an operator.
                 let is_refusal = matches!(
                     error.kind(),
@@ -183,53 +187,12 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
     }
 }
 
-fn send(
-    stream: &mut Option<PeerStream>,
-    frame: &[u8],
-    address: &str,
-    dial: &dyn Fn(&str) -> io::Result<PeerStream>,
-) -> io::Result<()> {
-    let stream = match stream {
-        Some(stream) => stream,
-        None => {
-            let dialled = dial(address)?;
-            dialled.set_timeout(Some(SEND_TIME_MAX))?;
-            stream.insert(dialled)
-        }
-    };
-    stream.write_all(frame)
-}
-
-/// Passes the messages on a connection to `take`, until the other end closes it or `take` returns
-/// false.
-///
-/// Errors: the connection breaks or is silent for too long; the bytes are not valid messages.
-pub fn receive(stream: &mut PeerStream, mut take: impl FnMut(Envelope) -> bool) -> io::Result<()> {
-    stream.set_timeout(Some(SILENCE_MAX))?;
-    let invalid = |error| io::Error::new(ErrorKind::InvalidData, error);
-    let mut frame = vec![0; FRAME_HEADER_BYTES];
-    loop {
-        frame.truncate(FRAME_HEADER_BYTES);
-        match stream.read_exact(&mut frame) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
-            read => read?,
-        }
-        let header = frame.first_chunk().expect("it has the length of a header");
-        let payload_bytes = Envelope::payload_bytes(header).map_err(invalid)?;
-        frame.resize(FRAME_HEADER_BYTES + payload_bytes, 0);
-        stream.read_exact(&mut frame[FRAME_HEADER_BYTES..])?;
-        if !take(Envelope::decode(&frame).map_err(invalid)?) {
-            return Ok(());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, mpsc};
     use std::time::Duration;
 
-    use super::{Address, Mailbox, Peers, QUEUED_MAX};
+    use super::{Address, Mailbox, MessageFrame, Peers, QUEUED_MAX};
 
     #[test]
     fn a_message_from_a_node_ends_the_pause_before_connecting_to_it() {
@@ -253,11 +216,12 @@ mod tests {
     #[test]
     fn a_full_mailbox_loses_its_oldest_messages() {
         let mailbox = Mailbox::default();
+        let frame = |number| MessageFrame { format: 2, bytes: vec![number] };
         for number in 0..QUEUED_MAX as u8 + 3 {
-            mailbox.put(vec![number]).expect("it is open");
+            mailbox.put(frame(number)).expect("it is open");
         }
-        assert_eq!(mailbox.take(Duration::ZERO), Some(vec![3]));
+        assert_eq!(mailbox.take(Duration::ZERO), Some(frame(3)));
         while mailbox.take(Duration::ZERO).is_some() {}
-        assert_eq!(mailbox.put(vec![1]), Err(vec![1]), "its thread has ended");
+        assert_eq!(mailbox.put(frame(1)), Err(frame(1)), "its thread has ended");
     }
 }

@@ -2,19 +2,20 @@
 //! may wait for it.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::{
-    DecodeError, VOTER_FILE_BYTES, VoterFile, VoterFileWrite, VoterState, VoterWrite,
+    DecodeError, FormatRange, VOTER_FILE_BYTES, VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite,
+    VoterState, VoterWrite,
 };
 
 use super::latest::Latest;
-use crate::files::{self, PrivateFileError};
+use crate::files::{self, PrivateFileError, Replacement};
 use crate::threads;
 
 /// Pause after a failed write, for example on a full disk.
@@ -30,6 +31,15 @@ pub enum VoterDiskError {
         path: PathBuf,
         /// The problem with it.
         source: PrivateFileError,
+    },
+    /// Another version has written the file. Removing it would not help: the node could not read
+    /// the messages of its cluster either.
+    #[error("{path}: {source}", path = path.display())]
+    Version {
+        /// The path.
+        path: PathBuf,
+        /// Both versions, and the upgrade step.
+        source: DecodeError,
     },
     /// The file has no valid state. A node that has lost its file gets a new one.
     #[error(
@@ -47,6 +57,8 @@ pub enum VoterDiskError {
 /// An open voter file, locked against other processes.
 pub struct VoterDisk {
     file: File,
+    /// The file that had the name before. It stays locked for a process that has just opened it.
+    replaced: Option<File>,
     halves: VoterFile,
     path: PathBuf,
 }
@@ -54,15 +66,25 @@ pub struct VoterDisk {
 impl VoterDisk {
     /// Opens or creates the voter file in `directory`, and returns the state in it.
     ///
-    /// Errors: the file belongs to another user or process; it is damaged or has a newer format.
-    pub fn open(directory: &Path) -> Result<(Self, Option<VoterState>), VoterDiskError> {
+    /// Errors: the file belongs to another user or process; it is damaged, or needs a format
+    /// outside of `formats`. Such a file is not changed.
+    pub fn open(
+        directory: &Path,
+        formats: FormatRange,
+    ) -> Result<(Self, Option<VoterState>), VoterDiskError> {
         // A daemon changes its working directory.
         let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
         let path = directory.join("voter");
-        let (file, content) = read(&directory, &path)
-            .map_err(|source| VoterDiskError::File { path: path.clone(), source })?;
-        match VoterFile::read(&content) {
-            Ok((halves, state)) => Ok((Self { file, halves, path }, state)),
+        let unusable = |source| VoterDiskError::File { path: path.clone(), source };
+        let (file, content) = read(&directory, &path).map_err(unusable)?;
+        match VoterFile::read(&content, formats) {
+            Ok((halves, state)) => {
+                complete(&file, &path, content.len()).map_err(|error| unusable(error.into()))?;
+                Ok((Self { file, replaced: None, halves, path }, state))
+            }
+            Err(source @ (DecodeError::Format(_) | DecodeError::VoterFile(_))) => {
+                Err(VoterDiskError::Version { path, source })
+            }
             Err(source) => Err(VoterDiskError::Content { path, source }),
         }
     }
@@ -101,78 +123,55 @@ impl VoterDisk {
     }
 
     fn write(&mut self, state: &VoterState) -> io::Result<()> {
-        let VoterFileWrite { at, bytes } = self.halves.next_write(state);
-        self.file.write_all_at(&bytes, at)?;
-        self.file.sync_data()?;
+        match self.halves.next_write(state) {
+            VoterFileWrite::Half { at, bytes } => {
+                self.file.write_all_at(&bytes, at)?;
+                self.file.sync_data()?;
+            }
+            VoterFileWrite::Replace(bytes) => self.replace(&bytes)?,
+        }
         self.halves.confirm();
+        Ok(())
+    }
+
+    fn replace(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let mut new = Replacement::create(&self.path, files::NEW_SUFFIX, files::PRIVATE_MODE)?;
+        new.file().write_all(bytes)?;
+        // Before the rename, so that the name never leads to an unlocked file.
+        let file = new.file().try_clone()?;
+        file.try_lock()?;
+        new.commit()?;
+        self.replaced = Some(std::mem::replace(&mut self.file, file));
         Ok(())
     }
 }
 
-/// Opens, locks and reads the file. A new one gets its final length, so that a full disk does not
-/// stop a voter later.
+/// Opens, locks and reads the file. A new one is empty.
 fn read(directory: &Path, path: &Path) -> Result<(File, Vec<u8>), PrivateFileError> {
     if !directory.is_dir() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     let file = files::open_private(path)?;
     files::lock(&file)?;
-    if file.metadata()?.len() < VOTER_FILE_BYTES as u64 {
-        // Either it is new, or its creation was interrupted before anybody learned of the voter.
-        file.write_all_at(&vec![0; VOTER_FILE_BYTES], 0)?;
-        file.sync_all()?;
-        fs::File::open(directory)?.sync_all()?;
+    if file.metadata()?.ino() != fs::metadata(path)?.ino() {
+        // The process that had the lock has replaced the file meanwhile.
+        return Err(PrivateFileError::Locked);
     }
     let mut content = Vec::with_capacity(VOTER_FILE_BYTES);
-    (&file).take(VOTER_FILE_BYTES as u64).read_to_end(&mut content)?;
+    (&file).take(VOTER_FILE_BYTES_MAX as u64).read_to_end(&mut content)?;
     Ok((file, content))
 }
 
-#[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::os::unix::fs::symlink;
-    use std::sync::mpsc;
-
-    use ringcache_cluster::{Ballot, NodeId, VoterId, VoterState, VoterWrite};
-
-    use super::{VoterDisk, VoterDiskError};
-    use crate::files::PrivateFileError;
-
-    #[test]
-    fn a_voter_file_keeps_its_newest_state_for_one_process() {
-        let directory =
-            std::env::temp_dir().join(format!("ringcache-voter-{}", std::process::id()));
-        let (disk, state) =
-            VoterDisk::open(&directory.join("new")).expect("the directory is writable");
-        assert_eq!(state, None);
-        let second = VoterDisk::open(&directory.join("new"));
-        let is_locked =
-            matches!(second, Err(VoterDiskError::File { source: PrivateFileError::Locked, .. }));
-        assert!(is_locked, "two processes share a vote");
-
-        let (confirm, confirmed) = mpsc::channel();
-        let writes = disk
-            .start(move |number| confirm.send(number).is_ok() && number < 3)
-            .expect("it starts");
-        let state = |counter| VoterState {
-            id: VoterId(7),
-            committed: None,
-            promised: Ballot { counter, node: NodeId(1) },
-            accepted: None,
-        };
-        for number in 1..=3 {
-            writes.put(VoterWrite { number, state: state(number) });
-            assert_eq!(confirmed.recv(), Ok(number));
-        }
-        assert!(confirmed.recv().is_err(), "the thread has ended and closed the file");
-        let (_, found) = VoterDisk::open(&directory.join("new")).expect("nobody uses it any more");
-        assert_eq!(found, Some(state(3)));
-
-        fs::create_dir(directory.join("linked")).expect("the directory is writable");
-        symlink("/dev/null", directory.join("linked/voter")).expect("the directory is writable");
-        let linked = VoterDisk::open(&directory.join("linked"));
-        assert!(matches!(linked, Err(VoterDiskError::File { source: PrivateFileError::Link, .. })));
-        fs::remove_dir_all(&directory).expect("it was created above");
+/// Completes what a crash may have interrupted: the creation of the file, or its replacement.
+fn complete(file: &File, path: &Path, length: usize) -> io::Result<()> {
+    if length < VOTER_FILE_BYTES {
+        // The final length, so that a full disk does not stop a voter later.
+        file.write_all_at(&vec![0; VOTER_FILE_BYTES], 0)?;
     }
+    files::remove(&files::with_suffix(path, files::NEW_SUFFIX))?;
+    file.sync_all()?;
+    files::sync_directory(path)
 }
+
+#[cfg(test)]
+mod tests;

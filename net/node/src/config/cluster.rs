@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ringcache_cluster::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
-use ringcache_cluster::{Address, Settings, host, settings};
+use ringcache_cluster::{Address, FormatRange, Settings, host, settings};
 use ringcache_replication::history::OnNewHistory;
 
 use super::flags::Flags;
@@ -23,8 +23,15 @@ const ETCD_SCHEME: &str = "etcd://";
 const ETCD_NAME_BYTES_MAX: usize = 255;
 
 /// Flags that only nodes of a cluster have.
-const CLUSTER_FLAGS: [&str; 6] =
-    ["replicas", "balance", "move-rate", "without-majority", "cluster-dir", "advertise"];
+const CLUSTER_FLAGS: [&str; 7] = [
+    "replicas",
+    "balance",
+    "move-rate",
+    "without-majority",
+    "cluster-dir",
+    "cluster-format",
+    "advertise",
+];
 
 /// Flags that contradict `--cluster`, each with the reason.
 const REFUSED_FLAGS: [(&str, &str); 9] = [
@@ -82,6 +89,7 @@ impl Config {
             listed: if etcd.is_some() { vec![] } else { read_list(text)? },
             etcd,
             settings: read_settings(flags)?,
+            formats: read_formats(flags.text("cluster-format"), FormatRange::RELEASED)?,
             bound: None,
             is_witness: flags.given("witness"),
             directory: directory
@@ -220,6 +228,14 @@ fn read_address(flag: &str, text: &str) -> Result<Address, ConfigError> {
     (is_address(text) && text.len() <= ADDRESS_BYTES_MAX).then(|| text.into()).ok_or_else(invalid)
 }
 
+/// Limits the formats of this program to the value of `--cluster-format`.
+fn read_formats(limit: Option<&str>, own: FormatRange) -> Result<FormatRange, ConfigError> {
+    let Some(text) = limit else { return Ok(own) };
+    let newest = text.parse().ok().and_then(|format| own.check(format).ok());
+    let invalid = || failure(format!("--cluster-format: this version has only {own}, not {text}"));
+    newest.map(|newest| FormatRange { newest, ..own }).ok_or_else(invalid)
+}
+
 fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
     for name in settings::NAMES {
@@ -236,8 +252,9 @@ fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
 mod tests {
     use std::path::Path;
 
-    use ringcache_cluster::WithoutMajority;
+    use ringcache_cluster::{FormatRange, WithoutMajority};
 
+    use super::read_formats;
     use crate::cluster::EtcdCredentials;
     use crate::config::{Config, ConfigError, EXIT_USAGE, StartMode};
 
@@ -272,6 +289,20 @@ mod tests {
     }
 
     #[test]
+    fn the_format_can_be_held_back() {
+        let wide = FormatRange { oldest: 2, newest: 3 };
+        assert_eq!(read_formats(None, wide).unwrap(), wide);
+        assert_eq!(read_formats(Some("2"), wide).unwrap(), FormatRange { newest: 2, ..wide });
+        let line = "-l 127.0.0.1 --cluster 127.0.0.1:1 --cluster-format";
+        let cluster = read(&format!("{line} 2")).unwrap().cluster.expect("it was given");
+        assert_eq!(cluster.formats, FormatRange::RELEASED);
+        for value in ["1", "3", "two", "65538"] {
+            let refused = read(&format!("{line} {value}")).expect_err(value);
+            assert!(refused.text.contains(&format!("only format 2, not {value}")), "{refused:?}");
+        }
+    }
+
+    #[test]
     fn etcd_takes_the_place_of_a_list() {
         let hosts = "-l localhost,10.0.0.1 --replication-secret s";
         let config = read(&format!("{hosts} --cluster etcd://a:1,b:2/x/y")).unwrap();
@@ -300,6 +331,7 @@ mod tests {
         for (line, flag) in [
             ("--replicas 1", "--replicas needs --cluster"),
             ("--witness", "--witness needs --cluster"),
+            ("--cluster-format 2", "--cluster-format needs --cluster"),
             ("--cluster a:1", "--replication-secret"),
             (cluster, "--replication-secret"),
             (&format!("{cluster} -l localhost,10.0.0.1"), "--replication-secret"),

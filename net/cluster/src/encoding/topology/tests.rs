@@ -2,18 +2,22 @@
 //! its rules.
 
 use super::*;
-use crate::Address;
 use crate::limits::ADDRESS_BYTES_MAX;
+use crate::{Address, FormatMismatch, OptionalFields};
+
+fn decode(bytes: &[u8]) -> Result<Topology, DecodeError> {
+    Topology::decode(bytes, FormatRange::KNOWN)
+}
 
 /// As large as limits allow: 64 groups, each slot owned by another group than its neighbours.
 fn largest() -> Topology {
     let address =
         |node: usize| Address::from(format!("{node:0>width$}", width = ADDRESS_BYTES_MAX));
     let node = |n: usize| NodeId(n as u64 + 1);
-    let owner = |slot: u16| Some(GroupId((slot % NODES_MAX as u16) as u8));
+    let owner = |slot: u16| Some(GroupId(slot % NODES_MAX as u16));
     let slots = SlotMap::from_ranges((0..SLOTS).map(|slot| (slot, owner(slot))).collect());
     let group = |n: usize| Group {
-        id: GroupId(n as u8),
+        id: GroupId(n as u16),
         primary: node(n),
         replicas: BTreeSet::new(),
         in_sync: BTreeSet::new(),
@@ -23,21 +27,21 @@ fn largest() -> Topology {
         number: n as u64,
         transfer: Transfer::Slots {
             range: SlotRange { first: n as u16, count: 1 },
-            source: Some(GroupId(n as u8)),
-            target: GroupId((n as u8 + 1) % NODES_MAX as u8),
+            source: Some(GroupId(n as u16)),
+            target: GroupId((n as u16 + 1) % NODES_MAX as u16),
             reason: [MoveReason::Share, MoveReason::Drain, MoveReason::Pin][n % 3],
         },
     };
     let pin = |n: u16| SlotPin {
         range: SlotRange { first: 2 * n, count: 2 },
-        group: GroupId(n as u8 / 4),
-        home: GroupId(n as u8 / 5),
+        group: GroupId(n / 4),
+        home: GroupId(n / 5),
         is_manual: n > 0,
     };
     Topology {
         epoch: 7,
         cluster: ClusterId(9),
-        format: FORMAT,
+        format: 2,
         control_plane: ControlPlane::Store,
         settings: Settings { without_majority: WithoutMajority::Stop, ..Settings::default() },
         placement: Placement {
@@ -45,9 +49,7 @@ fn largest() -> Topology {
             pins: (0..PINS_MAX as u16).map(pin).collect(),
         },
         settings_term: 2,
-        voters: (0..VOTERS_MAX)
-            .map(|n| VoterEntry { id: VoterId(n as u64), address: address(n) })
-            .collect(),
+        voters: (0..VOTERS_MAX).map(|n| VoterEntry::new(VoterId(n as u64), address(n))).collect(),
         voters_term: 3,
         leader: VoterId(2),
         nodes: (0..NODES_MAX)
@@ -55,15 +57,17 @@ fn largest() -> Topology {
                 id: node(n),
                 address: address(n),
                 client_port: n as u16,
-                number: n as u8,
+                number: n as u16,
                 is_witness: n == 5,
                 is_up: n != 6,
                 term: n as u64,
+                fields: OptionalFields::default(),
             })
             .collect(),
         groups: (0..NODES_MAX).map(group).collect(),
         slots,
         handovers: (0..NODES_MAX).map(handover).collect(),
+        fields: OptionalFields::default(),
     }
 }
 
@@ -87,39 +91,48 @@ fn small() -> Topology {
     topology
 }
 
+fn small_with_fields() -> Topology {
+    let fields = OptionalFields::default().with(1, b"eu-1a").and_then(|one| one.with(3, b""));
+    let (mut topology, fields) = (small(), fields.expect("they are short"));
+    (topology.nodes[1].fields, topology.voters[1].fields) = (fields.clone(), fields.clone());
+    topology.settings.fields = fields.clone();
+    Topology { format: 3, fields, ..topology }
+}
+
 #[test]
 fn largest_topology_fits() {
-    let bytes = largest().encode();
-    assert!(bytes.len() <= TOPOLOGY_BYTES_MAX, "{} bytes", bytes.len());
-    assert!(Topology::decode(&bytes) == Ok(largest()));
+    for format in [2, 3] {
+        let topology = Topology { format, ..largest() };
+        let bytes = topology.encode();
+        assert!(bytes.len() <= topology_bytes_max(format), "{} bytes", bytes.len());
+        assert!(decode(&bytes) == Ok(topology));
+    }
 }
 
 #[test]
 fn small_topology_is_unchanged() {
-    assert_eq!(Topology::decode(&small().encode()), Ok(small()));
+    assert_eq!(decode(&small().encode()), Ok(small()));
+    assert_eq!(decode(&small_with_fields().encode()), Ok(small_with_fields()));
 }
 
 #[test]
 fn truncated_and_longer_input_is_refused() {
     let bytes = small().encode();
     for length in 0..bytes.len() {
-        assert!(
-            Topology::decode(&bytes[..length]).is_err(),
-            "the first {length} bytes are accepted"
-        );
+        assert!(decode(&bytes[..length]).is_err(), "the first {length} bytes are accepted");
     }
-    assert_eq!(Topology::decode(&[&bytes[..], &[0]].concat()), Err(DecodeError::Size));
+    assert_eq!(decode(&[&bytes[..], &[0]].concat()), Err(DecodeError::Size));
 }
 
 /// Changed bytes are refused, or are the only encoding of another valid topology.
 #[test]
 fn changed_bytes_are_refused_or_mean_another_topology() {
-    let original = small().encode();
-    for at in 0..original.len() {
+    let originals = [small().encode(), small_with_fields().encode()];
+    for (original, at) in originals.iter().flat_map(|one| (0..one.len()).map(move |at| (one, at))) {
         for change in [1, 2, 0x10, 0x80, 0xff] {
             let mut bytes = original.clone();
             bytes[at] ^= change;
-            if let Ok(topology) = Topology::decode(&bytes) {
+            if let Ok(topology) = decode(&bytes) {
                 assert!(topology.encode() == bytes, "byte {at} changed by {change}");
             }
         }
@@ -130,7 +143,12 @@ fn changed_bytes_are_refused_or_mean_another_topology() {
 fn newer_format_is_named() {
     let mut bytes = small().encode();
     bytes[0] = 9;
-    assert_eq!(Topology::decode(&bytes), Err(DecodeError::Format(9)));
+    let newer = |found, readable| Err(DecodeError::Format(FormatMismatch { found, readable }));
+    assert_eq!(decode(&bytes), newer(9, FormatRange::KNOWN));
+    bytes.resize(2 << 20, 0);
+    assert_eq!(decode(&bytes), newer(9, FormatRange::KNOWN), "its limits are unknown");
+    let old = FormatRange { oldest: 2, newest: 2 };
+    assert_eq!(Topology::decode(&small_with_fields().encode(), old), newer(3, old));
 }
 
 #[test]
@@ -138,7 +156,7 @@ fn unknown_references_are_refused() {
     let mut topology = small();
     topology.groups[0].primary = NodeId(1000);
     assert_eq!(
-        Topology::decode(&topology.encode()),
+        decode(&topology.encode()),
         Err(DecodeError::Invalid("a group has an unknown node"))
     );
 }

@@ -86,7 +86,10 @@ impl TestCluster {
     }
 
     fn commit(&mut self, mut next: Topology) {
-        assert_eq!(Topology::decode(&next.encode()).as_ref(), Ok(&next));
+        assert_eq!(
+            Topology::decode(&next.encode(), crate::FormatRange::RELEASED).as_ref(),
+            Ok(&next)
+        );
         if self.completes {
             for handover in std::mem::take(&mut next.handovers) {
                 handovers::complete(&handover.transfer, &mut next);

@@ -50,7 +50,7 @@ pub fn move_slots(
     if options.dry_run {
         return preview(cluster, &commands, options);
     }
-    let group = commit(cluster, &commands, options)?.group_of(node).map(|group| group.id);
+    let group = commit(context, &commands, options)?.group_of(node).map(|group| group.id);
     await_moves(cluster, sink, |topology| {
         let parts = ranges.iter().flat_map(|range| topology.slots.within(*range));
         let elsewhere: Vec<_> = parts.filter(|(_, owner)| *owner != group).collect();
@@ -86,7 +86,7 @@ pub fn drain(
         return preview(cluster, &[command], options);
     }
     let was_up =
-        commit(cluster, &[command], MoveOptions { evict: options.evict || cancel, ..options })?
+        commit(context, &[command], MoveOptions { evict: options.evict || cancel, ..options })?
             .is_up(node);
     if !cancel {
         await_moves(cluster, sink, |topology| remaining_on(node, was_up, topology))?;
@@ -118,13 +118,13 @@ fn remaining_on(node: NodeId, was_up: bool, topology: &Topology) -> Result<Remai
 /// Lets the leader move these slots again.
 pub fn unpin(context: ClusterContext<'_>, slots: &[(u16, u16)]) -> Result<Value, AdminError> {
     let commands: Vec<_> = ranges(slots)?.into_iter().map(PlacementCommand::Unpin).collect();
-    change(context.cluster, |wanted, observations| apply(&commands, None, wanted, observations))?;
+    change(context, |wanted, observations| apply(&commands, None, wanted, observations))?;
     show(context)
 }
 
 /// Stops all moves.
 pub fn cancel(context: ClusterContext<'_>) -> Result<Value, AdminError> {
-    change(context.cluster, |wanted, observations| {
+    change(context, |wanted, observations| {
         Ok(PlacementCommand::Cancel.apply(wanted, observations)?)
     })?;
     show(context)
@@ -185,11 +185,11 @@ fn preview(
 }
 
 fn commit(
-    cluster: &Cluster,
+    context: ClusterContext<'_>,
     commands: &[PlacementCommand],
     options: MoveOptions,
 ) -> Result<Topology, AdminError> {
-    change(cluster, |wanted, observations| {
+    change(context, |wanted, observations| {
         let before = wanted.placement.clone();
         apply(commands, options.move_rate, wanted, observations)?;
         if options.evict || wanted.placement == before {

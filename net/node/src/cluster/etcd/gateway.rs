@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringcache_cluster::Address;
-use ringcache_cluster::limits::TOPOLOGY_BYTES_MAX;
+use ringcache_cluster::limits::topology_bytes_max;
+use ringcache_cluster::{Address, FormatRange};
 use rustls::crypto::ring;
 use serde_json::{Value, json};
 use ureq::Agent;
@@ -27,8 +27,9 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(200);
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Addresses of one host name that are tried.
 const ADDRESSES_MAX: usize = 4;
-/// Largest reply: a topology in base64, and a few numbers.
-const REPLY_BYTES_MAX: u64 = 2 * TOPOLOGY_BYTES_MAX as u64;
+/// Largest reply: a topology in base64, and a few numbers. A topology of the next format must
+/// arrive too, so that the error names its format.
+const REPLY_BYTES_MAX: u64 = 2 * topology_bytes_max(FormatRange::KNOWN.newest) as u64;
 
 /// `--cluster etcd://HOST:PORT,.../NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

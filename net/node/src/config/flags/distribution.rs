@@ -86,7 +86,7 @@ pub(super) fn link_flags() -> [Arg; 11] {
     ]
 }
 
-pub(super) fn cluster_flags() -> [Arg; 8] {
+pub(super) fn cluster_flags() -> [Arg; 9] {
     [
         long_only(
             "cluster",
@@ -115,6 +115,11 @@ pub(super) fn cluster_flags() -> [Arg; 8] {
             .help("vote, but hold no data")
             .action(ArgAction::SetTrue),
         long_only("cluster-dir", "dir", "state of this voter (default: /var/lib/ringcache/PORT)"),
+        long_only(
+            "cluster-format",
+            "num",
+            "keep the cluster at this format, to allow a rollback (default: the newest)",
+        ),
         long_only(
             "advertise",
             "addr",

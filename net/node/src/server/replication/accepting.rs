@@ -1,34 +1,43 @@
 //! Accepts connections to the replication port. Each one gets a thread for its handshake. Links
 //! then move to a worker; comparisons and operators stay on that thread.
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringcache_engine::OncePerSecond;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::verify::remote::{RemoteNode, serve};
 use ringcache_replication::wire::frame::FrameKind;
-use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
 use ringcache_uring::sys;
 
 use super::{NICE, ThreadContext};
 use crate::admin::local_node::LocalNode;
 use crate::admin::{members, remote};
+use crate::cluster::peers::FormatConflict;
 use crate::limits::{VERIFY_PEERS_MAX, VERIFY_SILENCE};
 use crate::peer::PeerStream;
 use crate::peer::admission::AdmittedNode;
 use crate::threads;
+
+/// A conflict of versions lasts until an upgrade, so it is logged only once in this time.
+const CONFLICT_INTERVAL: Duration = Duration::from_secs(60);
+/// Conflicts that are remembered. Further ones are limited like other refusals.
+const CONFLICTS_MAX: usize = 256;
 
 /// Limits log lines about refused connections.
 #[derive(Default)]
 pub(super) struct RefusalLog {
     limit: OncePerSecond,
     last: Mutex<Option<String>>,
+    /// When each conflict of versions was logged, by host and reason.
+    conflicts: Mutex<HashMap<(String, String), Instant>>,
 }
 
 impl ThreadContext {
@@ -60,9 +69,35 @@ impl ThreadContext {
     /// refusal that was not logged, so that frequent refusals of one node do not hide those of
     /// another.
     pub(super) fn log_refusal(&self, address: &str, reason: &dyn Display) {
+        self.try_log_refusal(address, reason);
+    }
+
+    /// Like [`Self::log_refusal`], but does not repeat a conflict of versions with the same host.
+    fn log_failure(&self, address: &str, error: &io::Error) {
+        let is_conflict = error.get_ref().is_some_and(|cause| {
+            cause.is::<FormatConflict>()
+                || matches!(cause.downcast_ref(), Some(GreetingError::Version(_)))
+        });
+        if !is_conflict {
+            return self.log_refusal(address, error);
+        }
+        let conflict = (ringcache_cluster::host(address).to_owned(), error.to_string());
+        let mut logged = self.refusal_log.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|_, at| at.elapsed() < CONFLICT_INTERVAL);
+        if !logged.contains_key(&conflict)
+            && self.try_log_refusal(address, error)
+            && logged.len() < CONFLICTS_MAX
+        {
+            logged.insert(conflict, Instant::now());
+        }
+    }
+
+    /// Returns whether the refusal got a line of its own.
+    fn try_log_refusal(&self, address: &str, reason: &dyn Display) -> bool {
         let now = self.shared.clock.now();
         let mut last = self.refusal_log.last.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.refusal_log.limit.admit(now.seconds) {
+        let admitted = self.refusal_log.limit.admit(now.seconds);
+        match admitted {
             Some(unlogged) => {
                 tracing::warn!(
                     replica = address,
@@ -73,13 +108,14 @@ impl ThreadContext {
             }
             None => *last = Some(format!("{address}: {reason}")),
         }
+        admitted.is_some()
     }
 
     /// Performs the handshake and serves the connection according to its purpose.
     fn serve_peer(&self, stream: TcpStream, admitted: AdmittedNode, address: String) {
         let (mut stream, peer) = match self.greet_peer(stream) {
             Ok(greeted) => greeted,
-            Err(error) => return self.log_refusal(&address, &error),
+            Err(error) => return self.log_failure(&address, &error),
         };
         if matches!(peer.purpose, Purpose::Link | Purpose::Subscription)
             && let Err(error) = stream.await_frame(FrameKind::Follow)
@@ -139,7 +175,7 @@ impl ThreadContext {
             Ok(()) => {}
             // Usually the other node runs an incompatible version, which the operator must know.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                self.log_refusal(address, &error)
+                self.log_failure(address, &error)
             }
             Err(error) => {
                 tracing::info!(node = address, "cluster connection closed: {error}")

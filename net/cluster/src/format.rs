@@ -1,0 +1,107 @@
+//! The formats of topologies and messages (section 15 of docs/cluster.md).
+//!
+//! A node reads a range of formats, and writes the one that its topology names.
+//!
+//! | format | contents |
+//! |---|---|
+//! | 2 | counts and group ids of 8 bits; a topology has at most 64 KiB |
+//! | 3 | counts and group ids of 16 bits; at most 1 MiB; [`OptionalFields`] |
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The format of the first release with clusters.
+pub(crate) const FIRST: u16 = 2;
+/// The first format with counts of 16 bits and with [`OptionalFields`].
+pub(crate) const WIDE: u16 = 3;
+
+/// Consecutive formats, including both ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormatRange {
+    /// The format in which a new cluster is formed.
+    pub oldest: u16,
+    /// The highest format to which a cluster may rise.
+    pub newest: u16,
+}
+
+impl FormatRange {
+    /// The formats that `ringcached` reads and writes. A format belongs here once its bytes are
+    /// final, because from then on other versions rely on them.
+    pub const RELEASED: Self = Self { oldest: FIRST, newest: FIRST };
+    /// All formats that this crate can encode.
+    pub const KNOWN: Self = Self { oldest: FIRST, newest: WIDE };
+
+    /// Errors: `format` is outside of this range.
+    pub fn check(self, format: u16) -> Result<u16, FormatMismatch> {
+        let is_readable = (self.oldest..=self.newest).contains(&format);
+        is_readable.then_some(format).ok_or(FormatMismatch { found: format, readable: self })
+    }
+}
+
+impl fmt::Display for FormatRange {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self { oldest, newest } if oldest == newest => write!(out, "format {oldest}"),
+            Self { oldest, newest } => write!(out, "formats {oldest} to {newest}"),
+        }
+    }
+}
+
+/// Data in a format that its reader does not have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormatMismatch {
+    /// The format of the data.
+    pub found: u16,
+    /// The formats of the reader.
+    pub readable: FormatRange,
+}
+
+impl FormatMismatch {
+    /// Names both formats and the upgrade step. `reader` is, for example, "this node".
+    pub fn explain(&self, reader: &str) -> String {
+        let Self { found, readable } = *self;
+        let step = match found > readable.newest {
+            true => format!("upgrade {reader} to a version that reads format {found}"),
+            false => format!(
+                "first upgrade all nodes to a version that reads formats {found} to {}",
+                readable.oldest
+            ),
+        };
+        format!("format {found}, but {reader} reads only {readable}: {step} (docs/upgrading.md)")
+    }
+}
+
+/// Tagged values at the end of a structure. A node keeps the values whose tags it does not know,
+/// so a later version can add one that older nodes may ignore without a new format.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OptionalFields(BTreeMap<u16, Vec<u8>>);
+
+impl OptionalFields {
+    /// Bytes of all fields of one structure. Each has 4 in addition to its value.
+    pub const BYTES_MAX: usize = u16::MAX as usize;
+
+    /// Adds or replaces a field. Returns `None` if the fields would exceed [`Self::BYTES_MAX`].
+    pub fn with(mut self, tag: u16, value: &[u8]) -> Option<Self> {
+        self.0.insert(tag, value.to_vec());
+        (self.bytes() <= Self::BYTES_MAX).then_some(self)
+    }
+
+    /// The tags, in ascending order, with their values.
+    pub fn iter(&self) -> impl Iterator<Item = (u16, &[u8])> {
+        self.0.iter().map(|(tag, value)| (*tag, value.as_slice()))
+    }
+
+    /// The oldest format that can hold these fields.
+    pub fn format_needed(&self) -> u16 {
+        if self.0.is_empty() { FIRST } else { WIDE }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.values().map(|value| 4 + value.len()).sum()
+    }
+
+    /// Wraps decoded fields, whose size the encoding limits.
+    pub(crate) fn from_decoded(fields: BTreeMap<u16, Vec<u8>>) -> Self {
+        Self(fields)
+    }
+}

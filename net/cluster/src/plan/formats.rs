@@ -1,0 +1,88 @@
+//! Decides when the format of a cluster rises, and names the nodes that hold it back (section 15
+//! of docs/cluster.md).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::View;
+use crate::heartbeat::Heartbeat;
+use crate::ids::{Address, Time};
+use crate::observations::Observations;
+use crate::topology::Topology;
+
+/// The newest format that the node at each address accepts. `None`: it is down or silent.
+pub type NodeFormats = BTreeMap<Address, Option<u16>>;
+
+/// The formats of all members, all voters, and all nodes that want to join. Only a voter receives
+/// their heartbeats.
+///
+/// The last heartbeat of a node that is down does not count: it may return with an older program.
+pub(crate) fn of_nodes(topology: &Topology, observations: &Observations, now: Time) -> NodeFormats {
+    let live = || observations.live_heartbeats(now);
+    let format = |heartbeat: &Heartbeat| heartbeat.format;
+    let members = topology.nodes.iter().map(|node| {
+        let heartbeat = live().find(|heartbeat| node.is_up && heartbeat.node == node.id);
+        (&node.address, heartbeat.map(format))
+    });
+    let voters = topology.voters.iter().map(|voter| {
+        (&voter.address, live().find(|heartbeat| heartbeat.voter == Some(voter.id)).map(format))
+    });
+    let heard = live().map(|heartbeat| (&heartbeat.address, Some(heartbeat.format)));
+    let mut formats = NodeFormats::new();
+    for (address, format) in members.chain(voters).chain(heard) {
+        let lowest = formats.entry(address.clone()).or_insert(format);
+        *lowest = format.min(*lowest);
+    }
+    formats
+}
+
+/// Raises the format to the newest one that every node accepts. It never falls.
+pub(super) fn raise(view: &View<'_>, next: &mut Topology) -> bool {
+    // Decides the usual case without a search for each node.
+    if view.observations.live_heartbeats(view.now).any(|heard| heard.format <= next.format) {
+        return false;
+    }
+    let lowest = of_nodes(view.topology, view.observations, view.now).into_values().min().flatten();
+    let Some(format) = lowest.filter(|format| *format > next.format) else { return false };
+    next.format = format;
+    true
+}
+
+/// The refusal of a change that the cluster's format cannot express.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FormatTooOld {
+    /// The format that the change needs.
+    pub needed: u16,
+    /// The format of the cluster.
+    pub current: u16,
+    /// `None`: this node does not vote, so only a voter can tell.
+    pub nodes: Option<NodeFormats>,
+}
+
+impl fmt::Display for FormatTooOld {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { needed, current, .. } = *self;
+        write!(out, "this needs cluster format {needed}, but the cluster uses format {current}")?;
+        let Some(nodes) = &self.nodes else {
+            return write!(
+                out,
+                ": `ringctl cluster status` on a voter shows the format of each node"
+            );
+        };
+        let holders = nodes.iter().filter(|(_, format)| **format < Some(needed));
+        let holders = holders.map(|(address, format)| match format {
+            Some(format) => format!("{address} (format {format})"),
+            None => format!("{address} (down)"),
+        });
+        match holders.collect::<Vec<_>>().join(", ") {
+            holders if holders.is_empty() => write!(out, ": it is about to rise, so try again"),
+            holders => write!(
+                out,
+                ". It is held back by {holders}: run the newer version there, without \
+                 --cluster-format (docs/upgrading.md)"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for FormatTooOld {}

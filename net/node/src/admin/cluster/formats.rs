@@ -1,0 +1,71 @@
+//! Names the nodes that hold the format of a cluster back, also on a node that does not vote.
+
+use std::time::Duration;
+
+use ringcache_cluster::{FormatTooOld, NodeFormats, Topology};
+use ringcache_monitor::admin::AdminRequest;
+use serde_json::Value;
+
+use crate::admin::AdminError;
+use crate::admin::members::MemberDialler;
+
+const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The error for an operator. Only voters receive heartbeats, so other nodes ask them.
+pub(super) fn explain(
+    refusal: FormatTooOld,
+    topology: &Topology,
+    members: &MemberDialler,
+) -> AdminError {
+    let status_of = |address: &str| {
+        members.connect(address, REPLY_TIME_MAX).ok()?.request(&AdminRequest::ClusterStatus {}).ok()
+    };
+    let nodes = refusal.nodes.clone().unwrap_or_else(|| ask_voters(topology, status_of));
+    AdminError(FormatTooOld { nodes: Some(nodes), ..refusal }.to_string())
+}
+
+/// The formats that the first voter with a list reports. If there is none, all voters hold the
+/// format back: they are down, or from before these lists.
+fn ask_voters(topology: &Topology, status_of: impl Fn(&str) -> Option<Value>) -> NodeFormats {
+    let mut voters = NodeFormats::new();
+    for voter in &topology.voters {
+        let status = status_of(&voter.address);
+        if let Some(list) = status.as_ref().and_then(|status| status["node_formats"].as_object()) {
+            let number = |format: &Value| format.as_u64()?.try_into().ok();
+            return list.iter().map(|(node, format)| (node[..].into(), number(format))).collect();
+        }
+        voters.insert(voter.address.clone(), status.map(|_| topology.format));
+    }
+    voters
+}
+
+#[cfg(test)]
+mod tests {
+    use ringcache_cluster::{ClusterId, Founder, NodeId, Settings, VoterId, first_topology};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_voter_with_a_list_is_preferred_to_old_and_silent_ones() {
+        let founder = |number| Founder {
+            node: NodeId(number),
+            voter: VoterId(number),
+            address: format!("v:{number}").into(),
+            client_port: 0,
+            is_witness: false,
+        };
+        let topology = first_topology(ClusterId(1), &[1, 2, 3].map(founder), Settings::default());
+        let formats = |last: Value| {
+            let status_of = |address: &str| match address {
+                "v:1" => None,
+                "v:2" => Some(json!({ "epoch": 1 })),
+                _ => Some(last.clone()),
+            };
+            format!("{:?}", ask_voters(&topology, status_of))
+        };
+        let list = json!({ "node_formats": { "a:1": 2, "b:1": null } });
+        assert_eq!(formats(list), r#"{"a:1": Some(2), "b:1": None}"#);
+        assert_eq!(formats(json!({})), r#"{"v:1": None, "v:2": Some(2), "v:3": Some(2)}"#);
+    }
+}
