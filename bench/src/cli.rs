@@ -52,6 +52,9 @@ enum Command {
     /// Kill, suspend, disconnect, add and drain the nodes of a cluster; report how long clients
     /// waited, and whether the cluster kept its guarantees
     Cluster(cluster::ClusterArgs),
+    /// Upgrade a cluster from an earlier commit and roll it back, node by node, under writes; count
+    /// lost writes and errors
+    Upgrade(cluster::upgrade::UpgradeArgs),
     /// Serve a fixed reply from a bare ring, as the floor for comparisons
     Floor(floor::FloorArgs),
     /// Replace this process with a program that is pinned to CPUs and ends with its parent
@@ -76,6 +79,7 @@ pub fn run() -> ExitCode {
         Command::Replicate(args) => replicate::run(&args),
         Command::Faults(args) => faults::run(&args),
         Command::Cluster(args) => cluster::run(&args),
+        Command::Upgrade(args) => cluster::upgrade::run(&args),
         Command::Floor(args) => floor::run(&args),
         Command::Launch(args) => child::launch(&args),
     };

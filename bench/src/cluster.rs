@@ -8,6 +8,7 @@
 //!    |----> lost, histories                              rows that check guarantees
 //!    |        |-> guarantees -> disturbance              one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
+//!    |----> upgrade                                      the command `ringbench upgrade`
 //!    '----> nodes -> faults                              starts nodes, finds primaries
 //! ```
 
@@ -28,13 +29,15 @@ mod registers;
 mod slot_pairs;
 mod start;
 mod timed_clients;
+pub mod upgrade;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
+use crate::compare::report::RowReport;
 use crate::compare::row::{Goal, Row, RowOutcome};
 use crate::compare::rows::{FormatArgs, choose, measure_in};
 use crate::compare::setup::{find_program, program};
@@ -111,9 +114,14 @@ pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
     };
     let rows = choose(tables, &args.rows)?;
     let setup = args.setup()?;
-    let report = measure_in(&setup, rows, vec![version(&setup)?, load_average()?])?;
+    let report = measure_in(&setup, rows, vec![version(&setup.ringcached)?, load_average()?])?;
     args.format.print(&report)?;
     args.plots.iter().try_for_each(|folder| report.draw(folder))?;
+    check_guarantees(&report)
+}
+
+/// Errors: a figure that must be 0 is not.
+fn check_guarantees(report: &RowReport) -> Result<(), BenchError> {
     let guarantees = report.rows.iter().filter_map(|row| match &row.outcome {
         RowOutcome::Measured(row_result) => Some((row.name, row_result)),
         RowOutcome::Skipped(_) => None,
@@ -129,10 +137,6 @@ pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
 
 impl ClusterArgs {
     fn setup(&self) -> Result<ClusterSetup, BenchError> {
-        let own =
-            std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
-        let ringcached =
-            self.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
         let (mut disturbances, mut untested_note) = (self.disturb.clone(), None);
         if disturbances.is_empty() {
             disturbances = Disturbance::value_variants().to_vec();
@@ -150,7 +154,7 @@ impl ClusterArgs {
             disturbances.retain(|disturbance| !disturbance.needs_network());
         }
         Ok(ClusterSetup {
-            ringcached: program(&ringcached)?,
+            ringcached: ringcached_or_own(self.ringcached.as_deref())?,
             runs: self.runs,
             disturbances,
             untested_note,
@@ -163,11 +167,34 @@ impl ClusterArgs {
     }
 }
 
+impl ClusterSetup {
+    /// A setup that only starts nodes.
+    fn of(ringcached: PathBuf, seed: u64, log_folder: PathBuf) -> Self {
+        Self {
+            ringcached,
+            runs: 1,
+            disturbances: Vec::new(),
+            moves: false,
+            valkey: None,
+            untested_note: None,
+            saturation_time: Duration::ZERO,
+            seed,
+            log_folder,
+        }
+    }
+}
+
+/// The program at `path`; by default, the ringcached next to this program.
+fn ringcached_or_own(path: Option<&Path>) -> Result<PathBuf, BenchError> {
+    let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
+    program(path.unwrap_or(&own.with_file_name("ringcached")))
+}
+
 /// Name and version of the measured program.
-fn version(setup: &ClusterSetup) -> Result<String, BenchError> {
-    let output = Command::new(&setup.ringcached).arg("-h").output();
+fn version(ringcached: &Path) -> Result<String, BenchError> {
+    let output = Command::new(ringcached).arg("-h").output();
     let output =
-        output.map_err(|source| BenchError::Start { path: setup.ringcached.clone(), source })?;
+        output.map_err(|source| BenchError::Start { path: ringcached.to_owned(), source })?;
     Ok(String::from_utf8_lossy(&output.stdout).lines().nth(1).unwrap_or_default().to_string())
 }
 

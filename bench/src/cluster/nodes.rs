@@ -41,6 +41,8 @@ pub struct ClusterPlan {
     pub has_ports: bool,
     /// The CPUs that the nodes are pinned to; empty if they are not pinned.
     pub cpus: Vec<usize>,
+    /// The `etcd://` URL, if etcd stores the topology.
+    pub etcd: Option<String>,
 }
 
 impl ClusterPlan {
@@ -60,6 +62,7 @@ impl Default for ClusterPlan {
             has_network: false,
             has_ports: false,
             cpus: Vec::new(),
+            etcd: None,
         }
     }
 }
@@ -101,12 +104,11 @@ impl ClusterNodes {
         let name = format!("node{index}");
         let directory = self.folder.path().join(format!("{name}.cluster"));
         let port = self.addresses[index].rsplit(':').next().expect("an address has a port");
-        let flags = format!(
-            "--cluster {} --cluster-dir {} --replication-port {port} {}",
-            self.addresses[..self.plan.count].join(","),
-            directory.display(),
-            self.plan.flags.trim()
-        );
+        let list = self.addresses[..self.plan.count].join(",");
+        let with_voters = || format!("{list} --cluster-dir {}", directory.display());
+        let cluster = self.plan.etcd.clone().unwrap_or_else(with_voters);
+        let flags =
+            format!("--cluster {cluster} --replication-port {port} {}", self.plan.flags.trim());
         let start = NodeLaunch {
             ringcached: &setup.ringcached,
             folder: self.folder.path(),

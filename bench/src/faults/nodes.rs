@@ -108,18 +108,20 @@ impl NodeProcess {
 
     /// Restarts the node without records. Call this only from the main thread.
     pub fn restart(&mut self, source: Option<&str>) -> Result<(), BenchError> {
-        let mut arguments = self.arguments.clone();
-        if let Some(source) = source {
-            arguments.extend(["--replica-of".to_string(), self.address_for(source)]);
-        }
+        let flags = source.map(|source| vec!["--replica-of".to_string(), self.address_for(source)]);
+        self.restart_as(&self.program.clone(), &flags.unwrap_or_default())
+    }
+
+    /// Like [`NodeProcess::restart`], with another program and additional flags for this start.
+    pub fn restart_as(&mut self, program: &Path, flags: &[String]) -> Result<(), BenchError> {
+        let arguments = [&self.arguments, flags].concat();
         let failed = BenchError::os_error("cannot write a log");
         let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         // With the old socket file, the new process would seem to be ready immediately.
         if let ServerAddress::Unix(socket) = &self.target {
             let _ = fs::remove_file(socket);
         }
-        let server =
-            ServerProcess::start_at(self.target(), &self.program, &arguments, &self.cpus, log)?;
+        let server = ServerProcess::start_at(self.target(), program, &arguments, &self.cpus, log)?;
         self.server = Some(server);
         // The admin socket opens slightly later than the port for clients.
         let started = Instant::now();
