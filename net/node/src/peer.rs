@@ -69,7 +69,8 @@ impl PeerStream {
         let mut stream = connect()?;
         match stream.greet(Greeting::dial(hello, credentials.secret.as_deref())) {
             Ok(other) => Ok((stream, other)),
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+            // Other shards are requested only from nodes that have answered before.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof && hello.shard == 0 => {
                 let conflict = connect().ok().and_then(|stream| stream.probe_version(hello));
                 Err(conflict.map_or(error, io::Error::other))
             }
@@ -109,6 +110,7 @@ impl PeerStream {
         let mut prefix = [0; versions::PREFIX_BYTES];
         self.deadline = Some(Instant::now() + CLUSTER_DIAL_TIME);
         self.write_all(&versions::probe(hello)).and_then(|()| self.read_exact(&mut prefix)).ok()?;
+        self.hang_up();
         versions::check_prefix(&prefix).err()
     }
 

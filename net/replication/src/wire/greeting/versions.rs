@@ -42,7 +42,7 @@ pub fn check_prefix(bytes: &[u8]) -> Result<(), GreetingError> {
 pub(super) fn upgrade_step(other: u16) -> &'static str {
     match other {
         LINK_VERSION.. => "upgrade this program (docs/upgrading.md)",
-        _ => "upgrade the other end, with a backup or its memory file (docs/upgrading.md)",
+        _ => "upgrade the other end (docs/upgrading.md)",
     }
 }
 
