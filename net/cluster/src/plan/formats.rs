@@ -66,7 +66,7 @@ impl fmt::Display for FormatTooOld {
         let Some(nodes) = &self.nodes else {
             return write!(
                 out,
-                ": `ringctl cluster status` on a voter shows the format of each node"
+                ": see `node_formats` in `ringctl cluster status --json` on a voter"
             );
         };
         let holders = nodes.iter().filter(|(_, format)| **format < Some(needed));
