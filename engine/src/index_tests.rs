@@ -13,6 +13,8 @@ use crate::slab::Queue;
 
 /// Places per bucket.
 const BUCKET_PLACES: u64 = 7;
+/// Places for keys with one hash: in the buckets that a lookup reads, and in one leaf.
+const PLACES_PER_HASH: u64 = (PROBE_BUCKETS + 1) * BUCKET_PLACES;
 
 #[test]
 fn a_bucket_remembers_its_three_newest_ghosts() {
@@ -199,13 +201,14 @@ fn a_scan_visits_every_key_at_each_step_of_growth() {
 }
 
 /// Goal: a key that has no place in the next table is not lost if evictions are disabled. Method:
-/// 63 keys of two neighbouring buckets have the same bucket in a table that is an eighth larger.
+/// 77 keys with two hashes have the same bucket in a table that is an eighth larger. The first hash
+/// fills the buckets and a leaf.
 #[test]
 fn a_crowded_bucket_stops_growth_until_a_key_is_removed() {
     let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
     let mut index = Index::new(&shared);
     let larger = BUCKETS_MIN + BUCKETS_MIN / 8;
-    let (first, second) = (PROBE_BUCKETS * BUCKET_PLACES, BUCKET_PLACES);
+    let (first, second) = (PLACES_PER_HASH, 2 * BUCKET_PLACES);
     let hash_at = |location: Location| {
         let key = location.to_bits() * 4 / 8;
         // Bucket 2 of the larger table begins in bucket 1 of the smaller one, and ends in bucket 2.
@@ -226,10 +229,10 @@ fn a_crowded_bucket_stops_growth_until_a_key_is_removed() {
     let grow = |index: &mut Index| {
         index.grow(&shared, u64::MAX / 2, true, |_| (), hash_at, |_| panic!("lost a key"))
     };
-    for removed in 1..=second {
+    for removed in first + 1..=first + BUCKET_PLACES {
         assert_eq!(grow(&mut index), Growth::Blocked);
         assert_eq!(grow(&mut index), Growth::Blocked);
-        assert!((removed..=first + second).all(is_present), "after {removed}");
+        assert!((1..=first).chain(removed..=first + second).all(is_present), "after {removed}");
         let removed_at = location(removed);
         let place = index
             .find(&shared, hash_at(removed_at), |other| other == removed_at)
@@ -237,11 +240,12 @@ fn a_crowded_bucket_stops_growth_until_a_key_is_removed() {
         index.remove(&shared, place);
     }
     assert!(matches!(grow(&mut index), Growth::Complete { .. }));
-    assert!((second + 1..=first + second).all(is_present) && !is_present(second));
+    let last_removed = first + BUCKET_PLACES;
+    assert!((1..=first).chain(last_removed + 1..=first + second).all(is_present));
+    assert!(!is_present(last_removed));
 }
 
-/// Goal: keys with equal hashes fill the buckets that a lookup reads, and no others. A failed
-/// insertion reads a bounded number of records.
+/// Goal: keys with equal hashes fill the buckets and the leaf that a lookup reads, and no others.
 #[test]
 fn equal_hashes_fill_a_few_buckets() {
     let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
@@ -249,13 +253,14 @@ fn equal_hashes_fill_a_few_buckets() {
     let insert = |index: &mut Index, key: u64| {
         index.insert(&shared, KeyHash(9), Location::from_offset(key * 8), |_| KeyHash(9))
     };
-    let places = PROBE_BUCKETS * BUCKET_PLACES;
+    let places = PLACES_PER_HASH;
     assert!((1..=places).all(|key| insert(&mut index, key).is_ok()));
     assert!((1..=100).all(|key| insert(&mut index, places + key).is_err()));
     assert_eq!(
         (index.keys(), index.neighbours(&shared, KeyHash(9)).count() as u64),
         (places, BUCKET_PLACES)
     );
+    assert_eq!(index.bytes(), table_bytes(BUCKETS_MIN) + 2 * 64, "the root and one leaf");
 }
 
 /// Goal: an insertion reads a bounded number of records. Method: the next free place is far away,
@@ -282,9 +287,107 @@ fn an_insertion_moves_few_keys_wherever_the_free_place_is() {
         reads.set(reads.get() + 1);
         hash_at(location)
     };
-    assert!(
-        index.insert(&shared, hash_of_home(0), Location::from_offset(8_000_000), read).is_err()
-    );
+    index.insert(&shared, hash_of_home(0), Location::from_offset(8_000_000), read).expect("room");
+    assert!(index.take_uncharged() > 0, "the key is in the spill tree");
     let most = (u64::from(DISPLACEMENTS_MAX) + 1) * PROBE_BUCKETS * BUCKET_PLACES;
     assert!((1_000..most).contains(&reads.get()), "{} of at most {most} records", reads.get());
+}
+
+/// Goal: hashes that differ only in their last bits are all stored and found, by lookups, cursors
+/// and scans, at every step of growth.
+#[test]
+fn neighbouring_hashes_are_all_kept() {
+    const KEYS: u64 = 600;
+    for start in [0, 1 << 63, u64::MAX / 3, u64::MAX - KEYS] {
+        let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
+        let mut index = Index::new(&shared);
+        let location = |key: u64| Location::from_offset(key * 4);
+        let hash_at = |at: Location| KeyHash((start + at.to_bits()).rotate_right(SLOT_BITS));
+        for at in (1..=KEYS).map(location) {
+            index.insert(&shared, hash_at(at), at, hash_at).expect("the hashes differ");
+        }
+        index.start_growth(&shared, 0).expect("memory");
+        index.grant(&shared);
+        while index.is_growing(&shared) {
+            index.grow(&shared, 1, false, |_| (), hash_at, |_| panic!("lost a key"));
+            let find = |at| shared.find(hash_at(at), |other| (other == at).then_some(()));
+            assert!((1..=KEYS).map(location).all(|at| find(at).is_some()));
+            let (mut visited, mut next) = (Vec::new(), Some(Order(0)));
+            while let Some(from) = next {
+                next = index.visit_home(
+                    &shared,
+                    from,
+                    |_| true,
+                    hash_at,
+                    |at| visited.push(at.to_bits()),
+                );
+            }
+            visited.sort_unstable();
+            assert!(visited.into_iter().eq(1..=KEYS), "each key once");
+            let (mut scan, mut entries) = (index.start_scan(&shared), Vec::new());
+            while !index.scan_step(&shared, &mut scan, |_| true, &mut entries) {}
+            assert_eq!(entries.len() as u64, KEYS);
+            assert!(
+                entries.iter().all(|one| index.trace(&shared, one).fits(hash_at(one.location)))
+            );
+        }
+    }
+}
+
+/// Goal: loading takes linear time in any order. Method: counts the records that the index reads,
+/// which is what its time depends on.
+#[test]
+fn no_order_of_keys_costs_much_more_than_a_random_one() {
+    let reads_for = |keys: &[Location]| {
+        let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
+        let (mut index, reads) = (Index::new(&shared), std::cell::Cell::new(0u64));
+        let read = |location| {
+            reads.set(reads.get() + 1);
+            hash_of(location)
+        };
+        for &location in keys {
+            index.insert(&shared, hash_of(location), location, read).expect("room");
+            if index.wants_growth(&shared) {
+                index.start_growth(&shared, 16 * 1024).expect("memory");
+            }
+            if index.bytes_to_grant(&shared).is_some() {
+                index.grant(&shared);
+            }
+            index.grow(&shared, 4, false, |_| (), read, |_| panic!("lost a key"));
+        }
+        reads.get()
+    };
+    for count in [20_000, 200_000] {
+        let mut keys: Vec<Location> = (1..=count).map(|n| Location::from_offset(n * 8)).collect();
+        let random = reads_for(&keys);
+        keys.sort_by_key(|&location| hash_of(location).order());
+        let ascending = reads_for(&keys);
+        keys.reverse();
+        let descending = reads_for(&keys);
+        let mut blocks: Vec<&[Location]> = keys.chunks(1000).collect();
+        blocks.sort_by_key(|block| block[0].to_bits());
+        for reads in [ascending, descending, reads_for(&blocks.concat())] {
+            assert!(reads < 3 * random, "{count} keys: {reads} reads, {random} in random order");
+        }
+    }
+}
+
+/// Goal: growth reports a spilled key that is corrupted, and keeps all others.
+#[test]
+fn a_corrupted_key_in_the_spill_tree_is_reported() {
+    let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
+    let mut index = Index::new(&shared);
+    let hash_at = |at: Location| KeyHash(at.to_bits() << 20 | 1);
+    for at in (1..=200).map(|key| Location::from_offset(key * 4)) {
+        index.insert(&shared, hash_at(at), at, hash_at).expect("room");
+    }
+    let corrupted = Location::from_offset(150 * 4);
+    let read = |at| if at == corrupted { KeyHash(u64::MAX) } else { hash_at(at) };
+    index.start_growth(&shared, 0).expect("memory");
+    index.grant(&shared);
+    let mut lost = Vec::new();
+    index.grow(&shared, u64::MAX, true, |_| (), read, |entry| lost.push(entry));
+    assert!(!index.is_growing(&shared));
+    assert_eq!(lost.iter().map(|entry| entry.location).collect::<Vec<_>>(), [corrupted]);
+    assert!(index.trace(&shared, &lost[0]).fits(hash_at(corrupted)));
 }

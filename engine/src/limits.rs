@@ -32,6 +32,10 @@ pub const SEARCH_BUCKETS: u64 = 512;
 /// hashes it moves one key per 7 buckets of distance; an attacker who knew the hashes could force
 /// one per bucket.
 pub const DISPLACEMENTS_MAX: u32 = 128;
+/// Cache lines in the first mapping for the nodes or the leaves of a spill tree; a power of two.
+pub const SPILL_LINES_MIN: u64 = 1024;
+/// Leaves of a spill tree that growth or a cursor reads in place of one home bucket.
+pub const LEAVES_PER_STRETCH: usize = 8;
 /// Home buckets that each insertion moves while the index grows, so that growth outpaces the
 /// insertions.
 pub const GROW_HOMES_PER_INSERT: u64 = 4;

@@ -419,6 +419,14 @@ impl Pool {
         self.charge(bytes, bytes_max)
     }
 
+    /// Charges memory that an index already uses, even beyond the limit.
+    #[inline]
+    pub(crate) fn add_table(&self, bytes: u64) {
+        if bytes != 0 {
+            self.used.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Retires a table that the index has outgrown.
     pub(crate) fn retire_table(&self, bytes: u64) {
         self.retire(bytes);

@@ -1,6 +1,6 @@
 //! Tests of hash flooding: keys that were chosen to collide in the index. However many there are,
-//! the index grows no larger than its number of keys requires, and only records in the crowded
-//! buckets are evicted. The tests know the hash seed, which is zero here.
+//! the index grows no larger than its number of keys requires, and only equal hashes cost
+//! records. The tests know the hash seed, which is zero here.
 
 mod harness;
 
@@ -62,14 +62,14 @@ fn stats(node: &Node) -> Vec<ShardStats> {
 }
 
 #[test]
-fn crowded_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
+fn crowded_hashes_lose_no_record_and_never_enlarge_the_table() {
     for (collision, count) in
         [(Collision::Order, 5_000), (Collision::Slot, 300), (Collision::Shard, 20_000)]
     {
         let mut node = node(true);
-        for key in collision.keys(count) {
-            assert_eq!(set(&mut node, &key), Status::Stored, "{collision:?}");
-            assert!(node.get(&key).is_some(), "{collision:?}: the newest record stays");
+        let keys = collision.keys(count);
+        for key in &keys {
+            assert_eq!(set(&mut node, key), Status::Stored, "{collision:?}");
             node.maintain();
         }
         for shard in stats(&node) {
@@ -80,31 +80,54 @@ fn crowded_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
                 "{collision:?}: {} of {most} buckets",
                 shard.index_buckets
             );
-            assert_eq!(shard.evictions, shard.crowded, "{collision:?}: memory was not short");
+            let bytes_max = most * 64 + shard.items * 40;
+            assert!(shard.index_bytes <= bytes_max, "{collision:?}: {} bytes", shard.index_bytes);
+            assert_eq!((shard.evictions, shard.crowded), (0, 0), "{collision:?}");
         }
-        let left = (0..VICTIMS).filter(|key| node.get(&victim(*key)).is_some()).count();
-        assert!(
-            left as u32 > VICTIMS * 98 / 100,
-            "{collision:?}: {left} of the other records remain"
-        );
-        let crowded: u64 = stats(&node).iter().map(|shard| shard.crowded).sum();
-        let is_crowded = matches!(collision, Collision::Order);
-        assert_eq!(
-            crowded > 0,
-            is_crowded,
-            "{collision:?}: {crowded} keys found their bucket full"
-        );
+        assert!((0..VICTIMS).all(|key| node.get(&victim(key)).is_some()), "{collision:?}");
+        assert!(keys.iter().all(|key| node.get(key).is_some()), "{collision:?}");
     }
 }
 
+/// `count` keys with one hash. For 21 bytes, the hash is linear in the first and the last seven, and
+/// with the seed zero these two steps cancel each other.
+fn keys_with_equal_hashes(count: usize) -> Vec<Vec<u8>> {
+    let part = |number: u64, step: u64| (number * step).to_le_bytes();
+    let key = |n| [&part(n, 268_939_805)[..7], b"-equal-", &part(n, 1_406_236_317)[..7]].concat();
+    let hash = KeyHash::of(&key(0));
+    let candidates = (0..100_000).map(key);
+    let keys: Vec<_> = candidates.filter(|key| KeyHash::of(key) == hash).take(count).collect();
+    assert_eq!(keys.len(), count, "the hash function has changed");
+    keys
+}
+
 #[test]
-fn without_evictions_only_the_write_to_a_full_bucket_fails() {
+fn equal_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
+    let mut node = node(true);
+    let index_bytes = |node: &Node| stats(node).iter().map(|shard| shard.index_bytes).sum::<u64>();
+    let before = index_bytes(&node);
+    let keys = keys_with_equal_hashes(5_000);
+    for key in &keys {
+        assert_eq!(set(&mut node, key), Status::Stored);
+        assert!(node.get(key).is_some(), "the newest record stays");
+        node.maintain();
+    }
+    assert!(index_bytes(&node) <= before * 5 / 4, "{} bytes after {before}", index_bytes(&node));
+    let left = (0..VICTIMS).filter(|key| node.get(&victim(*key)).is_some()).count();
+    assert!(left as u32 >= VICTIMS - 7, "{left} of the other records remain");
+    assert!(stats(&node).iter().all(|shard| shard.evictions == shard.crowded));
+}
+
+#[test]
+fn without_evictions_only_the_writes_of_equal_hashes_fail() {
     let mut node = node(false);
-    let keys = Collision::Order.keys(200);
+    let keys = keys_with_equal_hashes(200);
     let refused = keys.iter().filter(|key| set(&mut node, key) == Status::NoMemory).count();
     assert!((1..200).contains(&refused), "{refused} keys were refused");
     assert_eq!(stats(&node).iter().map(|shard| shard.crowded).sum::<u64>(), refused as u64);
-    assert!((0..VICTIMS).all(|key| node.get(&victim(key)).is_some()));
+    // The index grows, and has to move these keys.
+    (VICTIMS..4 * VICTIMS).for_each(|key| assert_eq!(set(&mut node, &victim(key)), Status::Stored));
+    assert!((0..4 * VICTIMS).all(|key| node.get(&victim(key)).is_some()));
     let is_stored = |key: &&Vec<u8>| node.get(key).is_some();
     assert_eq!(keys.iter().filter(is_stored).count(), 200 - refused);
 }

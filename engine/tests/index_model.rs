@@ -1,5 +1,6 @@
-//! A loom model of the index: a lookup finds its key in every interleaving with growth and
-//! displacement. It runs the shipped source files with loom's atomics and tables of a few buckets.
+//! A loom model of the index: a lookup finds its key in every interleaving with growth,
+//! displacement and the splits of the spill tree. It runs the shipped source files with loom's
+//! atomics and tables of a few buckets.
 
 mod sync {
     pub use loom::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -12,10 +13,12 @@ mod limits {
     pub const DISPLACEMENTS_MAX: u32 = 8;
     pub const GROW_HOMES_PER_INSERT: u64 = 4;
     pub const GROWTH_STRIDE: u64 = 1;
+    pub const LEAVES_PER_STRETCH: usize = 1;
     pub const LOAD_PER_BUCKET: u64 = 6;
     pub const PROBE_BUCKETS: u64 = 2;
     pub const SEARCH_BUCKETS: u64 = 8;
     pub const SLOT_BITS: u32 = 14;
+    pub const SPILL_LINES_MIN: u64 = 2;
     pub const TABLES_MAX: usize = 3;
 }
 
@@ -117,6 +120,7 @@ fn is_present(shared: &IndexShared, location: Location) -> bool {
 fn bounded() -> loom::model::Builder {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = Some(3);
+    builder.max_branches = 10_000;
     builder
 }
 
@@ -155,5 +159,68 @@ fn a_key_is_found_while_it_is_displaced() {
             .expect("a key can be displaced");
         thread.join().expect("the reader does not panic");
         assert!(is_present(&shared, Location(100)) && is_present(&shared, Location(3)));
+    });
+}
+
+/// Keys below 100 fill the two buckets of the first home. Key 100 + n is at n/32 of the order, so
+/// the first sixteen of these have that home too.
+fn spilling_hash_of(location: Location) -> KeyHash {
+    let position = location.0.saturating_sub(100) << (59 - limits::SLOT_BITS);
+    KeyHash(position | location.0)
+}
+
+/// An index whose first home is crowded, with these keys in the spill tree.
+fn crowded(spilled: impl Iterator<Item = u64>) -> (Arc<IndexShared>, Index) {
+    let (shared, mut index) = filled(std::iter::empty());
+    for location in (1..=14).chain(spilled).map(Location) {
+        index
+            .insert(&shared, spilling_hash_of(location), location, spilling_hash_of)
+            .expect("room");
+    }
+    assert!(index.take_uncharged() > 0, "the spill tree is in use");
+    // The home stays crowded, and fewer keys mean fewer interleavings.
+    for location in (1..=14).map(Location) {
+        let place = index.find(&shared, spilling_hash_of(location), |other| other == location);
+        index.remove(&shared, place.expect("it was inserted"));
+    }
+    (shared, index)
+}
+
+fn is_spilled_present(shared: &IndexShared, location: Location) -> bool {
+    shared.find(spilling_hash_of(location), |other| (other == location).then_some(())).is_some()
+}
+
+#[test]
+fn a_key_is_found_while_its_leaf_is_split() {
+    bounded().check(|| {
+        let (shared, mut index) = crowded(102..=108);
+        let reader = Arc::clone(&shared);
+        let thread = loom::thread::spawn(move || {
+            assert!(is_spilled_present(&reader, Location(108)), "lost during the split");
+        });
+        index
+            .insert(&shared, spilling_hash_of(Location(101)), Location(101), spilling_hash_of)
+            .expect("the leaf can be split");
+        thread.join().expect("the reader does not panic");
+        assert!((101..=108).all(|key| is_spilled_present(&shared, Location(key))));
+    });
+}
+
+#[test]
+fn a_spilled_key_is_found_while_it_moves_to_a_larger_table() {
+    let mut builder = bounded();
+    builder.preemption_bound = Some(1);
+    builder.check(|| {
+        let (shared, mut index) = crowded([112].into_iter());
+        let reader = Arc::clone(&shared);
+        let thread = loom::thread::spawn(move || {
+            assert!(is_spilled_present(&reader, Location(112)), "lost while growing");
+        });
+        index.start_growth(&shared, u64::MAX).expect("memory");
+        index.grant(&shared);
+        index.grow(&shared, 1, false, |_| (), spilling_hash_of, |_| panic!("no room"));
+        index.release_moved(&shared);
+        thread.join().expect("the reader does not panic");
+        assert!(is_spilled_present(&shared, Location(112)));
     });
 }

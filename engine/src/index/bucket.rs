@@ -8,10 +8,13 @@
 //! +----------+--------------------------------+        +--------+--------+--------+-----------+
 //! ```
 //!
-//! `overflow` is the number of keys that are stored in later buckets because this one was full. A
-//! ghost identifies a recently evicted key by 15 bits of its hash, and one bit for its queue; ghost
-//! 0 is the newest. Only the owner writes. Places are stored with release ordering and loaded with
-//! acquire ordering, which publishes the records.
+//! `overflow` is the number of keys that are stored in later buckets because this one was full. Its
+//! highest bit marks a crowded home. A ghost identifies a recently evicted key by 15 bits of its
+//! hash, and one bit for its queue; ghost 0 is the newest. In a leaf of the spill tree, the control
+//! word is the middle of the leaf's range instead.
+//!
+//! Only the owner writes. Places are stored with release ordering and loaded with acquire ordering,
+//! which publishes the records.
 
 use std::sync::atomic::Ordering;
 
@@ -24,6 +27,8 @@ use crate::slab::Queue;
 pub(crate) const BUCKET_PLACES: usize = 7;
 const CONTROL: usize = 7;
 const FIELD_MASK: u64 = 0xffff;
+const CROWDED: u64 = 0x8000;
+const OVERFLOW_MASK: u64 = CROWDED - 1;
 const GHOST_BITS: u32 = 16;
 const GHOSTS: u32 = 3;
 
@@ -39,7 +44,7 @@ impl Bucket<'_> {
     /// Returns a bit mask of the places whose tag matches; free places may match too. All seven
     /// places are compared, because one mispredicted branch costs more than seven comparisons.
     #[inline]
-    pub(super) fn matching(self, tag: u32) -> u32 {
+    fn matching(self, tag: u32) -> u32 {
         let wanted = u64::from(tag) << Location::BITS;
         let fits = |place: usize| {
             (self.0.0[place].load(Ordering::Acquire) ^ wanted) >> Location::BITS == 0
@@ -47,7 +52,29 @@ impl Bucket<'_> {
         (0..BUCKET_PLACES).fold(0, |bits, place| bits | u32::from(fits(place)) << place)
     }
 
-    /// Any location whose tag matches. Cheaper than [`Bucket::matching`], but finds nothing for the
+    /// Calls `accept` for the locations whose tag matches until it returns a result. Also returns
+    /// the number of the place.
+    #[inline(always)]
+    pub(super) fn search<R>(
+        self,
+        tag: u32,
+        accept: &mut impl FnMut(Location) -> Option<R>,
+    ) -> Option<(R, usize)> {
+        let mut fitting = self.matching(tag);
+        while fitting != 0 {
+            let place = fitting.trailing_zeros() as usize;
+            // Read again, because the owner may have stored another location since.
+            if let Some(location) = self.location_if(place, tag)
+                && let Some(found) = accept(location)
+            {
+                return Some((found, place));
+            }
+            fitting &= fitting - 1;
+        }
+        None
+    }
+
+    /// Any location whose tag matches. Cheaper than [`Bucket::search`], but finds nothing for the
     /// tag 0 while the bucket has a free place.
     #[inline]
     pub(super) fn any_matching(self, tag: u32) -> Option<Location> {
@@ -60,7 +87,7 @@ impl Bucket<'_> {
 
     /// The location at `place` if its tag matches.
     #[inline]
-    pub(super) fn location_if(self, place: usize, tag: u32) -> Option<Location> {
+    fn location_if(self, place: usize, tag: u32) -> Option<Location> {
         let word = self.0.0[place].load(Ordering::Acquire);
         ((word >> Location::BITS) as u32 == tag && word != 0).then(|| Location::from_bits(word))
     }
@@ -103,13 +130,33 @@ impl Bucket<'_> {
     /// The overflow count: keys stored in later buckets because this one was full.
     #[inline]
     pub(super) fn overflow_count(self) -> u64 {
-        self.0.0[CONTROL].load(Ordering::Acquire) & FIELD_MASK
+        self.0.0[CONTROL].load(Ordering::Acquire) & OVERFLOW_MASK
+    }
+
+    /// Whether keys of this home may be in the spill tree.
+    #[inline]
+    pub(super) fn is_crowded(self) -> bool {
+        self.0.0[CONTROL].load(Ordering::Acquire) & CROWDED != 0
+    }
+
+    pub(super) fn set_crowded(self) {
+        let control = self.0.0[CONTROL].load(Ordering::Relaxed);
+        self.0.0[CONTROL].store(control | CROWDED, Ordering::Release);
+    }
+
+    /// The middle of a leaf's range. The range is aligned, so this also determines its length.
+    pub(super) fn middle(self) -> u64 {
+        self.0.0[CONTROL].load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_middle(self, middle: u64) {
+        self.0.0[CONTROL].store(middle, Ordering::Release);
     }
 
     pub(super) fn increment_overflow(self) {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         assert!(
-            control & FIELD_MASK < FIELD_MASK,
+            control & OVERFLOW_MASK < OVERFLOW_MASK,
             "at most {BUCKET_PLACES} keys per searched bucket can overflow"
         );
         self.0.0[CONTROL].store(control + 1, Ordering::Release);
@@ -117,7 +164,7 @@ impl Bucket<'_> {
 
     pub(super) fn decrement_overflow(self) {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
-        assert!(control & FIELD_MASK > 0, "every overflowing key was counted");
+        assert!(control & OVERFLOW_MASK > 0, "every overflowing key was counted");
         self.0.0[CONTROL].store(control - 1, Ordering::Release);
     }
 

@@ -1,9 +1,9 @@
 //! Moves the index to a table of another size, a few home buckets at a time.
 
-use crate::hash::KeyHash;
+use crate::hash::{KeyHash, Order};
 use crate::index::bucket::BUCKET_PLACES;
 use crate::index::scan::IndexEntry;
-use crate::index::table::{ALL_MOVED, Table};
+use crate::index::table::{ALL_MOVED, Stretch, Table};
 use crate::index::{Index, IndexShared, buckets_for, next_size, table_bytes};
 use crate::limits::{
     GROW_HOMES_PER_INSERT, GROWTH_STRIDE, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX,
@@ -25,8 +25,8 @@ pub(crate) enum Growth {
         /// Its remaining bytes.
         bytes: u64,
     },
-    /// A key of the next home bucket does not fit into the current table. Growth resumes once one
-    /// of its neighbours is removed.
+    /// A key of the next home bucket does not fit into the current table, because too many keys
+    /// have its hash. Growth resumes once one of them is removed.
     Blocked,
 }
 
@@ -44,6 +44,15 @@ impl Index {
     /// Whether the index has exceeded its load factor and can grow.
     pub(crate) fn wants_growth(&self, shared: &IndexShared) -> bool {
         self.keys > shared.current().1.buckets * LOAD_PER_BUCKET && self.can_grow(shared)
+    }
+
+    /// Whether the index should move to another table of the same size, because many places in its
+    /// spill tree have become free. The removals since the last move pay for this one.
+    pub(crate) fn wants_compaction(&self, shared: &IndexShared) -> bool {
+        // Waiting for the release of all older tables keeps compactions from using up the tables.
+        self.spill_removals > self.buckets(shared)
+            && self.unused.len() + 1 == self.created as usize
+            && self.can_grow(shared)
     }
 
     /// The size in buckets to which the index should shrink: enough for its keys and for those that
@@ -93,7 +102,7 @@ impl Index {
         let next = shared.table(number);
         next.older.store(shared.current().0, Ordering::Relaxed);
         next.moved.store(0, Ordering::Relaxed);
-        (self.granted, self.released) = (0, 0);
+        (self.granted, self.released, self.spill_removals) = (0, 0, 0);
         let generation = u64::from(shared.generation()) + 1;
         shared.current.store(generation << 32 | u64::from(number), Ordering::Release);
         Ok(())
@@ -124,12 +133,20 @@ impl Index {
     /// the index moves to a much smaller table.
     pub(crate) fn bytes_to_grant(&self, shared: &IndexShared) -> Option<u64> {
         let (_, table) = shared.current();
-        if table.moved.load(Ordering::Relaxed) != self.granted || !self.is_growing(shared) {
+        if self.moving_home(shared)? != self.granted {
             return None;
         }
         let older = shared.older(table).1.buckets;
         let bytes_for = |homes: u64| table_bytes(table.buckets) * homes.min(older) / older;
         Some(bytes_for(self.granted + GROWTH_STRIDE) - bytes_for(self.granted))
+    }
+
+    /// The first home of the older table that still has keys to move; `None` if the index is not
+    /// growing.
+    fn moving_home(&self, shared: &IndexShared) -> Option<u64> {
+        let (_, table) = shared.current();
+        let moved = table.moved.load(Ordering::Relaxed);
+        (moved != ALL_MOVED).then(|| Order(moved).bucket(shared.older(table).1.buckets))
     }
 
     /// Records that the caller has reserved the bytes that [`Index::bytes_to_grant`] asked for.
@@ -143,8 +160,7 @@ impl Index {
     /// look like cleared places.
     pub(crate) fn release_moved(&mut self, shared: &IndexShared) -> u64 {
         let (_, table) = shared.current();
-        let moved = table.moved.load(Ordering::Relaxed);
-        if moved == ALL_MOVED || moved < self.released + GROWTH_STRIDE {
+        if self.moving_home(shared).is_none_or(|home| home < self.released + GROWTH_STRIDE) {
             return 0;
         }
         let emptied = self.released..self.released + GROWTH_STRIDE;
@@ -157,11 +173,11 @@ impl Index {
 
     /// Moves up to `homes` home buckets to the current table, or fewer if more memory must be
     /// granted (`bytes_to_grant`). `prefetch` prefetches the record at a location; `read` then
-    /// returns the hash of its key.
+    /// returns the hash of its key. A crowded home moves in parts, each of which counts as a home.
     ///
     /// `lost` receives two kinds of entries: keys that do not fit into the current table, unless
     /// `must_keep_all` is set, and entries whose key is corrupted. The latter are still in the
-    /// index and must be removed.
+    /// index and must be removed; one call may report them more than once.
     pub(crate) fn grow(
         &mut self,
         shared: &IndexShared,
@@ -172,84 +188,103 @@ impl Index {
         mut lost: impl FnMut(IndexEntry),
     ) -> Growth {
         let (_, table) = shared.current();
-        let from = table.moved.load(Ordering::Relaxed);
-        if from == ALL_MOVED {
+        let mut from = Order(table.moved.load(Ordering::Relaxed));
+        if from == Order(ALL_MOVED) {
             return Growth::InProgress;
         }
         let (older_number, older) = shared.older(table);
-        let to = (from + homes).min(older.buckets).min(self.granted);
-        for home in from..to {
+        for _ in 0..homes {
+            let stretch = older.stretch(from);
+            if stretch.home >= self.granted {
+                break;
+            }
             // Prefetch for the first bucket that is beyond the reach of this home.
-            let ahead = older.bucket(home + PROBE_BUCKETS);
+            let ahead = older.bucket(stretch.home + PROBE_BUCKETS);
             (0..BUCKET_PLACES).filter_map(|place| ahead.location(place)).for_each(&prefetch);
-            if !self.move_home(shared, home, must_keep_all, &read, &mut lost) {
+            if !self.copy_stretch(shared, stretch, must_keep_all, &read, &mut lost) {
+                table.undo_inserts(older, &self.taken, &read);
                 return Growth::Blocked;
             }
+            older.bucket(stretch.home).copy_ghosts(table.bucket(from.bucket(table.buckets)));
+            table.moved.store(stretch.next().map_or(ALL_MOVED, |next| next.0), Ordering::Release);
+            self.clear_stretch(shared, stretch, &mut lost);
+            let Some(next) = stretch.next() else {
+                let released = self.released * size_of::<CacheLine>() as u64;
+                let bytes = table_bytes(older.buckets) - released + older.spill_bytes();
+                self.bytes -= bytes;
+                return Growth::Complete { table: older_number, bytes };
+            };
+            from = next;
         }
-        if to < older.buckets {
-            return Growth::InProgress;
-        }
-        table.moved.store(ALL_MOVED, Ordering::Release);
-        let bytes = table_bytes(older.buckets) - self.released * size_of::<CacheLine>() as u64;
-        self.bytes -= bytes;
-        Growth::Complete { table: older_number, bytes }
+        Growth::InProgress
     }
 
-    /// Returns false, and moves nothing, if `must_keep_all` and there is no place for one of the
-    /// keys.
-    fn move_home(
+    /// Copies the keys of a stretch to the current table, and notes their old places in `taken`.
+    /// Returns false if `must_keep_all` and there is no place for one of them.
+    ///
+    /// Keys arrive in order, so displacing others could not free a place.
+    #[inline]
+    fn copy_stretch(
         &mut self,
         shared: &IndexShared,
-        home: u64,
+        stretch: Stretch,
         must_keep_all: bool,
         read: &impl Fn(Location) -> KeyHash,
         lost: &mut impl FnMut(IndexEntry),
     ) -> bool {
         let (_, table) = shared.current();
         let (older_number, older) = shared.older(table);
-        let mut taken = [(0u64, 0usize); (PROBE_BUCKETS as usize) * BUCKET_PLACES];
-        let mut taken_len = 0;
-        for number in home..home + PROBE_BUCKETS {
+        self.taken.clear();
+        older.holders(stretch).all(|number| {
             for entry in IndexEntry::all_of(older_number, older, number) {
                 let hash = read(entry.location);
-                if hash.tag() != entry.tag || hash.order().bucket(older.buckets) != home {
+                if hash.tag() != entry.tag && older.is_leaf(number) {
+                    lost(entry);
+                }
+                if hash.tag() != entry.tag || !stretch.has(hash) {
                     continue;
                 }
-                if !table.insert(hash, entry.location, read) {
+                if !table.insert_near(hash, entry.location)
+                    && self.spill(table, hash, entry.location, read).is_err()
+                {
                     if must_keep_all {
-                        table.undo_inserts(older, &taken[..taken_len], read);
                         return false;
                     }
                     self.keys -= 1;
                     lost(entry);
                 }
-                taken[taken_len] = (number, entry.place);
-                taken_len += 1;
+                self.taken.push((entry.bucket, entry.place));
             }
-            if older.bucket(number).overflow_count() == 0 {
-                break;
-            }
-        }
-        let ratio_home =
-            (u128::from(home) * u128::from(table.buckets) / u128::from(older.buckets)) as u64;
-        older.bucket(home).copy_ghosts(table.bucket(ratio_home));
-        table.moved.store(home + 1, Ordering::Release);
-        for &(number, place) in &taken[..taken_len] {
+            true
+        })
+    }
+
+    /// Clears the old places of a stretch that has moved. Entries that stay in a bucket after all
+    /// its keys have moved are corrupted, and go to `lost`.
+    #[inline]
+    fn clear_stretch(
+        &self,
+        shared: &IndexShared,
+        stretch: Stretch,
+        lost: &mut impl FnMut(IndexEntry),
+    ) {
+        let (older_number, older) = shared.older(shared.current().1);
+        let home = stretch.home;
+        for &(number, place) in &self.taken {
             older.remove(home, number, place);
         }
-        // All keys that could be in this bucket have moved. After the last home, this also applies
-        // to the buckets after it.
-        let emptied = if home + 1 == older.buckets { PROBE_BUCKETS } else { 1 };
+        // After the last home, the buckets after it are empty too.
+        let emptied =
+            if stretch.next().is_none() { PROBE_BUCKETS } else { u64::from(stretch.ends_home) };
         (home..home + emptied)
             .flat_map(|number| IndexEntry::all_of(older_number, older, number))
             .for_each(lost);
-        true
     }
 
     /// Releases the memory of an older table, which no reader may use any more. The table is reused
     /// when the index next needs one of about its size.
     pub(crate) fn release(&mut self, shared: &IndexShared, table: u32) {
-        shared.table(table).lines.decommit();
+        shared.table(table).clear();
         self.unused.push(table);
     }
 }

@@ -9,13 +9,15 @@
 //! neither slot nor shard. So any number of buckets is possible, and growth moves through both
 //! tables in the same order. If the home is full, the key is stored in one of the next buckets. The
 //! home counts these keys, so that a miss nearly always reads a single bucket (like F14's overflow
-//! counts).
+//! counts). If these buckets are full too, the home is *crowded*, and the key goes to the table's
+//! spill tree (`spill.rs`). So the index accepts keys in any order, although its size depends only
+//! on their number.
 //!
 //! Growth creates a second table and moves home buckets to it in order, a few per write and per
 //! turn:
 //!
 //! ```text
-//!                               v `moved`: the first home that is still in the older table
+//!                               v `moved`: the first position that is still in the older table
 //! older    [.. moved, cleared ..|.. not yet moved ..]
 //! current  [.. filled ..........|..... empty .......]
 //! ```
@@ -32,6 +34,7 @@
 mod bucket;
 pub(crate) mod growth;
 pub(crate) mod scan;
+mod spill;
 mod table;
 
 use std::sync::OnceLock;
@@ -125,20 +128,22 @@ impl IndexShared {
         loop {
             let current = self.current.load(Ordering::Acquire);
             let table = self.table(current as u32);
-            if table.moved.load(Ordering::Acquire) != ALL_MOVED {
+            let is_unmoved = || {
+                let moved = table.moved.load(Ordering::Acquire);
+                moved != ALL_MOVED && hash.order() >= Order(moved)
+            };
+            if is_unmoved() {
                 let (_, older) = self.older(table);
                 let home = hash.order().bucket(older.buckets);
-                if home >= table.moved.load(Ordering::Acquire) {
-                    if let Some((found, ..)) = older.search(home, hash.tag(), &mut accept) {
-                        return Some(found);
-                    }
-                    if home >= table.moved.load(Ordering::Acquire) {
-                        return None;
-                    }
+                if let Some((found, ..)) = older.search(home, hash, &mut accept) {
+                    return Some(found);
+                }
+                if is_unmoved() {
+                    return None;
                 }
             }
             if let Some((found, ..)) =
-                table.search(hash.order().bucket(table.buckets), hash.tag(), &mut accept)
+                table.search(hash.order().bucket(table.buckets), hash, &mut accept)
             {
                 return Some(found);
             }
@@ -174,10 +179,15 @@ pub(crate) struct Place {
 }
 
 /// The owner's part of the index. The shard passes the shared part to each call.
+#[derive(Default)]
 pub(crate) struct Index {
     keys: u64,
-    /// Bytes of all buckets in use.
+    /// Bytes of all buckets and spill trees in use.
     bytes: u64,
+    /// The part of `bytes` that [`Index::take_uncharged`] has not returned yet.
+    uncharged: u64,
+    /// Keys that were removed from spill trees since the index last switched to another table.
+    spill_removals: u64,
     /// Homes of the older table for which the current one has been granted memory.
     granted: u64,
     /// Buckets of the older table whose memory has been released.
@@ -186,9 +196,11 @@ pub(crate) struct Index {
     created: u32,
     /// The tables that no reader uses any more. They use address space, but no memory.
     unused: Vec<u32>,
+    /// The buckets and places of the keys that growth is moving. Kept for its allocation.
+    taken: Vec<(u64, usize)>,
 }
 
-/// The index has no free place for a key.
+/// The index has no place for a key: too many keys have the same hash, or no address space is left.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct IndexFull;
 
@@ -196,7 +208,7 @@ impl Index {
     /// The owner's part of an empty index.
     pub(crate) fn new(shared: &IndexShared) -> Self {
         let bytes = table_bytes(shared.current().1.buckets);
-        Self { keys: 0, bytes, granted: 0, released: 0, created: 1, unused: Vec::new() }
+        Self { bytes, created: 1, ..Self::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -216,12 +228,9 @@ impl Index {
     fn home<'s>(&self, shared: &'s IndexShared, order: Order) -> (u32, &'s Table, u64) {
         let (number, table) = shared.current();
         let moved = table.moved.load(Ordering::Relaxed);
-        if moved != ALL_MOVED {
-            let (older_number, older) = shared.older(table);
-            let home = order.bucket(older.buckets);
-            if home >= moved {
-                return (older_number, older, home);
-            }
+        if moved != ALL_MOVED && order >= Order(moved) {
+            let (number, older) = shared.older(table);
+            return (number, older, order.bucket(older.buckets));
         }
         (number, table, order.bucket(table.buckets))
     }
@@ -235,7 +244,7 @@ impl Index {
     ) -> Option<Place> {
         let (table_number, table, home) = self.home(shared, hash.order());
         let mut recognise = |location| accept(location).then_some(location);
-        let (location, bucket, place) = table.search(home, hash.tag(), &mut recognise)?;
+        let (location, bucket, place) = table.search(home, hash, &mut recognise)?;
         Some(Place { table: table_number, home, bucket, place, location })
     }
 
@@ -249,11 +258,33 @@ impl Index {
         read: impl Fn(Location) -> KeyHash,
     ) -> Result<(), IndexFull> {
         let (_, table, _) = self.home(shared, hash.order());
-        if !table.insert(hash, location, &read) {
-            return Err(IndexFull);
+        if !table.insert_near(hash, location) && !table.insert_displacing(hash, location, &read) {
+            self.spill(table, hash, location, &read)?;
         }
         self.keys += 1;
         Ok(())
+    }
+
+    #[cold]
+    fn spill(
+        &mut self,
+        table: &Table,
+        hash: KeyHash,
+        location: Location,
+        read: &impl Fn(Location) -> KeyHash,
+    ) -> Result<(), IndexFull> {
+        let before = table.spill_bytes();
+        let result = table.insert_spilled(hash, location, read);
+        let added = table.spill_bytes() - before;
+        self.bytes += added;
+        self.uncharged += added;
+        result
+    }
+
+    /// Returns the bytes by which spill trees have grown since the last call. They grow without a
+    /// grant, because their keys are already stored.
+    pub(crate) fn take_uncharged(&mut self) -> u64 {
+        std::mem::take(&mut self.uncharged)
     }
 
     /// The entries in the home bucket of `hash`.
@@ -268,12 +299,14 @@ impl Index {
 
     /// Points an existing key to its newer record. Readers see either the old or the new one.
     pub(crate) fn replace(&mut self, shared: &IndexShared, place: Place, location: Location) {
-        shared.table(place.table).bucket(place.bucket).replace(place.place, location);
+        shared.table(place.table).bucket_or_leaf(place.bucket).replace(place.place, location);
     }
 
     /// Removes a key.
     pub(crate) fn remove(&mut self, shared: &IndexShared, place: Place) {
-        shared.table(place.table).remove(place.home, place.bucket, place.place);
+        let table = shared.table(place.table);
+        table.remove(place.home, place.bucket, place.place);
+        self.spill_removals += u64::from(table.is_leaf(place.bucket));
         self.keys -= 1;
     }
 
@@ -289,9 +322,9 @@ impl Index {
         table.bucket(home).take_ghost(hash)
     }
 
-    /// Visits the keys in the home bucket of `from` for whose slots `accepts` returns true. Returns
-    /// the start of the next home, or `None` at the end. A cursor that keeps only this value stays
-    /// valid while the index grows.
+    /// Visits the keys from `from` to the end of its home for whose slots `accepts` returns true.
+    /// A crowded home takes several calls. Returns the next position, or `None` at the end. A cursor
+    /// that keeps only this value stays valid while the index grows.
     pub(crate) fn visit_home(
         &self,
         shared: &IndexShared,
@@ -300,23 +333,19 @@ impl Index {
         read: impl Fn(Location) -> KeyHash,
         mut visit: impl FnMut(Location),
     ) -> Option<Order> {
-        let (table_number, table, home) = self.home(shared, from);
-        for number in home..home + PROBE_BUCKETS {
-            let bucket = table.bucket(number);
+        let (table_number, table, _) = self.home(shared, from);
+        let stretch = table.stretch(from);
+        table.holders(stretch).for_each(|number| {
+            let bucket = table.bucket_or_leaf(number);
             let entries = (0..BUCKET_PLACES).filter_map(|place| bucket.tagged(place));
             for (_, location) in entries.filter(|&(tag, _)| accepts(slot_of_tag(tag))) {
-                let order = read(location).order();
-                if order.bucket(table.buckets) == home && order >= from {
+                if stretch.has(read(location)) {
                     visit(location);
                 }
             }
-            if bucket.overflow_count() == 0 {
-                break;
-            }
-        }
-        let next = Order::first_of(home + 1, table.buckets);
+        });
         let boundary = self.first_unmoved(shared, table_number);
-        next.into_iter().chain(boundary).min()
+        stretch.next().into_iter().chain(boundary).min()
     }
 
     /// The first position that is still in the older table. `None` unless the index is growing and
@@ -325,10 +354,7 @@ impl Index {
     fn first_unmoved(&self, shared: &IndexShared, table_number: u32) -> Option<Order> {
         let (number, table) = shared.current();
         let moved = table.moved.load(Ordering::Relaxed);
-        if table_number != number || moved == ALL_MOVED {
-            return None;
-        }
-        Order::first_of(moved, shared.older(table).1.buckets)
+        (table_number == number && moved != ALL_MOVED).then_some(Order(moved))
     }
 
     /// Number of keys, including those of expired records that have not been removed yet.

@@ -1,11 +1,10 @@
 //! Incremental scans of the whole index that read no records, so that they also find entries whose
 //! keys are corrupted.
 
-use crate::hash::{KeyTrace, Order};
+use crate::hash::KeyTrace;
 use crate::index::bucket::BUCKET_PLACES;
 use crate::index::table::Table;
 use crate::index::{Index, IndexShared};
-use crate::limits::PROBE_BUCKETS;
 use crate::record::Location;
 
 /// Buckets per step of a scan: 128 KiB.
@@ -24,7 +23,7 @@ pub(crate) struct IndexScan {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexEntry {
     table: u32,
-    bucket: u64,
+    pub(super) bucket: u64,
     pub(super) place: usize,
     /// The key's tag: the part of its hash that the index stores.
     pub(crate) tag: u32,
@@ -32,13 +31,13 @@ pub(crate) struct IndexEntry {
 }
 
 impl IndexEntry {
-    /// The entries in one bucket of a table.
+    /// The entries in one bucket or leaf of a table.
     pub(super) fn all_of(
         table_number: u32,
         table: &Table,
         number: u64,
     ) -> impl Iterator<Item = IndexEntry> {
-        let bucket = table.bucket(number);
+        let bucket = table.bucket_or_leaf(number);
         (0..BUCKET_PLACES).filter_map(move |place| {
             let (tag, location) = bucket.tagged(place)?;
             Some(IndexEntry { table: table_number, bucket: number, place, tag, location })
@@ -73,7 +72,7 @@ impl Index {
         let is_last = generation == shared.generation();
         let (number, current) = shared.current();
         let (number, scanned) = if is_last { (number, current) } else { shared.older(current) };
-        let end = scanned.lines.as_slice().len();
+        let end = scanned.len() as usize;
         let to = end.min(from + BUCKETS_PER_STEP);
         let entries =
             (from..to).flat_map(|bucket| IndexEntry::all_of(number, scanned, bucket as u64));
@@ -88,22 +87,16 @@ impl Index {
         is_last
     }
 
-    /// The known part of an entry's key hash. The key's home is the entry's bucket or one
-    /// of those before it.
+    /// The known part of an entry's key hash.
     pub(crate) fn trace(&self, shared: &IndexShared, entry: &IndexEntry) -> KeyTrace {
-        let buckets = shared.table(entry.table).buckets;
-        let home = (entry.bucket + 1).saturating_sub(PROBE_BUCKETS).min(buckets - 1);
-        KeyTrace {
-            tag: entry.tag,
-            first: Order::first_of(home, buckets).map_or(0, |order| order.0),
-            last: Order::first_of(entry.bucket + 1, buckets).map_or(u64::MAX, |order| order.0 - 1),
-        }
+        let (first, last) = shared.table(entry.table).positions(entry.bucket);
+        KeyTrace { tag: entry.tag, first: first.0, last: last.0 }
     }
 
     /// Removes an entry whose key can't be read. The overflow count of the key's home stays too
     /// high, which costs searches one more bucket.
     pub(crate) fn remove_entry(&mut self, shared: &IndexShared, entry: &IndexEntry) {
-        let bucket = shared.table(entry.table).bucket(entry.bucket);
+        let bucket = shared.table(entry.table).bucket_or_leaf(entry.bucket);
         if bucket.location(entry.place) == Some(entry.location) {
             bucket.clear(entry.place);
             self.keys -= 1;

@@ -25,9 +25,6 @@ use crate::time::{Expiry, Now};
 
 /// Shards with fewer slabs than this use fewer time-to-live classes.
 const SLABS_FOR_ALL_CLASSES: u64 = 512;
-/// Home buckets that an insertion into a full bucket moves, to catch up with growth that waited for
-/// memory.
-const GROW_HOMES_WHEN_CROWDED: u64 = 1024;
 /// Records that one round of `make_room` reclaims.
 const RECORDS_PER_ROUND: usize = 64;
 /// Maximum number of `make_room` rounds in one turn. All clients of the worker wait for them, so
@@ -123,11 +120,10 @@ impl Owner {
         }
     }
 
-    /// Adds a key to the index. If the key's bucket and the buckets after it are full, evicts a
-    /// record of that bucket. A full bucket does not trigger growth, because no table size
-    /// separates keys with equal hashes.
+    /// Adds a key to the index. If too many keys have the same hash, evicts a record of their
+    /// bucket, because no size of the index would separate them.
     ///
-    /// Errors: the bucket is full and evictions are off.
+    /// Errors: too many keys have this hash, and evictions are off.
     pub(super) fn insert(
         &mut self,
         shared: &Shared,
@@ -135,13 +131,7 @@ impl Owner {
         location: Location,
         now: Now,
     ) -> Result<(), Shortage> {
-        let mut is_inserted = self.try_insert(shared, hash, location);
-        if !is_inserted {
-            // Even growth that is blocked at a later bucket may have moved this one before.
-            self.grow_index(shared, GROW_HOMES_WHEN_CROWDED, now);
-            is_inserted = self.try_insert(shared, hash, location);
-        }
-        if !is_inserted {
+        if !self.try_insert(shared, hash, location) {
             self.part(shared).counters.crowded.add(1);
             if !shared.options.evictions {
                 self.mark_dead(shared, location);

@@ -64,9 +64,8 @@ impl Shard {
         owner.reserve_index(shared, keys);
     }
 
-    /// Prepares the index for `keys` more keys in any order. Otherwise keys in the order of another
-    /// index, such as those of a backup, fill some buckets before the index has grown, and evict
-    /// each other.
+    /// Prepares the index for `keys` more keys, so that it does not have to grow while they arrive.
+    /// This only saves time: the index accepts keys in any order without it.
     ///
     /// Call it until it returns true. Each call moves up to about 6,000 keys.
     pub fn reserve(&mut self, keys: u64, now: Now) -> bool {

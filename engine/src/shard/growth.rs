@@ -3,6 +3,7 @@
 use super::Owner;
 use super::retired::RetiredBlock;
 use crate::index::growth::Growth;
+use crate::index::scan::IndexEntry;
 use crate::record::{Location, RecordView};
 use crate::shared::Shared;
 use crate::time::Now;
@@ -20,8 +21,12 @@ impl Owner {
     /// table needs memory first, or a key has no place there and evictions are off.
     pub(super) fn grow_index(&mut self, shared: &Shared, homes: u64, now: Now) -> bool {
         let part = self.part(shared);
+        shared.pool.add_table(self.index.take_uncharged());
         if self.index.wants_growth(&part.index) {
             self.start_growth(shared);
+        } else if self.index.wants_compaction(&part.index) {
+            // If no address space is left for another table, the spill tree stays as it is.
+            let _ = self.index.start_growth_to(&part.index, self.index.buckets(&part.index));
         } else if shared.pool.is_falling()
             && shared.options.evictions
             && let Some(buckets) = self.index.shrink_target(&part.index, shared.small_table_bytes())
@@ -34,7 +39,12 @@ impl Owner {
             return false;
         }
         let arena = &shared.arena;
-        let mut lost = Vec::new();
+        let mut lost: Vec<IndexEntry> = Vec::new();
+        let note_lost = |entry: IndexEntry| {
+            if lost.iter().all(|other| other.location != entry.location) {
+                lost.push(entry);
+            }
+        };
         let prefetch = |location: Location| {
             // The key often continues in the next cache line.
             arena.prefetch(location.offset());
@@ -42,14 +52,13 @@ impl Owner {
         };
         let read = |location| RecordView::at(arena, location).hash();
         let must_keep_all = !shared.options.evictions;
-        let growth = self
-            .index
-            .grow(&part.index, homes, must_keep_all, prefetch, read, |entry| lost.push(entry));
+        let growth = self.index.grow(&part.index, homes, must_keep_all, prefetch, read, note_lost);
         for entry in lost {
             if read(entry.location).tag() != entry.tag {
                 self.remove_unreadable(shared, &entry);
                 continue;
             }
+            part.counters.crowded.add(1);
             self.note_eviction(shared, read(entry.location), entry.location, now);
             self.log_removal(shared, entry.location);
             self.mark_dead(shared, entry.location);
