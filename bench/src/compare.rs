@@ -16,6 +16,7 @@ mod latency;
 mod memory;
 mod misses;
 mod monitoring;
+mod orders;
 mod remote;
 pub mod report;
 pub mod requests;
@@ -83,6 +84,7 @@ const ROW_TABLES: &[&[Row]] = &[
     latency::ROWS,
     remote::ROWS,
     memory::ROWS,
+    orders::ROWS,
     misses::ROWS,
     storm::ROWS,
     writes::ROWS,
