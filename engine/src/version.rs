@@ -8,9 +8,14 @@
 //! +--------------------------+---------------+----------+
 //! ```
 //!
-//! Milliseconds count from 2020-01-01 and last until 2159. The low bits of the counter are the
-//! shard's number, so that no two records of a node have the same version; the other bits count the
-//! writes within a millisecond. If the counter overflows, it carries into the next millisecond.
+//! Milliseconds count from 2020-01-01 and last until 2159. The counter has three parts:
+//!
+//! - Its lowest bits are zero, so that a version of node 0 has the 53 significant bits of a double.
+//!   Clients such as PHP's keep CAS uniques in doubles. That takes one bit until 2028, and one more
+//!   whenever the time since 2020 doubles.
+//! - The next bits are the shard's number, so that no two records of a node have the same version.
+//! - The others count the writes within a millisecond. If they overflow, they carry into the next
+//!   millisecond.
 //!
 //! The clock never goes back, and a version received from another node advances it beyond that
 //! version (Kulkarni et al., "Logical Physical Clocks", 2014). If a wall clock was ever ahead, all
@@ -29,8 +34,8 @@ const NODE_BITS: u32 = 6;
 const CLOCK_MILLIS_MAX: u64 = 3 << 40;
 
 const _: () = assert!(
-    (SHARDS_MAX as u32) << 8 <= 1 << COUNTER_BITS,
-    "a shard can count 256 writes per millisecond"
+    (SHARDS_MAX as u64) * grain_of(1 << 55) * 32 <= 1 << COUNTER_BITS,
+    "until 2054, a shard can count 32 writes per millisecond"
 );
 
 /// Order of writes to one key. Zero is not a valid version.
@@ -71,9 +76,27 @@ pub(crate) struct VersionClock {
     /// Milliseconds and counter of the latest version issued or observed.
     stamp: u64,
     node: u64,
-    /// The shard's number, which is in the low bits of every stamp, under `shard_mask`.
     shard: u64,
-    shard_mask: u64,
+    /// The number of shards, rounded up to a power of two.
+    shards: u64,
+    layout: CounterLayout,
+}
+
+/// The parts of the counter, for all stamps with the same number of bits.
+#[derive(Debug, Default)]
+struct CounterLayout {
+    /// The first stamp with more bits.
+    end: u64,
+    /// All stamps are multiples of this.
+    grain: u64,
+    /// The bits of every stamp under `mask`: the shard's number, and zeros below it.
+    low_bits: u64,
+    mask: u64,
+}
+
+/// The distance between two stamps of this size whose versions are neighbouring doubles.
+const fn grain_of(stamp: u64) -> u64 {
+    1 << (u64::BITS - stamp.leading_zeros()).saturating_sub(f64::MANTISSA_DIGITS)
 }
 
 impl VersionClock {
@@ -81,17 +104,41 @@ impl VersionClock {
     pub(crate) fn new(node: u8, shard: ShardId, shards: u16) -> Self {
         assert!(u32::from(node) < 1 << NODE_BITS, "a node number has {NODE_BITS} bits");
         assert!(shard.0 < shards, "a node has shards 0 to {}", shards - 1);
-        let shard_mask = u64::from(shards).next_power_of_two() - 1;
-        Self { stamp: 0, node: u64::from(node), shard: u64::from(shard.0), shard_mask }
+        let (shard, shards) = (u64::from(shard.0), u64::from(shards).next_power_of_two());
+        Self { stamp: 0, node: u64::from(node), shard, shards, layout: CounterLayout::default() }
     }
 
-    /// Issues a version above all versions that this clock has issued or observed.
+    /// Issues a version above all versions that this clock has issued or observed, even if these
+    /// are rounded to doubles.
     #[inline]
     pub(crate) fn next(&mut self, unix_millis: u64) -> Version {
         let wall = unix_millis.saturating_sub(EPOCH_MILLIS).min(CLOCK_MILLIS_MAX) << COUNTER_BITS;
-        let least = wall.max(self.stamp + 1);
-        self.stamp = least + (self.shard.wrapping_sub(least) & self.shard_mask);
-        Version(self.stamp << NODE_BITS | self.node)
+        let stamp = self.stamp_after(wall);
+        let stamp = if stamp < self.layout.end { stamp } else { self.adapt_layout(stamp) };
+        self.stamp = stamp;
+        Version(stamp << NODE_BITS | self.node)
+    }
+
+    /// The first stamp of this shard at or after `wall` that is a whole grain above the latest one.
+    #[inline]
+    fn stamp_after(&self, wall: u64) -> u64 {
+        let CounterLayout { grain, low_bits, mask, .. } = self.layout;
+        let least = wall.max(self.stamp + grain);
+        least + (low_bits.wrapping_sub(least) & mask)
+    }
+
+    /// Switches to the layout for a stamp that is too large for the present one. Returns the stamp
+    /// to issue instead.
+    #[cold]
+    #[inline(never)]
+    fn adapt_layout(&mut self, mut stamp: u64) -> u64 {
+        while stamp >= self.layout.end {
+            let (end, grain) = (2 << stamp.max(1).ilog2(), grain_of(stamp));
+            let (low_bits, mask) = (self.shard * grain, self.shards * grain - 1);
+            self.layout = CounterLayout { end, grain, low_bits, mask };
+            stamp = self.stamp_after(stamp);
+        }
+        stamp
     }
 
     /// Advances the clock beyond a version from another shard or node.
@@ -154,6 +201,37 @@ mod tests {
             before = version;
         }
         assert!(!Version(u64::MAX).is_possible());
+    }
+
+    /// The counter's layout changes at each power of two of the milliseconds.
+    #[test]
+    fn versions_of_node_zero_are_doubles_and_stay_distinct() {
+        for shards in [1, 3, 8, SHARDS_MAX] {
+            let clocks = (0..shards).map(|shard| VersionClock::new(0, ShardId(shard), shards));
+            let (mut clocks, mut issued): (Vec<_>, _) = (clocks.collect(), HashSet::new());
+            for millis in (36..=41).flat_map(|bits| [(1 << bits) - 1, 1 << bits]) {
+                for clock in clocks.iter_mut() {
+                    for _ in 0..300 {
+                        let Version(version) = clock.next(EPOCH_MILLIS + millis);
+                        assert_eq!(version as f64 as u64, version);
+                        assert!(issued.insert(version), "issued twice: {version}");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Peers and earlier releases issue versions that are not doubles.
+    #[test]
+    fn a_rounded_version_is_below_every_later_one() {
+        for millis in [220_000_000_000, (1 << 38) - 1, 1 << 40] {
+            for low_bits in 0..2048 {
+                let stored = Version(((millis + 1) << 22) - 2048 + low_bits);
+                let mut clock = clock_of(0);
+                clock.observe(stored);
+                assert!(clock.next(0).0 > stored.0 as f64 as u64, "{stored:?}");
+            }
+        }
     }
 
     #[test]
