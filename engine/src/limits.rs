@@ -109,13 +109,14 @@ pub const DAMAGED_MAX: usize = 16 * 1024;
 /// Corrupted slabs that one pass over the index can clean up.
 pub const DAMAGED_SLABS_PER_PASS: usize = 16;
 
-/// Bytes by which memory in use, plus memory that waits for readers to end their turns, may
-/// temporarily exceed `-m`. On machines with many workers the limit is four slabs per worker
-/// instead.
+/// Memory in use, memory that waits for readers to end their turns, and warm memory may together
+/// exceed `-m` by `1 / OVERDRAFT_SHARE` of it, or by four slabs per worker if that is more.
+pub const OVERDRAFT_SHARE: u64 = 32;
+/// Upper bound in bytes for that share of `-m`.
 pub const OVERDRAFT_BYTES: u64 = 24 << 20;
 /// Sends may pin at most `1 / PINNED_SHARE` of the memory limit; further values are copied.
 pub const PINNED_SHARE: u64 = 4;
-/// Free memory in bytes that a node keeps for its next writes instead of returning it to the
+/// Most free memory in bytes that a node keeps for its next writes instead of returning it to the
 /// kernel.
 pub const WARM_BYTES_MAX: u64 = 24 << 20;
 

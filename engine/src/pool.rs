@@ -2,11 +2,10 @@
 //!
 //! The mapping is many times larger than `-m`, because address space is free and contiguous runs
 //! must always be available. The limit applies to the memory in use. Two kinds of memory can exceed
-//! it, each by a fixed maximum:
+//! it, together by at most [`Pool::overdraft`]:
 //!
-//! - The *overdraft*: memory allocated before other shards have evicted as much, and retired memory
-//!   that readers may use until their current turns end. Memory in use and retired memory together
-//!   never exceed the limit by more than [`Pool::overdraft`].
+//! - Memory allocated before other shards have evicted as much, and retired memory that readers may
+//!   use until their current turns end.
 //! - *Warm* memory: free memory that was not returned to the kernel, because a page fault costs
 //!   more than filling the page. At most [`WARM_BYTES_MAX`], and less each second while it is not
 //!   needed.
@@ -28,15 +27,12 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::limits::{OVERDRAFT_BYTES, WARM_BYTES_MAX};
+use crate::limits::{OVERDRAFT_BYTES, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
 use limit::Limit;
 use lists::{FreeLists, WarmRun};
 pub(crate) use space::FreeSpace;
-
-/// Maximum number of warm runs; the oldest is released first.
-const WARM_RUNS_MAX: usize = 64;
 
 /// Number of a slab in the mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,8 +53,8 @@ pub(crate) struct Pool {
     limit: Limit,
     /// The lowest limit with which every shard can work.
     bytes_min: u64,
-    /// Maximum bytes by which memory in use and retired memory may exceed the limit.
-    overdraft: u64,
+    /// Maximum bytes by which used, retired and warm memory may exceed the limit.
+    overdraft: AtomicU64,
     used: AtomicU64,
     retired: AtomicU64,
     /// The part of `used` that belongs to no shard: runs that are being received, and dead runs
@@ -83,17 +79,17 @@ impl Pool {
         free: FreeSpace,
         used: u64,
     ) -> Self {
-        let slab_per_shard = u64::from(shards) * slab_bytes;
+        let bytes_min = 16 * u64::from(shards) * slab_bytes;
         Self {
             slab_bytes,
             limit: Limit::new(limit, used),
-            bytes_min: 16 * slab_per_shard,
-            overdraft: OVERDRAFT_BYTES.max(4 * slab_per_shard),
+            bytes_min,
+            overdraft: AtomicU64::new(overdraft(limit, bytes_min)),
             used: AtomicU64::new(used),
             retired: AtomicU64::new(0),
             unowned: AtomicU64::new(0),
             demand: AtomicU64::new(0),
-            lists: Mutex::new(FreeLists::new(free)),
+            lists: Mutex::new(FreeLists::new(slab_bytes, free)),
             populates: AtomicBool::new(false),
             last_tick: AtomicU32::new(0),
         }
@@ -122,6 +118,7 @@ impl Pool {
     pub(crate) fn set_limit(&self, bytes: u64) -> bool {
         if bytes >= self.bytes_min {
             self.limit.set(bytes, self.used());
+            self.overdraft.store(overdraft(bytes, self.bytes_min), Ordering::Relaxed);
         }
         bytes >= self.bytes_min
     }
@@ -160,13 +157,13 @@ impl Pool {
 
     /// Maximum number of bytes in use, including the overdraft.
     pub(crate) fn hard_limit(&self) -> u64 {
-        self.limit() + self.overdraft
+        self.limit() + self.overdraft.load(Ordering::Relaxed)
     }
 
     /// Like [`Pool::hard_limit`], for runs. A quarter of the overdraft is reserved for small
     /// records.
     pub(crate) fn hard_limit_for_runs(&self) -> u64 {
-        self.limit() + self.overdraft / 4 * 3
+        self.limit() + self.overdraft.load(Ordering::Relaxed) / 4 * 3
     }
 
     /// Bytes that can be allocated before retired memory must be recycled.
@@ -267,6 +264,7 @@ impl Pool {
         slabs: u32,
         bytes: u64,
     ) -> Option<u32> {
+        lists.trim(arena, self.writable());
         loop {
             if let Some(number) = lists.free.take(slabs) {
                 if arena.commit(self.offset(number), bytes) {
@@ -274,7 +272,7 @@ impl Pool {
                 }
                 lists.free.put(number..number + slabs);
             }
-            if !self.release_one_warm(lists, arena) {
+            if !lists.release_one_warm(arena) {
                 self.refund(bytes);
                 // Retired memory counts because it can soon be reused. With a higher limit no shard
                 // would evict, and writes would wait indefinitely.
@@ -318,9 +316,8 @@ impl Pool {
     pub(crate) fn recycle_slab(&self, arena: &Arena, number: SlabNumber) {
         self.recycle(self.slab_bytes);
         let mut lists = self.lists();
-        lists.slabs.push(number.0);
-        lists.warm += self.slab_bytes;
-        self.trim(&mut lists, arena, WARM_BYTES_MAX);
+        lists.put_warm_slab(number.0);
+        lists.trim(arena, self.warm_bytes_max());
     }
 
     /// Allocates a contiguous run for `bytes`, unless more than `bytes_max` bytes would be in use.
@@ -337,12 +334,13 @@ impl Pool {
         };
         let start = self.offset(run.number);
         if run.resident > pages {
-            self.decommit(arena, start + pages, run.resident - pages);
+            // The run was recycled, so no reader uses it.
+            arena.decommit(UnusedRange { offset: start + pages, bytes: run.resident - pages });
         } else if !arena.commit(start, pages) {
-            self.decommit(arena, start, run.resident);
-            lists.free.put(run.number..run.number + slabs);
+            lists.release(arena, run);
             return self.take_space(&mut lists, arena, slabs, pages).map(SlabNumber);
         }
+        lists.trim(arena, self.writable());
         Some(SlabNumber(run.number))
     }
 
@@ -401,16 +399,9 @@ impl Pool {
         let resident = bytes.next_multiple_of(PAGE_BYTES);
         self.recycle(resident);
         let mut lists = self.lists();
-        lists.runs.push_back(WarmRun {
-            number: number.0,
-            slabs: run_slabs(bytes, self.slab_bytes),
-            resident,
-        });
-        lists.warm += resident;
-        if lists.runs.len() > WARM_RUNS_MAX {
-            self.release_one_warm(&mut lists, arena);
-        }
-        self.trim(&mut lists, arena, WARM_BYTES_MAX);
+        let slabs = run_slabs(bytes, self.slab_bytes);
+        lists.put_warm_run(arena, WarmRun { number: number.0, slabs, resident });
+        lists.trim(arena, self.warm_bytes_max());
     }
 
     /// Charges an index table, which has its own mapping, unless more than `bytes_max` bytes would
@@ -450,38 +441,21 @@ impl Pool {
             return;
         }
         self.limit.recover();
-        let mut lists = self.lists();
-        let needed = lists.warm - lists.warm_min;
-        self.trim(&mut lists, arena, needed);
-        lists.warm_min = lists.warm;
+        self.lists().release_idle(arena);
     }
 
-    /// Returns warm memory to the kernel until at most `bytes_max` bytes of it are left.
-    fn trim(&self, lists: &mut FreeLists, arena: &Arena, bytes_max: u64) {
-        while lists.warm > bytes_max && self.release_one_warm(lists, arena) {}
-    }
-
-    /// Returns the memory of the oldest warm run, or else of a warm slab, to the kernel. False if
-    /// nothing is warm.
-    fn release_one_warm(&self, lists: &mut FreeLists, arena: &Arena) -> bool {
-        let oldest = lists.runs.pop_front();
-        let slab = |number| WarmRun { number, slabs: 1, resident: self.slab_bytes };
-        let Some(run) = oldest.or_else(|| lists.slabs.pop().map(slab)) else { return false };
-        self.decommit(arena, self.offset(run.number), run.resident);
-        lists.use_warm(run.resident);
-        lists.free.put(run.number..run.number + run.slabs);
-        true
-    }
-
-    /// Returns memory to the kernel. The caller has taken it from a list or is about to assign it,
-    /// so it has no owner, and it was recycled, so no reader uses it.
-    fn decommit(&self, arena: &Arena, offset: u64, bytes: u64) {
-        arena.decommit(UnusedRange { offset, bytes });
+    fn warm_bytes_max(&self) -> u64 {
+        self.writable().min(WARM_BYTES_MAX)
     }
 
     fn offset(&self, number: u32) -> u64 {
         u64::from(number) * self.slab_bytes
     }
+}
+
+/// The overdraft for a limit: at least four slabs per shard, which is a quarter of `bytes_min`.
+fn overdraft(limit: u64, bytes_min: u64) -> u64 {
+    (limit / OVERDRAFT_SHARE).min(OVERDRAFT_BYTES).max(bytes_min / 4)
 }
 
 fn subtract(count: &AtomicU64, bytes: u64) {

@@ -193,9 +193,8 @@ impl Shared {
     }
 
     /// Reserves memory for a value of `bytes` that is received in parts, for any shard. The
-    /// reservation may exceed the memory limit by part of
-    /// [`OVERDRAFT_BYTES`](crate::limits::OVERDRAFT_BYTES); shards above their share evict in the
-    /// meantime.
+    /// reservation may exceed the memory limit by part of the overdraft; shards above their share
+    /// evict in the meantime.
     ///
     /// Errors: after a temporary shortage the caller retries in its next turn; after a permanent
     /// one the write fails.
