@@ -111,10 +111,9 @@ impl Owner {
         true
     }
 
-    fn raise_all(&mut self, shared: &Shared, version: Version) {
+    fn raise_all(&self, shared: &Shared, version: Version) {
         for part in &shared.shards {
             part.flushed.fetch_max(version.0, Ordering::AcqRel);
         }
-        self.reclaimer.search.restart();
     }
 }

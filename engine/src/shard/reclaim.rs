@@ -351,13 +351,14 @@ impl Owner {
         self.evict_record(shared, hash, place, now);
     }
 
-    fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
+    pub(super) fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
         self.note_eviction(shared, hash, place.location, now);
         self.remove_or_tombstone(shared, place, now);
     }
 
-    /// Keeps a live record by copying it to the end of a queue. It is lost only if even the
-    /// reserved memory is used up.
+    /// Keeps a live record by copying it to the end of a queue. If even the reserved memory is
+    /// used up, it is evicted only from a full cache. Otherwise the memory is waiting for a slow
+    /// reader, and the job is given up.
     pub(super) fn relocate(
         &mut self,
         shared: &Shared,
@@ -381,7 +382,9 @@ impl Owner {
                     self.slabs.include_age(class, self.slabs.get(id).age);
                 }
             }
-            false if shared.options.evictions => self.evict_record(shared, view.hash(), place, now),
+            false if shared.options.evictions && shared.is_short() => {
+                self.evict_record(shared, view.hash(), place, now);
+            }
             false => self.reclaimer.job = None,
         }
     }

@@ -16,25 +16,22 @@ pub(super) struct SlabSearch {
     sparse_at: usize,
     /// The second in which the current search for expired slabs began.
     began: Seconds,
+    /// The flush that the current search for expired slabs knows.
+    flushed: Version,
 }
 
 impl SlabSearch {
-    /// Restarts the search for expired slabs, because a flush has affected all of them.
-    pub fn restart(&mut self) {
-        self.expired_at = 0;
-    }
-
     /// Finds and seals a slab in which all or about half of the records have expired. Scans all
-    /// slabs once per second of the coarse clock, because nothing expires in between.
+    /// slabs once per second of the coarse clock, because nothing expires in between, and at once
+    /// after a flush by any shard.
     pub fn next_expired(
         &mut self,
         slabs: &mut Slabs,
         flushed: Version,
         now: Now,
     ) -> Option<SlabId> {
-        if self.began != now.seconds && self.expired_at >= slabs.len() {
-            self.began = now.seconds;
-            self.restart();
+        if self.flushed != flushed || self.began != now.seconds && self.expired_at >= slabs.len() {
+            (self.began, self.flushed, self.expired_at) = (now.seconds, flushed, 0);
         }
         let end = slabs.len().min(self.expired_at + SWEEP_SLABS);
         while self.expired_at < end {

@@ -1,0 +1,54 @@
+//! Tests that a node with free memory evicts nothing, even if that memory is not available at once.
+
+mod harness;
+
+use harness::{Node, START};
+use ringcache_engine::{
+    Delete, Engine, EngineOptions, Expiry, KeyHash, Now, Op, Status, Store, Write,
+};
+
+fn set(node: &mut Node, key: &str) -> Status {
+    node.apply(key.as_bytes(), Op::Store(Store::set(&[0; 200], 0, Expiry::NEVER))).status
+}
+
+/// A reader that stays in its turn keeps all retired memory from being reused. Cleaning then finds
+/// no memory for the live records of sparse slabs.
+#[test]
+fn cleaning_waits_for_a_slow_reader() {
+    let options = EngineOptions { memory_bytes: 4 << 20, ..EngineOptions::default() };
+    let (engine, shards) = Engine::open(&options, 2).expect("memory");
+    let mut slow = engine.reader();
+    slow.end_turn();
+    let mut node =
+        Node { reader: engine.reader(), engine, shards, now: Now::from_unix_millis(START) };
+    (0..5_000).for_each(|key| assert_eq!(set(&mut node, &format!("key{key}")), Status::Stored));
+    while set(&mut node, "busy") == Status::Stored {}
+    for key in (0..5_000).filter(|key| key % 10 != 0) {
+        node.apply(format!("key{key}").as_bytes(), Op::Delete(Delete::default()));
+    }
+    (0..1_000).for_each(|_| node.maintain());
+    drop(slow.sleep());
+    (0..1_000).for_each(|_| node.maintain());
+    assert_eq!(node.evictions(), 0);
+    assert!((0..5_000).step_by(10).all(|key| node.get(format!("key{key}").as_bytes()).is_some()));
+}
+
+/// One worker executes a flush. The others must not evict new records while they have flushed ones.
+#[test]
+fn every_shard_reuses_flushed_memory_at_once() {
+    let options = EngineOptions { memory_bytes: 8 << 20, shards: 2, ..EngineOptions::default() };
+    let mut node = Node::open(&options);
+    for key in 0..100_000 {
+        set(&mut node, &format!("old{key}"));
+        (0..3).for_each(|_| node.access(format!("old{key}").as_bytes()));
+        node.maintain();
+    }
+    let before = node.evictions();
+    let flush = Write { hash: KeyHash::of(b""), key: b"", op: Op::Flush { at: None } };
+    node.shards[0].apply(&flush, node.now);
+    for key in 0..20_000 {
+        assert_eq!(set(&mut node, &format!("new{key}")), Status::Stored);
+        node.maintain();
+    }
+    assert_eq!(node.evictions(), before);
+}
