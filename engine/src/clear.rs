@@ -15,7 +15,7 @@
 
 use crate::hash::SlotSpan;
 use crate::marks::SourceShard;
-use crate::shard::{Shard, SlotClear};
+use crate::shard::{RemovalReason, Shard, SlotClear};
 use crate::slot_cursor::SlotCursor;
 use crate::version::Version;
 
@@ -48,7 +48,9 @@ impl Shard {
     /// write to these slots meanwhile.
     pub fn clear_slots(&mut self, cursor: &mut ClearCursor) -> bool {
         let belongs = cursor.part.filter();
-        self.remove_matching(&mut cursor.keys, |view| belongs(view.key()));
+        self.remove_matching(&mut cursor.keys, RemovalReason::SlotCleared, |view| {
+            belongs(view.key())
+        });
         let is_done = cursor.keys.is_done();
         if is_done {
             self.owner.note_cleared(cursor.slots, cursor.part, cursor.version);

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use crate::limits::{MARKS_PER_STEP, SWEEP_KEYS};
 use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::{Location, RecordView};
-use crate::shard::{Owner, Shard};
+use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::Shared;
 use crate::slot_cursor::SlotCursor;
 use crate::version::Version;
@@ -106,7 +106,8 @@ impl Shard {
             cursor.0 = SlotCursor::ended();
         }
         let belongs = part.filter();
-        self.remove_matching(&mut cursor.0, |view| view.mark() != mark.0 && belongs(view.key()));
+        let is_unwanted = |view: RecordView<'_>| view.mark() != mark.0 && belongs(view.key());
+        self.remove_matching(&mut cursor.0, RemovalReason::NotInCopy, is_unwanted);
         let owner = &mut self.owner;
         if cursor.0.is_done() && part.shards == 1 {
             owner.marks = Marks::only(mark);
@@ -123,6 +124,7 @@ impl Shard {
     pub(crate) fn remove_matching(
         &mut self,
         cursor: &mut SlotCursor,
+        reason: RemovalReason,
         is_unwanted: impl Fn(RecordView<'_>) -> bool,
     ) {
         let mut unwanted = Vec::new();
@@ -133,17 +135,20 @@ impl Shard {
             unwanted.len() < SWEEP_KEYS
         });
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        unwanted.into_iter().for_each(|location| owner.remove_at(shared, location));
+        unwanted.into_iter().for_each(|location| owner.remove_at(shared, location, reason));
         owner.publish_items(shared);
     }
 }
 
 impl Owner {
-    fn remove_at(&mut self, shared: &Shared, location: Location) {
-        let hash = RecordView::at(&shared.arena, location).hash();
+    fn remove_at(&mut self, shared: &Shared, location: Location, reason: RemovalReason) {
+        let view = RecordView::at(&shared.arena, location);
+        let hash = view.hash();
         if let Some(place) =
             self.index.find(&self.part(shared).index, hash, |other| other == location)
         {
+            let reason = RemovalReason::of_tombstone(view.kind(), view.token()).unwrap_or(reason);
+            self.note_removal(hash, reason, None);
             // Not logged: followers start over, and must not receive records that the authority
             // lacks.
             self.drop_record(shared, place);

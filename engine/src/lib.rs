@@ -86,7 +86,8 @@ pub use record::{
 };
 pub use shard::{
     BackupTimes, ClockGap, CorruptionReport, EvictedRecord, InstallMode, InstallOutcome,
-    KeyHistory, LostRecord, Receive, RemovalCause, ScrubCursor, ScrubProgress, Shard, SlotClear,
+    KeyHistory, LostRecord, Receive, RemovalCause, RemovalReason, ScrubCursor, ScrubProgress,
+    Shard, SlotClear,
 };
 pub use shared::EngineOptions;
 pub use slot_cursor::SlotCursor;

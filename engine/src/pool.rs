@@ -129,6 +129,12 @@ impl Pool {
         self.limit.is_falling()
     }
 
+    /// Whether a lack of address space or disk space keeps the limit below the configured one.
+    #[inline]
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.limit.is_restricted()
+    }
+
     /// Applies a lowered limit immediately instead of step by step.
     pub(crate) fn apply_limit(&self) {
         self.limit.fall(0, 0);

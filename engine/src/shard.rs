@@ -42,7 +42,7 @@ pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub use receive::Receive;
-pub use removals::{EvictedRecord, KeyHistory, RemovalCause};
+pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
 
 use crate::hash::{KeyHash, ShardId};

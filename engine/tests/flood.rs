@@ -6,7 +6,7 @@ mod harness;
 
 use harness::Node;
 use ringcache_engine::{
-    EngineOptions, Expiry, KeyHash, Op, ShardStats, Slot, SlotCursor, Status, Store,
+    EngineOptions, Expiry, KeyHash, Op, RemovalReason, ShardStats, Slot, SlotCursor, Status, Store,
 };
 
 /// Keys stored before the attack.
@@ -116,6 +116,9 @@ fn equal_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
     let left = (0..VICTIMS).filter(|key| node.get(&victim(*key)).is_some()).count();
     assert!(left as u32 >= VICTIMS - 7, "{left} of the other records remain");
     assert!(stats(&node).iter().all(|shard| shard.evictions == shard.crowded));
+    let evicted = keys.iter().find(|key| node.get(key).is_none()).expect("not all fit");
+    let shard = &node.shards[usize::from(KeyHash::of(evicted).shard(2).0)];
+    assert_eq!(shard.removal_reason(evicted, node.now), Some(RemovalReason::EqualHashes));
 }
 
 #[test]

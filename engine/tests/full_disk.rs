@@ -36,7 +36,9 @@ impl Disk {
             return Some(Self(path));
         }
         fs::remove_dir(&path).expect("the directory exists");
-        eprintln!("skipped: no file system can be mounted");
+        assert!(std::env::var_os("CI").is_none(), "no file system can be mounted, and CI must");
+        // The test harness would hide the output of `eprintln!`.
+        let _ = writeln!(std::io::stderr(), "skipped: no file system can be mounted");
         None
     }
 

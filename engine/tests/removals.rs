@@ -5,7 +5,10 @@ mod harness;
 
 use harness::Node;
 use ringcache_engine::RemovalCause::{self, Deleted, Evicted, Expired, Flushed};
-use ringcache_engine::{Delete, EngineOptions, Expiry, KeyHistory, Op, ShardId, Store};
+use ringcache_engine::{
+    ClearCursor, Delete, EngineOptions, Expiry, KeyHistory, Op, RemovalReason, ShardId, SlotCursor,
+    SlotSpan, Store,
+};
 
 fn open(log_changes: bool) -> Node {
     Node::open(&EngineOptions { memory_bytes: 4 << 20, log_changes, ..EngineOptions::default() })
@@ -63,4 +66,41 @@ fn an_eviction_is_forgotten_step_by_step() {
     answers.dedup();
     assert_eq!(answers, [None, Some((Evicted, Some(0))), Some((Evicted, None)), None]);
     assert!(matches!(node.shards[0].history(b"key30000", node.now), KeyHistory::Unknown { .. }));
+}
+
+fn reason(node: &Node, key: &str) -> Option<RemovalReason> {
+    node.shards[0].removal_reason(key.as_bytes(), node.now)
+}
+
+#[test]
+fn an_expiry_that_leaves_a_tombstone_is_no_delete() {
+    let mut node = open(true);
+    node.shards[0].set_exchanged(Some(ringcache_engine::Version::ZERO));
+    let soon = Expiry::at(node.now.plus(5).seconds);
+    set(&mut node, "key", soon);
+    node.now = node.now.plus(60);
+    (0..100).for_each(|_| node.maintain());
+    assert_eq!(node.engine.stats(ShardId(0)).tombstones, 1);
+    assert_eq!(removal(&node, "key"), Some((Expired, Some(55))));
+}
+
+#[test]
+fn a_cleared_slot_is_named() {
+    let mut node = open(true);
+    set(&mut node, "key", Expiry::NEVER);
+    assert_eq!(reason(&node, "key"), None);
+    let mut cursor = ClearCursor::new(SlotSpan::ALL);
+    while !node.shards[0].clear_slots(&mut cursor) {}
+    assert_eq!(reason(&node, "key"), Some(RemovalReason::SlotCleared));
+}
+
+#[test]
+fn a_received_record_without_room_is_named() {
+    let mut source = Node::open(&EngineOptions::default());
+    source.apply(b"large", Op::Store(Store::set(&[0; 900_000], 0, Expiry::NEVER)));
+    let mut records = Vec::new();
+    SlotCursor::all().read(&source.shards[0], source.now, usize::MAX, &mut records);
+    let mut node = Node::open(&EngineOptions { memory_bytes: 1 << 19, ..EngineOptions::default() });
+    node.install(&records, None);
+    assert_eq!(reason(&node, "large"), Some(RemovalReason::NoRoom));
 }

@@ -104,6 +104,25 @@ fn a_miss_is_explained() {
 }
 
 #[test]
+fn a_miss_has_its_exact_reason() {
+    let node = ServerWithAdmin::start(&["-t", "1", "-m", "4"]);
+    let mut client = node.server.connect();
+    let reason = |key: &str| json_lines(&node, &format!("explain-miss {key}"))[0]["reason"].clone();
+    for key in ["deleted", "failed"] {
+        assert_eq!(client.ask(&format!("ms {key} 1\r\nx")), "HD");
+    }
+    assert!(reason("deleted").is_null());
+    client.ask("delete deleted");
+    client.ask(&format!("set failed 0 0 2000000\r\n{}", "v".repeat(2_000_000)));
+    for key in 0..2500 {
+        assert_eq!(client.ask(&format!("ms {key} 2000\r\n{}", "v".repeat(2000))), "HD");
+    }
+    let reasons = ["deleted", "failed", "0"].map(reason);
+    assert_eq!(reasons, ["delete", "discarded", "memory_limit"]);
+    assert!(output(&node, "explain-miss 0").contains("because its memory was needed"));
+}
+
+#[test]
 fn any_node_answers_for_the_whole_cluster() {
     let nodes = Nodes::formed(4, &["-t", "1", "--replicas", "1"]);
     nodes.await_groups("the replicas are in sync", None, true);

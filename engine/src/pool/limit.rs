@@ -62,6 +62,12 @@ impl Limit {
         self.falling.load(Ordering::Relaxed) > self.configured()
     }
 
+    /// Whether [`Limit::restrict`] keeps the limit below the configured one.
+    #[inline]
+    pub(super) fn is_restricted(&self) -> bool {
+        self.available.load(Ordering::Relaxed) < self.configured()
+    }
+
     /// Counts memory that was freed.
     #[inline]
     pub(super) fn note_freed(&self, bytes: u64) {

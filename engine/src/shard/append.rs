@@ -17,8 +17,8 @@ use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
     TOKEN_EXPIRED, TOKEN_LATE, publish, with_credit,
 };
-use crate::shard::Owner;
 use crate::shard::retired::RetiredBlock;
+use crate::shard::{Owner, RemovalReason};
 use crate::shared::{Shared, Shortage};
 use crate::slab::{Queue, RUN_MARGIN, SlabId, SlabState};
 use crate::time::{Expiry, Now};
@@ -164,7 +164,7 @@ impl Owner {
             .index
             .find(&self.part(shared).index, view.hash(), |other| other == victim.location);
         let Some(place) = place else { return self.remove_unreadable(shared, &victim) };
-        self.note_eviction(shared, view.hash(), victim.location, now);
+        self.note_eviction(shared, view.hash(), victim.location, RemovalReason::EqualHashes, now);
         self.remove_key(shared, place);
     }
 

@@ -20,7 +20,7 @@ use crate::index::scan::{IndexEntry, IndexScan};
 use crate::limits::{DAMAGED_MAX, DAMAGED_SLABS_PER_PASS};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
-use crate::shard::{Owner, Shard};
+use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::Shared;
 use crate::slab::{SlabId, SlabState};
 use crate::time::Now;
@@ -186,6 +186,7 @@ impl Owner {
         if !view.is_intact() {
             let lost =
                 LostRecord { key: Some(view.key().into()), trace: KeyTrace::of(view.hash()) };
+            self.note_removal(view.hash(), RemovalReason::Corrupted, Some(now.wall));
             self.drop_record(shared, place);
             return self.report_lost(shared, entry.location, lost);
         }
@@ -193,12 +194,12 @@ impl Owner {
             state(view, self.flushed(shared), now),
             RecordState::Expired | RecordState::Flushed
         ) {
+            self.remember_removal(shared, view.hash(), view, now);
             return self.remove_or_tombstone(shared, place, now);
         }
         // Append it again: readers of the log may have skipped it because of a corrupted length.
         if !self.append_as_new(shared, place, now) {
-            self.note_eviction(shared, view.hash(), place.location, now);
-            self.remove_or_tombstone(shared, place, now);
+            self.evict_record(shared, view.hash(), place, now);
         }
     }
 
@@ -210,6 +211,7 @@ impl Owner {
         self.mark_dead(shared, entry.location);
         // Followers with an older record of that key would not learn of the loss otherwise.
         self.invalidate_positions();
+        self.removals.note_unknown_key();
         self.report_lost(shared, entry.location, LostRecord { key: None, trace });
     }
 

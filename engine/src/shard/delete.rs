@@ -4,7 +4,7 @@ use crate::index::Place;
 use crate::record::{
     Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_STALE, tombstone_cause,
 };
-use crate::shard::{Owner, RemovalCause};
+use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
 use crate::write::{Delete, Outcome, Status, Write};
@@ -49,7 +49,7 @@ impl Owner {
     /// anyway. `token` is the cause that the tombstone records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
-            return self.remove_if_present(shared, write, now);
+            return self.remove_if_present(shared, write, token, now);
         }
         // A follower may not have seen a client's delete yet.
         let hides_delete = token != TOKEN_DELETED && self.is_deleted(shared, write);
@@ -59,13 +59,13 @@ impl Owner {
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         if !has_room {
-            self.remove_if_present(shared, write, now);
+            self.remove_if_present(shared, write, token, now);
             has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         }
         // The open slab may have space although there is no memory for another one.
         let may_fit = has_room || shared.options.evictions;
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
-            self.remove_if_present(shared, write, now);
+            self.remove_if_present(shared, write, token, now);
             self.forget(tombstone.version);
         }
     }
@@ -78,9 +78,9 @@ impl Owner {
         })
     }
 
-    fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
+    fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if let Some(place) = self.find(shared, write.hash, write.key) {
-            self.removals.push(write.hash, RemovalCause::Deleted, now.wall);
+            self.note_removal(write.hash, RemovalReason::of_token(token), Some(now.wall));
             self.remove_key(shared, place);
         }
     }

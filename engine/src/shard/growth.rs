@@ -1,7 +1,7 @@
 //! Grows and shrinks a shard's index incrementally: a few buckets per insertion and per turn.
 
-use super::Owner;
 use super::retired::RetiredBlock;
+use super::{Owner, RemovalReason};
 use crate::index::growth::Growth;
 use crate::index::scan::IndexEntry;
 use crate::record::{Location, RecordView};
@@ -59,7 +59,8 @@ impl Owner {
                 continue;
             }
             part.counters.crowded.add(1);
-            self.note_eviction(shared, read(entry.location), entry.location, now);
+            let (hash, reason) = (read(entry.location), RemovalReason::EqualHashes);
+            self.note_eviction(shared, hash, entry.location, reason, now);
             self.log_removal(shared, entry.location);
             self.mark_dead(shared, entry.location);
         }

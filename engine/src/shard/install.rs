@@ -15,7 +15,7 @@ use crate::record::{
     Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, TOKEN_EVICTED,
     TOKEN_LATE, TOKEN_RESTORED, parse, parse_without_checksum, token_after_expiry, tombstone_cause,
 };
-use crate::shard::{Owner, Shard};
+use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
@@ -177,6 +177,9 @@ impl Owner {
         if let Some(place) = self.find(shared, hash, draft.key) {
             self.remove_key(shared, place);
         }
+        let reason =
+            RemovalReason::of_tombstone(draft.kind, draft.token).unwrap_or(RemovalReason::NoRoom);
+        self.note_removal(hash, reason, Some(now.wall));
         self.forget(draft.version);
         InstallOutcome::NoMemory
     }
@@ -201,6 +204,9 @@ impl Owner {
                 return InstallOutcome::TryAgain;
             }
         } else if let Some(place) = present {
+            let reason = RemovalReason::of_tombstone(draft.kind, draft.token)
+                .unwrap_or(RemovalReason::Expired);
+            self.note_removal(hash, reason, Some(now.wall));
             self.remove_key(shared, place);
         }
         InstallOutcome::Expired

@@ -15,11 +15,11 @@ use crate::reader::{RecordState, state};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
 };
-use crate::shard::Owner;
 use crate::shard::append::ReclaimRounds;
 use crate::shard::balance::QueueBalance;
 use crate::shard::price::Prices;
 use crate::shard::search::SlabSearch;
+use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::slab::{Queue, SlabId, SlabState};
 use crate::time::{Expiry, Now};
@@ -352,7 +352,7 @@ impl Owner {
     }
 
     pub(super) fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
-        self.note_eviction(shared, hash, place.location, now);
+        self.note_eviction(shared, hash, place.location, RemovalReason::of_eviction(shared), now);
         self.remove_or_tombstone(shared, place, now);
     }
 

@@ -8,22 +8,112 @@ use std::collections::VecDeque;
 use crate::hash::KeyHash;
 use crate::limits::{BYTES_PER_REMOVAL, EVICTED_MAX, REMOVALS_MAX, REMOVALS_MIN};
 use crate::reader::{RecordRef, RecordState, state};
-use crate::record::{Location, RecordKind, RecordView, TOKEN_EVICTED, tombstone_cause};
+use crate::record::{
+    Location, RecordKind, RecordView, TOKEN_DISCARDED, TOKEN_EVICTED, TOKEN_EXPIRED,
+    tombstone_cause,
+};
 use crate::shard::{Owner, Shard};
 use crate::shared::{EngineOptions, Shared};
-use crate::time::{Expiry, Now, Seconds};
+use crate::time::{Expiry, Now, STEADY_EPOCH_SECONDS, Seconds};
 
-/// Why a record no longer exists.
+/// Why a record no longer exists, in four classes. [`RemovalReason`] has the details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalCause {
-    /// A client deleted it, or a set of its key failed.
+    /// A client deleted it, a set of its key failed, or another node no longer has it.
     Deleted,
     /// Its time to live ended.
     Expired,
-    /// Its memory was needed.
+    /// The node could not keep it.
     Evicted,
     /// A `flush_all` removed it.
     Flushed,
+}
+
+/// The exact reason why a record no longer exists: the result of [`Shard::removal_reason`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RemovalReason {
+    /// A client deleted it.
+    Deleted,
+    /// A set of its key failed, or the node discarded it because it was corrupted.
+    Discarded,
+    /// The source of a full copy did not have it.
+    NotInCopy,
+    /// Its slot was cleared, as after a move to another node.
+    SlotCleared,
+    /// Its time to live ended.
+    Expired,
+    /// A `flush_all` removed it.
+    Flushed,
+    /// The memory limit was reached.
+    MemoryLimit,
+    /// Memory was short below the limit: the memory file's file system or the address space was
+    /// full.
+    NoSpace,
+    /// It was evicted on this node or on another one, and left a tombstone.
+    EvictedSomewhere,
+    /// It arrived from another node or from a backup, and no memory could be freed for it.
+    NoRoom,
+    /// Too many keys had the same hash.
+    EqualHashes,
+    /// Its bytes were corrupted in memory.
+    Corrupted,
+}
+
+impl RemovalReason {
+    /// All reasons, in the order of their numbers.
+    const ALL: [Self; 12] = [
+        Self::Deleted,
+        Self::Discarded,
+        Self::NotInCopy,
+        Self::SlotCleared,
+        Self::Expired,
+        Self::Flushed,
+        Self::MemoryLimit,
+        Self::NoSpace,
+        Self::EvictedSomewhere,
+        Self::NoRoom,
+        Self::EqualHashes,
+        Self::Corrupted,
+    ];
+
+    /// The class of this reason.
+    pub fn cause(self) -> RemovalCause {
+        match self {
+            Self::Deleted | Self::Discarded | Self::NotInCopy | Self::SlotCleared => {
+                RemovalCause::Deleted
+            }
+            Self::Expired => RemovalCause::Expired,
+            Self::Flushed => RemovalCause::Flushed,
+            Self::MemoryLimit
+            | Self::NoSpace
+            | Self::EvictedSomewhere
+            | Self::NoRoom
+            | Self::EqualHashes
+            | Self::Corrupted => RemovalCause::Evicted,
+        }
+    }
+
+    /// The reason for an eviction at this moment.
+    #[inline]
+    pub(super) fn of_eviction(shared: &Shared) -> Self {
+        if shared.pool.is_restricted() { Self::NoSpace } else { Self::MemoryLimit }
+    }
+
+    /// The reason that a record of this kind states; `None` unless it is a tombstone.
+    pub(crate) fn of_tombstone(kind: RecordKind, token: u8) -> Option<Self> {
+        (kind == RecordKind::Tombstone).then(|| Self::of_token(token))
+    }
+
+    /// The reason in the token of a tombstone.
+    pub(super) fn of_token(token: u8) -> Self {
+        match tombstone_cause(token) {
+            TOKEN_EVICTED => Self::EvictedSomewhere,
+            TOKEN_EXPIRED => Self::Expired,
+            TOKEN_DISCARDED => Self::Discarded,
+            _ => Self::Deleted,
+        }
+    }
 }
 
 /// The result of [`Shard::history`]: a key's record, or the reason why it has none.
@@ -35,7 +125,7 @@ pub enum KeyHistory<'s> {
     Removed {
         /// Why it was removed.
         cause: RemovalCause,
-        /// Unix time of the removal. `None` for an eviction that only the index remembers.
+        /// Unix time of the removal, if it is known.
         at: Option<Seconds>,
     },
     /// The key has no record, and the history, which is complete since the shard was opened, has no
@@ -69,45 +159,74 @@ pub(super) struct Removals {
     ring: VecDeque<Removal>,
     /// Records evicted since the last [`Shard::take_evicted`]; `None` if they are not collected.
     evicted: Option<Vec<EvictedRecord>>,
+    /// Whether a record was removed whose key could not be read.
+    has_unknown_keys: bool,
 }
 
-struct Removal {
-    /// The key's fingerprint, and the cause in the bits of `CAUSE_MASK`.
-    word: u32,
-    at: Seconds,
+/// From the highest bit: 30 bits of the key's hash, the reason in 4 bits, and the seconds since
+/// 2020 in 30 bits, or zero if they are unknown.
+#[derive(Clone, Copy)]
+struct Removal(u64);
+
+const TIME_BITS: u32 = 30;
+const FINGERPRINT_SHIFT: u32 = TIME_BITS + 4;
+
+impl Removal {
+    #[inline]
+    fn new(hash: KeyHash, reason: RemovalReason, at: Option<Seconds>) -> Self {
+        let seconds = at.map_or(0, |at| at.0.wrapping_sub(STEADY_EPOCH_SECONDS));
+        let seconds = if seconds >> TIME_BITS == 0 { seconds } else { 0 };
+        let fingerprint = fingerprint(hash) << FINGERPRINT_SHIFT;
+        Self(fingerprint | (reason as u64) << TIME_BITS | u64::from(seconds))
+    }
+
+    fn is_of(self, hash: KeyHash) -> bool {
+        self.0 >> FINGERPRINT_SHIFT == fingerprint(hash)
+    }
+
+    fn reason(self) -> RemovalReason {
+        RemovalReason::ALL[(self.0 >> TIME_BITS & 0xf) as usize]
+    }
+
+    fn at(self) -> Option<Seconds> {
+        let seconds = self.0 as u32 & ((1 << TIME_BITS) - 1);
+        (seconds != 0).then_some(Seconds(STEADY_EPOCH_SECONDS + seconds))
+    }
 }
 
-const CAUSE_MASK: u32 = 3;
+/// 30 bits of a hash that select neither slot nor shard.
+fn fingerprint(hash: KeyHash) -> u64 {
+    hash.order().0 >> FINGERPRINT_SHIFT
+}
 
 impl Removals {
     pub(super) fn new(options: &EngineOptions) -> Self {
         let wanted = options.memory_bytes / u64::from(options.shards) / BYTES_PER_REMOVAL;
         let ring = VecDeque::with_capacity(wanted.clamp(REMOVALS_MIN, REMOVALS_MAX) as usize);
-        Self { ring, evicted: None }
+        Self { ring, evicted: None, has_unknown_keys: false }
     }
 
-    /// Remembers a removal at the Unix time `at`. Never allocates.
+    /// Never allocates.
     #[inline]
-    pub(super) fn push(&mut self, hash: KeyHash, cause: RemovalCause, at: Seconds) {
+    fn push(&mut self, removal: Removal) {
         if self.is_full() {
             self.ring.pop_front();
         }
-        self.ring.push_back(Removal { word: fingerprint(hash) | cause as u32, at });
+        self.ring.push_back(removal);
+    }
+
+    /// Remembers that a record was removed whose key could not be read.
+    pub(super) fn note_unknown_key(&mut self) {
+        self.has_unknown_keys = true;
     }
 
     fn is_full(&self) -> bool {
         self.ring.len() == self.ring.capacity()
     }
 
-    fn latest(&self, hash: KeyHash) -> Option<(RemovalCause, Seconds)> {
-        use RemovalCause::{Deleted, Evicted, Expired, Flushed};
-        let found = self.ring.iter().rfind(|one| one.word & !CAUSE_MASK == fingerprint(hash))?;
-        Some(([Deleted, Expired, Evicted, Flushed][(found.word & CAUSE_MASK) as usize], found.at))
+    fn latest(&self, hash: KeyHash) -> Option<Removal> {
+        self.ring.iter().copied().rfind(|removal| removal.is_of(hash))
     }
-}
-
-fn fingerprint(hash: KeyHash) -> u32 {
-    hash.0 as u32 & !CAUSE_MASK
 }
 
 impl Shard {
@@ -128,40 +247,92 @@ impl Shard {
     /// count as an access. Cost: a scan of at most 2 MiB.
     pub fn history(&self, key: &[u8], now: Now) -> KeyHistory<'_> {
         let (owner, shared, hash) = (&self.owner, &self.shared, KeyHash::of(key));
-        let place = owner.find(shared, hash, key);
-        let view = place.map(|place| RecordView::at(&shared.arena, place.location));
-        let removal = match view.filter(|view| shared.has_plausible_length(*view)) {
-            Some(view) if state(view, owner.flushed(shared), now) == RecordState::Alive => {
-                return KeyHistory::Present(RecordRef::new(shared, view));
-            }
-            Some(view) => Some(owner.removal_of(shared, view, now)),
-            None => owner.removals.latest(hash),
-        };
-        match removal {
-            Some((cause, at)) => KeyHistory::Removed { cause, at: Some(at) },
-            None if !owner.removals.is_full() => KeyHistory::NeverSeen,
-            None if owner.part(shared).index.find_ghost(hash).is_some() => {
-                KeyHistory::Removed { cause: RemovalCause::Evicted, at: None }
-            }
-            None => KeyHistory::Unknown { remembered: owner.removals.ring.len() },
+        let view = owner.record_of(shared, hash, key);
+        if let Some(view) = view
+            && state(view, owner.flushed(shared), now) == RecordState::Alive
+        {
+            return KeyHistory::Present(RecordRef::new(shared, view));
         }
+        match owner.last_removal(shared, hash, view, now) {
+            Some(removal) => {
+                KeyHistory::Removed { cause: removal.reason().cause(), at: removal.at() }
+            }
+            None if owner.removals.is_full() || owner.removals.has_unknown_keys => {
+                KeyHistory::Unknown { remembered: owner.removals.ring.len() }
+            }
+            None => KeyHistory::NeverSeen,
+        }
+    }
+
+    /// The exact reason if [`Shard::history`] returns [`KeyHistory::Removed`], at the same cost.
+    pub fn removal_reason(&self, key: &[u8], now: Now) -> Option<RemovalReason> {
+        let (owner, shared, hash) = (&self.owner, &self.shared, KeyHash::of(key));
+        let view = owner.record_of(shared, hash, key);
+        if view.is_some_and(|view| state(view, owner.flushed(shared), now) == RecordState::Alive) {
+            return None;
+        }
+        owner.last_removal(shared, hash, view, now).map(Removal::reason)
     }
 }
 
 impl Owner {
+    /// The record of a key in any state, unless its length is corrupted.
+    fn record_of<'s>(
+        &self,
+        shared: &'s Shared,
+        hash: KeyHash,
+        key: &[u8],
+    ) -> Option<RecordView<'s>> {
+        let view = RecordView::at(&shared.arena, self.find(shared, hash, key)?.location);
+        shared.has_plausible_length(view).then_some(view)
+    }
+
+    /// The last removal of a key without a live record. `view` is its record in the index.
+    fn last_removal(
+        &self,
+        shared: &Shared,
+        hash: KeyHash,
+        view: Option<RecordView<'_>>,
+        now: Now,
+    ) -> Option<Removal> {
+        if let Some(view) = view {
+            let stated = self.removal_of(shared, hash, view, now);
+            // The tombstone of an expiry or eviction lacks the time, which the history may have.
+            let is_same = |logged: &Removal| logged.reason().cause() == stated.reason().cause();
+            let logged = stated.at().is_none().then(|| self.removals.latest(hash)).flatten();
+            return Some(logged.filter(is_same).unwrap_or(stated));
+        }
+        let is_ghost =
+            self.removals.is_full() && self.part(shared).index.find_ghost(hash).is_some();
+        let ghost = is_ghost.then(|| Removal::new(hash, RemovalReason::of_eviction(shared), None));
+        self.removals.latest(hash).or(ghost)
+    }
+
+    /// Remembers a removal at the Unix time `at`.
+    #[inline]
+    pub(crate) fn note_removal(
+        &mut self,
+        hash: KeyHash,
+        reason: RemovalReason,
+        at: Option<Seconds>,
+    ) {
+        self.removals.push(Removal::new(hash, reason, at));
+    }
+
     /// Counts the eviction of a live record and reports it to observers. Tombstones do not count.
     pub(super) fn note_eviction(
         &mut self,
         shared: &Shared,
         hash: KeyHash,
         location: Location,
+        reason: RemovalReason,
         now: Now,
     ) {
         let view = RecordView::at(&shared.arena, location);
         if view.kind() == RecordKind::Tombstone {
             return self.remember_removal(shared, hash, view, now);
         }
-        self.removals.push(hash, RemovalCause::Evicted, now.wall);
+        self.note_removal(hash, reason, Some(now.wall));
         let counters = &self.part(shared).counters;
         counters.evictions.add(1);
         let age = view.idle_seconds(now.seconds);
@@ -191,28 +362,34 @@ impl Owner {
         view: RecordView<'_>,
         now: Now,
     ) {
-        let (cause, at) = self.removal_of(shared, view, now);
-        self.removals.push(hash, cause, at);
+        self.removals.push(self.removal_of(shared, hash, view, now));
     }
 
-    /// The cause and time of removal for a tombstone, or for an expired or flushed record.
+    /// The removal that a tombstone, or an expired or flushed record, stands for.
     fn removal_of(
         &self,
         shared: &Shared,
+        hash: KeyHash,
         view: RecordView<'_>,
         now: Now,
-    ) -> (RemovalCause, Seconds) {
+    ) -> Removal {
         let seconds = |unix_millis: u64| Seconds((unix_millis / 1000) as u32);
-        if view.kind() == RecordKind::Tombstone {
-            let is_evicted = tombstone_cause(view.token()) == TOKEN_EVICTED;
-            let cause = if is_evicted { RemovalCause::Evicted } else { RemovalCause::Deleted };
-            (cause, seconds(view.version().unix_millis()))
-        } else if view.version() <= self.flushed(shared) {
-            (RemovalCause::Flushed, seconds(self.flushed(shared).unix_millis()))
-        } else {
+        let written = seconds(view.version().unix_millis());
+        let (reason, at) = match RemovalReason::of_tombstone(view.kind(), view.token()) {
+            // These tombstones have the version of the record that they replace.
+            Some(reason @ (RemovalReason::Expired | RemovalReason::EvictedSomewhere)) => {
+                (reason, None)
+            }
+            Some(reason) => (reason, Some(written)),
+            None if view.version() <= self.flushed(shared) => {
+                (RemovalReason::Flushed, Some(seconds(self.flushed(shared).unix_millis())))
+            }
             // Clients can set an expiry in the past.
-            let stored = seconds(view.version().unix_millis());
-            (RemovalCause::Expired, Seconds(view.expiry().unix_seconds(now)).max(stored))
-        }
+            None => (
+                RemovalReason::Expired,
+                Some(Seconds(view.expiry().unix_seconds(now)).max(written)),
+            ),
+        };
+        Removal::new(hash, reason, at)
     }
 }

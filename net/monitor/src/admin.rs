@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::overview::ChartQuery;
 pub use results::{
-    HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation,
+    HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
 
 /// A command from an operator. Unknown fields are errors, so that no option is silently ignored;

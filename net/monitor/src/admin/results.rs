@@ -1,6 +1,6 @@
 //! The results of `keys`, `explain-miss` and `hot`.
 
-use ringcache_engine::{KeyHistory, Now, RecordRef, RemovalCause};
+use ringcache_engine::{KeyHistory, Now, RecordRef, RemovalCause, RemovalReason};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -48,6 +48,8 @@ pub struct MissExplanation {
     /// Whether the key is present, or why it is missing.
     #[serde(flatten)]
     pub state: KeyState,
+    /// The details of a state that has several possible reasons.
+    pub reason: Option<MissReason>,
     /// The key's slot, in a cluster.
     pub slot: Option<u16>,
     /// The node that has answered, if it is not the one that was asked.
@@ -99,6 +101,46 @@ impl KeyState {
             KeyHistory::NeverSeen => Self::NeverSeen,
             KeyHistory::Unknown { remembered } => Self::Unknown { remembered },
         }
+    }
+}
+
+/// A [`RemovalReason`] for operators, if it says more than the [`KeyState`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the names are those of `RemovalReason`")]
+pub enum MissReason {
+    Delete,
+    Discarded,
+    NotInCopy,
+    SlotCleared,
+    MemoryLimit,
+    NoSpace,
+    EvictedSomewhere,
+    NoRoom,
+    EqualHashes,
+    Corrupted,
+    /// A reason of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl MissReason {
+    /// Returns `None` for an expiry or a flush.
+    pub fn of(reason: RemovalReason) -> Option<Self> {
+        Some(match reason {
+            RemovalReason::Expired | RemovalReason::Flushed => return None,
+            RemovalReason::Deleted => Self::Delete,
+            RemovalReason::Discarded => Self::Discarded,
+            RemovalReason::NotInCopy => Self::NotInCopy,
+            RemovalReason::SlotCleared => Self::SlotCleared,
+            RemovalReason::MemoryLimit => Self::MemoryLimit,
+            RemovalReason::NoSpace => Self::NoSpace,
+            RemovalReason::EvictedSomewhere => Self::EvictedSomewhere,
+            RemovalReason::NoRoom => Self::NoRoom,
+            RemovalReason::EqualHashes => Self::EqualHashes,
+            RemovalReason::Corrupted => Self::Corrupted,
+            _ => Self::Other,
+        })
     }
 }
 

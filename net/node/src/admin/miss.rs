@@ -3,7 +3,7 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{KeyHash, Seconds};
-use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation};
+use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation, MissReason};
 use ringcache_monitor::key_text::{escape, unescape};
 use ringcache_worker::routes::Destination;
 
@@ -42,6 +42,7 @@ pub(super) fn explain(
         MissExplanation {
             key: escape(&key),
             state: KeyState::of(worker.shard.history(&key, worker.now), worker.now),
+            reason: worker.shard.removal_reason(&key, worker.now).and_then(MissReason::of),
             slot,
             node: None,
             uptime_seconds: worker.now.seconds.0.saturating_sub(started.0),

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 
 use clap::{Subcommand, ValueEnum};
 use ringcache_monitor::admin::{
-    AdminRequest, HotEntry, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation,
+    AdminRequest, HotEntry, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -139,6 +139,25 @@ fn duration(seconds: u32) -> String {
     }
 }
 
+/// The end of a sentence about a deleted or evicted key.
+fn because(reason: Option<MissReason>) -> Option<&'static str> {
+    Some(match reason? {
+        MissReason::Delete => "by a client",
+        MissReason::Discarded => "because a set of it failed or its memory was corrupted",
+        MissReason::NotInCopy => "because a full copy from the primary did not contain it",
+        MissReason::SlotCleared => "because its slot was cleared for a move between nodes",
+        MissReason::MemoryLimit => "because its memory was needed",
+        MissReason::NoSpace => {
+            "below the limit of -m, because the file system of -e or the address space was full"
+        }
+        MissReason::EvictedSomewhere => "by this node or by another one that has its records",
+        MissReason::NoRoom => "because no memory was free when it came from a node or a backup",
+        MissReason::EqualHashes => "because too many keys had the same hash",
+        MissReason::Corrupted => "because its memory was corrupted",
+        MissReason::Other => return None,
+    })
+}
+
 fn explanation(answer: &MissExplanation) -> String {
     let ago = |seconds: &Option<u32>| {
         seconds.map_or("at an unknown time".to_owned(), |seconds| duration(seconds) + " ago")
@@ -151,11 +170,14 @@ fn explanation(answer: &MissExplanation) -> String {
             record.ttl_seconds.map_or("no expiry".to_owned(), |ttl| duration(ttl) + " to live"),
         ),
         KeyState::Deleted { seconds_ago } => {
-            format!("was deleted {}, by a delete or by a set that failed", ago(seconds_ago))
+            let reason = because(answer.reason).unwrap_or("by a delete or by a set that failed");
+            format!("was deleted {}, {reason}", ago(seconds_ago))
         }
         KeyState::Expired { seconds_ago } => format!("expired {}", ago(seconds_ago)),
         KeyState::Evicted { seconds_ago } => {
-            format!("was evicted {}, because its memory was needed", ago(seconds_ago))
+            let reason =
+                because(answer.reason).unwrap_or("for a reason that its node does not state");
+            format!("was evicted {}, {reason}", ago(seconds_ago))
         }
         KeyState::Flushed { seconds_ago } => {
             format!("was removed by flush_all {}", ago(seconds_ago))
@@ -164,7 +186,7 @@ fn explanation(answer: &MissExplanation) -> String {
             format!("was never seen since the node started {} ago", duration(answer.uptime_seconds))
         }
         KeyState::Unknown { remembered } => format!(
-            "was never seen, or was removed before the last {remembered} removals of its shard"
+            "was never seen, or its removal is not among the {remembered} that its shard remembers"
         ),
     };
     let mut text = format!("{} {state}.\n", answer.key);
