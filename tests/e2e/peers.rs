@@ -5,6 +5,7 @@ use crate::admin::text;
 use crate::ports::free_port;
 use crate::proxy::Proxy;
 use crate::replication::{Node, await_equal, write_some};
+use crate::server::Directory;
 use crate::wait::await_that;
 
 fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
@@ -99,6 +100,33 @@ fn after_a_partition_the_last_write_wins() {
         }
     }
     assert_verified(&first, &second);
+}
+
+/// The backup has the writes of both peers, and neither peer has them any more.
+#[test]
+fn a_restore_into_one_peer_reaches_the_other() {
+    let directory = Directory::create();
+    let file = directory.path().join("backup");
+    let file = file.to_str().expect("UTF-8");
+    let (old, _proxies) = pair([&[], &[]]);
+    for (at, node) in old.iter().enumerate() {
+        for key in 0..50 {
+            assert_eq!(node.ask(&format!("set key{at}:{key} 0 0 1\r\nx")), "STORED");
+        }
+    }
+    await_equal(&old[0], &old[1]);
+    old[0].ringctl(&["backup", file]);
+    for is_connected in [true, false] {
+        let ([first, second], proxies) = pair([&["-t", "2"], &["-t", "3"]]);
+        assert_eq!(second.ask("set key1:0 0 0 5\r\nlater"), "STORED");
+        await_equal(&first, &second);
+        proxies.iter().for_each(|proxy| proxy.set_blocked(!is_connected));
+        first.ringctl(&["restore", file]);
+        proxies.iter().for_each(|proxy| proxy.set_blocked(false));
+        await_equal(&first, &second);
+        assert_eq!(second.records().len(), 100);
+        assert_eq!(second.ask("mg key1:0 s"), "HD s5");
+    }
 }
 
 #[test]

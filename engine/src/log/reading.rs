@@ -7,7 +7,7 @@ use crate::memory::LINE_BYTES;
 use crate::reader::RecordRef;
 use crate::record::{
     Draft, ExpiryChange, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST,
-    TOKEN_OF_CLIENTS, token_after_expiry,
+    TOKEN_OF_CLIENTS, TOKEN_RESTORED, token_after_expiry,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -23,7 +23,7 @@ const PREFETCH_AHEAD_BYTES: u64 = 32 * 1024;
 pub(super) struct RecordFilter {
     /// Only versions above this one.
     pub(super) above: Version,
-    /// Only writes of these nodes: one bit per node number.
+    /// Only writes of these nodes: one bit per node number. Restored records always pass.
     pub(super) origins: u64,
     /// Only records in these slots.
     pub(super) slots: SlotSpan,
@@ -186,7 +186,9 @@ impl<'a> ReadStep<'a> {
     fn select(&self, view: RecordView<'a>) -> Option<RecordView<'a>> {
         let version = view.version();
         let is_new = version > self.filter.above || view.token() & TOKEN_LATE != 0;
-        let is_wanted = is_new && self.filter.origins >> version.node() & 1 != 0;
+        // The node that wrote a restored record may not have it any more, so this node sends it.
+        let is_restored = view.token() & TOKEN_RESTORED != 0;
+        let is_wanted = is_new && (self.filter.origins >> version.node() & 1 != 0 || is_restored);
         match view.kind() {
             RecordKind::Value | RecordKind::Tombstone => {
                 let is_selected = is_wanted && self.is_latest(view) && self.is_in_slots(view);
