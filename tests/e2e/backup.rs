@@ -2,6 +2,8 @@
 //! Corrupted files are refused with the offset of the corruption, and none of their records is
 //! loaded. Killing the server never leads to a wrong restore.
 
+mod later_changes;
+
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

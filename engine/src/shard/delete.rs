@@ -7,6 +7,7 @@ use crate::record::{
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
+use crate::version::Version;
 use crate::write::{Delete, Outcome, Status, Write};
 
 impl Owner {
@@ -49,6 +50,7 @@ impl Owner {
     /// anyway. `token` is the cause that the tombstone records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
+            self.untrack(Version::last_of(now.unix_millis));
             return self.remove_if_present(shared, write, token, now);
         }
         // A follower may not have seen a client's delete yet.
@@ -67,6 +69,7 @@ impl Owner {
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
             self.remove_if_present(shared, write, token, now);
             self.forget(tombstone.version);
+            self.untrack(tombstone.version);
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use crate::index::Place;
 use crate::limits::LOG_HOLD_PERCENT;
-use crate::record::{Draft, ExpiryChange, Location, RecordView, TOKEN_LATE};
+use crate::record::{Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_RESTORED};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::{Queue, Slab, SlabId};
@@ -29,6 +29,8 @@ pub(crate) struct LogState {
     pub(super) followed: Option<Version>,
     /// The highest version of a change that is no longer in the log.
     forgotten: Version,
+    /// See [`Shard::untracked`].
+    untracked: Version,
     /// Dead slabs that followers need, oldest first, and their total bytes.
     held: VecDeque<SlabId>,
     held_bytes: u64,
@@ -92,6 +94,12 @@ impl Shard {
         self.owner.log.forgotten
     }
 
+    /// The highest version of a write or delete of which the index has neither a record nor a
+    /// tombstone. Restoring a backup from before this version can bring an outdated value back.
+    pub fn untracked(&self) -> Version {
+        self.owner.log.untracked
+    }
+
     /// The version up to which all records are flushed, the same for all shards of a node.
     pub fn flushed(&self) -> Version {
         self.owner.flushed(&self.shared)
@@ -108,6 +116,12 @@ impl Owner {
     /// Records that the log does not contain a change of this version.
     pub(crate) fn forget(&mut self, version: Version) {
         self.log.forgotten = self.log.forgotten.max(version);
+    }
+
+    /// Records that the index has no trace of a change of this version.
+    #[inline]
+    pub(super) fn untrack(&mut self, version: Version) {
+        self.log.untracked = self.log.untracked.max(version);
     }
 
     /// Invalidates all positions returned so far, so that followers need a full copy.
@@ -157,6 +171,9 @@ impl Owner {
     pub(super) fn log_removal(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
         let version = view.version();
+        if view.token() & TOKEN_RESTORED == 0 {
+            self.untrack(version);
+        }
         if !shared.options.log_changes || version <= self.flushed(shared) {
             return;
         }

@@ -10,6 +10,7 @@ use ringcache_worker::tasks::TaskSender;
 use serde_json::Value;
 
 use super::{AdminError, ProgressSink};
+use crate::backup::caveats::PastChanges;
 use crate::backup::file::CheckMode;
 use crate::backup::restore::{RestoreDurations, check_all, into_node, report};
 use crate::backup::take::{BackupKind, BackupRequest, BackupSource};
@@ -77,9 +78,14 @@ pub(super) fn restore(
         on_progress(BackupProgress { done_bytes, total_bytes, records: 0 })
     })?;
     let check = started.elapsed();
+    past_changes(tasks)?.check_flush(&files)?;
     let counts = into_node(&files, tasks, &mut progress_reporter("restore", sink))?;
     let took = RestoreDurations { check, install: started.elapsed() - check };
-    let result = report(&files, counts, took);
-    tracing::info!(%result, "backup restored");
-    Ok(result)
+    Ok(report(&files, counts, past_changes(tasks)?, took))
+}
+
+fn past_changes(tasks: &TaskSender) -> Result<PastChanges, BackupError> {
+    (0..tasks.workers()).try_fold(PastChanges::default(), |changes, worker| {
+        Ok(changes.merge(tasks.run_on(worker, |context| PastChanges::of(context.shard))?))
+    })
 }

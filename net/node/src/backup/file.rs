@@ -48,6 +48,8 @@ pub struct CheckedBackup {
     pub blocks: Vec<Block>,
     /// Totals over all records in `blocks`.
     pub totals: BackupTotals,
+    /// The highest version in `blocks`.
+    pub newest: Version,
     /// The closing block. It can only be missing in salvage mode.
     pub closing: Option<Closing>,
     /// The Unix time of the delayed flush that was pending at the end of an incremental backup.
@@ -193,13 +195,13 @@ impl Backup {
         if !is_complete {
             return Err(BackupError::Cancelled);
         }
-        let mut totals = BackupTotals::default();
+        let (mut totals, mut newest) = (BackupTotals::default(), Version::ZERO);
         let (mut intact, mut flush) = (Vec::with_capacity(blocks.len()), LastFlush::default());
         for (block, result) in blocks.into_iter().zip(results) {
             match result {
-                Ok((counted, last_flush)) => {
-                    totals.add(&counted);
-                    flush = flush.max(last_flush);
+                Ok(summary) => {
+                    totals.add(&summary.totals);
+                    (flush, newest) = (flush.max(summary.flush), newest.max(summary.newest));
                     intact.push(block);
                 }
                 Err(fault) if mode == CheckMode::Strict => return Err(at(fault)),
@@ -222,7 +224,7 @@ impl Backup {
             _ => {}
         }
         let (closing, flush) = (closing.map(|(_, closing)| closing), flush.pending());
-        Ok(CheckedBackup { backup, blocks: intact, totals, closing, flush, losses })
+        Ok(CheckedBackup { backup, blocks: intact, totals, newest, closing, flush, losses })
     }
 
     /// Follows the block heads through the file. Returns the blocks of records and the closing
@@ -339,8 +341,15 @@ fn check_payloads(
     (results.collect(), is_complete)
 }
 
-/// The result of checking a block: the totals of its records, and its last flush.
-type BlockResult = Result<(BackupTotals, LastFlush), FileFault>;
+type BlockResult = Result<BlockSummary, FileFault>;
+
+/// What the records of an intact block add up to.
+#[derive(Default)]
+struct BlockSummary {
+    totals: BackupTotals,
+    flush: LastFlush,
+    newest: Version,
+}
 
 /// The version and expiry of the last flush in a backup. The expiry is [`Expiry::NEVER`] if the
 /// flush was executed.
@@ -370,6 +379,7 @@ fn check_block(backup: &Backup, block: &Block) -> BlockResult {
     let records = backup.records(block)?;
     let mut rest = &*records;
     let (mut totals, mut flush) = (BackupTotals::default(), LastFlush::default());
+    let mut newest = Version::ZERO;
     while !rest.is_empty() {
         let refused = |error| Damage::Record(error).at(at);
         let head = RecordHead::read(rest).map_err(refused)?;
@@ -380,6 +390,7 @@ fn check_block(backup: &Backup, block: &Block) -> BlockResult {
             flush = flush.max(LastFlush(head.version, head.expiry));
         }
         totals.count_head(&head);
+        newest = newest.max(head.version);
         rest = &rest[head.total..];
     }
     if totals.records != u64::from(block.head.records) {
@@ -387,5 +398,5 @@ fn check_block(backup: &Backup, block: &Block) -> BlockResult {
             Damage::Count { found: totals.records as u32, stated: block.head.records }.at(at)
         );
     }
-    Ok((totals, flush))
+    Ok(BlockSummary { totals, flush, newest })
 }

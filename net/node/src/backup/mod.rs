@@ -5,7 +5,9 @@
 //! - `take` and `writer`: create a backup.
 //! - `file`: checks a backup.
 //! - `restore`: restores its records.
+//! - `caveats`: what a restore cannot do in a node with later changes.
 
+pub mod caveats;
 pub mod file;
 pub mod restore;
 pub mod take;
@@ -44,6 +46,12 @@ pub enum BackupError {
     /// The log does not contain all changes since the requested position.
     #[error("{0}: take a full backup")]
     NotInLog(&'static str),
+    /// The node has been flushed since the backup.
+    #[error(
+        "nothing was restored: a flush_all after the backup has deleted all its records. To get \
+         them back, restore into a new node: one without this node's memory file and peers"
+    )]
+    Flushed,
     /// The node is stopping.
     #[error(transparent)]
     Stopped(#[from] Stopped),

@@ -18,6 +18,7 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
 use serde_json::{Value, json};
 
+use super::caveats::PastChanges;
 use super::file::{Backup, Block, CheckMode, CheckedBackup};
 use super::format::{BackupFileKind, Codec};
 use super::{BackupError, BackupProgress, FileFault};
@@ -113,13 +114,19 @@ pub struct RestoreDurations {
     pub install: Duration,
 }
 
-/// Returns the result of a restore as JSON.
-pub fn report(files: &[CheckedBackup], counts: RestoreCounts, took: RestoreDurations) -> Value {
+/// Returns the result of a restore as JSON, and logs it. `changes` are those after the restore.
+pub fn report(
+    files: &[CheckedBackup],
+    counts: RestoreCounts,
+    changes: PastChanges,
+    took: RestoreDurations,
+) -> Value {
     let bytes = record_bytes(files);
     let seconds = (took.check + took.install).as_secs_f64();
     let lost: Vec<&String> = files.iter().flat_map(|file| &file.losses.shown).collect();
     let paths = files.iter().map(|file| file.backup.path().display().to_string());
-    json!({
+    let warnings = changes.warnings(files, counts);
+    let result = json!({
         "files": paths.collect::<Vec<_>>(),
         "records": files.iter().map(|file| file.totals.records).sum::<u64>(),
         "record_bytes": bytes,
@@ -134,7 +141,11 @@ pub fn report(files: &[CheckedBackup], counts: RestoreCounts, took: RestoreDurat
         "check_seconds": took.check.as_secs_f64(),
         "seconds": seconds,
         "bytes_per_second": (bytes as f64 / seconds) as u64,
-    })
+        "warnings": warnings,
+    });
+    tracing::info!(%result, "backup restored");
+    warnings.iter().for_each(|warning| tracing::warn!("restore: {warning}"));
+    result
 }
 
 /// Installs checked files in shards that have no worker yet, with one thread per shard.

@@ -214,15 +214,28 @@ fn main() -> ExitCode {
             match &cli.command {
                 Command::Cluster(_) => printer.cluster(&result),
                 Command::Inspect(command) => printer.inspection(command, &result),
+                Command::Restore { .. } => printer.restore(result.clone()),
                 _ => printer.result(&result),
             }
-            if result["equal"] == false { ExitCode::from(EXIT_DIFFERS) } else { ExitCode::SUCCESS }
+            exit_code(&cli.command, &result)
         }
         // A reader such as `head` may close the pipe early.
         Err(RequestError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
         Err(error) => fail(&error, &printer),
+    }
+}
+
+/// The exit code of a command that the node has executed.
+fn exit_code(command: &Command, result: &Value) -> ExitCode {
+    let has = |field: &str| result[field].as_u64().is_some_and(|count| count > 0);
+    match command {
+        Command::Restore { .. } if has("no_memory") || has("refused") => {
+            ExitCode::from(EXIT_FAILED)
+        }
+        _ if result["equal"] == false => ExitCode::from(EXIT_DIFFERS),
+        _ => ExitCode::SUCCESS,
     }
 }
 

@@ -79,6 +79,15 @@ impl Printer {
         self.print(result, "");
     }
 
+    /// Prints the result of a restore. As text, its warnings go to stderr.
+    pub fn restore(&self, mut result: Value) {
+        let warnings = if self.json { Value::Null } else { result["warnings"].take() };
+        self.result(&result);
+        for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
+            eprintln!("ringctl: warning: {warning}");
+        }
+    }
+
     /// Prints the result of a command about a cluster.
     pub fn cluster(&self, result: &Value) {
         self.clear();

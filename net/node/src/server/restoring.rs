@@ -7,6 +7,7 @@ use ringcache_engine::{Engine, Shard};
 use ringcache_worker::clock::Clock;
 
 use crate::backup::BackupError;
+use crate::backup::caveats::PastChanges;
 use crate::backup::file::{CheckMode, CheckedBackup};
 use crate::backup::restore::{RestoreDurations, check_all, into_shards, report};
 use crate::config::RestoreOptions;
@@ -44,13 +45,20 @@ impl VerifiedBackups {
         if self.files.is_empty() {
             return Ok(());
         }
+        let past_changes = |shards: &[Shard]| {
+            shards.iter().map(PastChanges::of).fold(PastChanges::default(), PastChanges::merge)
+        };
+        // The flush is from the memory file. Failing here would lose the records of that file.
+        if let Err(error) = past_changes(shards).check_flush(&self.files) {
+            tracing::warn!("--restore: {error}");
+            return Ok(());
+        }
         let started = Instant::now();
         engine.prepare_for_bulk(true);
         let counts = into_shards(&self.files, shards, clock)?;
         engine.prepare_for_bulk(false);
         let took = RestoreDurations { check: self.check, install: started.elapsed() };
-        let result = report(&self.files, counts, took);
-        tracing::info!(%result, "backup restored");
+        report(&self.files, counts, past_changes(shards), took);
         Ok(())
     }
 }

@@ -1,0 +1,51 @@
+//! A restore into a node that clients have changed since the backup: it keeps their changes, or
+//! says that it could not.
+
+use super::{BackupTest, fetch};
+use crate::admin::{ServerWithAdmin, text};
+
+/// Backs up ten keys, sends `command`, and restores. Returns whether `key1` exists, the exit code,
+/// and what `ringctl` wrote to stderr.
+fn restore_after(flags: &[&str], command: &str) -> (bool, Option<i32>, String) {
+    let mut test = BackupTest::start(flags);
+    test.fill(0..10, 1);
+    test.backup("whole", &[]);
+    let mut connection = test.node.server.connect();
+    connection.ask(command);
+    // A write removes an expired record.
+    connection.ask("touch key1 0");
+    let output = test.restore(&["whole"]);
+    (fetch(&mut connection, "key1").is_some(), output.status.code(), text(&output.stderr))
+}
+
+#[test]
+fn a_logged_delete_is_kept_without_a_warning() {
+    assert_eq!(restore_after(&["--log-changes"], "delete key1"), (false, Some(0), String::new()));
+    assert_eq!(restore_after(&[], "set key1 0 0 1\r\nx"), (true, Some(0), String::new()));
+}
+
+#[test]
+fn a_value_that_comes_back_is_reported() {
+    for command in ["delete key1", "set key1 0 -1 1\r\nx"] {
+        let (exists, code, stderr) = restore_after(&[], command);
+        assert!(exists && code == Some(0), "{command}: {stderr}");
+        assert!(stderr.contains("deleted since the backup may be back"), "{command}: {stderr}");
+    }
+}
+
+#[test]
+fn a_restore_after_a_flush_fails() {
+    let (exists, code, stderr) = restore_after(&[], "flush_all");
+    assert!(!exists && code == Some(1) && stderr.contains("flush_all"), "{stderr}");
+}
+
+#[test]
+fn a_restore_without_room_fails() {
+    let mut test = BackupTest::start(&[]);
+    test.fill(0..6_000, 1);
+    test.backup("whole", &[]);
+    test.node = ServerWithAdmin::start(&["-m", "2", "-t", "1", "-M"]);
+    let output = test.restore(&["whole"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stderr).contains("found no memory"), "{}", text(&output.stderr));
+}
