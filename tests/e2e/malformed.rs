@@ -154,7 +154,8 @@ fn replies_to_malformed_requests_match_memcached() {
     }
     let Some(peer) = Server::memcached(&[]) else { return };
     if is_before_1_6_40(&peer.connect().ask("version")) {
-        return eprintln!("skipped: the memcached here is older than 1.6.40");
+        // CI has Debian's memcached. The replies above were recorded from a newer one.
+        return ringcache_test_support::report_skipped("memcached is older than 1.6.40");
     }
     compare(&peer, &requests, &recorded, false);
 }

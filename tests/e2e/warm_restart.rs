@@ -397,7 +397,7 @@ fn a_file_system_that_fills_up_makes_the_cache_smaller() {
         status.is_ok_and(|status| status.success())
     };
     if !is_root() || !mount(&["-t", "tmpfs", "-o", "size=40m", "none"]) {
-        return eprintln!("skipped: no file system can be mounted");
+        return crate::server::skip("no file system can be mounted");
     }
     let file = directory.path().join("memory");
     let server = Server::ringcached(&["-m", "32", "-t", "2", "-e", file.to_str().expect("UTF-8")]);

@@ -11,3 +11,12 @@ pub mod frames;
 pub mod ports;
 pub mod server;
 pub mod wait;
+
+/// Prints that a part of the tests is skipped. Use [`server::skip`] unless CI lacks the requirement
+/// too.
+pub fn report_skipped(reason: &str) {
+    use std::io::Write;
+
+    // The test harness would hide the output of `eprintln!` for a test that passes.
+    let _ = writeln!(std::io::stderr(), "skipped: {reason}");
+}

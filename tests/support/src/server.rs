@@ -471,7 +471,7 @@ pub fn peer_program(name: &str) -> Option<PathBuf> {
 /// in CI.
 pub fn skip(reason: &str) {
     assert!(std::env::var_os("CI").is_none(), "{reason}, and CI must have it");
-    eprintln!("skipped: {reason}");
+    crate::report_skipped(reason);
 }
 
 /// Whether the tests run as root. If so, memcached requires a user name.
