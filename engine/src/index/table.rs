@@ -145,7 +145,7 @@ impl Table {
 
     /// Calls `accept` for the locations that match `hash`, whose home is `home`, until it returns a
     /// result. Also returns the numbers of the bucket and the place.
-    #[inline]
+    #[inline(always)]
     pub(super) fn search<R>(
         &self,
         home: u64,
@@ -177,7 +177,7 @@ impl Table {
 
     /// Stores a location in the first free place that readers search for this hash. Returns false
     /// if there is none. Of a crowded home only its own bucket is tried.
-    #[inline]
+    #[inline(always)]
     pub(super) fn insert_near(&self, hash: KeyHash, location: Location) -> bool {
         let home = hash.order().bucket(self.buckets);
         for number in home..home + PROBE_BUCKETS {

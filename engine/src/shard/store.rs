@@ -144,7 +144,7 @@ impl Owner {
         self.put_outcome(shared, write, draft, present, now)
     }
 
-    #[inline]
+    #[inline(always)]
     fn put_outcome(
         &mut self,
         shared: &Shared,
