@@ -112,6 +112,8 @@ pub const DAMAGED_SLABS_PER_PASS: usize = 16;
 /// Memory in use, memory that waits for readers to end their turns, and warm memory may together
 /// exceed `-m` by `1 / OVERDRAFT_SHARE` of it, or by four slabs per worker if that is more.
 pub const OVERDRAFT_SHARE: u64 = 32;
+/// Lower bound in bytes for that share of `-m`: room for a few values of the default `-I`.
+pub const OVERDRAFT_BYTES_MIN: u64 = 4 << 20;
 /// Upper bound in bytes for that share of `-m`.
 pub const OVERDRAFT_BYTES: u64 = 24 << 20;
 /// Sends may pin at most `1 / PINNED_SHARE` of the memory limit; further values are copied.

@@ -27,7 +27,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::limits::{OVERDRAFT_BYTES, OVERDRAFT_SHARE, WARM_BYTES_MAX};
+use crate::limits::{OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
 use limit::Limit;
@@ -79,12 +79,11 @@ impl Pool {
         free: FreeSpace,
         used: u64,
     ) -> Self {
-        let bytes_min = 16 * u64::from(shards) * slab_bytes;
-        Self {
+        let pool = Self {
             slab_bytes,
             limit: Limit::new(limit, used),
-            bytes_min,
-            overdraft: AtomicU64::new(overdraft(limit, bytes_min)),
+            bytes_min: 16 * u64::from(shards) * slab_bytes,
+            overdraft: AtomicU64::new(0),
             used: AtomicU64::new(used),
             retired: AtomicU64::new(0),
             unowned: AtomicU64::new(0),
@@ -92,7 +91,9 @@ impl Pool {
             lists: Mutex::new(FreeLists::new(slab_bytes, free)),
             populates: AtomicBool::new(false),
             last_tick: AtomicU32::new(0),
-        }
+        };
+        pool.update_overdraft();
+        pool
     }
 
     /// Adds free slabs.
@@ -118,7 +119,7 @@ impl Pool {
     pub(crate) fn set_limit(&self, bytes: u64) -> bool {
         if bytes >= self.bytes_min {
             self.limit.set(bytes, self.used());
-            self.overdraft.store(overdraft(bytes, self.bytes_min), Ordering::Relaxed);
+            self.update_overdraft();
         }
         bytes >= self.bytes_min
     }
@@ -138,12 +139,14 @@ impl Pool {
     /// Applies a lowered limit immediately instead of step by step.
     pub(crate) fn apply_limit(&self) {
         self.limit.fall(0, 0);
+        self.update_overdraft();
     }
 
     /// Reduces a falling limit further, but not below `bytes_min`, the bytes that cannot be
     /// evicted.
     pub(crate) fn lower_limit(&self, bytes_min: u64) {
         self.limit.fall(self.used() + self.retired.load(Ordering::Relaxed), bytes_min);
+        self.update_overdraft();
     }
 
     /// Bytes in use by slabs, runs and index tables.
@@ -159,6 +162,14 @@ impl Pool {
     /// Free bytes below the limit; zero if the limit is exceeded.
     pub(crate) fn left(&self) -> u64 {
         self.limit().saturating_sub(self.used())
+    }
+
+    /// Adapts the overdraft to a changed limit.
+    fn update_overdraft(&self) {
+        let four_slabs_per_shard = self.bytes_min / 4;
+        let share = self.limit().max(self.configured()) / OVERDRAFT_SHARE;
+        let bytes = share.clamp(OVERDRAFT_BYTES_MIN, OVERDRAFT_BYTES).max(four_slabs_per_shard);
+        self.overdraft.store(bytes, Ordering::Relaxed);
     }
 
     /// Maximum number of bytes in use, including the overdraft.
@@ -457,11 +468,6 @@ impl Pool {
     fn offset(&self, number: u32) -> u64 {
         u64::from(number) * self.slab_bytes
     }
-}
-
-/// The overdraft for a limit: at least four slabs per shard, which is a quarter of `bytes_min`.
-fn overdraft(limit: u64, bytes_min: u64) -> u64 {
-    (limit / OVERDRAFT_SHARE).min(OVERDRAFT_BYTES).max(bytes_min / 4)
 }
 
 fn subtract(count: &AtomicU64, bytes: u64) {

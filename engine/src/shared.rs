@@ -139,6 +139,12 @@ impl Shared {
         self.pool.limit().saturating_sub(others) / u64::from(self.options.shards)
     }
 
+    /// Like [`Shared::share_bytes`], but a falling limit counts with the value at which it will
+    /// stop. So all shards evict for it at the same time.
+    pub(crate) fn final_share_bytes(&self) -> u64 {
+        self.share_bytes().min(self.pool.configured() / u64::from(self.options.shards))
+    }
+
     /// Whether no shard above its share has anything left to evict, so that the other shards must
     /// evict.
     pub(crate) fn must_all_evict(&self) -> bool {

@@ -105,6 +105,7 @@ fn keys_with_equal_hashes(count: usize) -> Vec<Vec<u8>> {
 fn equal_hashes_evict_their_neighbours_and_never_enlarge_the_index() {
     let mut node = node(true);
     let index_bytes = |node: &Node| stats(node).iter().map(|shard| shard.index_bytes).sum::<u64>();
+    (0..100).for_each(|_| node.maintain());
     let before = index_bytes(&node);
     let keys = keys_with_equal_hashes(5_000);
     for key in &keys {

@@ -99,11 +99,11 @@ fn a_very_large_value_is_received_despite_smaller_ones() {
 }
 
 /// Goal: uploads do not push a full cache far above its limit. Method: counts the evictions of ten
-/// uploads in one turn.
+/// uploads in one turn, in a cache whose overdraft has room for them.
 #[test]
 fn an_upload_evicts_as_much_as_it_stores() {
-    let options = EngineOptions { memory_bytes: 64 << 20, ..EngineOptions::default() };
-    for value_bytes in [100_000, 1_000_000] {
+    for (value_bytes, memory_bytes) in [(100_000, 64 << 20), (1_000_000, 512 << 20)] {
+        let options = EngineOptions { memory_bytes, ..EngineOptions::default() };
         let mut node = Node::open(&options);
         let value = vec![7; value_bytes];
         let upload = |node: &mut Node, number: u64| {

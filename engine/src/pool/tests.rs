@@ -30,12 +30,12 @@ fn the_budget_is_kept_and_address_space_is_reused() {
 /// Retired memory is not free yet: it uses up the overdraft.
 #[test]
 fn memory_in_use_and_retired_memory_exceed_the_limit_by_the_overdraft_at_most() {
-    let (pool, arena) = pool(256, 4096);
+    let (pool, arena) = pool(16, 4096);
     let mut taken = Vec::new();
     while let Some(run) = pool.take_run(&arena, SLAB, pool.hard_limit()) {
         taken.push(run);
     }
-    assert_eq!(taken.len() as u64 * SLAB, 256 * SLAB + 256 * SLAB / OVERDRAFT_SHARE);
+    assert_eq!(taken.len() as u64 * SLAB, 16 * SLAB + OVERDRAFT_BYTES_MIN);
     taken.iter().for_each(|_| pool.retire_run(SLAB));
     assert!(pool.take_slab(&arena, pool.hard_limit()).is_none(), "nothing was recycled yet");
     assert_eq!((pool.used(), pool.writable()), (0, 0));
@@ -46,7 +46,7 @@ fn memory_in_use_and_retired_memory_exceed_the_limit_by_the_overdraft_at_most() 
 #[test]
 fn the_overdraft_follows_the_limit() {
     let (pool, _arena) = pool(16, 64);
-    for (limit, overdraft) in [(16 * SLAB, 4 * SLAB), (128 << 20, 4 << 20), (8 << 30, 24 << 20)] {
+    for (limit, overdraft) in [(16 * SLAB, 4 << 20), (256 << 20, 8 << 20), (8 << 30, 24 << 20)] {
         assert!(pool.set_limit(limit));
         assert_eq!(pool.hard_limit(), limit + overdraft);
     }

@@ -118,7 +118,7 @@ impl Owner {
     /// Evicts if this shard has to. Shards above their share come first.
     fn evict_in_background(&mut self, shared: &Shared, now: Now) -> bool {
         let must_evict = shared.is_short()
-            && (self.bytes_held() > shared.share_bytes() || shared.must_all_evict());
+            && (self.bytes_held() > shared.final_share_bytes() || shared.must_all_evict());
         let records =
             if shared.pool.left() == 0 { RECORDS_PER_TURN_OVER_LIMIT } else { RECORDS_PER_TURN };
         let evicts =
