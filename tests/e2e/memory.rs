@@ -52,6 +52,32 @@ fn a_full_cache_evicts_and_stays_within_its_memory() {
     check(&mut connection, 149_999, 0);
 }
 
+/// Containers are often limited to 1.2 times `-m`, of which the program's code takes 10 MiB.
+#[test]
+fn large_values_of_many_clients_stay_close_to_the_memory_limit() {
+    let server = Server::ringcached(&["-m", "128", "-t", "4", "-I", "5m"]);
+    let before = server.resident_bytes();
+    let store_values = |client: u64| {
+        let (mut connection, mut state, mut peak) = (server.connect(), client + 1, 0);
+        for key in 0..24 {
+            let value = "v".repeat(50_000 + (random(&mut state) % 1_500_000) as usize);
+            assert_eq!(
+                connection.ask(&format!("ms {client}:{key} {}\r\n{value}", value.len())),
+                "HD"
+            );
+            peak = peak.max(server.resident_bytes());
+        }
+        peak
+    };
+    let peak = std::thread::scope(|scope| {
+        let clients: Vec<_> =
+            (0..16).map(|client| scope.spawn(move || store_values(client))).collect();
+        clients.into_iter().map(|client| client.join().expect("the client succeeds")).max()
+    });
+    let grown_mib = (peak.expect("there are clients") - before) >> 20;
+    assert!((120..=143).contains(&grown_mib), "{grown_mib} MiB more are resident");
+}
+
 #[test]
 fn a_full_cache_without_evictions_reports_errors() {
     let server = Server::ringcached(&["-m", "32", "-t", "1", "-M"]);

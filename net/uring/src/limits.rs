@@ -12,6 +12,9 @@ pub const RECEIVE_BUFFERS: u16 = 64;
 /// Number of receive buffers if each receive uses a whole one.
 pub const RECEIVE_BUFFERS_WHOLE: u16 = 256;
 
+/// Number of receive buffers, however little memory they may use.
+pub const RECEIVE_BUFFERS_MIN: u16 = 16;
+
 /// Maximum number of `iovec`s in one send; `UIO_MAXIOV` of the kernel is 1024.
 pub const SEND_PIECES_MAX: usize = 64;
 

@@ -16,7 +16,14 @@ pub const UPLOAD_DIRECT_BYTES_MIN: usize = 16 * 1024;
 /// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
 pub const BUFFERS_SHARE: usize = 32;
 /// Lower bound of that limit, however small `-m` is.
-pub const BUFFERS_BYTES_MIN: usize = 8 << 20;
+pub const BUFFERS_BYTES_MIN: usize = 4 << 20;
+
+/// Bytes that the buffers of all connections may use in a node with this memory limit. The receive
+/// buffers of all workers may use as much again.
+pub fn buffer_bytes_max(memory_bytes: u64) -> usize {
+    BUFFERS_BYTES_MIN.max(memory_bytes as usize / BUFFERS_SHARE)
+}
+
 /// Pinned values that are being sent may use `-m` divided by this.
 pub const PINNED_SHARE: usize = 4;
 /// Maximum unsent replies of a connection, in bytes, while memory for buffers is short.
@@ -87,8 +94,8 @@ pub const MESH_BATCH_BYTES: usize = 64 * 1024;
 pub const MESH_BATCH_WRITES: usize = 256;
 /// Messages that a mesh queue holds.
 pub const MESH_QUEUE_MESSAGES: usize = 64;
-/// Empty batches that a worker keeps for each other worker.
-pub const MESH_SPARE_BATCHES_MAX: usize = 64;
+/// Bytes of empty batches that a worker keeps: what it can receive in one turn.
+pub const MESH_SPARE_BYTES_MAX: usize = 1 << 20;
 
 // UDP.
 

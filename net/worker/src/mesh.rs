@@ -20,8 +20,10 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::queue::{self, Consumer, Producer};
 use ringcache_uring::wakers::Wakers;
 
-use crate::limits::{MESH_QUEUE_MESSAGES, MESH_SPARE_BATCHES_MAX};
+use crate::limits::{MESH_QUEUE_MESSAGES, MESH_SPARE_BYTES_MAX};
 use batch::WriteBatch;
+
+const NO_OWN_QUEUE: &str = "a worker has no queue to itself";
 
 /// A message from one worker to another. `M` is the type of all messages that are not about writes.
 pub enum Message<M> {
@@ -59,7 +61,12 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
         }
     }
     let ends = lanes.into_iter().zip(sources).map(|(lanes, sources)| MeshEnd {
-        outbox: Outbox { lanes: lanes.into(), batches_sent: 0, writes_sent: 0 },
+        outbox: Outbox {
+            lanes: lanes.into(),
+            spare: SpareBatches::default(),
+            batches_sent: 0,
+            writes_sent: 0,
+        },
         inbox: Inbox { deferred: sources.iter().map(|_| None).collect(), sources: sources.into() },
     });
     Ok((ends.collect(), wakers))
@@ -70,8 +77,33 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
 pub struct Outbox<M> {
     /// Indexed by worker; `None` for the worker itself.
     lanes: Box<[Option<Lane<M>>]>,
+    spare: SpareBatches,
     batches_sent: u64,
     writes_sent: u64,
+}
+
+/// Empty batches for reuse. All lanes share them, so that their memory does not grow with the
+/// number of workers.
+#[derive(Default)]
+struct SpareBatches {
+    #[expect(clippy::vec_box, reason = "messages are sent as boxes")]
+    batches: Vec<Box<WriteBatch>>,
+    bytes: usize,
+}
+
+impl SpareBatches {
+    fn take(&mut self) -> Box<WriteBatch> {
+        let spare = self.batches.pop().inspect(|batch| self.bytes -= batch.capacity_bytes());
+        spare.unwrap_or_default()
+    }
+
+    fn put(&mut self, mut batch: Box<WriteBatch>) {
+        if self.bytes < MESH_SPARE_BYTES_MAX {
+            batch.clear();
+            self.bytes += batch.capacity_bytes();
+            self.batches.push(batch);
+        }
+    }
 }
 
 struct Lane<M> {
@@ -80,22 +112,13 @@ struct Lane<M> {
     filling: Option<Box<WriteBatch>>,
     /// Messages that are not in the queue yet, oldest first.
     unsent: VecDeque<Message<M>>,
-    /// Empty batches for reuse.
-    #[expect(clippy::vec_box, reason = "messages are sent as boxes")]
-    spare: Vec<Box<WriteBatch>>,
     /// Number of batches that have not been returned.
     batches_in_flight: usize,
 }
 
 impl<M> Lane<M> {
     fn new(producer: Producer<Message<M>>) -> Self {
-        Self {
-            producer,
-            filling: None,
-            unsent: VecDeque::new(),
-            spare: Vec::new(),
-            batches_in_flight: 0,
-        }
+        Self { producer, filling: None, unsent: VecDeque::new(), batches_in_flight: 0 }
     }
 
     /// Moves unsent messages into the queue. Returns whether the receiver has a new message.
@@ -124,8 +147,8 @@ impl<M> Outbox<M> {
         is_noted: bool,
     ) {
         self.writes_sent += 1;
-        let lane = self.lane(shard.0);
-        let batch = lane.filling.get_or_insert_with(|| lane.spare.pop().unwrap_or_default());
+        let lane = self.lanes[usize::from(shard.0)].as_mut().expect(NO_OWN_QUEUE);
+        let batch = lane.filling.get_or_insert_with(|| self.spare.take());
         batch.push(connection_id, write, is_noted);
         if batch.is_full() {
             self.finish_batch(shard.0);
@@ -148,13 +171,9 @@ impl<M> Outbox<M> {
     }
 
     /// Accepts a returned batch for reuse, after its outcomes have been read.
-    pub fn recycle(&mut self, worker: u16, mut batch: Box<WriteBatch>) {
-        let lane = self.lane(worker);
-        lane.batches_in_flight -= 1;
-        if lane.spare.len() < MESH_SPARE_BATCHES_MAX {
-            batch.clear();
-            lane.spare.push(batch);
-        }
+    pub fn recycle(&mut self, worker: u16, batch: Box<WriteBatch>) {
+        self.lane(worker).batches_in_flight -= 1;
+        self.spare.put(batch);
     }
 
     /// Moves all messages into the queues, as far as they have space, and calls `pushed` for each
@@ -195,7 +214,7 @@ impl<M> Outbox<M> {
     }
 
     fn lane(&mut self, worker: u16) -> &mut Lane<M> {
-        self.lanes[usize::from(worker)].as_mut().expect("a worker has no queue to itself")
+        self.lanes[usize::from(worker)].as_mut().expect(NO_OWN_QUEUE)
     }
 }
 

@@ -366,8 +366,12 @@ impl WorkerParts {
             .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
         let raw_fds = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let datagram_sockets = sockets.datagrams.iter().map(raw_fds).collect();
-        let worker_threads =
-            WorkerThread::spawn_all(sockets.datagrams, &wakers, config.process.pins_workers)?;
+        let worker_threads = WorkerThread::spawn_all(
+            sockets.datagrams,
+            &wakers,
+            config.process.pins_workers,
+            config.memory.bytes,
+        )?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
         Ok(Self {
             worker_threads,

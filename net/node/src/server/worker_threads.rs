@@ -14,6 +14,7 @@ use ringcache_uring::driver::{Driver, UnsupportedMachine};
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::channel;
+use ringcache_worker::limits::buffer_bytes_max;
 use ringcache_worker::worker::{Worker, WorkerInit};
 
 use super::ServeError;
@@ -59,12 +60,14 @@ impl WorkerThread {
         datagram_sockets: Vec<Vec<OwnedFd>>,
         wakers: &Arc<Wakers>,
         is_pinned: bool,
+        memory_bytes: u64,
     ) -> Result<Vec<WorkerThread>, ServeError> {
         let (cores, workers) = (sys::allowed_processors(), datagram_sockets.len());
         if is_pinned && cores.len() < workers {
             return Err(ServeError::TooFewCores { cores: cores.len(), workers });
         }
         check_threads(workers)?;
+        let buffer_bytes = (buffer_bytes_max(memory_bytes) / workers) as u64;
         let (ready, all_ready) = channel::unbounded();
         let mut worker_threads = Vec::with_capacity(datagram_sockets.len());
         for (number, sockets) in datagram_sockets.into_iter().enumerate() {
@@ -74,6 +77,7 @@ impl WorkerThread {
                 number as u16,
                 placement,
                 sockets,
+                buffer_bytes,
                 Arc::clone(wakers),
                 ready.clone(),
             )?);
@@ -87,6 +91,7 @@ impl WorkerThread {
         number: u16,
         placement: Placement,
         sockets: Vec<OwnedFd>,
+        buffer_bytes: u64,
         wakers: Arc<Wakers>,
         ready: channel::Sender<Result<(), UnsupportedMachine>>,
     ) -> Result<WorkerThread, ServeError> {
@@ -97,7 +102,7 @@ impl WorkerThread {
             .ring_depth(EXECUTOR_RING_DEPTH)
             .preempt_timer(EXECUTOR_PREEMPT_TIME)
             .spawn(move || async move {
-                let created = Driver::new(wakers.event(number))
+                let created = Driver::new(wakers.event(number), buffer_bytes)
                     .and_then(|driver| Worker::prepare(driver, sockets));
                 let (prepared, result) = match created {
                     Ok(prepared) => (Some(prepared), Ok(())),

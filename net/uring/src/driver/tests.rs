@@ -26,8 +26,8 @@ struct Fixture {
 impl Fixture {
     fn new(buffering: Buffering) -> Self {
         let wakers = Arc::new(Wakers::new(1).expect("eventfds can be created"));
-        let driver =
-            Driver::with_buffering(wakers.event(0), buffering).expect("io_uring is available");
+        let driver = Driver::with_buffering(wakers.event(0), buffering, u64::MAX)
+            .expect("io_uring is available");
         Self { driver, wakers, completions: VecDeque::new() }
     }
 
@@ -246,7 +246,8 @@ fn a_sleeping_ring_is_woken_by_message_and_by_event() {
         let wakers = Arc::new(Wakers::new(2).expect("eventfds can be created"));
         let sleeper_wakers = std::sync::Arc::clone(&wakers);
         let sleeper = std::thread::spawn(move || {
-            let mut driver = Driver::new(sleeper_wakers.event(0)).expect("io_uring is available");
+            let mut driver =
+                Driver::new(sleeper_wakers.event(0), 0).expect("io_uring is available");
             sleeper_wakers.set_ring(0, driver.ring());
             let start = std::time::Instant::now();
             driver.submit(Wait::UpTo(Duration::from_secs(60)));
@@ -255,7 +256,7 @@ fn a_sleeping_ring_is_woken_by_message_and_by_event() {
         while wakers.ring(0).is_none() {
             std::thread::yield_now();
         }
-        let mut driver = Driver::new(wakers.event(1)).expect("io_uring is available");
+        let mut driver = Driver::new(wakers.event(1), 0).expect("io_uring is available");
         if !by_message {
             driver.never_send_messages();
         }

@@ -75,15 +75,17 @@ struct Alarm {
 }
 
 impl Driver {
-    /// Creates the ring of the calling thread and starts reading `event`.
-    pub fn new(event: BorrowedFd<'_>) -> Result<Self, UnsupportedMachine> {
-        Self::with_buffering(event, Buffering::Best)
+    /// Creates the ring of the calling thread and starts reading `event`. Its receive buffers take
+    /// about `buffer_bytes` at most.
+    pub fn new(event: BorrowedFd<'_>, buffer_bytes: u64) -> Result<Self, UnsupportedMachine> {
+        Self::with_buffering(event, Buffering::Best, buffer_bytes)
     }
 
     /// As [`Driver::new`], limited to the given kind of receive buffers.
     pub(super) fn with_buffering(
         event: BorrowedFd<'_>,
         buffering: Buffering,
+        buffer_bytes: u64,
     ) -> Result<Self, UnsupportedMachine> {
         let ring = IoUring::builder()
             .setup_single_issuer()
@@ -103,7 +105,8 @@ impl Driver {
         if let Err(error) = submitter.register_ring_fd() {
             tracing::debug!(%error, "cannot register the ring's descriptor");
         }
-        let buffers = ReceiveBuffers::new(&submitter, buffering).map_err(UnsupportedMachine::of)?;
+        let buffers = ReceiveBuffers::new(&submitter, buffering, buffer_bytes)
+            .map_err(UnsupportedMachine::of)?;
         let mut driver = Self {
             submitter,
             submissions,

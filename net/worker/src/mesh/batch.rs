@@ -72,6 +72,13 @@ impl WriteBatch {
         self.writes.len() >= MESH_BATCH_WRITES || self.bytes.len() >= MESH_BATCH_BYTES
     }
 
+    /// Bytes that the batch has allocated.
+    pub fn capacity_bytes(&self) -> usize {
+        self.bytes.capacity()
+            + self.writes.capacity() * size_of::<BatchedWrite>()
+            + self.outcomes.capacity() * size_of::<Outcome>()
+    }
+
     /// Executes, in order, the writes that have no outcome yet, and prefetches the records of later
     /// ones. If `refusal` is given, no write is executed, and the refusal is their outcome. Returns
     /// false if the shard is temporarily out of memory: call it again in the next turn.

@@ -25,9 +25,9 @@ use ringcache_uring::sys;
 use super::Worker;
 use super::connections::{Connection, Phase, Receiving};
 use crate::limits::{
-    BUFFERS_BYTES_MIN, BUFFERS_SHARE, HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX,
-    OUTPUT_BYTES_SHORT, PINNED_SHARE, SHORTENED_PER_TURN, SILENT_TICKS, STARVING_PAUSE,
-    TRANSFERRED_BYTES_MIN, TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT,
+    HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX, OUTPUT_BYTES_SHORT, PINNED_SHARE,
+    SHORTENED_PER_TURN, SILENT_TICKS, STARVING_PAUSE, TRANSFERRED_BYTES_MIN, TURN_OUTPUT_BYTES_MAX,
+    UNFINISHED_BYTES_SHORT, buffer_bytes_max,
 };
 
 /// Memory that connections hold, in bytes.
@@ -126,7 +126,7 @@ impl Worker {
             pinned += counters.held_pins.value() as usize;
             starving += counters.starving.value();
         }
-        memory.buffers_limit = BUFFERS_BYTES_MIN.max(memory_limit / BUFFERS_SHARE);
+        memory.buffers_limit = buffer_bytes_max(memory_limit as u64);
         let lacked_buffers =
             std::mem::replace(&mut memory.lacks_buffers, buffers > memory.buffers_limit);
         if memory.lacks_buffers && !lacked_buffers {

@@ -17,7 +17,8 @@ use memmap2::MmapMut;
 
 use crate::driver::Received;
 use crate::limits::{
-    RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RECEIVE_BUFFERS_WHOLE, UDP_BUFFER_BYTES, UDP_BUFFERS,
+    RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RECEIVE_BUFFERS_MIN, RECEIVE_BUFFERS_WHOLE,
+    UDP_BUFFER_BYTES, UDP_BUFFERS,
 };
 
 /// How the kernel consumes receive buffers.
@@ -76,14 +77,21 @@ impl ReceiveBuffers<UDP_BUFFER_BYTES> {
 
 impl ReceiveBuffers<RECEIVE_BUFFER_BYTES> {
     /// Registers the buffers for connections, incremental if the kernel supports it: then fewer are
-    /// enough, because small requests of many connections share one.
-    pub fn new(submitter: &Submitter<'_>, buffering: Buffering) -> io::Result<Self> {
+    /// enough, because small requests of many connections share one. They take at most `bytes_max`,
+    /// unless that is less than [`RECEIVE_BUFFERS_MIN`] buffers.
+    pub fn new(
+        submitter: &Submitter<'_>,
+        buffering: Buffering,
+        bytes_max: u64,
+    ) -> io::Result<Self> {
+        let fitting = (bytes_max / RECEIVE_BUFFER_BYTES as u64).max(RECEIVE_BUFFERS_MIN.into());
+        let count = |wanted: u16| 1 << fitting.min(wanted.into()).ilog2();
         if buffering == Buffering::Whole {
-            return Self::register(submitter, BUFFER_GROUP, RECEIVE_BUFFERS_WHOLE, 0);
+            return Self::register(submitter, BUFFER_GROUP, count(RECEIVE_BUFFERS_WHOLE), 0);
         }
-        match Self::register(submitter, BUFFER_GROUP, RECEIVE_BUFFERS, INCREMENTAL) {
+        match Self::register(submitter, BUFFER_GROUP, count(RECEIVE_BUFFERS), INCREMENTAL) {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                Self::new(submitter, Buffering::Whole)
+                Self::new(submitter, Buffering::Whole, bytes_max)
             }
             result => result,
         }
