@@ -11,7 +11,7 @@ use crate::limits::{
     ARENA_BYTES_MAX, BUCKETS_MIN, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MEDIUM, SLAB_BYTES_MIN,
     SLABS_PER_SHARD, SLABS_PER_SHARD_MEDIUM,
 };
-use crate::memory::{Arena, AtomicU32Array, PAGE_BYTES};
+use crate::memory::{Arena, AtomicU32Array, page_bytes};
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
 use crate::shard::Shard;
@@ -165,7 +165,8 @@ pub(crate) fn check(options: &EngineOptions) -> Result<u64, OpenError> {
     if options.shards == 0 || options.shards > SHARDS_MAX {
         return Err(OpenError::Shards(options.shards));
     }
-    let slab_bytes = slab_bytes(options)?;
+    // Slabs are released one by one, so each needs its own pages.
+    let slab_bytes = slab_bytes(options)?.max(page_bytes());
     let shards = u64::from(options.shards);
     let least_bytes = shards * (16 * slab_bytes + table_bytes(BUCKETS_MIN));
     if options.memory_bytes < least_bytes {
@@ -246,7 +247,7 @@ pub(crate) fn build(
         pending_flush: PendingFlush::default(),
         incoming_bytes: AtomicU64::new(0),
         slab_bytes,
-        run_bytes_min: (slab_bytes * PAGE_BYTES).isqrt(),
+        run_bytes_min: (slab_bytes * page_bytes()).isqrt(),
         low_bytes,
         arena,
         options: options.clone(),

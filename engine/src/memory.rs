@@ -17,12 +17,34 @@
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64};
 
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 
-/// Size of a page in bytes. Memory is committed and released in pages.
-pub(crate) const PAGE_BYTES: u64 = 4096;
+/// Size of the kernel's pages in bytes: 4 KiB, or 16 or 64 KiB on some Arm machines. Memory is
+/// committed and released in pages.
+#[inline]
+pub(crate) fn page_bytes() -> u64 {
+    static BYTES: LazyLock<u64> = LazyLock::new(|| {
+        // SAFETY: no pointers.
+        let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+        u64::try_from(bytes).expect("every system has a page size")
+    });
+    *BYTES
+}
+
+/// `bytes`, rounded up to whole pages.
+#[inline]
+pub(crate) fn whole_pages(bytes: u64) -> u64 {
+    let mask = page_bytes() - 1;
+    (bytes + mask) & !mask
+}
+
+/// The whole pages inside a range of a mapping. Releasing a part of a page would erase all of it.
+fn inner_pages(offset: u64, bytes: u64) -> Range<u64> {
+    whole_pages(offset)..(offset + bytes) & !(page_bytes() - 1)
+}
 
 /// Bytes of a huge page, on x86-64 and on most of ARM.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
@@ -141,12 +163,12 @@ impl Arena {
     /// the file system can allocate and release space.
     pub(crate) fn set_label(&mut self, label: &[u8; LABEL_BYTES]) -> io::Result<()> {
         let file = self.file.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-        allocate(file, libc::FALLOC_FL_KEEP_SIZE, 0, PAGE_BYTES)?;
+        allocate(file, libc::FALLOC_FL_KEEP_SIZE, 0, page_bytes())?;
         allocate(
             file,
             libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
             self.bytes,
-            PAGE_BYTES,
+            page_bytes(),
         )?;
         // SAFETY: every mapping is larger than a label (1); `self` is borrowed exclusively (4).
         unsafe { self.reserved(0, LABEL_BYTES) }.copy_from_slice(label);
@@ -245,14 +267,11 @@ impl Arena {
         unsafe { std::slice::from_raw_parts_mut(self.pointer(offset, len), len) }
     }
 
-    /// Returns the pages of a range to the kernel; they read as zeros afterwards. Cost: one system
-    /// call.
+    /// Returns the whole pages inside a range to the kernel; they read as zeros afterwards. Cost:
+    /// one system call.
     pub(crate) fn decommit(&self, unused: UnusedRange) {
         let UnusedRange { offset, bytes } = unused;
-        assert!(
-            offset.is_multiple_of(PAGE_BYTES) && offset + bytes <= self.bytes,
-            "clause 1: the range is outside the mapping"
-        );
+        assert!(offset + bytes <= self.bytes, "clause 1: the range is outside the mapping");
         if let Some(file) = &self.file {
             // Punches a hole in the file. If this fails, the file only uses more disk space than
             // necessary.
@@ -265,7 +284,7 @@ impl Arena {
             return;
         }
         // SAFETY: `UnusedRange` guarantees clause 5, so nobody reads the bytes that become zeros.
-        unsafe { release_pages(&self.map, offset as usize, bytes as usize) };
+        unsafe { release_pages(&self.map, inner_pages(offset, bytes)) };
     }
 
     /// Prefetches the cache line at `offset`. Safe for any value.
@@ -302,7 +321,11 @@ fn allocate(file: &OwnedFd, mode: i32, offset: u64, bytes: u64) -> io::Result<()
 ///
 /// # Safety
 /// The range is inside the mapping (1), and its bytes may become zeros (5).
-unsafe fn release_pages(map: &MmapRaw, start: usize, bytes: usize) {
+unsafe fn release_pages(map: &MmapRaw, range: Range<u64>) {
+    if range.is_empty() {
+        return;
+    }
+    let (start, bytes) = (range.start as usize, (range.end - range.start) as usize);
     // SAFETY: the caller guarantees clauses 1 and 5.
     if unsafe { map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, bytes) }.is_ok() {
         return;
@@ -359,24 +382,20 @@ impl CacheLines {
         let _ = self.map.advise(Advice::PopulateWrite);
     }
 
-    /// Releases the memory of some lines, which must start and end at page boundaries. They stay
-    /// readable as zeros. Cost: one system call.
+    /// Releases the whole pages among some lines. They stay readable as zeros. Cost: one system
+    /// call.
     pub(crate) fn decommit_range(&self, lines: Range<usize>) {
-        let (start, bytes) =
-            (lines.start * size_of::<CacheLine>(), lines.len() * size_of::<CacheLine>());
-        assert!(
-            start.is_multiple_of(PAGE_BYTES as usize) && lines.end <= self.count,
-            "clause 1: the range is outside the mapping"
-        );
+        assert!(lines.end <= self.count, "clause 1: the range is outside the mapping");
+        let pages = inner_pages(lines.start as u64 * LINE_BYTES, lines.len() as u64 * LINE_BYTES);
         // SAFETY: as for `decommit`.
-        unsafe { release_pages(&self.map, start, bytes) };
+        unsafe { release_pages(&self.map, pages) };
     }
 
     /// Releases the memory of all lines, which stay readable as zeros. For a table that the index
     /// has outgrown.
     pub(crate) fn decommit(&self) {
         // SAFETY: the lines are atomics; zeros appear in them as if they had been stored.
-        unsafe { release_pages(&self.map, 0, self.map.len()) };
+        unsafe { release_pages(&self.map, 0..self.map.len() as u64) };
     }
 }
 

@@ -120,7 +120,7 @@ impl SlabMetadata {
     pub(crate) fn cost(&self, slab_bytes: u64) -> u64 {
         match self.form {
             SlabForm::Run | SlabForm::RunWithoutMargin => {
-                self.run_bytes().next_multiple_of(crate::memory::PAGE_BYTES)
+                crate::memory::whole_pages(self.run_bytes())
             }
             SlabForm::Sealed | SlabForm::Open => slab_bytes,
         }

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use crate::limits::{OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
-use crate::memory::{Arena, HUGE_PAGE_BYTES, PAGE_BYTES, UnusedRange};
+use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange, whole_pages};
 use crate::time::Seconds;
 use limit::Limit;
 use lists::{FreeLists, WarmRun};
@@ -340,7 +340,7 @@ impl Pool {
     /// Allocates a contiguous run for `bytes`, unless more than `bytes_max` bytes would be in use.
     /// Only its pages are charged.
     pub(crate) fn take_run(&self, arena: &Arena, bytes: u64, bytes_max: u64) -> Option<SlabNumber> {
-        let pages = bytes.next_multiple_of(PAGE_BYTES);
+        let pages = whole_pages(bytes);
         if !self.charge(pages, bytes_max) {
             return None;
         }
@@ -373,13 +373,13 @@ impl Pool {
             self.add_demand(bytes);
             return None;
         };
-        self.unowned.fetch_add(bytes.next_multiple_of(PAGE_BYTES), Ordering::Relaxed);
+        self.unowned.fetch_add(whole_pages(bytes), Ordering::Relaxed);
         Some(ReservedRun { number, bytes })
     }
 
     /// Passes a reserved run to a shard.
     pub(crate) fn hand_over_run(&self, run: ReservedRun) -> SlabNumber {
-        subtract(&self.unowned, run.bytes.next_multiple_of(PAGE_BYTES));
+        subtract(&self.unowned, whole_pages(run.bytes));
         run.number
     }
 
@@ -393,13 +393,13 @@ impl Pool {
 
     /// Retires a run whose record is dead.
     pub(crate) fn retire_run(&self, bytes: u64) {
-        self.retire(bytes.next_multiple_of(PAGE_BYTES));
+        self.retire(whole_pages(bytes));
     }
 
     /// Charges a retired run again while its value is still being sent, until
     /// [`Pool::release_run`].
     pub(crate) fn hold_run(&self, bytes: u64) {
-        let bytes = bytes.next_multiple_of(PAGE_BYTES);
+        let bytes = whole_pages(bytes);
         self.used.fetch_add(bytes, Ordering::Relaxed);
         self.unowned.fetch_add(bytes, Ordering::Relaxed);
         subtract(&self.retired, bytes);
@@ -407,13 +407,13 @@ impl Pool {
 
     /// Retires a held run again after its value was sent, so that it can be recycled.
     pub(crate) fn release_run(&self, bytes: u64) {
-        subtract(&self.unowned, bytes.next_multiple_of(PAGE_BYTES));
+        subtract(&self.unowned, whole_pages(bytes));
         self.retire_run(bytes);
     }
 
     /// Recycles a retired run that no reader uses any more.
     pub(crate) fn recycle_run(&self, arena: &Arena, number: SlabNumber, bytes: u64) {
-        let resident = bytes.next_multiple_of(PAGE_BYTES);
+        let resident = whole_pages(bytes);
         self.recycle(resident);
         let mut lists = self.lists();
         let slabs = run_slabs(bytes, self.slab_bytes);

@@ -30,7 +30,8 @@ pub struct EngineOptions {
     pub evictions: bool,
     /// `-L`: use huge pages.
     pub huge_pages: bool,
-    /// Slab size in bytes, a power of two; `None` derives it from the memory per shard.
+    /// Slab size in bytes, a power of two; `None` derives it from the memory per shard. It is
+    /// raised to the kernel's page size.
     pub slab_bytes: Option<u32>,
     /// Node number, 0 to 63. It makes the versions of different nodes distinct.
     pub node: u8,

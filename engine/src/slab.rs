@@ -114,11 +114,7 @@ impl Slab {
 
     /// Bytes charged to the memory budget.
     pub(crate) fn cost(&self, slab_bytes: u64) -> u64 {
-        if self.is_run() {
-            self.run_bytes.next_multiple_of(crate::memory::PAGE_BYTES)
-        } else {
-            slab_bytes
-        }
+        if self.is_run() { crate::memory::whole_pages(self.run_bytes) } else { slab_bytes }
     }
 }
 

@@ -1,6 +1,8 @@
 //! No live record is lost while all of them fit, and the memory of expired records is reclaimed
 //! without an access to them.
 
+mod large_pages;
+
 use std::time::Duration;
 
 use crate::server::{Connection, Server};

@@ -1,6 +1,7 @@
 //! Tests of the memory budget, which must be exact to the page.
 
 use super::*;
+use crate::memory::page_bytes;
 
 const SLAB: u64 = 64 * 1024;
 
@@ -19,7 +20,7 @@ fn the_budget_is_kept_and_address_space_is_reused() {
     pool.retire_slab();
     let run = pool.take_run(&arena, 10_000, limit).expect("the retired slab's bytes");
     pool.recycle_slab(&arena, taken[0]);
-    assert_eq!(pool.used(), 3 * SLAB + 3 * PAGE_BYTES);
+    assert_eq!(pool.used(), 3 * SLAB + whole_pages(10_000));
     for _ in 0..1000 {
         pool.retire_run(10_000);
         pool.recycle_run(&arena, run, 10_000);
@@ -97,7 +98,7 @@ fn a_shortage_of_address_space_lowers_the_limit_temporarily() {
     let mut taken: Vec<_> =
         (0..63).map(|_| pool.take_run(&arena, 1, pool.limit()).expect("room")).collect();
     assert_eq!(pool.take_slab(&arena, pool.limit()), None);
-    assert_eq!(pool.limit(), 63 * PAGE_BYTES, "what is in use");
+    assert_eq!(pool.limit(), 63 * page_bytes(), "what is in use");
     taken.drain(..32).for_each(|number| {
         pool.retire_run(1);
         pool.recycle_run(&arena, number, 1);
@@ -131,7 +132,7 @@ fn bytes_are_counted_to_the_page() {
             free(&pool, &arena, taken.swap_remove(draw as usize % taken.len()));
         }
         let cost = |&(_, bytes): &(_, u64)| {
-            if bytes == 0 { SLAB } else { bytes.next_multiple_of(PAGE_BYTES) }
+            if bytes == 0 { SLAB } else { whole_pages(bytes) }
         };
         assert_eq!(pool.used(), taken.iter().map(cost).sum::<u64>(), "in step {step}");
         let lists = pool.lists();

@@ -12,7 +12,7 @@ use crate::hash::KeyHash;
 use crate::index::Place;
 use crate::index::scan::IndexEntry;
 use crate::limits::{GROW_HOMES_PER_INSERT, TOMBSTONE_PERCENT};
-use crate::memory::{PAGE_BYTES, Reservation};
+use crate::memory::{Reservation, whole_pages};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
     TOKEN_EXPIRED, TOKEN_LATE, publish, with_credit,
@@ -189,11 +189,7 @@ impl Owner {
             return Ok(());
         }
         self.recycle(shared);
-        let bytes = if is_run {
-            (bytes + RUN_MARGIN).next_multiple_of(PAGE_BYTES)
-        } else {
-            shared.slab_bytes
-        };
+        let bytes = if is_run { whole_pages(bytes + RUN_MARGIN) } else { shared.slab_bytes };
         while !shared
             .pool
             .has(bytes, shared.pool.limit().saturating_sub(self.index_bytes_held(shared)))

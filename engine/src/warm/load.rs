@@ -7,7 +7,7 @@ use std::thread;
 
 use crate::engine::{Contents, Engine, build, slabs};
 use crate::hash::HashSeed;
-use crate::memory::{Arena, PAGE_BYTES, UnusedRange};
+use crate::memory::{Arena, UnusedRange, page_bytes};
 use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabMetadata, label};
 use crate::pool::FreeSpace;
 use crate::shard::Shard;
@@ -117,8 +117,8 @@ fn reinstall(
     }
     let arena = &engine.shared.arena;
     arena.decommit(UnusedRange {
-        offset: PAGE_BYTES,
-        bytes: u64::from(first) * slab_bytes - PAGE_BYTES,
+        offset: page_bytes(),
+        bytes: u64::from(first) * slab_bytes - page_bytes(),
     });
     engine.shared.pool.add_free(1..first);
     Ok((engine, shards, loaded))
