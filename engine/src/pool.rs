@@ -447,7 +447,11 @@ impl Pool {
 
     fn recycle(&self, bytes: u64) {
         subtract(&self.retired, bytes);
-        self.limit.note_freed(bytes);
+        if self.is_falling() {
+            // Writes that are about to use up the overdraft slow the fall, but never stop it.
+            let is_pressed = self.writable() < self.overdraft.load(Ordering::Relaxed) / 2;
+            self.limit.note_freed(if is_pressed { bytes / 4 } else { bytes });
+        }
     }
 
     /// Runs once per second, on the first shard that calls it. Returns memory to the kernel that

@@ -68,12 +68,10 @@ impl Limit {
         self.available.load(Ordering::Relaxed) < self.configured()
     }
 
-    /// Counts memory that was freed.
+    /// Counts memory that was freed while the limit falls.
     #[inline]
     pub(super) fn note_freed(&self, bytes: u64) {
-        if self.is_falling() {
-            self.freed.fetch_add(bytes, Ordering::Relaxed);
-        }
+        self.freed.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Lowers a falling limit to the memory in use, and by half of what was freed since the last
