@@ -157,8 +157,8 @@ shard_stats! {
     evictions: Resettable,
     /// Evicted records that were never fetched.
     evicted_unfetched: Resettable,
-    /// Keys without a place in the index, because too many keys had the same hash. Each one caused an
-    /// eviction or a failed write.
+    /// Keys without a place in the index, because too many keys had the same hash. Each one caused
+    /// an eviction or a failed write.
     crowded: Resettable,
     /// Records removed because they had expired or were flushed.
     reclaimed: Resettable,

@@ -89,8 +89,8 @@ fn crowded_hashes_lose_no_record_and_never_enlarge_the_table() {
     }
 }
 
-/// `count` keys with one hash. For 21 bytes, the hash is linear in the first and the last seven, and
-/// with the seed zero these two steps cancel each other.
+/// `count` keys with one hash. For 21 bytes, the hash is linear in the first and the last seven,
+/// and with the seed zero these two steps cancel each other.
 fn keys_with_equal_hashes(count: usize) -> Vec<Vec<u8>> {
     let part = |number: u64, step: u64| (number * step).to_le_bytes();
     let key = |n| [&part(n, 268_939_805)[..7], b"-equal-", &part(n, 1_406_236_317)[..7]].concat();

@@ -323,8 +323,8 @@ impl Index {
     }
 
     /// Visits the keys from `from` to the end of its home for whose slots `accepts` returns true.
-    /// A crowded home takes several calls. Returns the next position, or `None` at the end. A cursor
-    /// that keeps only this value stays valid while the index grows.
+    /// A crowded home takes several calls. Returns the next position, or `None` at the end. A
+    /// cursor that keeps only this value stays valid while the index grows.
     pub(crate) fn visit_home(
         &self,
         shared: &IndexShared,

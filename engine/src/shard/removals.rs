@@ -365,7 +365,7 @@ impl Owner {
         self.removals.push(self.removal_of(shared, hash, view, now));
     }
 
-    /// The removal that a tombstone, or an expired or flushed record, stands for.
+    /// The reason and time of removal for a tombstone, or for an expired or flushed record.
     fn removal_of(
         &self,
         shared: &Shared,
