@@ -247,3 +247,18 @@ impl SaveError {
     #[deprecated(note = "use `ReaderActive`")]
     pub const Read: Self = Self::ReaderActive;
 }
+
+/// Exported by [`crate::limits`].
+pub(crate) mod former_limits {
+    use crate::limits::{PROBE_BUCKETS, SEARCH_BUCKETS};
+
+    /// The former name of [`PROBE_BUCKETS`].
+    #[deprecated(note = "use `PROBE_BUCKETS`")]
+    pub const PROBE_LINES: u64 = PROBE_BUCKETS;
+    /// The former name of [`SEARCH_BUCKETS`].
+    #[deprecated(note = "use `SEARCH_BUCKETS`")]
+    pub const SEARCH_LINES: u64 = SEARCH_BUCKETS;
+    /// How far a received version could be ahead of the clock, in milliseconds.
+    #[deprecated(note = "no longer a limit: see `Version::is_possible`")]
+    pub const VERSION_AHEAD_MILLIS_MAX: u64 = 24 * 3600 * 1000;
+}

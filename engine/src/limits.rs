@@ -130,3 +130,6 @@ pub const ITEM_FIXED_BYTES: u64 = 48 + 8 + 1 + 2;
 pub const ITEM_FLAGS_BYTES: u64 = 4;
 /// A session stops parsing while it has this many bytes of unsent replies.
 pub const OUTPUT_BYTES_HIGH: usize = 256 * 1024;
+
+#[allow(deprecated)]
+pub use crate::deprecated::former_limits::*;

@@ -10,7 +10,7 @@ use ringcache_engine::{
     Adopted, Approach, Asleep, Authority, Beginning, CopyMark, Damaged, Engine, EngineOptions,
     Evicted, Expiry, Installed, KeepError, KeyHash, Kind, LogCursor, Lookup, MemoryFile, Now, Op,
     Part, Parts, RecordHead, Refusal, ScrubCursor, Scrubbed, Shard, ShardId, SlotCursor, Step,
-    Store, Version, Write,
+    Store, Version, Write, limits,
 };
 
 const NOW: Now = Now::from_unix_millis(START);
@@ -45,6 +45,9 @@ fn a_record_is_read_in_steps() {
     assert_eq!((flags, key, value), (7, KEY, &b"value"[..]));
     let _asleep: Asleep<'_> = reader.sleep();
     assert_eq!(Turns::new(2).seats(), 2);
+    assert_eq!(limits::PROBE_LINES, limits::PROBE_BUCKETS);
+    assert_eq!(limits::SEARCH_LINES, limits::SEARCH_BUCKETS);
+    assert_eq!(limits::VERSION_AHEAD_MILLIS_MAX, 86_400_000);
 }
 
 #[test]

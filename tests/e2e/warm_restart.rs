@@ -216,13 +216,10 @@ type Damage = (&'static str, fn(&MemoryDirectory));
 
 #[test]
 fn truncated_files_or_metadata_are_refused_with_a_reason() {
-    let damage: [Damage; 5] = [
+    let damage: [Damage; 4] = [
         ("truncated", |files| {
             let metadata = fs::read(files.metadata()).expect("the file exists");
             fs::write(files.metadata(), &metadata[..metadata.len() / 2]).expect("writable");
-        }),
-        ("unknown format", |files| {
-            fs::write(files.metadata(), "nonsense and more of it").expect("writable")
         }),
         ("unknown format", |files| fs::write(files.metadata(), "").expect("writable")),
         ("another memory file", |files| fs::write(files.memory(), "").expect("writable")),

@@ -103,7 +103,9 @@ fn a_newer_backup_is_not_restored_even_in_part() {
     assert_refused(&fixture, &["full"], &["--restore", &path, "--salvage"], &[message]);
     let node = PastNode::start(fixture.records("full.records").time, &["--log-changes"]);
     let (before, next) = (snapshot(&fixture, &["full"]), fixture.path("next"));
-    for command in [&["restore", &path][..], &["backup", &next, "--since", &path]] {
+    let commands =
+        [&["restore", &path][..], &["backup", &next, "--since", &path], &["backup", &path]];
+    for command in commands {
         let output = node.ringctl(command);
         let printed = text(&[output.stdout, output.stderr].concat());
         assert!(!output.status.success() && printed.contains(message), "{command:?}: {printed}");
@@ -118,6 +120,6 @@ fn a_node_file_of_another_format_is_not_replaced() {
     for bytes in [[&first[..], b"zone a\n"].concat(), b"format 2\n".to_vec(), vec![0xff; 24]] {
         fs::write(&path, bytes).expect("a writable file");
         let flags = ["--replication-port", "-1", "--node-file", &path];
-        assert_refused(&fixture, &["node"], &flags, &["node file"]);
+        assert_refused(&fixture, &["node"], &flags, &["not a node file of format 1"]);
     }
 }

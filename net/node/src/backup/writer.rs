@@ -188,17 +188,20 @@ impl BackupWriter {
 const TEMPORARY_INFIX: &str = ".tmp-";
 
 /// Whether `path` does not exist or is a backup that may be replaced.
-fn is_replaceable(path: &Path) -> io::Result<bool> {
+fn is_replaceable(path: &Path) -> Result<bool, FileFault> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
         Ok(metadata) if !metadata.is_file() => return Ok(false),
         Ok(metadata) if metadata.len() == 0 => return Ok(true),
         Ok(_) => {}
     }
     let mut begin = Vec::new();
     File::open(path)?.take(HEAD_BYTES as u64 * 128).read_to_end(&mut begin)?;
-    Ok(!matches!(BackupHeader::decode(&begin), Err(FileFault::Foreign)))
+    match BackupHeader::decode(&begin) {
+        Err(newer @ FileFault::Newer(_)) => Err(newer),
+        decoded => Ok(!matches!(decoded, Err(FileFault::Foreign))),
+    }
 }
 
 /// Removes temporary files for `path` that other processes have left behind.

@@ -185,10 +185,12 @@ fn groups(
 /// atomically with the next number.
 fn update_node_file(path: &Path) -> io::Result<(u128, u64)> {
     let invalid = |_| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("{} is not a node file", path.display()))
+        let reason = "is not a node file of format 1, the only one that this version reads";
+        io::Error::new(io::ErrorKind::InvalidData, format!("{} {reason}", path.display()))
     };
-    let (node, incarnation) = match fs::read_to_string(path) {
-        Ok(text) => {
+    let (node, incarnation) = match fs::read(path) {
+        Ok(bytes) => {
+            let text = String::from_utf8_lossy(&bytes);
             let (node, incarnation) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
             let node = u128::from_str_radix(node, 16).map_err(invalid)?;
             (node, incarnation.parse::<u64>().map_err(invalid)?.saturating_add(1))
