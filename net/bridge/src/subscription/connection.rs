@@ -1,12 +1,13 @@
 //! Authenticated connections to the replication port of a node.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
 use ring::rand::{RandomlyConstructable, SystemRandom};
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::wire::greeting::{
-    GREETING_BYTES, Greeting, GreetingError, Hello, Purpose,
+    GREETING_BYTES, Greeting, GreetingError, Hello, Purpose, versions,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
@@ -55,20 +56,30 @@ impl NodeDialler {
         let hello = Hello { node, incarnation: 0, number: 0, purpose, shards: 1, shard, nonce };
         let connecting = async {
             let stream = connect(address, self.tls.as_ref()).await?;
-            self.greet(stream, hello).await.map_err(|error| error.context(address))
+            self.greet(address, stream, hello).await.map_err(|error| error.context(address))
         };
         let timed_out =
             |_| Error::transient(format!("{address} does not answer: is it a replication port?"));
         timeout(TIMEOUT, connecting).await.map_err(timed_out)?
     }
 
-    async fn greet(&self, stream: Box<dyn Stream>, hello: Hello) -> Result<NodeConnection> {
+    async fn greet(
+        &self,
+        address: &str,
+        stream: Box<dyn Stream>,
+        hello: Hello,
+    ) -> Result<NodeConnection> {
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let mut node = NodeConnection { stream, shards: 1 };
         let mut greeting = Greeting::dial(hello, self.secret.as_deref());
         node.send(&greeting.take_unsent()).await?;
         let mut reply = [0; GREETING_BYTES];
         let received = node.stream.read_exact(&mut reply).await;
+        if received.as_ref().is_err_and(|error| error.kind() == ErrorKind::UnexpectedEof)
+            && let Some(conflict) = self.probe_version(address, hello).await
+        {
+            return Err(Error::transient(conflict));
+        }
         received.or_retry("no handshake (check `tls`, the port, and the log of the node)")?;
         match greeting.handle_bytes(&reply) {
             Ok(other) => node.shards = other.map_or(1, |other| other.shards.max(1)),
@@ -79,6 +90,16 @@ impl NodeDialler {
         }
         node.send(&greeting.take_unsent()).await?;
         Ok(node)
+    }
+
+    /// Finds out whether a node that closes connections without an answer has another version.
+    async fn probe_version(&self, address: &str, hello: Hello) -> Option<GreetingError> {
+        let stream = BufReader::new(connect(address, self.tls.as_ref()).await.ok()?);
+        let mut node = NodeConnection { stream, shards: 1 };
+        let mut prefix = [0; versions::PREFIX_BYTES];
+        node.send(&versions::probe(hello)).await.ok()?;
+        node.stream.read_exact(&mut prefix).await.ok()?;
+        versions::check_prefix(&prefix).err()
     }
 }
 
