@@ -10,6 +10,7 @@ use clap::Args;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::{Credentials, TlsFiles};
+use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
 
 use crate::connection::RequestError;
@@ -62,6 +63,9 @@ impl Remote {
         };
         let credentials = Credentials::read(self.secret.as_deref(), tls.as_ref())
             .map_err(|error| RequestError::Usage(error.to_string()))?;
+        if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
+            eprintln!("ringctl: warning: --secret: {warning}");
+        }
         let refused =
             |source| RequestError::Refused { host: host.clone(), reason: self.explain(&source) };
         let (stream, _) = PeerStream::dial(host, hello(), &credentials).map_err(refused)?;

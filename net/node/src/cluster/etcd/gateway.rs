@@ -228,7 +228,9 @@ fn read_tls(
                 reason: error.to_string(),
             };
             let bytes = files::read(key, TLS_FILE_BYTES_MAX).map_err(unreadable)?;
-            let key = PrivateKey::from_pem(&bytes).map_err(malformed)?;
+            let key =
+                PrivateKey::from_pem(&ringcache_replication::credential_text::plain_text(&bytes))
+                    .map_err(malformed)?;
             Some(ClientCert::new_with_certs(&read(chain)?, key))
         }
     };
