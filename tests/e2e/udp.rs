@@ -224,7 +224,7 @@ fn requests_from_server_ports_get_no_reply() {
         UdpSocket::bind(("127.0.0.2", port)).expect("the other address has this port free");
     let service = (512..1024).find_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok());
     if service.is_none() {
-        eprintln!("skipped in part: only root has ports below 1024");
+        crate::server::skip("only root has ports below 1024");
     }
     let mut dropped = 0;
     for socket in [Some(same_port), service].into_iter().flatten() {
@@ -323,7 +323,7 @@ fn a_port_of_another_process_is_not_shared() {
 #[test]
 fn both_families_are_served() {
     if UdpSocket::bind("[::1]:0").is_err() {
-        return eprintln!("skipped: this machine has no IPv6");
+        return ringcache_test_support::report_skipped("this machine has no IPv6");
     }
     let server = Server::ringcached(&[&FLAGS[..], &["-l", "::1"]].concat());
     let mut client = Client::at("::1", server.listed_ports("UDP INET6: ")[0]);

@@ -170,6 +170,7 @@ const UNUSED_INDEX: usize = 0xff;
 #[cfg(test)]
 mod tests {
     use std::fs::File;
+    use std::io::Write as _;
     use std::net::UdpSocket;
     use std::os::fd::AsFd;
     use std::time::Duration;
@@ -202,7 +203,9 @@ mod tests {
     #[test]
     fn links_can_be_cut_in_each_direction() {
         if let Err(error) = VirtualNetwork::check() {
-            return eprintln!("skipped: {error}");
+            assert!(std::env::var_os("CI").is_none(), "{error}, and CI must have it");
+            // The test harness would hide the output of `eprintln!`.
+            return drop(writeln!(std::io::stderr(), "skipped: {error}"));
         }
         let network = VirtualNetwork::new(3).unwrap();
         let [first, second] = [0, 1].map(|index| socket(&network, index));
