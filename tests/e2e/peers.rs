@@ -153,3 +153,22 @@ fn incompatible_peers_report_the_reason() {
         assert_eq!(node.ask("set k 0 0 1\r\nx"), "STORED");
     }
 }
+
+/// PHP code often casts a CAS unique to a float.
+#[test]
+fn a_unique_that_was_rounded_to_a_double_never_matches_a_newer_value() {
+    let ([peer, _other], _proxies) = pair([&[], &[]]);
+    let alone = Node::primary(&["--node-number", "5", "-t", "3"]);
+    for (node, is_exact) in [(&peer, false), (&alone, true)] {
+        let mut connection = node.connect();
+        for key in 0..200 {
+            connection.send(format!("ms {key} 1 c\r\na\r\nms {key} 1 c\r\nb\r\n"));
+            let [older, newer] = [(); 2].map(|()| {
+                let unique: u64 = connection.receive_line()[4..].parse().expect("HD c<unique>");
+                unique as f64 as u64
+            });
+            assert_eq!(connection.ask(&format!("ms {key} 1 C{older}\r\nc")), "EX");
+            assert!(connection.ask(&format!("ms {key} 1 C{newer}\r\nc")) == "HD" || !is_exact);
+        }
+    }
+}

@@ -463,6 +463,7 @@ fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
 }
 
 fn engine_options(config: &Config) -> EngineOptions {
+    let links = &config.replication.links;
     EngineOptions {
         memory_bytes: config.memory.bytes,
         shards: config.workers,
@@ -473,7 +474,8 @@ fn engine_options(config: &Config) -> EngineOptions {
         evictions: config.memory.evictions,
         huge_pages: config.memory.huge_pages,
         slab_bytes: None,
-        node: config.replication.links.node_number,
+        // Only peers need a number, and a version with one does not fit into a double.
+        node: if links.peers.is_empty() { 0 } else { links.node_number },
         log_changes: config.logs_changes(),
     }
 }
