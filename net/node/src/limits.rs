@@ -38,6 +38,8 @@ pub const MEMORY_BYTES_MAX: u64 = 64 << 40;
 /// A memory limit causes a warning unless it exceeds `-m` by `-m` divided by this, or by
 /// [`MEMORY_MARGIN_BYTES_MAX`]. The program and its buffers need that room.
 pub const MEMORY_MARGIN_DIVISOR: u64 = 8;
+/// The margin that even the smallest `-m` needs.
+pub const MEMORY_MARGIN_BYTES_MIN: u64 = 16 << 20;
 /// A margin that is enough for any `-m`.
 pub const MEMORY_MARGIN_BYTES_MAX: u64 = 48 << 20;
 /// Smallest part of `-m` per worker: a few slabs and a small index.

@@ -7,7 +7,7 @@ use std::num::NonZero;
 use std::path::Path;
 use std::thread;
 
-use crate::limits::{MEMORY_MARGIN_BYTES_MAX, MEMORY_MARGIN_DIVISOR};
+use crate::limits::{MEMORY_MARGIN_BYTES_MAX, MEMORY_MARGIN_BYTES_MIN, MEMORY_MARGIN_DIVISOR};
 
 /// Returns the text of a file. Tests replace the files of the kernel through it.
 type ReadFile<'r> = &'r dyn Fn(&Path) -> Option<String>;
@@ -64,7 +64,8 @@ impl Capacity {
     pub fn warnings(&self, memory_bytes: u64, workers: u16) -> Vec<String> {
         let mut warnings = Vec::new();
         let limit = self.memory_bytes();
-        let margin = (memory_bytes / MEMORY_MARGIN_DIVISOR).min(MEMORY_MARGIN_BYTES_MAX);
+        let margin = (memory_bytes / MEMORY_MARGIN_DIVISOR)
+            .clamp(MEMORY_MARGIN_BYTES_MIN, MEMORY_MARGIN_BYTES_MAX);
         if memory_bytes + margin > limit {
             let owner = if self.cgroup_bytes == Some(limit) {
                 "the memory limit of this container or cgroup"
@@ -168,6 +169,7 @@ mod tests {
             (machine, 4097, 1, "-m 4097 is above the memory of this machine, 4096 MiB"),
             (container, 128, 1, ""),
             (container, 154, 1, "-m 154 is too close to the memory limit of this container"),
+            (Capacity { cgroup_bytes: Some(76 << 20), ..machine }, 64, 1, "-m 64 is too close"),
             (container, 1024, 1, "-m 1024 is above the memory limit of this container"),
             (container, 64, 2, "-t 2 is above the CPU quota"),
         ] {
