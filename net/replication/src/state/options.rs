@@ -33,7 +33,7 @@ pub struct ReplicationOptions {
     pub tunnels: HashMap<String, String>,
     /// The reaction of a replica whose primary restarted empty.
     pub on_new_history: OnNewHistory,
-    /// 0 to 63. It is part of each version that this node assigns.
+    /// 0 to 63. It is part of each version that this node assigns, if it has peers.
     pub node_number: u8,
     /// A cluster decides the role, the guarantee and the in-sync replicas of this node.
     pub is_in_cluster: bool,
