@@ -191,6 +191,7 @@ impl Shard {
         owner.recycle(shared);
         shared.lower_limit();
         shared.pool.tick(&shared.arena, now.seconds);
+        owner.shrink_index(shared);
         let homes =
             if shared.pool.is_falling() { GROW_HOMES_WHILE_SHRINKING } else { GROW_HOMES_PER_TURN };
         let is_growing = owner.grow_index(shared, homes, now);

@@ -52,3 +52,33 @@ fn every_shard_reuses_flushed_memory_at_once() {
     }
     assert_eq!(node.evictions(), before);
 }
+
+/// Many small records need an index of a fifth of the memory. A few large ones do not.
+#[test]
+fn the_memory_of_an_emptied_index_is_reused() {
+    for evictions in [true, false] {
+        let options =
+            EngineOptions { memory_bytes: 8 << 20, evictions, ..EngineOptions::default() };
+        let mut node = Node::open(&options);
+        let mut store = |key: String, value: &[u8]| {
+            node.apply(key.as_bytes(), Op::Store(Store::set(value, 0, Expiry::NEVER)));
+            node.maintain();
+        };
+        (0..150_000).for_each(|key| store(format!("{key}"), b""));
+        node.flush(None);
+        for key in 0..20_000 {
+            node.apply(
+                format!("{key}").as_bytes(),
+                Op::Store(Store::set(&[0; 980], 0, Expiry::NEVER)),
+            );
+            node.maintain();
+        }
+        let stats = node.engine.stats(node.shards[0].id());
+        assert!(
+            stats.items > 7_500,
+            "{} records, {} bytes of index",
+            stats.items,
+            stats.index_bytes
+        );
+    }
+}

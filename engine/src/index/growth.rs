@@ -55,6 +55,14 @@ impl Index {
             && self.can_grow(shared)
     }
 
+    /// Whether the table has lost most of its keys, unlike one that is reserved for keys to come.
+    /// Call it once per turn.
+    pub(crate) fn has_emptied(&mut self, shared: &IndexShared) -> bool {
+        let is_filled = 4 * self.keys >= self.buckets(shared) * LOAD_PER_BUCKET;
+        self.was_filled |= is_filled;
+        self.was_filled && !is_filled
+    }
+
     /// The size in buckets to which the index should shrink: enough for its keys and for those that
     /// are inserted during the move. `None` if that would not halve the index, or if it cannot move
     /// to another table.
@@ -103,6 +111,7 @@ impl Index {
         next.older.store(shared.current().0, Ordering::Relaxed);
         next.moved.store(0, Ordering::Relaxed);
         (self.granted, self.released, self.spill_removals) = (0, 0, 0);
+        self.was_filled = false;
         let generation = u64::from(shared.generation()) + 1;
         shared.current.store(generation << 32 | u64::from(number), Ordering::Release);
         Ok(())

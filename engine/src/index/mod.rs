@@ -188,6 +188,8 @@ pub(crate) struct Index {
     uncharged: u64,
     /// Keys that were removed from spill trees since the index last switched to another table.
     spill_removals: u64,
+    /// Whether [`Index::has_emptied`] has seen the current table at least a quarter full.
+    was_filled: bool,
     /// Homes of the older table for which the current one has been granted memory.
     granted: u64,
     /// Buckets of the older table whose memory has been released.

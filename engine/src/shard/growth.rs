@@ -16,9 +16,22 @@ impl Owner {
             && self.index.start_growth(index, shared.small_table_bytes()).is_ok()
     }
 
-    /// Moves `homes` home buckets to the new table, and starts growing or shrinking the index if
-    /// necessary. Returns false if nothing can move: the index does not grow, the next part of the
-    /// table needs memory first, or a key has no place there and evictions are off.
+    /// Starts moving to a smaller table if the records need the memory of an index that has lost
+    /// its keys, or if the limit falls: the index alone could exceed the new one.
+    pub(super) fn shrink_index(&mut self, shared: &Shared) {
+        let index = &self.part(shared).index;
+        let is_wasted = self.index.has_emptied(index) && shared.is_short();
+        if (is_wasted || shared.pool.is_falling() && shared.options.evictions)
+            && let Some(buckets) = self.index.shrink_target(index, shared.small_table_bytes())
+        {
+            // If no address space is left for a smaller table, the index stays as it is.
+            let _ = self.index.start_growth_to(index, buckets);
+        }
+    }
+
+    /// Moves `homes` home buckets to the new table, and starts growing the index if necessary.
+    /// Returns false if nothing can move: the index does not grow, the next part of the table needs
+    /// memory first, or a key has no place there and evictions are off.
     pub(super) fn grow_index(&mut self, shared: &Shared, homes: u64, now: Now) -> bool {
         let part = self.part(shared);
         shared.pool.add_table(self.index.take_uncharged());
@@ -27,13 +40,6 @@ impl Owner {
         } else if self.index.wants_compaction(&part.index) {
             // If no address space is left for another table, the spill tree stays as it is.
             let _ = self.index.start_growth_to(&part.index, self.index.buckets(&part.index));
-        } else if shared.pool.is_falling()
-            && shared.options.evictions
-            && let Some(buckets) = self.index.shrink_target(&part.index, shared.small_table_bytes())
-        {
-            // The index alone could exceed the new limit. If no address space is left for a smaller
-            // table, it stays as it is.
-            let _ = self.index.start_growth_to(&part.index, buckets);
         }
         if !self.index.is_growing(&part.index) || !self.grant_growth(shared) {
             return false;
