@@ -120,9 +120,11 @@ fn change_version(memory: &Path, key: &[u8]) {
     let file = File::options().read(true).write(true).open(memory).expect("a memory file");
     let mut bytes = vec![0; 8 << 20];
     file.read_exact_at(&mut bytes, 0).expect("a readable file");
-    let at = memchr::memmem::find(&bytes, key).expect("the key is in the file") - KEY_AT;
-    let version = u64::from_le_bytes(*bytes[at..].first_chunk().expect("eight bytes"));
-    file.write_all_at(&(version - 64).to_le_bytes(), at as u64).expect("a writable file");
+    // The file can also have dead copies of the record.
+    for at in memchr::memmem::find_iter(&bytes, key).map(|at| at - KEY_AT) {
+        let version = u64::from_le_bytes(*bytes[at..].first_chunk().expect("eight bytes"));
+        file.write_all_at(&(version - 64).to_le_bytes(), at as u64).expect("a writable file");
+    }
 }
 
 #[test]
@@ -188,8 +190,11 @@ fn no_name_of_a_primary_or_replica_disappears() {
     let mut observer = Observer { list: &mut list, node: &replica.node, role: "replica" };
     observer.look();
 
-    change_version(&memory, b"key98");
-    observer.run("verify", &[]);
+    // The replica repairs the record as soon as it notices the change.
+    observer.list.await_all("replica ringctl verify", |list| {
+        change_version(&memory, b"key98");
+        Observer { list, node: &replica.node, role: "replica" }.run("verify", &[]);
+    });
     observer.run("promote", &[]);
     let of = format!("127.0.0.1:{}", replica.port());
     let mut observer = Observer { list: &mut list, node: &primary.node, role: "primary" };
