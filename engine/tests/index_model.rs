@@ -178,11 +178,6 @@ fn crowded(spilled: impl Iterator<Item = u64>) -> (Arc<IndexShared>, Index) {
             .expect("room");
     }
     assert!(index.take_uncharged() > 0, "the spill tree is in use");
-    // The home stays crowded, and fewer keys mean fewer interleavings.
-    for location in (1..=14).map(Location) {
-        let place = index.find(&shared, spilling_hash_of(location), |other| other == location);
-        index.remove(&shared, place.expect("it was inserted"));
-    }
     (shared, index)
 }
 
@@ -202,6 +197,7 @@ fn a_key_is_found_while_its_leaf_is_split() {
             .insert(&shared, spilling_hash_of(Location(101)), Location(101), spilling_hash_of)
             .expect("the leaf can be split");
         thread.join().expect("the reader does not panic");
+        assert!(index.take_uncharged() > 0, "the tree has a new leaf");
         assert!((101..=108).all(|key| is_spilled_present(&shared, Location(key))));
     });
 }
@@ -212,6 +208,11 @@ fn a_spilled_key_is_found_while_it_moves_to_a_larger_table() {
     builder.preemption_bound = Some(1);
     builder.check(|| {
         let (shared, mut index) = crowded([112].into_iter());
+        // The home stays crowded, and fewer keys mean fewer interleavings.
+        for location in (1..=14).map(Location) {
+            let place = index.find(&shared, spilling_hash_of(location), |other| other == location);
+            index.remove(&shared, place.expect("it was inserted"));
+        }
         let reader = Arc::clone(&shared);
         let thread = loom::thread::spawn(move || {
             assert!(is_spilled_present(&reader, Location(112)), "lost while growing");

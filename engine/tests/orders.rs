@@ -91,6 +91,7 @@ fn a_complete_dump_leaves_an_ordinary_index() {
     load(&mut node, &sorted_keys(KEYS));
     (0..1000).for_each(|_| node.maintain());
     let stats = stats(&node);
+    assert_eq!(stats.items, KEYS as u64);
     assert!(stats.index_bytes <= 12 * KEYS as u64, "{} bytes", stats.index_bytes);
     assert_eq!(node.engine.memory_used(), stats.committed_bytes);
 }
