@@ -59,6 +59,12 @@ impl ExpirySpan {
         is_past(self.steady, now.seconds) && is_past(self.wall, now.wall)
     }
 
+    /// Seconds since the first record expired; `None` if none has.
+    pub(crate) fn overdue_seconds(self, now: Now) -> Option<u32> {
+        let steady = now.seconds.0.checked_sub(self.steady.earliest);
+        steady.max(now.wall.0.checked_sub(self.wall.earliest))
+    }
+
     /// Whether enough time has passed since the earliest expiry to make a sweep worthwhile: half of
     /// the span, or one minute if a record never expires, and at least 8 seconds.
     pub(crate) fn is_worth_sweeping(self, now: Now) -> bool {

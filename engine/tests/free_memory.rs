@@ -82,3 +82,41 @@ fn the_memory_of_an_emptied_index_is_reused() {
         );
     }
 }
+
+fn small_node(evictions: bool, log_changes: bool) -> Node {
+    let default = EngineOptions::default();
+    Node::open(&EngineOptions {
+        memory_bytes: 8 << 20,
+        shards: 2,
+        evictions,
+        log_changes,
+        ..default
+    })
+}
+
+/// Stores a value in as many turns as that takes.
+fn store_in_turns(node: &mut Node, key: &str, value: &[u8], expiry: Expiry) {
+    let attempt = |_| {
+        let status = node.apply(key.as_bytes(), Op::Store(Store::set(value, 0, expiry))).status;
+        node.maintain();
+        (status != Status::TryAgain).then_some(status)
+    };
+    assert_eq!((0..1_000).find_map(attempt), Some(Status::Stored), "{key}");
+}
+
+/// Records with different times to live share slabs.
+#[test]
+fn expired_records_make_room_before_live_ones() {
+    for evictions in [true, false] {
+        let mut node = small_node(evictions, false);
+        for key in 0..24_000 {
+            let expiry = Expiry::at(node.now.plus(if key % 10 == 0 { 600 } else { 2 }).seconds);
+            store_in_turns(&mut node, &format!("old{key}"), &[0; 250], expiry);
+        }
+        node.now = node.now.plus(3);
+        for key in 0..16_000 {
+            store_in_turns(&mut node, &format!("new{key}"), &[0; 250], Expiry::NEVER);
+        }
+        assert_eq!(node.evictions(), 0);
+    }
+}

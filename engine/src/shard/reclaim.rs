@@ -2,9 +2,10 @@
 //! number of records.
 //!
 //! Slabs are chosen in this order: one whose records have all expired; one that is mostly dead,
-//! whose live records are copied; the oldest slab of the small queue if that exceeds its share
-//! (`balance`), otherwise the oldest of the main queue, as in S3-FIFO. `price` decides which
-//! records stay. Runs, which contain one large record, move to another queue without being copied.
+//! whose live records are copied; one with some expired records; the oldest slab of the small queue
+//! if that exceeds its share (`balance`), otherwise the oldest of the main queue, as in S3-FIFO.
+//! `price` decides which records stay. Runs, which contain one large record, move to another queue
+//! without being copied.
 
 use std::sync::atomic::Ordering;
 
@@ -137,7 +138,8 @@ impl Owner {
         force: bool,
     ) -> bool {
         if self.reclaimer.job.is_none() {
-            self.reclaimer.job = self.find_expired(shared, now).or_else(|| self.choose(shared));
+            self.reclaimer.job =
+                self.find_expired(shared, now).or_else(|| self.choose(shared, now));
         }
         if self.reclaimer.job.is_none() {
             return false;
@@ -169,15 +171,19 @@ impl Owner {
         Some(Job::new(id, Purpose::Clean))
     }
 
-    /// Chooses a slab to clean or to evict from.
-    fn choose(&mut self, shared: &Shared) -> Option<Job> {
+    /// Chooses a slab to clean, to sweep or to evict from.
+    fn choose(&mut self, shared: &Shared, now: Now) -> Option<Job> {
         let evictions = shared.options.evictions;
         let percent_min =
             if evictions { CLEAN_PERCENT_MIN } else { CLEAN_PERCENT_MIN_NO_EVICTIONS };
         if let Some((id, percent)) = self.slabs.sparsest(shared.run_bytes_min)
             && percent >= percent_min
         {
+            self.reclaimer.search.resume_probes();
             return Some(Job::new(id, Purpose::Clean));
+        }
+        if let Some(id) = self.reclaimer.search.most_overdue(&self.slabs, now) {
+            return Some(Job::new(id, Purpose::Sweep));
         }
         if !evictions {
             return None;

@@ -9,7 +9,10 @@ const SWEEP_SLABS: usize = 64;
 /// A slab is sparse if less than `1 / SPARSE_SHARE` of its bytes are live.
 const SPARSE_SHARE: u64 = 4;
 
-/// Two cursors in the slab table. Each call checks at most [`SWEEP_SLABS`] slabs.
+/// Searches for a partly expired slab that are skipped after one that freed nothing.
+const PROBE_PAUSE: u8 = 3;
+
+/// The progress of the searches in the slab table.
 #[derive(Default)]
 pub(super) struct SlabSearch {
     expired_at: usize,
@@ -18,6 +21,9 @@ pub(super) struct SlabSearch {
     began: Seconds,
     /// The flush that the current search for expired slabs knows.
     flushed: Version,
+    /// Calls of `most_overdue` that return nothing, unless the second changes.
+    probe_pause: u8,
+    probed_at: Seconds,
 }
 
 impl SlabSearch {
@@ -48,6 +54,25 @@ impl SlabSearch {
             return Some(id);
         }
         None
+    }
+
+    /// Finds the slab with the record that expired first, for a shard that would otherwise evict or
+    /// refuse a write. Only a sweep shows how many of its records have expired, so the search then
+    /// pauses, until [`SlabSearch::resume_probes`] reports that sweeps pay off. Checks all slabs.
+    pub fn most_overdue(&mut self, slabs: &Slabs, now: Now) -> Option<SlabId> {
+        if self.probe_pause > 0 && self.probed_at == now.seconds {
+            self.probe_pause -= 1;
+            return None;
+        }
+        (self.probe_pause, self.probed_at) = (PROBE_PAUSE, now.seconds);
+        let sealed = slabs.iter().filter(|(_, slab)| slab.state == SlabState::Sealed);
+        let overdue = sealed.filter_map(|(id, slab)| Some((id, slab.expiry.overdue_seconds(now)?)));
+        overdue.max_by_key(|&(_, seconds)| seconds).map(|(id, _)| id)
+    }
+
+    /// Ends the pause of [`SlabSearch::most_overdue`].
+    pub fn resume_probes(&mut self) {
+        self.probe_pause = 0;
     }
 
     /// Finds a sparse slab while less than half of the shard's memory is alive. So a shard returns
