@@ -71,6 +71,7 @@ pub const RESTORED_SECONDS_MAX: i64 = 30 * 86_400;
 pub const TOMBSTONE_SECONDS: u32 = 3600;
 /// Share of a shard's memory, in percent, that tombstones of evicted and expired records may use
 /// while nodes are absent. The estimate assumes that all tombstones are as long as the latest one.
+/// Tombstones beyond this share that no peer needs are removed before any record is evicted.
 pub const TOMBSTONE_PERCENT: u64 = 10;
 /// Share of a shard's memory, in percent, that dead slabs may use while log readers still need
 /// them.

@@ -100,6 +100,8 @@ pub(crate) struct Slab {
     /// Contains a record that was installed with a version below a position that followers already
     /// had.
     pub(crate) has_late: bool,
+    /// Bytes of the tombstones that were appended since the slab was last purged of them.
+    pub(crate) tombstone_bytes: u64,
 }
 
 impl Slab {
@@ -203,6 +205,7 @@ impl Slabs {
             version_max: Version::ZERO,
             lost_max: Version::ZERO,
             has_late: false,
+            tombstone_bytes: 0,
         };
         let sequence = self.next_sequence;
         self.next_sequence += 1;

@@ -120,3 +120,20 @@ fn expired_records_make_room_before_live_ones() {
         assert_eq!(node.evictions(), 0);
     }
 }
+
+#[test]
+fn tombstones_make_room_before_live_records() {
+    for evictions in [true, false] {
+        let mut node = small_node(evictions, true);
+        (0..2_000).for_each(|key| {
+            store_in_turns(&mut node, &format!("live{key}"), &[0; 1000], Expiry::NEVER)
+        });
+        for key in (0..200_000).map(|key| format!("short-lived:{key}")) {
+            store_in_turns(&mut node, &key, b"x", Expiry::NEVER);
+            node.apply(key.as_bytes(), Op::Delete(Delete::default()));
+        }
+        assert_eq!(node.evictions(), 0);
+        let tombstones = node.engine.stats(node.shards[0].id()).tombstones;
+        assert!(tombstones > 8_000, "only {tombstones} tombstones are left");
+    }
+}

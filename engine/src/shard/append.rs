@@ -271,6 +271,9 @@ impl Owner {
         slab.expiry.include(draft.expiry);
         slab.version_max = slab.version_max.max(draft.version);
         slab.has_late |= draft.token & TOKEN_LATE != 0;
+        if draft.kind == RecordKind::Tombstone {
+            slab.tombstone_bytes += bytes as u64;
+        }
         shared.arena.prefetch_ahead(offset);
         Some(publish(&shared.arena, Reservation { offset, bytes }, draft))
     }
@@ -317,8 +320,7 @@ impl Owner {
     /// still arrive from another node that accepts writes.
     pub(super) fn remove_or_tombstone(&mut self, shared: &Shared, place: Place, now: Now) {
         let view = RecordView::at(&shared.arena, place.location);
-        let may_be_restored = self.exchanged.is_some_and(|exchanged| view.version() > exchanged);
-        if may_be_restored
+        if self.may_be_restored(view)
             && view.kind() == RecordKind::Value
             && view.version() > self.flushed(shared)
         {
@@ -338,6 +340,11 @@ impl Owner {
         self.remove_key(shared, place);
     }
 
+    /// Whether an older record of this key may still arrive from another node that accepts writes.
+    pub(super) fn may_be_restored(&self, view: RecordView<'_>) -> bool {
+        self.exchanged.is_some_and(|exchanged| view.version() > exchanged)
+    }
+
     /// Whether tombstones of evicted records may use `bytes` more. While another node is
     /// disconnected, every removed record would leave one, until nothing else was left. `forgotten`
     /// covers those that are removed without a tombstone.
@@ -350,7 +357,7 @@ impl Owner {
     /// accepts writes.
     pub(super) fn is_tombstone_needed(&self, shared: &Shared, view: RecordView<'_>) -> bool {
         view.kind() == RecordKind::Tombstone
-            && self.exchanged.is_some_and(|exchanged| view.version() > exchanged)
+            && self.may_be_restored(view)
             && self.has_room_for_tombstones(shared, view.total())
     }
 

@@ -2,16 +2,17 @@
 //! number of records.
 //!
 //! Slabs are chosen in this order: one whose records have all expired; one that is mostly dead,
-//! whose live records are copied; one with some expired records; the oldest slab of the small queue
-//! if that exceeds its share (`balance`), otherwise the oldest of the main queue, as in S3-FIFO.
-//! `price` decides which records stay. Runs, which contain one large record, move to another queue
-//! without being copied.
+//! whose live records are copied; one with some expired records; the oldest one with tombstones, if
+//! these exceed their share; the oldest slab of the small queue if that exceeds its share
+//! (`balance`), otherwise the oldest of the main queue, as in S3-FIFO. `price` decides which
+//! records stay. Runs, which contain one large record, move to another queue without being copied.
 
 use std::sync::atomic::Ordering;
 
 use crate::expiry::ExpirySpan;
 use crate::hash::KeyHash;
 use crate::index::Place;
+use crate::limits::TOMBSTONE_PERCENT;
 use crate::reader::{RecordState, state};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
@@ -19,7 +20,7 @@ use crate::record::{
 use crate::shard::append::ReclaimRounds;
 use crate::shard::balance::QueueBalance;
 use crate::shard::price::Prices;
-use crate::shard::search::SlabSearch;
+use crate::shard::search::{SlabSearch, take_oldest_tombstones};
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::slab::{Queue, SlabId, SlabState};
@@ -50,6 +51,8 @@ pub(crate) struct CorruptSlab;
 enum Purpose {
     /// Remove expired and flushed records.
     Sweep,
+    /// Like a sweep, and also remove the tombstones that no peer needs.
+    Purge,
     /// Copy the live records to another slab.
     Clean,
     /// Keep the live records whose credit covers their price.
@@ -185,6 +188,12 @@ impl Owner {
         if let Some(id) = self.reclaimer.search.most_overdue(&self.slabs, now) {
             return Some(Job::new(id, Purpose::Sweep));
         }
+        let tombstones_max = shared.share_bytes() * TOMBSTONE_PERCENT / 100;
+        if self.part(shared).counters.tombstones.value() > 0
+            && let Some(id) = take_oldest_tombstones(&mut self.slabs, tombstones_max)
+        {
+            return Some(Job::new(id, Purpose::Purge));
+        }
         if !evictions {
             return None;
         }
@@ -303,6 +312,7 @@ impl Owner {
             return;
         };
         let state = state(view, self.flushed(shared), now);
+        let is_purgeable = state == RecordState::Deleted && !self.may_be_restored(view);
         let job = self.reclaimer.job.as_mut().expect("records are only checked during a job");
         match (state, job.purpose) {
             (RecordState::Expired | RecordState::Flushed, _) => {
@@ -310,7 +320,8 @@ impl Owner {
                 self.remember_removal(shared, hash, view, now);
                 self.remove_or_tombstone(shared, place, now);
             }
-            (_, Purpose::Sweep) => job.remaining_expiry.include(view.expiry()),
+            (_, Purpose::Purge) if is_purgeable => self.evict_record(shared, hash, place, now),
+            (_, Purpose::Sweep | Purpose::Purge) => job.remaining_expiry.include(view.expiry()),
             (_, Purpose::Clean) => {
                 let queue = self.slabs.get(job.id).queue.when_cleaned();
                 self.relocate(shared, place, queue, view.access(), now);
@@ -425,7 +436,7 @@ impl Owner {
         let Some(job) = self.reclaimer.job.take() else { return };
         let slab = self.slabs.get_mut(job.id);
         let may_stay = match job.purpose {
-            Purpose::Sweep => !job.remaining_expiry.is_empty(),
+            Purpose::Sweep | Purpose::Purge => !job.remaining_expiry.is_empty(),
             Purpose::Clean | Purpose::Evict => slab.is_run() && job.kept > 0,
         };
         if slab.records > 0 && !may_stay {
@@ -433,7 +444,7 @@ impl Owner {
             let start = slab.start(shared.slab_bytes);
             return self.mark_corrupt(shared, job.id, start);
         }
-        if job.purpose == Purpose::Sweep {
+        if matches!(job.purpose, Purpose::Sweep | Purpose::Purge) {
             slab.expiry = job.remaining_expiry;
         }
         // A run has only one record, so it is too small a sample to adjust the prices.

@@ -90,3 +90,16 @@ impl SlabSearch {
         })
     }
 }
+
+/// Takes the oldest slab with tombstones, if those of all slabs exceed `bytes_max`. The caller
+/// removes them. Checks all slabs.
+pub(super) fn take_oldest_tombstones(slabs: &mut Slabs, bytes_max: u64) -> Option<SlabId> {
+    let sealed = || slabs.iter().filter(|(_, slab)| slab.state == SlabState::Sealed);
+    if sealed().map(|(_, slab)| slab.tombstone_bytes.min(slab.live)).sum::<u64>() <= bytes_max {
+        return None;
+    }
+    let with_tombstones = sealed().filter(|(_, slab)| slab.tombstone_bytes > 0);
+    let (id, _) = with_tombstones.min_by_key(|(_, slab)| slab.age)?;
+    slabs.get_mut(id).tombstone_bytes = 0;
+    Some(id)
+}
