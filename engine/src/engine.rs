@@ -230,6 +230,7 @@ pub(crate) fn build(
             latest: CachePadded::new(AtomicU64::new(0)),
             counters: ShardCounters::default(),
             is_drained: AtomicBool::new(true),
+            swept: AtomicU64::new(u64::MAX),
             ghost_misses: GhostMisses::default(),
         })
     };

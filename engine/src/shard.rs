@@ -198,13 +198,18 @@ impl Shard {
         let is_reclaiming = owner.reclaim_in_background(shared, now);
         let is_evacuating = owner.evacuate(shared, now);
         owner.publish_sizes(shared);
-        is_growing || is_reclaiming || is_evacuating || !owner.retired.is_empty()
+        let swept = owner.reclaimer.search.swept();
+        owner.part(shared).swept.store(swept.0, Ordering::Relaxed);
+        let is_sweeping = swept < owner.flushed(shared);
+        is_growing || is_reclaiming || is_evacuating || is_sweeping || !owner.retired.is_empty()
     }
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
     /// that other shards don't wait for it to evict.
     pub fn mark_idle(&mut self) {
-        self.owner.part(&self.shared).is_drained.store(true, Ordering::Relaxed);
+        let part = self.owner.part(&self.shared);
+        part.is_drained.store(true, Ordering::Relaxed);
+        part.swept.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Bytes that the node can still allocate without waiting for readers to end their turns or for
@@ -220,7 +225,8 @@ impl Shard {
     #[inline]
     pub fn is_memory_short(&self) -> bool {
         let pool = &self.shared.pool;
-        self.shared.options.evictions && (pool.left() == 0 || pool.demand() != 0)
+        (pool.left() == 0 || pool.demand() != 0)
+            && (self.shared.options.evictions || self.shared.holds_flushed())
     }
 
     /// Configures the shard for multi-primary replication, where versions must resolve all

@@ -65,6 +65,8 @@ pub(crate) struct ShardShared {
     pub(crate) counters: ShardCounters,
     /// The shard has nothing left to evict, or no thread runs it.
     pub(crate) is_drained: AtomicBool,
+    /// The flush whose records the shard has removed; `u64::MAX` while no thread runs it.
+    pub(crate) swept: AtomicU64,
     pub(crate) ghost_misses: GhostMisses,
 }
 
@@ -189,12 +191,18 @@ impl Shared {
         self.pins.as_slice()[number.0 as usize].load(Ordering::Acquire) != 0
     }
 
+    /// Whether a shard has yet to free the memory of flushed records.
+    pub(crate) fn holds_flushed(&self) -> bool {
+        let load = |version: &AtomicU64| version.load(Ordering::Relaxed);
+        self.shards.iter().any(|shard| load(&shard.swept) < load(&shard.flushed))
+    }
+
     /// Whether a write that found no memory for `bytes` should be retried.
     pub(crate) fn shortage(&self, bytes: u64) -> Shortage {
         let can_evict = |shard: &ShardShared| !shard.is_drained.load(Ordering::Relaxed);
         let is_temporary = match self.options.evictions {
             true => self.pool.has_retired() || self.shards.iter().any(can_evict),
-            false => self.pool.has_retired() && self.pool.left() >= bytes,
+            false => self.pool.has_retired() && self.pool.left() >= bytes || self.holds_flushed(),
         };
         if is_temporary { Shortage::Temporary } else { Shortage::Permanent }
     }

@@ -137,3 +137,26 @@ fn tombstones_make_room_before_live_records() {
         assert!(tombstones > 8_000, "only {tombstones} tombstones are left");
     }
 }
+
+/// A large value needs memory that several shards have yet to free.
+#[test]
+fn without_evictions_a_write_waits_for_flushed_memory() {
+    let mut node = small_node(false, false);
+    (0..26_000)
+        .for_each(|key| store_in_turns(&mut node, &format!("{key}"), &[0; 250], Expiry::NEVER));
+    node.flush(None);
+    let is_of_one_shard = |key: &String| KeyHash::of(key.as_bytes()).shard(2).0 == 0;
+    for key in (0..).map(|key| format!("large{key}")).filter(is_of_one_shard).take(18) {
+        let store = Op::Store(Store::set(&[0; 400_000], 0, Expiry::NEVER));
+        let write = Write { hash: KeyHash::of(key.as_bytes()), key: key.as_bytes(), op: store };
+        // The other shard sleeps unless it is needed.
+        let status = (0..1_000).find_map(|_| {
+            let status = node.shards[0].apply(&write, node.now).status;
+            let awake = if node.shards[0].is_memory_short() { 2 } else { 1 };
+            node.shards[..awake].iter_mut().for_each(|shard| _ = shard.maintain(node.now));
+            node.reader.end_turn();
+            (status != Status::TryAgain).then_some(status)
+        });
+        assert_eq!(status, Some(Status::Stored), "{key}");
+    }
+}

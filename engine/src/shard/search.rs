@@ -21,6 +21,8 @@ pub(super) struct SlabSearch {
     began: Seconds,
     /// The flush that the current search for expired slabs knows.
     flushed: Version,
+    /// The flush that the last complete search knew.
+    swept: Version,
     /// Calls of `most_overdue` that return nothing, unless the second changes.
     probe_pause: u8,
     probed_at: Seconds,
@@ -53,7 +55,15 @@ impl SlabSearch {
             }
             return Some(id);
         }
+        if self.expired_at >= slabs.len() {
+            self.swept = flushed;
+        }
         None
+    }
+
+    /// The latest flush whose slabs [`SlabSearch::next_expired`] has all returned.
+    pub fn swept(&self) -> Version {
+        self.swept
     }
 
     /// Finds the slab with the record that expired first, for a shard that would otherwise evict or
