@@ -3,6 +3,7 @@
 
 use super::{BackupTest, fetch};
 use crate::admin::{ServerWithAdmin, text};
+use crate::replication::Node;
 
 /// Backs up ten keys, sends `command`, and restores. Returns whether `key1` exists, the exit code,
 /// and what `ringctl` wrote to stderr.
@@ -48,4 +49,31 @@ fn a_restore_without_room_fails() {
     let output = test.restore(&["whole"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains("found no memory"), "{}", text(&output.stderr));
+}
+
+#[test]
+fn records_that_a_restore_removes_are_reported() {
+    let mut test = BackupTest::start(&["--log-changes"]);
+    test.fill(0..6_000, 1);
+    test.backup("whole", &[]);
+    let target = ServerWithAdmin::start(&["-m", "2", "-t", "1"]);
+    assert_eq!(target.server.connect().ask("set own 0 0 1\r\nx"), "STORED");
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    assert_eq!(test.node.server.connect().ask("flush_all"), "OK");
+    test.backup("changes", &["--since", test.path("whole").to_str().expect("UTF-8")]);
+    test.node = target;
+    let stderr = text(&test.restore(&["whole", "changes"]).stderr);
+    assert!(stderr.contains("were evicted") && stderr.contains("a flush_all in"), "{stderr}");
+}
+
+#[test]
+fn a_replica_refuses_a_restore() {
+    let mut test = BackupTest::start(&[]);
+    test.fill(0..10, 1);
+    test.backup("whole", &[]);
+    let primary = Node::primary(&[]);
+    test.node = Node::replica_of(primary.port(), &[]).node;
+    let output = test.restore(&["whole"]);
+    assert!(text(&output.stderr).contains("restore into the primary"), "{}", text(&output.stderr));
+    assert_eq!((output.status.code(), test.node.server.stat_number("curr_items")), (Some(1), 0));
 }

@@ -78,10 +78,12 @@ pub(super) fn restore(
         on_progress(BackupProgress { done_bytes, total_bytes, records: 0 })
     })?;
     let check = started.elapsed();
-    past_changes(tasks)?.check_flush(&files)?;
+    let before = past_changes(tasks)?;
+    before.check_flush(&files)?;
     let counts = into_node(&files, tasks, &mut progress_reporter("restore", sink))?;
     let took = RestoreDurations { check, install: started.elapsed() - check };
-    Ok(report(&files, counts, past_changes(tasks)?, took))
+    let warnings = past_changes(tasks)?.warnings(before, &files, counts);
+    Ok(report(&files, counts, &warnings, took))
 }
 
 fn past_changes(tasks: &TaskSender) -> Result<PastChanges, BackupError> {

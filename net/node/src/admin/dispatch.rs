@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest};
+use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use serde_json::{Value, json};
 
@@ -65,6 +66,13 @@ pub(super) fn execute(
         }
         AdminRequest::Backup { path, slots, since, compress } => {
             backup::take(&context.backup_source(), sink, path, slots, since, compress)
+        }
+        AdminRequest::Restore { .. }
+            if shared.replication.as_ref().is_some_and(|state| state.role() == Role::Replica) =>
+        {
+            let reason = "a replica cannot restore a backup, because it would differ from its \
+                          primary: restore into the primary, or promote this node first";
+            Err(AdminError(reason.to_owned()))
         }
         AdminRequest::Restore { paths, salvage } => {
             backup::restore(&context.tasks, sink, &paths, salvage)

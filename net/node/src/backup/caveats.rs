@@ -11,12 +11,19 @@ use super::restore::RestoreCounts;
 pub struct PastChanges {
     flushed: Version,
     untracked: Version,
+    keys: u64,
+    lost: u64,
 }
 
 impl PastChanges {
     /// The changes in one shard.
     pub fn of(shard: &Shard) -> Self {
-        Self { flushed: shard.flushed(), untracked: shard.untracked() }
+        Self {
+            flushed: shard.flushed(),
+            untracked: shard.untracked(),
+            keys: shard.keys(),
+            lost: shard.lost(),
+        }
     }
 
     /// The changes in two shards together.
@@ -25,6 +32,8 @@ impl PastChanges {
         Self {
             flushed: self.flushed.max(other.flushed),
             untracked: self.untracked.max(other.untracked),
+            keys: self.keys + other.keys,
+            lost: self.lost + other.lost,
         }
     }
 
@@ -40,8 +49,13 @@ impl PastChanges {
     }
 
     /// Returns the ways in which the node may differ from "the backup, plus all later changes".
-    /// Call it on the changes after the restore.
-    pub fn warnings(self, files: &[CheckedBackup], counts: RestoreCounts) -> Vec<String> {
+    /// `self` is from after the restore.
+    pub fn warnings(
+        self,
+        before: Self,
+        files: &[CheckedBackup],
+        counts: RestoreCounts,
+    ) -> Vec<String> {
         let taken = files.last().and_then(|file| file.backup.header()).map(|h| h.unix_millis);
         let is_untracked =
             self.untracked > Version::ZERO && Some(self.untracked.unix_millis()) >= taken;
@@ -53,6 +67,17 @@ impl PastChanges {
                  remember deletes for an hour"
                     .to_owned(),
             );
+        }
+        if self.flushed > before.flushed && before.keys > 0 {
+            warnings.push(
+                "a flush_all in the backup, or during the restore, has deleted the records that \
+                 this node had from before that flush"
+                    .to_owned(),
+            );
+        }
+        let evicted = (self.lost - before.lost).saturating_sub(counts.no_memory);
+        if evicted > 0 {
+            warnings.push(format!("{evicted} records were evicted during the restore: raise -m"));
         }
         if counts.no_memory > 0 {
             warnings.push(format!("{} records found no memory: raise -m", counts.no_memory));

@@ -18,7 +18,6 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
 use serde_json::{Value, json};
 
-use super::caveats::PastChanges;
 use super::file::{Backup, Block, CheckMode, CheckedBackup};
 use super::format::{BackupFileKind, Codec};
 use super::{BackupError, BackupProgress, FileFault};
@@ -114,18 +113,17 @@ pub struct RestoreDurations {
     pub install: Duration,
 }
 
-/// Returns the result of a restore as JSON, and logs it. `changes` are those after the restore.
+/// Returns the result of a restore as JSON, and logs it.
 pub fn report(
     files: &[CheckedBackup],
     counts: RestoreCounts,
-    changes: PastChanges,
+    warnings: &[String],
     took: RestoreDurations,
 ) -> Value {
     let bytes = record_bytes(files);
     let seconds = (took.check + took.install).as_secs_f64();
     let lost: Vec<&String> = files.iter().flat_map(|file| &file.losses.shown).collect();
     let paths = files.iter().map(|file| file.backup.path().display().to_string());
-    let warnings = changes.warnings(files, counts);
     let result = json!({
         "files": paths.collect::<Vec<_>>(),
         "records": files.iter().map(|file| file.totals.records).sum::<u64>(),

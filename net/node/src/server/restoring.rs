@@ -48,8 +48,9 @@ impl VerifiedBackups {
         let past_changes = |shards: &[Shard]| {
             shards.iter().map(PastChanges::of).fold(PastChanges::default(), PastChanges::merge)
         };
+        let before = past_changes(shards);
         // The flush is from the memory file. Failing here would lose the records of that file.
-        if let Err(error) = past_changes(shards).check_flush(&self.files) {
+        if let Err(error) = before.check_flush(&self.files) {
             tracing::warn!("--restore: {error}");
             return Ok(());
         }
@@ -58,7 +59,8 @@ impl VerifiedBackups {
         let counts = into_shards(&self.files, shards, clock)?;
         engine.prepare_for_bulk(false);
         let took = RestoreDurations { check: self.check, install: started.elapsed() };
-        report(&self.files, counts, past_changes(shards), took);
+        let warnings = past_changes(shards).warnings(before, &self.files, counts);
+        report(&self.files, counts, &warnings, took);
         Ok(())
     }
 }
