@@ -74,10 +74,13 @@ impl SlabSearch {
             self.probe_pause -= 1;
             return None;
         }
-        (self.probe_pause, self.probed_at) = (PROBE_PAUSE, now.seconds);
         let sealed = slabs.iter().filter(|(_, slab)| slab.state == SlabState::Sealed);
         let overdue = sealed.filter_map(|(id, slab)| Some((id, slab.expiry.overdue_seconds(now)?)));
-        overdue.max_by_key(|&(_, seconds)| seconds).map(|(id, _)| id)
+        let found = overdue.max_by_key(|&(_, seconds)| seconds).map(|(id, _)| id);
+        // If nothing has expired, that is unlikely to change within this second.
+        self.probe_pause = if found.is_some() { PROBE_PAUSE } else { u8::MAX };
+        self.probed_at = now.seconds;
+        found
     }
 
     /// Ends the pause of [`SlabSearch::most_overdue`].
