@@ -24,7 +24,7 @@ const _: () = assert!(SLOT_BITS <= 16, "Slot is a u16");
 pub const BUCKETS_MIN: u64 = 64;
 /// Keys per bucket at which the index grows: 6 of 7 places.
 pub const LOAD_PER_BUCKET: u64 = 6;
-/// Buckets in which a key may be, starting at its home. A lookup reads no more than these.
+/// Buckets in which a key may be, starting at its home, unless it is in the spill tree.
 pub const PROBE_BUCKETS: u64 = 8;
 /// Buckets that an insertion searches for a free place.
 pub const SEARCH_BUCKETS: u64 = 512;
