@@ -18,8 +18,10 @@ use crate::backup::take::BackupSource;
 use crate::limits::ADMIN_PROGRESS_MILLIS;
 
 /// Returns the reason for refusing a request from `origin`, or `None` if it is allowed.
-fn refusal(request: &AdminRequest, origin: Origin, is_in_cluster: bool) -> Option<&'static str> {
+fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Option<&'static str> {
     use AdminRequest::{Backup, Demote, Promote, Replicate, Restore};
+    let is_in_cluster = context.cluster.is_some();
+    let role = context.shared.replication.as_ref().map(|replication| replication.role());
     Some(match request {
         _ if origin == Origin::Member && !request.is_read_only() => {
             "other nodes may only send requests that change nothing"
@@ -30,6 +32,10 @@ fn refusal(request: &AdminRequest, origin: Origin, is_in_cluster: bool) -> Optio
         Restore { .. } if is_in_cluster => {
             "a node of a cluster cannot restore a backup: it would also store records that belong \
              to other nodes"
+        }
+        Restore { .. } if role == Some(Role::Replica) => {
+            "a replica cannot restore a backup, because it would differ from its primary: restore \
+             into the primary, or promote this node first"
         }
         Promote { .. } | Demote { .. } | Replicate { .. } if is_in_cluster => {
             "the cluster decides the roles of its nodes: see `ringctl cluster status`"
@@ -45,7 +51,7 @@ pub(super) fn execute(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
 ) -> Result<Value, AdminError> {
-    if let Some(reason) = refusal(&request, origin, context.cluster.is_some()) {
+    if let Some(reason) = refusal(&request, origin, context) {
         return Err(AdminError(reason.to_owned()));
     }
     if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
@@ -66,13 +72,6 @@ pub(super) fn execute(
         }
         AdminRequest::Backup { path, slots, since, compress } => {
             backup::take(&context.backup_source(), sink, path, slots, since, compress)
-        }
-        AdminRequest::Restore { .. }
-            if shared.replication.as_ref().is_some_and(|state| state.role() == Role::Replica) =>
-        {
-            let reason = "a replica cannot restore a backup, because it would differ from its \
-                          primary: restore into the primary, or promote this node first";
-            Err(AdminError(reason.to_owned()))
         }
         AdminRequest::Restore { paths, salvage } => {
             backup::restore(&context.tasks, sink, &paths, salvage)
