@@ -221,7 +221,8 @@ impl Shard {
     }
 
     /// Whether the memory limit is exceeded or writes wait for memory. In that case no worker
-    /// should sleep, because its shard may be the one that has to evict.
+    /// should sleep, because its shard may be the one that has to evict. Without evictions,
+    /// this applies only while flushed records hold memory.
     #[inline]
     pub fn is_memory_short(&self) -> bool {
         let pool = &self.shared.pool;

@@ -65,7 +65,8 @@ pub(crate) struct ShardShared {
     pub(crate) counters: ShardCounters,
     /// The shard has nothing left to evict, or no thread runs it.
     pub(crate) is_drained: AtomicBool,
-    /// The flush whose records the shard has removed; `u64::MAX` while no thread runs it.
+    /// The flushed version up to which the shard has removed its records; `u64::MAX` while no
+    /// thread runs the shard.
     pub(crate) swept: AtomicU64,
     pub(crate) ghost_misses: GhostMisses,
 }
@@ -142,8 +143,8 @@ impl Shared {
         self.pool.limit().saturating_sub(others) / u64::from(self.options.shards)
     }
 
-    /// Like [`Shared::share_bytes`], but a falling limit counts with the value at which it will
-    /// stop. So all shards evict for it at the same time.
+    /// Like [`Shared::share_bytes`], but based on the configured limit while the effective one is
+    /// still falling. All shards then evict at the same time.
     pub(crate) fn final_share_bytes(&self) -> u64 {
         self.share_bytes().min(self.pool.configured() / u64::from(self.options.shards))
     }

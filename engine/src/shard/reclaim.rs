@@ -373,9 +373,9 @@ impl Owner {
         self.remove_or_tombstone(shared, place, now);
     }
 
-    /// Keeps a live record by copying it to the end of a queue. If even the reserved memory is
-    /// used up, it is evicted only from a full cache. Otherwise the memory is waiting for a slow
-    /// reader, and the job is given up.
+    /// Keeps a live record by copying it to the end of a queue. If no memory is left for the copy,
+    /// a full cache evicts the record. A cache that is not full abandons the job, because its free
+    /// memory becomes usable when all readers have ended their turns.
     pub(super) fn relocate(
         &mut self,
         shared: &Shared,

@@ -8,8 +8,7 @@ use crate::version::Version;
 const SWEEP_SLABS: usize = 64;
 /// A slab is sparse if less than `1 / SPARSE_SHARE` of its bytes are live.
 const SPARSE_SHARE: u64 = 4;
-
-/// Searches for a partly expired slab that are skipped after one that freed nothing.
+/// Calls that [`SlabSearch::most_overdue`] skips after it has returned a slab.
 const PROBE_PAUSE: u8 = 3;
 
 /// The progress of the searches in the slab table.
@@ -19,11 +18,11 @@ pub(super) struct SlabSearch {
     sparse_at: usize,
     /// The second in which the current search for expired slabs began.
     began: Seconds,
-    /// The flush that the current search for expired slabs knows.
+    /// The flushed version at the start of that search.
     flushed: Version,
-    /// The flush that the last complete search knew.
+    /// The flushed version at the start of the last complete search.
     swept: Version,
-    /// Calls of `most_overdue` that return nothing, unless the second changes.
+    /// Calls that `most_overdue` still skips in the second `probed_at`.
     probe_pause: u8,
     probed_at: Seconds,
 }
@@ -61,7 +60,7 @@ impl SlabSearch {
         None
     }
 
-    /// The latest flush whose slabs [`SlabSearch::next_expired`] has all returned.
+    /// The latest flushed version for which [`SlabSearch::next_expired`] has checked every slab.
     pub fn swept(&self) -> Version {
         self.swept
     }
@@ -104,8 +103,8 @@ impl SlabSearch {
     }
 }
 
-/// Takes the oldest slab with tombstones, if those of all slabs exceed `bytes_max`. The caller
-/// removes them. Checks all slabs.
+/// Returns the oldest slab with tombstones if all tombstones together exceed `bytes_max`. Resets
+/// the slab's count, because the caller removes them. Checks all slabs.
 pub(super) fn take_oldest_tombstones(slabs: &mut Slabs, bytes_max: u64) -> Option<SlabId> {
     let sealed = || slabs.iter().filter(|(_, slab)| slab.state == SlabState::Sealed);
     if sealed().map(|(_, slab)| slab.tombstone_bytes.min(slab.live)).sum::<u64>() <= bytes_max {

@@ -6,7 +6,7 @@ use super::BackupError;
 use super::file::CheckedBackup;
 use super::restore::RestoreCounts;
 
-/// The changes in a node that a restore must not undo.
+/// A summary of a node's flushes, untracked changes and losses, taken before and after a restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PastChanges {
     flushed: Version,
@@ -49,7 +49,7 @@ impl PastChanges {
     }
 
     /// Returns the ways in which the node may differ from "the backup, plus all later changes".
-    /// `self` is from after the restore.
+    /// `self` is the summary after the restore.
     pub fn warnings(
         self,
         before: Self,
@@ -64,7 +64,7 @@ impl PastChanges {
             warnings.push(
                 "keys that were deleted since the backup may be back, and so may old values of \
                  keys whose newer value has expired or was evicted; --log-changes makes a node \
-                 remember deletes for an hour"
+                 remember deletes for up to an hour"
                     .to_owned(),
             );
         }

@@ -209,8 +209,8 @@ impl Greeting {
     }
 
     /// Processes received bytes. Returns the other side's hello when the handshake is complete.
-    /// Even then, [`Greeting::take_unsent`] may have bytes that must be sent. So may it after
-    /// [`GreetingError::Version`]: they tell the other side this one's version.
+    /// Even then, [`Greeting::take_unsent`] may have bytes that must be sent. After
+    /// [`GreetingError::Version`], it returns the answer that states this program's version.
     pub fn handle_bytes(&mut self, bytes: &[u8]) -> Result<Option<Hello>, GreetingError> {
         self.received.extend_from_slice(bytes);
         if self.other.is_none() {
