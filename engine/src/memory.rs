@@ -49,6 +49,23 @@ fn inner_pages(offset: u64, bytes: u64) -> Range<u64> {
 /// Bytes of a huge page, on x86-64 and on most of ARM.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
+/// Tables of at least this size have huge pages, because random accesses to small pages would
+/// nearly always miss the TLB. While such a table is filled, one huge page may not be charged yet.
+const HUGE_TABLE_BYTES_MIN: usize = 8 << 20;
+
+/// Whether the kernel gives huge pages to mappings that do not ask for them. Found out once, by
+/// writing one byte and checking whether the next page has come with it.
+static HAS_HUGE_PAGES_BY_DEFAULT: LazyLock<bool> = LazyLock::new(|| {
+    let Ok(mut map) = MmapOptions::new().len(2 * HUGE_PAGE_BYTES as usize).map_anon() else {
+        return false;
+    };
+    let (at, mut resident) = (map.as_ptr().align_offset(HUGE_PAGE_BYTES as usize), 0_u8);
+    map[at] = 1;
+    let next = map[at + page_bytes() as usize..].as_mut_ptr();
+    // SAFETY: the page is inside the mapping, and the kernel writes one byte for one page.
+    unsafe { libc::mincore(next.cast(), 1, &raw mut resident) == 0 && resident & 1 != 0 }
+});
+
 /// How far ahead [`Arena::prefetch_ahead`] prefetches.
 const PREFETCH_AHEAD_BYTES: u64 = 2048;
 
@@ -83,6 +100,8 @@ pub(crate) struct Arena {
     map: MmapRaw,
     bytes: u64,
     file: Option<OwnedFd>,
+    /// Whether the mapping has small pages, except where [`Arena::populate_huge`] asks for others.
+    must_ask_for_huge: bool,
 }
 
 impl Arena {
@@ -93,7 +112,11 @@ impl Arena {
         if huge {
             map.advise(Advice::HugePage)?;
         }
-        Ok(Self { map, bytes, file: None })
+        // The advice repeats the kernel's default. But ranges that have had other advice can then
+        // return to it, and merge with their neighbours: the number of ranges is limited.
+        let must_ask_for_huge =
+            !huge && !*HAS_HUGE_PAGES_BY_DEFAULT && map.advise(Advice::NoHugePage).is_ok();
+        Ok(Self { map, bytes, file: None, must_ask_for_huge })
     }
 
     /// Maps a file and sets its length to `bytes`. With `empty`, deletes the file's content first.
@@ -113,7 +136,7 @@ impl Arena {
         if huge {
             map.advise(Advice::HugePage)?;
         }
-        Ok(Self { map, bytes, file: Some(file) })
+        Ok(Self { map, bytes, file: Some(file), must_ask_for_huge: false })
     }
 
     /// Makes sure that a range can be written. For a file, this allocates disk space with one
@@ -141,10 +164,17 @@ impl Arena {
     }
 
     /// Allocates a huge page if the kernel has one and `transparent_hugepage` is not `never`, and
-    /// single pages otherwise.
+    /// single pages otherwise. The advice is withdrawn at once, or the kernel would fill the page
+    /// again after parts of it have been released.
     pub(crate) fn populate_huge(&self, offset: u64) {
-        let _ = self.map.advise_range(Advice::HugePage, offset as usize, HUGE_PAGE_BYTES as usize);
+        let advise = |advice| {
+            if self.must_ask_for_huge {
+                let _ = self.map.advise_range(advice, offset as usize, HUGE_PAGE_BYTES as usize);
+            }
+        };
+        advise(Advice::HugePage);
         self.populate(offset, HUGE_PAGE_BYTES);
+        advise(Advice::NoHugePage);
     }
 
     /// The label of a memory file.
@@ -330,9 +360,17 @@ unsafe fn release_pages(map: &MmapRaw, range: Range<u64>) {
     if unsafe { map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, bytes) }.is_ok() {
         return;
     }
-    // SAFETY: as above; the kernel checks the range.
+    // SAFETY: as above; the kernel checks the range. Before Linux 5.18, locked pages must be
+    // unlocked first.
     let result = unsafe {
-        libc::madvise(map.as_mut_ptr().add(start).cast(), bytes, libc::MADV_DONTNEED_LOCKED)
+        let pages = map.as_mut_ptr().add(start).cast();
+        if libc::madvise(pages, bytes, libc::MADV_DONTNEED_LOCKED) == 0 {
+            return;
+        }
+        libc::munlock(pages, bytes);
+        let result = libc::madvise(pages, bytes, libc::MADV_DONTNEED);
+        libc::mlock2(pages, bytes, libc::MLOCK_ONFAULT);
+        result
     };
     checked(result).expect("the kernel accepts pages of a private anonymous mapping");
 }
@@ -362,6 +400,9 @@ impl CacheLines {
         let map = MmapRaw::from(
             MmapOptions::new().len(count * size_of::<CacheLine>()).no_reserve_swap().map_anon()?,
         );
+        if map.len() >= HUGE_TABLE_BYTES_MIN {
+            let _ = map.advise(Advice::HugePage);
+        }
         Ok(Self { map, count })
     }
 
@@ -374,9 +415,8 @@ impl CacheLines {
     }
 
     /// Allocates the memory of all lines at once, before they are filled. Otherwise a page that is
-    /// read before it is written would cost a TLB shootdown. Uses huge pages if available, because
-    /// random accesses to small pages would nearly always miss the TLB. Kernels without support
-    /// allocate each page on its first use.
+    /// read before it is written would cost a TLB shootdown. Uses huge pages if available. Kernels
+    /// without support allocate each page on its first use.
     pub(crate) fn populate(&self) {
         let _ = self.map.advise(Advice::HugePage);
         let _ = self.map.advise(Advice::PopulateWrite);
@@ -429,6 +469,15 @@ pub(crate) fn prefetch<T>(place: *const T) {
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(place.cast());
     }
-    #[cfg(not(target_arch = "x86_64"))]
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: as above. Stable Rust has no intrinsic for this instruction.
+    unsafe {
+        std::arch::asm!(
+            "prfm pldl1keep, [{}]",
+            in(reg) place,
+            options(nostack, readonly, preserves_flags),
+        );
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _ = place;
 }

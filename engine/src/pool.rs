@@ -19,6 +19,7 @@
 //! The pool has one lock. It is taken once per slab (up to 1 MiB of records), run or index table,
 //! never per request.
 
+mod fill_rate;
 mod limit;
 mod lists;
 mod space;
@@ -30,6 +31,7 @@ use std::sync::{Mutex, MutexGuard};
 use crate::limits::{OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange, whole_pages};
 use crate::time::Seconds;
+use fill_rate::FillRate;
 use limit::Limit;
 use lists::{FreeLists, WarmRun};
 pub(crate) use space::FreeSpace;
@@ -65,6 +67,8 @@ pub(crate) struct Pool {
     lists: Mutex<FreeLists>,
     /// Allocate the pages of a slab at once instead of one by one when they are written.
     populates: AtomicBool,
+    /// While it is high, [`Pool::warm_up`] pays off.
+    pub(crate) fill_rate: FillRate,
     /// The second of the last [`Pool::tick`].
     last_tick: AtomicU32,
 }
@@ -90,6 +94,7 @@ impl Pool {
             demand: AtomicU64::new(0),
             lists: Mutex::new(FreeLists::new(slab_bytes, free)),
             populates: AtomicBool::new(false),
+            fill_rate: FillRate::default(),
             last_tick: AtomicU32::new(0),
         };
         pool.update_overdraft();
@@ -265,6 +270,7 @@ impl Pool {
         }
         let number = self.take_space(&mut lists, arena, 1, self.slab_bytes)?;
         drop(lists);
+        self.fill_rate.add(self.slab_bytes);
         if self.populates.load(Ordering::Relaxed) {
             arena.populate(self.offset(number), self.slab_bytes);
         }
@@ -321,6 +327,7 @@ impl Pool {
         lists.warm += HUGE_PAGE_BYTES;
         lists.slabs.extend((first..first + slabs).rev());
         drop(lists);
+        self.fill_rate.add(HUGE_PAGE_BYTES);
         arena.populate_huge(self.offset(first));
     }
 
@@ -458,10 +465,12 @@ impl Pool {
     /// was free during the whole second, and raises a limit that a shortage of address space or
     /// disk space had lowered.
     pub(crate) fn tick(&self, arena: &Arena, now: Seconds) {
-        if self.last_tick.swap(now.0, Ordering::Relaxed) == now.0 {
+        let is_due = self.last_tick.load(Ordering::Relaxed) != now.0;
+        if !is_due || self.last_tick.swap(now.0, Ordering::Relaxed) == now.0 {
             return;
         }
         self.limit.recover();
+        self.fill_rate.tick();
         self.lists().release_idle(arena);
     }
 

@@ -116,7 +116,7 @@ impl Reader {
     }
 
     /// Prefetches the index bucket of `hash`.
-    #[inline]
+    #[inline(always)]
     pub fn prefetch_bucket(&self, hash: KeyHash) -> PrefetchedBucket<'_> {
         PrefetchedBucket { home: self.shard(hash).index.prefetch_home(hash) }
     }
@@ -129,10 +129,15 @@ impl Reader {
         // the full search.
         let location = bucket.home.find(hash).or_else(|| self.search(hash));
         if let Some(location) = location {
-            self.shared.arena.prefetch(location.offset());
-            self.shared.arena.prefetch(location.offset() + LINE_BYTES);
+            self.prefetch_head(location);
         }
         Candidate { location, _reader: PhantomData }
+    }
+
+    #[inline]
+    fn prefetch_head(&self, location: Location) {
+        self.shared.arena.prefetch(location.offset());
+        self.shared.arena.prefetch(location.offset() + LINE_BYTES);
     }
 
     /// The first location in the whole index whose tag matches. Not inlined, so that loops over
@@ -163,10 +168,15 @@ impl Reader {
     pub fn prefetch_keys(&self, hashes: impl IntoIterator<Item = KeyHash>) {
         let mut buckets = [None; Self::PREFETCH_KEYS_MAX];
         for (bucket, hash) in buckets.iter_mut().zip(hashes) {
-            *bucket = Some((self.prefetch_bucket(hash), hash));
+            let prefetched = self.prefetch_bucket(hash);
+            prefetched.home.prefetch_next();
+            *bucket = Some((prefetched, hash));
         }
         for (bucket, hash) in buckets.iter().map_while(|bucket| *bucket) {
-            self.probe(bucket, hash);
+            let search = || if bucket.home.has_overflow() { self.search(hash) } else { None };
+            if let Some(location) = bucket.home.find(hash).or_else(search) {
+                self.prefetch_head(location);
+            }
         }
     }
 

@@ -267,6 +267,18 @@ impl Owner {
     /// tombstone.
     fn find_live(&mut self, shared: &Shared, write: &Write<'_>, now: Now) -> Option<Place> {
         let place = self.find(shared, write.hash, write.key)?;
+        self.keep_if_live(shared, write, place, now)
+    }
+
+    /// The second half of [`Owner::find_live`].
+    #[inline]
+    fn keep_if_live(
+        &mut self,
+        shared: &Shared,
+        write: &Write<'_>,
+        place: Place,
+        now: Now,
+    ) -> Option<Place> {
         let view = RecordView::at(&shared.arena, place.location);
         match state(view, self.flushed(shared), now) {
             RecordState::Alive if shared.has_plausible_length(view) => Some(place),

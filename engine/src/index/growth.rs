@@ -4,13 +4,17 @@ use crate::hash::{KeyHash, Order};
 use crate::index::bucket::BUCKET_PLACES;
 use crate::index::scan::IndexEntry;
 use crate::index::table::{ALL_MOVED, Stretch, Table};
-use crate::index::{Index, IndexShared, buckets_for, next_size, table_bytes};
+use crate::index::{Index, IndexShared, Place, buckets_for, next_size, table_bytes};
 use crate::limits::{
     GROW_HOMES_PER_INSERT, GROWTH_STRIDE, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX,
 };
 use crate::memory::CacheLine;
 use crate::record::Location;
 use crate::sync::Ordering;
+
+/// Homes that move together. A key that has overflowed is read for each stretch that reaches its
+/// bucket, so long stretches read nearly every key only once.
+const STRETCH_HOMES_MAX: u64 = 64;
 
 /// The result of [`Index::grow`].
 #[derive(Debug, PartialEq, Eq)]
@@ -202,19 +206,22 @@ impl Index {
             return Growth::InProgress;
         }
         let (older_number, older) = shared.older(table);
-        for _ in 0..homes {
-            let stretch = older.stretch(from);
-            if stretch.home >= self.granted {
+        let mut homes_left = homes;
+        while homes_left > 0 {
+            let granted = self.granted.saturating_sub(from.bucket(older.buckets));
+            if granted == 0 {
                 break;
             }
-            // Prefetch for the first bucket that is beyond the reach of this home.
-            let ahead = older.bucket(stretch.home + PROBE_BUCKETS);
-            (0..BUCKET_PLACES).filter_map(|place| ahead.location(place)).for_each(&prefetch);
-            if !self.copy_stretch(shared, stretch, must_keep_all, &read, &mut lost) {
-                table.undo_inserts(older, &self.taken, &read);
+            let stretch = older.stretch(from, homes_left.min(granted).min(STRETCH_HOMES_MAX));
+            homes_left -= stretch.last_home + 1 - stretch.home;
+            if !self.copy_stretch(shared, stretch, must_keep_all, &prefetch, &read, &mut lost) {
+                table.undo_inserts(&self.taken, &read);
                 return Growth::Blocked;
             }
-            older.bucket(stretch.home).copy_ghosts(table.bucket(from.bucket(table.buckets)));
+            for home in stretch.home..=stretch.last_home {
+                let first = from.max(Order::first_of(home, older.buckets).unwrap_or(from));
+                older.bucket(home).copy_ghosts(table.bucket(first.bucket(table.buckets)));
+            }
             table.moved.store(stretch.next().map_or(ALL_MOVED, |next| next.0), Ordering::Release);
             self.clear_stretch(shared, stretch, &mut lost);
             let Some(next) = stretch.next() else {
@@ -230,42 +237,45 @@ impl Index {
 
     /// Copies the keys of a stretch to the current table, and notes their old places in `taken`.
     /// Returns false if `must_keep_all` and there is no place for one of them.
-    ///
-    /// Keys arrive in order, so displacing others could not free a place.
     #[inline]
     fn copy_stretch(
         &mut self,
         shared: &IndexShared,
         stretch: Stretch,
         must_keep_all: bool,
+        prefetch: &impl Fn(Location),
         read: &impl Fn(Location) -> KeyHash,
         lost: &mut impl FnMut(IndexEntry),
     ) -> bool {
         let (_, table) = shared.current();
         let (older_number, older) = shared.older(table);
         self.taken.clear();
-        older.holders(stretch).all(|number| {
+        for number in older.holders(stretch) {
+            if !older.is_leaf(number + PROBE_BUCKETS) {
+                let ahead = older.bucket(number + PROBE_BUCKETS);
+                (0..BUCKET_PLACES).filter_map(|place| ahead.location(place)).for_each(prefetch);
+            }
             for entry in IndexEntry::all_of(older_number, older, number) {
-                let hash = read(entry.location);
-                if hash.tag() != entry.tag && older.is_leaf(number) {
+                let IndexEntry { bucket, place, tag, location, .. } = entry;
+                let hash = read(location);
+                if hash.tag() != tag && older.is_leaf(number) {
                     lost(entry);
                 }
-                if hash.tag() != entry.tag || !stretch.has(hash) {
+                if hash.tag() != tag || !stretch.has(hash) {
                     continue;
                 }
-                if !table.insert_near(hash, entry.location)
-                    && self.spill(table, hash, entry.location, read).is_err()
-                {
+                if self.place(table, hash, location, read).is_err() {
                     if must_keep_all {
                         return false;
                     }
                     self.keys -= 1;
                     lost(entry);
                 }
-                self.taken.push((entry.bucket, entry.place));
+                let home = hash.order().bucket(older.buckets);
+                self.taken.push(Place { table: older_number, home, bucket, place, location });
             }
-            true
-        })
+        }
+        true
     }
 
     /// Clears the old places of a stretch that has moved. Entries that stay in a bucket after all
@@ -278,14 +288,13 @@ impl Index {
         lost: &mut impl FnMut(IndexEntry),
     ) {
         let (older_number, older) = shared.older(shared.current().1);
-        let home = stretch.home;
-        for &(number, place) in &self.taken {
-            older.remove(home, number, place);
+        for taken in &self.taken {
+            older.remove(taken.home, taken.bucket, taken.place);
         }
         // After the last home, the buckets after it are empty too.
         let emptied =
             if stretch.next().is_none() { PROBE_BUCKETS } else { u64::from(stretch.ends_home) };
-        (home..home + emptied)
+        (stretch.home..stretch.last_home + emptied)
             .flat_map(|number| IndexEntry::all_of(older_number, older, number))
             .for_each(lost);
     }

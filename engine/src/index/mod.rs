@@ -95,11 +95,27 @@ impl IndexShared {
         (self.current.load(Ordering::Relaxed) >> 32) as u32
     }
 
+    /// The home of `hash`, in the table that has its key. Growth can outdate the result at once.
+    #[inline(always)]
+    fn home(&self, hash: KeyHash) -> &CacheLine {
+        let (_, mut table) = self.current();
+        if hash.order() > Order(table.moved.load(Ordering::Relaxed)) {
+            table = self.older_of_reader(table);
+        }
+        table.line(hash.order().bucket(table.buckets))
+    }
+
+    /// Not inlined, so that loops over keys stay short.
+    #[cold]
+    #[inline(never)]
+    fn older_of_reader(&self, table: &Table) -> &Table {
+        self.older(table).1
+    }
+
     /// Prefetches the home of `hash`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch_home(&self, hash: KeyHash) -> Home<'_> {
-        let (_, table) = self.current();
-        let line = table.line(hash.order().bucket(table.buckets));
+        let line = self.home(hash);
         prefetch(std::ptr::from_ref(line));
         Home(Bucket(line))
     }
@@ -113,8 +129,7 @@ impl IndexShared {
     /// The queue from which a key with this hash was recently evicted. May miss a key while the
     /// index grows.
     pub(crate) fn find_ghost(&self, hash: KeyHash) -> Option<Queue> {
-        let (_, table) = self.current();
-        table.bucket(hash.order().bucket(table.buckets)).find_ghost(hash)
+        Bucket(self.home(hash)).find_ghost(hash)
     }
 
     /// Calls `accept` for the locations whose tag matches, until it returns a result. Reads one
@@ -165,6 +180,18 @@ impl Home<'_> {
     pub(crate) fn find(self, hash: KeyHash) -> Option<Location> {
         self.0.any_matching(hash.tag())
     }
+
+    /// Whether keys of this or an earlier home are in later buckets.
+    #[inline]
+    pub(crate) fn has_overflow(self) -> bool {
+        self.0.overflow_count() != 0
+    }
+
+    /// Prefetches the next bucket. A miss or an insertion needs it about every second time.
+    #[inline]
+    pub(crate) fn prefetch_next(self) {
+        prefetch(std::ptr::from_ref(self.0.0).wrapping_add(1));
+    }
 }
 
 /// The place of a key's entry. Valid until the next change of the index.
@@ -198,8 +225,10 @@ pub(crate) struct Index {
     created: u32,
     /// The tables that no reader uses any more. They use address space, but no memory.
     unused: Vec<u32>,
-    /// The buckets and places of the keys that growth is moving. Kept for its allocation.
-    taken: Vec<(u64, usize)>,
+    /// The old places of the keys that growth is moving. Kept for its allocation.
+    taken: Vec<Place>,
+    /// Number of insertions so far.
+    insertions: u64,
 }
 
 /// The index has no place for a key: too many keys have the same hash, or no address space is left.
@@ -260,11 +289,28 @@ impl Index {
         read: impl Fn(Location) -> KeyHash,
     ) -> Result<(), IndexFull> {
         let (_, table, _) = self.home(shared, hash.order());
-        if !table.insert_near(hash, location) && !table.insert_displacing(hash, location, &read) {
-            self.spill(table, hash, location, &read)?;
-        }
+        self.place(table, hash, location, &read)?;
         self.keys += 1;
+        self.insertions += 1;
         Ok(())
+    }
+
+    pub(crate) fn insertions(&self) -> u64 {
+        self.insertions
+    }
+
+    #[inline(always)]
+    fn place(
+        &mut self,
+        table: &Table,
+        hash: KeyHash,
+        location: Location,
+        read: &impl Fn(Location) -> KeyHash,
+    ) -> Result<(), IndexFull> {
+        if table.insert_near(hash, location) || table.insert_displacing(hash, location, read) {
+            return Ok(());
+        }
+        self.spill(table, hash, location, read)
     }
 
     #[cold]
@@ -336,7 +382,7 @@ impl Index {
         mut visit: impl FnMut(Location),
     ) -> Option<Order> {
         let (table_number, table, _) = self.home(shared, from);
-        let stretch = table.stretch(from);
+        let stretch = table.stretch(from, 1);
         table.holders(stretch).for_each(|number| {
             let bucket = table.bucket_or_leaf(number);
             let entries = (0..BUCKET_PLACES).filter_map(|place| bucket.tagged(place));

@@ -6,9 +6,9 @@
 use std::sync::OnceLock;
 
 use crate::hash::{KeyHash, Order};
-use crate::index::IndexFull;
 use crate::index::bucket::{BUCKET_PLACES, Bucket};
 use crate::index::spill::SpillTree;
+use crate::index::{IndexFull, Place};
 use crate::limits::{DISPLACEMENTS_MAX, LEAVES_PER_STRETCH, PROBE_BUCKETS, SEARCH_BUCKETS};
 use crate::memory::{CacheLine, CacheLines};
 use crate::record::Location;
@@ -27,11 +27,12 @@ pub(super) struct Table {
     spill: OnceLock<Box<SpillTree>>,
 }
 
-/// The unit in which growth and cursors walk a table: the positions of one home, or of a part of a
-/// crowded home.
+/// The unit in which growth and cursors walk a table: the positions of consecutive homes, or of a
+/// part of a crowded home.
 #[derive(Clone, Copy)]
 pub(super) struct Stretch {
     pub(super) home: u64,
+    pub(super) last_home: u64,
     first: Order,
     last: Order,
     pub(super) ends_home: bool,
@@ -114,14 +115,18 @@ impl Table {
         Order(Order::first_of(home + 1, self.buckets).map_or(u64::MAX, |next| next.0 - 1))
     }
 
-    /// The stretch that starts at `first`.
+    /// The stretch that starts at `first`. It has up to `homes` homes, of which none is crowded, or
+    /// a part of a crowded one.
     #[inline]
-    pub(super) fn stretch(&self, first: Order) -> Stretch {
+    pub(super) fn stretch(&self, first: Order, homes: u64) -> Stretch {
         let home = first.bucket(self.buckets);
-        let end = self.last_of(home);
-        let last =
-            if self.bucket(home).is_crowded() { self.end_of_leaves(first, end) } else { end };
-        Stretch { home, first, last, ends_home: last == end }
+        let is_crowded = |number: &u64| self.bucket(*number).is_crowded();
+        let limit = self.buckets.min(home + homes);
+        let after = (home..limit).find(is_crowded).unwrap_or(limit);
+        let last_home = after.saturating_sub(1).max(home);
+        let end = self.last_of(last_home);
+        let last = if after == home { self.end_of_leaves(first, end) } else { end };
+        Stretch { home, last_home, first, last, ends_home: last == end }
     }
 
     /// The end of the leaves of one stretch, but not beyond `end`.
@@ -134,10 +139,10 @@ impl Table {
     /// The numbers of the buckets and leaves that contain the keys of a stretch, among others.
     #[inline]
     pub(super) fn holders(&self, stretch: Stretch) -> impl Iterator<Item = u64> {
-        let Stretch { home, first, last, .. } = stretch;
+        let Stretch { home, last_home, first, last, .. } = stretch;
         let buckets = std::iter::successors(Some(home), move |&number| {
-            let has_more = self.bucket(number).overflow_count() != 0;
-            Some(number + 1).filter(|&next| has_more && next < home + PROBE_BUCKETS)
+            let has_more = number < last_home || self.bucket(number).overflow_count() != 0;
+            Some(number + 1).filter(|&next| has_more && next < last_home + PROBE_BUCKETS)
         });
         let leaves = self.bucket(home).is_crowded().then(|| self.tree().leaves(first, last));
         buckets.chain(leaves.into_iter().flatten().map(|leaf| leaf + self.first_leaf()))
@@ -268,15 +273,9 @@ impl Table {
         None
     }
 
-    /// Undoes the insertion of the keys that are at these buckets and places of `older`.
-    pub(super) fn undo_inserts(
-        &self,
-        older: &Table,
-        taken: &[(u64, usize)],
-        read: &impl Fn(Location) -> KeyHash,
-    ) {
-        let location = |&(number, place)| older.bucket_or_leaf(number).location(place);
-        for location in taken.iter().filter_map(location) {
+    /// Undoes the insertion of the keys that are at these places of the older table.
+    pub(super) fn undo_inserts(&self, taken: &[Place], read: &impl Fn(Location) -> KeyHash) {
+        for &Place { location, .. } in taken {
             let hash = read(location);
             let home = hash.order().bucket(self.buckets);
             let found = self.search(home, hash, &mut |other| (other == location).then_some(()));

@@ -25,6 +25,8 @@ use crate::time::{Expiry, Now};
 
 /// Shards with fewer slabs than this use fewer time-to-live classes.
 const SLABS_FOR_ALL_CLASSES: u64 = 512;
+/// Insertions whose share of the index's growth is done at once, which costs less per key.
+const INSERTS_PER_GROWTH_STEP: u64 = 8;
 /// Records that one round of `make_room` reclaims.
 const RECORDS_PER_ROUND: usize = 64;
 /// Maximum number of `make_room` rounds in one turn. All clients of the worker wait for them, so
@@ -143,7 +145,9 @@ impl Owner {
                 "the eviction freed a place in the key's bucket"
             );
         }
-        self.grow_index(shared, GROW_HOMES_PER_INSERT, now);
+        if self.index.insertions().is_multiple_of(INSERTS_PER_GROWTH_STEP) {
+            self.grow_index(shared, INSERTS_PER_GROWTH_STEP * GROW_HOMES_PER_INSERT, now);
+        }
         Ok(())
     }
 
@@ -285,7 +289,7 @@ impl Owner {
         class: usize,
         bytes_max: u64,
     ) -> Option<SlabId> {
-        if self.is_bulk_loading() {
+        if self.is_bulk_loading() || shared.pool.fill_rate.is_high() {
             shared.pool.warm_up(&shared.arena);
         }
         let number = shared.pool.take_slab(&shared.arena, bytes_max)?;

@@ -3,6 +3,7 @@
 use crate::limits::COUNTER_DIGITS_MAX;
 use crate::record::{RecordView, TOKEN_OF_CLIENTS};
 use crate::shard::Owner;
+use crate::shard::store::Known;
 use crate::shared::Shared;
 use crate::time::Now;
 use crate::write::{Arithmetic, Outcome, Status, Store, Write};
@@ -58,7 +59,7 @@ impl Owner {
         if !has_grown {
             (draft.access, draft.token) = (access, token);
         }
-        let outcome = self.commit(shared, write, draft, None, now);
+        let outcome = self.commit(shared, write, draft, Known::Nothing, now);
         Outcome { number, expiry_before, ..outcome }
     }
 
@@ -78,8 +79,13 @@ impl Owner {
             explicit_cas: arithmetic.explicit_cas,
             ..Store::set(&digits[..digits_len], 0, expiry)
         };
-        let outcome =
-            self.commit(shared, write, super::store::draft(write, &store, now), None, now);
+        let outcome = self.commit(
+            shared,
+            write,
+            super::store::draft(write, &store, now),
+            Known::Nothing,
+            now,
+        );
         match outcome.status {
             Status::Stored => Outcome { status: Status::Created, number, ..outcome },
             _ => outcome,

@@ -52,8 +52,8 @@ impl Owner {
             }
         };
         let prefetch = |location: Location| {
-            // The key often continues in the next cache line.
-            arena.prefetch(location.offset());
+            // From the lengths in the header to the end of a key of 36 bytes.
+            arena.prefetch(location.offset() + 16);
             arena.prefetch(location.offset() + 63);
         };
         let read = |location| RecordView::at(arena, location).hash();

@@ -22,6 +22,15 @@ enum CasCheck {
     Mismatch,
 }
 
+/// What a write already knows about the index entry of its key.
+#[derive(Clone, Copy)]
+pub(super) enum Known {
+    Nothing,
+    /// The key has none, not even for a tombstone. Reclaiming memory does not change that.
+    Absent,
+    At(Place),
+}
+
 impl Owner {
     pub(super) fn store(
         &mut self,
@@ -45,7 +54,8 @@ impl Owner {
         store: &Store<'_>,
         now: Now,
     ) -> Outcome {
-        let present = self.find_live(shared, write, now);
+        let found = self.find(shared, write.hash, write.key);
+        let present = found.and_then(|place| self.keep_if_live(shared, write, place, now));
         let status = match (store.mode, present) {
             (StoreMode::Add, Some(place)) => {
                 RecordView::at(&shared.arena, place.location).mark_found(now.seconds);
@@ -71,7 +81,8 @@ impl Owner {
             }
             _ => {}
         }
-        let outcome = self.commit(shared, write, draft, present, now);
+        let known = found.map_or(Known::Absent, |_| present.map_or(Known::Nothing, Known::At));
+        let outcome = self.commit(shared, write, draft, known, now);
         if store.mode == StoreMode::Set && outcome.status == Status::NoMemory {
             // No client may read a value that it believes to be replaced.
             self.remove(shared, write, TOKEN_DISCARDED, now);
@@ -85,7 +96,7 @@ impl Owner {
         let Some(place) = self.find_intact(shared, write, now) else {
             let Some(expiry) = store.vivify else { return Outcome::bare(Status::NotStored) };
             let draft = Draft { expiry, ..draft(write, store, now) };
-            return self.commit(shared, write, draft, None, now);
+            return self.commit(shared, write, draft, Known::Nothing, now);
         };
         if store.compare.is_some() && !matches!(compare(shared, place, store), CasCheck::Passed) {
             return Outcome::bare(Status::Exists);
@@ -115,14 +126,14 @@ impl Owner {
         self.put_outcome(shared, write, joined, Some(place), now)
     }
 
-    /// Makes room for a record and publishes it. `found` is the key's place, if the caller has just
-    /// looked it up. It saves a second search, unless memory has to be reclaimed first.
+    /// Makes room for a record and publishes it. `known` saves a second search, unless the key's
+    /// record may have moved while memory was reclaimed.
     pub(super) fn commit(
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
         mut draft: Draft<'_>,
-        found: Option<Place>,
+        known: Known,
         now: Now,
     ) -> Outcome {
         let steps = self.reclaimer.steps;
@@ -139,7 +150,11 @@ impl Owner {
             return self.fail(shared, shortage);
         }
         let search = || self.find(shared, write.hash, write.key);
-        let present = found.filter(|_| self.reclaimer.steps == steps).or_else(search);
+        let present = match known {
+            Known::Absent => None,
+            Known::At(place) if self.reclaimer.steps == steps => Some(place),
+            Known::At(_) | Known::Nothing => search(),
+        };
         debug_assert_eq!(present, search(), "records move only in a step");
         self.put_outcome(shared, write, draft, present, now)
     }
@@ -191,7 +206,7 @@ impl Owner {
         }
         let store = Store { explicit_cas, ..Store::set(&[], 0, expiry) };
         let draft = Draft { token: TOKEN_TAKEN, ..draft(write, &store, now) };
-        let outcome = self.commit(shared, write, draft, None, now);
+        let outcome = self.commit(shared, write, draft, Known::Nothing, now);
         match outcome.status {
             Status::Stored => Outcome { status: Status::Created, ..outcome },
             _ => outcome,
