@@ -3,6 +3,7 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use ringcache_engine::checksum::crc32c;
 
 fn checksum(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("crc32c");
@@ -10,7 +11,7 @@ fn checksum(criterion: &mut Criterion) {
         let data = vec![b'v'; bytes];
         group.throughput(Throughput::Bytes(bytes as u64));
         group.bench_function(format!("{bytes} B"), |bencher| {
-            bencher.iter(|| crc32c::crc32c(black_box(&data)));
+            bencher.iter(|| crc32c(black_box(&data)));
         });
     }
     group.finish();

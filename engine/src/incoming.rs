@@ -16,6 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::checksum::{crc32c, crc32c_append};
 use crate::limits::INCOMING_SHARE;
 use crate::memory::Reservation;
 use crate::pool::{ReservedRun, SlabNumber};
@@ -86,7 +87,7 @@ impl IncomingRecord {
         let value_at = self.value_at();
         let head = &mut self.reserved(HEADER_BYTES, value_at)[..];
         draft.fill_fields(head);
-        let crc = crc32c::crc32c(head);
+        let crc = crc32c(head);
         self.crc = crc;
         let (end, total) = (self.shape.end(), self.shape.total());
         self.reserved(end, total).fill(0);
@@ -105,7 +106,7 @@ impl IncomingRecord {
     /// # Panics
     /// If `bytes` exceeds the missing part of the value.
     pub fn advance(&mut self, bytes: usize) {
-        let crc = crc32c::crc32c_append(self.crc, &self.room()[..bytes]);
+        let crc = crc32c_append(self.crc, &self.room()[..bytes]);
         self.crc = crc;
         self.received += bytes;
     }

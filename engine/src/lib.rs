@@ -20,6 +20,7 @@
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
+//! checksum                                         CRC32C
 //! memory pool                                      raw memory, and the memory limit
 //! record slab index metadata                       record format and record locations
 //! shared                                           the state that all workers use
@@ -31,6 +32,7 @@
 //! deprecated                                       the names of earlier releases
 //! ```
 
+pub mod checksum;
 pub mod hash;
 pub mod limits;
 pub mod send_buffer;

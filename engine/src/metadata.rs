@@ -21,6 +21,7 @@ mod outcome;
 
 use std::ops::Range;
 
+use crate::checksum::crc32c;
 use crate::expiry::TTL_CLASSES;
 use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, ITEM_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
@@ -138,7 +139,7 @@ impl SlabMetadata {
         slab_bytes: u64,
     ) -> Result<&'a [u8], LoadRefusal> {
         let bytes = self.bytes(arena, slab_bytes);
-        if crc32c::crc32c(bytes) == self.crc {
+        if crc32c(bytes) == self.crc {
             Ok(bytes)
         } else {
             Err(LoadRefusal::Slab { slab: self.number.0 })
@@ -182,7 +183,7 @@ impl Metadata {
         self.shards.iter().for_each(|shard| shard.encode(&mut out));
         let length = out.len() as u64;
         out[16..24].copy_from_slice(&length.to_le_bytes());
-        let crc = crc32c::crc32c(&out[UNCOVERED_BYTES..]);
+        let crc = crc32c(&out[UNCOVERED_BYTES..]);
         out[24..28].copy_from_slice(&crc.to_le_bytes());
         out
     }
@@ -195,7 +196,7 @@ impl Metadata {
         if length != bytes.len() as u64 {
             return Err(LoadRefusal::Corrupted);
         }
-        if crc32c::crc32c(decoder.0) != crc {
+        if crc32c(decoder.0) != crc {
             return Err(LoadRefusal::Corrupted);
         }
         let identity =

@@ -171,7 +171,7 @@ impl Network {
     pub fn send(&mut self, end: Endpoint, bytes: &[u8], at: Duration) {
         self.trace = mix(
             mix(self.trace, end.connection as u64 * 2 + end.side as u64),
-            u64::from(crc32c::crc32c(bytes)),
+            u64::from(ringcache_engine::checksum::crc32c(bytes)),
         );
         let Self { connections, random, counts, .. } = self;
         let connection = &mut connections[end.connection];

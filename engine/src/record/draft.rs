@@ -1,5 +1,6 @@
 //! The fields of a new record, their layout, and how they are written.
 
+use crate::checksum::{crc32c, crc32c_append};
 use crate::limits::TOMBSTONE_SECONDS;
 use crate::pool::SlabNumber;
 use crate::record::combine::combine;
@@ -159,14 +160,14 @@ impl Draft<'_> {
             // the other bytes. `fill_header` overwrites them afterwards.
             let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..shape.end()];
             checked[..CHECKED_HEADER_BYTES].copy_from_slice(&self.checked_header());
-            crc32c::crc32c(checked)
+            crc32c(checked)
         });
         self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }
 
     /// Writes the header of a record whose other bytes are already in place.
     pub(crate) fn fill_header_of(&self, run: ReceivedRun, header: &mut [u8]) {
-        let first = crc32c::crc32c(&self.checked_header());
+        let first = crc32c(&self.checked_header());
         let rest_bytes = self.shape().end() - HEADER_BYTES;
         self.fill_header(header, combine(first, run.crc, rest_bytes as u32));
     }
@@ -225,7 +226,7 @@ pub(super) fn checksum(
     kind: u8,
     rest: &[u8],
 ) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&checked_header(version, value_len, key_len, kind)), rest)
+    crc32c_append(crc32c(&checked_header(version, value_len, key_len, kind)), rest)
 }
 
 /// The header fields that the checksum covers, in the order in which it reads them.

@@ -1,6 +1,7 @@
 //! Detection of corrupted records in memory: a quick check of the lengths, and a full check of the
 //! checksum.
 
+use crate::checksum::crc32c_append;
 use crate::hash::KeyHash;
 use crate::limits::KEY_BYTES_MAX;
 use crate::record::draft::checksum;
@@ -62,7 +63,7 @@ impl RecordView<'_> {
         let PartialChecksum { crc, done } = partial.take().unwrap_or_else(begin);
         let left = shape.end() - HEADER_BYTES - done;
         let chunk_len = left.min(bytes);
-        let crc = crc32c::crc32c_append(crc, self.bytes(HEADER_BYTES + done, chunk_len));
+        let crc = crc32c_append(crc, self.bytes(HEADER_BYTES + done, chunk_len));
         if chunk_len < left {
             *partial = Some(PartialChecksum { crc, done: done + chunk_len });
             return None;

@@ -1,5 +1,6 @@
 //! Saves the metadata of a shard for the next process, after all reads and writes have ended.
 
+use crate::checksum::crc32c;
 use crate::memory::FrozenRange;
 use crate::metadata::{ShardMetadata, SlabForm, SlabMetadata};
 use crate::reader::{RecordState, state};
@@ -75,7 +76,7 @@ impl Owner {
             },
             filled: slab.filled,
             records,
-            crc: crc32c::crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: slab.filled })),
+            crc: crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: slab.filled })),
             live,
         })
     }

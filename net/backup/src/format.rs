@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use ringcache_engine::checksum::crc32c;
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{RecordHead, Slot, Version};
 
@@ -70,7 +71,7 @@ impl BackupHeader {
             out.extend_from_slice(&word.to_le_bytes());
         }
         self.since.iter().for_each(|version| out.extend_from_slice(&version.0.to_le_bytes()));
-        out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
+        out.extend_from_slice(&crc32c(&out).to_le_bytes());
         out
     }
 
@@ -93,7 +94,7 @@ impl BackupHeader {
             .get(..bytes)
             .filter(|_| u32_at(fixed, 12) as usize == bytes)
             .ok_or_else(damaged)?;
-        if crc32c::crc32c(&whole[..bytes - CRC_BYTES]) != u32_at(whole, bytes - CRC_BYTES) {
+        if crc32c(&whole[..bytes - CRC_BYTES]) != u32_at(whole, bytes - CRC_BYTES) {
             return Err(damaged());
         }
         let kind = match fixed[10] {
@@ -163,7 +164,7 @@ pub struct BlockHead {
 impl BlockHead {
     /// Checks the block's payload against its checksum.
     pub fn verify(&self, payload: &[u8]) -> Result<(), Damage> {
-        (crc32c::crc32c(payload) == self.payload_crc).then_some(()).ok_or(Damage::Payload)
+        (crc32c(payload) == self.payload_crc).then_some(()).ok_or(Damage::Payload)
     }
 
     /// Returns the records in the block's payload, decompressed if necessary.
@@ -193,7 +194,7 @@ impl BlockHead {
         for (at, word) in words.into_iter().enumerate() {
             out[16 + at * 4..20 + at * 4].copy_from_slice(&word.to_le_bytes());
         }
-        let crc = crc32c::crc32c(&out[..HEAD_BYTES - CRC_BYTES]);
+        let crc = crc32c(&out[..HEAD_BYTES - CRC_BYTES]);
         out[HEAD_BYTES - CRC_BYTES..].copy_from_slice(&crc.to_le_bytes());
         out
     }
@@ -202,8 +203,7 @@ impl BlockHead {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEAD_BYTES)?;
         let is_intact = bytes.starts_with(&BLOCK_MAGIC)
-            && crc32c::crc32c(&bytes[..HEAD_BYTES - CRC_BYTES])
-                == u32_at(bytes, HEAD_BYTES - CRC_BYTES);
+            && crc32c(&bytes[..HEAD_BYTES - CRC_BYTES]) == u32_at(bytes, HEAD_BYTES - CRC_BYTES);
         if !is_intact {
             return None;
         }

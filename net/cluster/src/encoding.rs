@@ -58,7 +58,11 @@ fn open_frame(bytes: &[u8], payload_bytes_max: usize) -> Result<&[u8], DecodeErr
     let (length, checksum) = read_header(header);
     let payload =
         rest.get(..length).filter(|_| length <= payload_bytes_max).ok_or(DecodeError::Size)?;
-    if crc32c::crc32c(payload) == checksum { Ok(payload) } else { Err(DecodeError::Checksum) }
+    if crc_fast::crc32_iscsi(payload) == checksum {
+        Ok(payload)
+    } else {
+        Err(DecodeError::Checksum)
+    }
 }
 
 struct Writer {
@@ -75,7 +79,7 @@ impl Writer {
     fn into_frame(mut self) -> Vec<u8> {
         let (header, payload) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
         header[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-        header[4..].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
+        header[4..].copy_from_slice(&crc_fast::crc32_iscsi(payload).to_le_bytes());
         self.bytes
     }
 

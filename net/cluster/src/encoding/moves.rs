@@ -64,7 +64,7 @@ fn encode(kind: u16, words: &[u64]) -> Vec<u8> {
     let mut out = Writer { bytes: vec![], format: format::FIRST };
     out.u16(kind).u16(words.len() as u16).u16(0).u16(0);
     words.iter().for_each(|word| _ = out.u64(*word));
-    let checksum = crc32c::crc32c(&out.bytes);
+    let checksum = crc_fast::crc32_iscsi(&out.bytes);
     out.bytes[4..FRAME_HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
     out.bytes
 }
@@ -106,7 +106,7 @@ mod tests {
         let token = HandoverToken { number: 1, source_term: 2, target_term: 3 };
         let mut expected = vec![1, 0, 3, 0, 0, 0, 0, 0];
         expected.extend([1_u64, 2, 3].iter().flat_map(|word| word.to_le_bytes()));
-        let checksum = crc32c::crc32c(&expected);
+        let checksum = crc_fast::crc32_iscsi(&expected);
         expected[4..8].copy_from_slice(&checksum.to_le_bytes());
         assert_eq!(MoveRequest::Fence(token).encode(), expected);
     }

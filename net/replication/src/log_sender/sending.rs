@@ -1,6 +1,7 @@
 //! Packs records into frames. Small records are sent in batches. A large record gets its own frame,
 //! and its value is not copied.
 
+use ringcache_engine::checksum::crc32c;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LargeRecord, LogStep, Shard, SlotClear, Version};
 
@@ -158,7 +159,7 @@ impl LogSender {
             kind: FrameKind::Large,
             flags,
             sequence: self.sequence,
-            payload_crc: crc32c::crc32c(&front),
+            payload_crc: crc32c(&front),
         };
         out.push(&header.to_bytes());
         out.push(&front);

@@ -11,6 +11,7 @@
 //! Integers are little-endian. A damaged header ends the link, because the start of the next frame
 //! is unknown. A damaged payload is requested again (`Nack`).
 
+use ringcache_engine::checksum::crc32c;
 use ringcache_engine::limits::ITEM_BYTES_MAX;
 
 use crate::limits::{LINK_LARGE_SLACK_BYTES, LINK_PAYLOAD_BYTES_MAX};
@@ -164,7 +165,7 @@ impl FrameHeader {
         bytes[5] = self.flags;
         bytes[8..16].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.payload_crc.to_le_bytes());
-        let crc = crc32c::crc32c(&bytes[..20]);
+        let crc = crc32c(&bytes[..20]);
         bytes[20..24].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
@@ -176,7 +177,7 @@ impl FrameHeader {
     pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let word =
             |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        if crc32c::crc32c(&bytes[..20]) != word(20) {
+        if crc32c(&bytes[..20]) != word(20) {
             return Err(FrameError::Header);
         }
         let kind = FrameKind::of(bytes[4]).ok_or(FrameError::Kind(bytes[4]))?;
@@ -217,7 +218,7 @@ pub fn open(out: &mut Vec<u8>) -> usize {
 pub fn seal(out: &mut [u8], start: usize, kind: FrameKind, flags: u8, sequence: u64) -> usize {
     let (header, payload) = out[start..].split_at_mut(HEADER_BYTES);
     let payload_bytes = u32::try_from(payload.len()).expect("the length of a payload is limited");
-    let payload_crc = crc32c::crc32c(payload);
+    let payload_crc = crc32c(payload);
     header.copy_from_slice(
         &FrameHeader { payload_bytes, kind, flags, sequence, payload_crc }.to_bytes(),
     );
@@ -313,7 +314,7 @@ impl FrameReader {
         let (Some(payload), Some(checked)) = (if is_too_large { head } else { whole }, head) else {
             return Ok(None);
         };
-        let is_intact = crc32c::crc32c(checked) == header.payload_crc;
+        let is_intact = crc32c(checked) == header.payload_crc;
         if !is_intact && !header.kind.is_repeatable() {
             return Err(FrameError::Payload);
         }
@@ -437,7 +438,7 @@ mod tests {
         let refused = |change: fn(&mut [u8; HEADER_BYTES])| {
             let mut bytes = header.to_bytes();
             change(&mut bytes);
-            let crc = crc32c::crc32c(&bytes[..20]);
+            let crc = super::crc32c(&bytes[..20]);
             bytes[20..].copy_from_slice(&crc.to_le_bytes());
             FrameHeader::parse(&bytes).expect_err("refused")
         };
@@ -457,7 +458,7 @@ mod tests {
         let start = super::open(&mut bytes);
         bytes.extend_from_slice(&head);
         let payload_bytes = (head.len() + 100_000) as u32;
-        let payload_crc = crc32c::crc32c(&head);
+        let payload_crc = super::crc32c(&head);
         let header = FrameHeader {
             payload_bytes,
             kind: FrameKind::Large,

@@ -19,6 +19,8 @@ mod worker_tag;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
+use ringcache_engine::checksum::crc32c;
+
 use crate::wire::message::Fields;
 
 /// Version of the protocol between nodes.
@@ -139,13 +141,13 @@ impl Hello {
         bytes.extend_from_slice(&self.shards.to_le_bytes());
         bytes.extend_from_slice(&self.shard.to_le_bytes());
         bytes.extend_from_slice(&self.nonce);
-        bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
+        bytes.extend_from_slice(&crc32c(&bytes).to_le_bytes());
         bytes.try_into().expect("a hello has a fixed size")
     }
 
     fn parse(bytes: &[u8; HELLO_BYTES]) -> Result<Self, GreetingError> {
         let (front, crc) = bytes.split_at(HELLO_BYTES - 4);
-        if crc32c::crc32c(front).to_le_bytes() != crc {
+        if crc32c(front).to_le_bytes() != crc {
             return Err(GreetingError::Damaged);
         }
         let mut fields = Fields(&front[12..]);
@@ -376,7 +378,7 @@ mod tests {
         );
         let mut unknown_purpose = hello(1, 0).to_bytes();
         unknown_purpose[37] = 9;
-        let crc = crc32c::crc32c(&unknown_purpose[..HELLO_BYTES - 4]);
+        let crc = super::crc32c(&unknown_purpose[..HELLO_BYTES - 4]);
         unknown_purpose[HELLO_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(
             Greeting::accept(hello(2, 0), None).handle_bytes(&unknown_purpose),
