@@ -1,21 +1,27 @@
-//! Explores every interleaving of the mesh's queue and sleep flag with loom, on the server's own
-//! source files.
+//! Explores every interleaving of the mesh's queue, sleep flag and loans with loom, on the server's
+//! own source files.
 //!
 //! A lost wake-up appears as a deadlock, a missing ordering as two threads in one slot. To see the
-//! models fail, remove the fence from `SleepFlag::must_wake`, or publish a position with `Relaxed`.
+//! models fail, remove the fence from `SleepFlag::must_wake`, or publish a position or a
+//! loan with `Relaxed`.
 
+#[path = "../net/uring/src/loan.rs"]
+mod loan;
 #[path = "../net/uring/src/queue.rs"]
 mod queue;
 #[path = "../net/uring/src/sleep_flag.rs"]
 mod sleep_flag;
 
-/// Loom's replacements for the types that `net/uring/src/lib.rs` provides to both files.
+/// Loom's replacements for the types that `net/uring/src/lib.rs` provides to these files.
 mod sync {
     use std::ops::Deref;
 
     pub use loom::cell::UnsafeCell;
-    pub use loom::sync::Arc;
     pub use loom::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+    pub use loom::sync::{Arc, Condvar, Mutex};
+
+    /// One poll reaches both ways in which an owner gets its value back.
+    pub const SPINS: usize = 1;
 
     /// A model needs no padding.
     pub struct CachePadded<T>(T);
@@ -35,9 +41,11 @@ mod sync {
     }
 }
 
+use loom::cell::Cell;
 use loom::sync::{Arc, Notify};
 use loom::thread;
 
+use loan::{Borrower, Lender};
 use queue::{Consumer, Producer, queue};
 use sleep_flag::SleepFlag;
 
@@ -137,6 +145,47 @@ fn two_senders_wake_one_sleeper() {
         assert_eq!(received, [1, 2]);
         one.join().expect("the sender does not panic");
         other.join().expect("the sender does not panic");
+    });
+}
+
+/// Adds one to the value if it is offered. Loom fails the model if two threads access the cell
+/// without an order between them.
+fn add_if_lent(borrower: &mut Borrower<Cell<u32>>) -> u32 {
+    let added = borrower.borrow().map(|value| value.set(value.get() + 1)).is_some();
+    assert_eq!(added, borrower.is_holding());
+    if borrower.is_wanted() {
+        borrower.give_back();
+    }
+    u32::from(added)
+}
+
+/// The owner sleeps twice, and the borrower keeps the value between two writes unless it is wanted.
+/// An owner that never gets it back appears as a deadlock.
+#[test]
+fn an_owner_and_a_borrower_take_turns() {
+    explore(|| {
+        let (mut lender, mut value) = (Lender::default(), Cell::new(0));
+        let mut borrower = lender.borrower();
+        let other = thread::spawn(move || add_if_lent(&mut borrower) + add_if_lent(&mut borrower));
+        for _ in 0..2 {
+            lender.lend(&mut value, thread::yield_now);
+            value.set(value.get() + 10);
+        }
+        let added = other.join().expect("the borrower does not panic");
+        assert_eq!(value.get(), 20 + added);
+    });
+}
+
+#[test]
+fn two_borrowers_exclude_each_other() {
+    explore(|| {
+        let (mut lender, mut value) = (Lender::default(), Cell::new(0));
+        let others = [lender.borrower(), lender.borrower()]
+            .map(|mut borrower| thread::spawn(move || add_if_lent(&mut borrower)));
+        lender.lend(&mut value, thread::yield_now);
+        value.set(value.get() + 10);
+        let added = others.map(|other| other.join().expect("a borrower does not panic"));
+        assert_eq!(value.get(), 10 + added[0] + added[1]);
     });
 }
 

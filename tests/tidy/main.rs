@@ -12,9 +12,9 @@ mod promises;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files that may contain `unsafe`: the engine's memory and its views, the ring, the system
-/// calls, the queue of the mesh, and the model of memory reclamation.
-const UNSAFE_FILES: [&str; 13] = [
+/// The files that may contain `unsafe`: the engine's memory and its views, the drivers, the system
+/// calls, the queue and the loans of the mesh, and the model of memory reclamation.
+const UNSAFE_FILES: [&str; 20] = [
     "engine/src/memory.rs",
     "engine/src/index/bucket.rs",
     "engine/src/record.rs",
@@ -22,7 +22,14 @@ const UNSAFE_FILES: [&str; 13] = [
     "net/uring/src/driver/uring/buffers.rs",
     "net/uring/src/driver/uring/datagrams.rs",
     "net/uring/src/driver/uring/in_flight.rs",
-    "net/uring/src/sys.rs",
+    "net/uring/src/driver/datagram.rs",
+    "net/uring/src/driver/epoll/datagrams.rs",
+    "net/uring/src/driver/epoll/poller.rs",
+    "net/uring/src/loan.rs",
+    "net/uring/src/sys/clocks.rs",
+    "net/uring/src/sys/files.rs",
+    "net/uring/src/sys/resources.rs",
+    "net/uring/src/sys/sockets.rs",
     "net/uring/src/sys/machine.rs",
     "net/uring/src/sys/process.rs",
     "net/uring/src/queue.rs",

@@ -25,6 +25,7 @@ use std::str::FromStr;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SHARDS_MAX};
 use ringcache_protocol::options::{Binding, SessionOptions};
 use ringcache_protocol::tuning::Tuning;
+use ringcache_uring::driver::IoInterface;
 use ringcache_worker::options::{ClientOptions, WorkerOptions};
 use ringcache_worker::upstream::UpstreamOptions;
 
@@ -309,6 +310,14 @@ impl Config {
             self.reported.requests_per_turn = Unit::Things.read("-R", text, 1, message)?;
             self.sessions.requests_limit = self.reported.requests_per_turn;
         }
+        self.process.io = match flags.text("io") {
+            None | Some("auto") => None,
+            Some("uring") => Some(IoInterface::Uring),
+            Some("epoll") => Some(IoInterface::Epoll),
+            Some(other) => {
+                return Err(usage(format!("--io takes auto, uring or epoll, not {other:?}")));
+            }
+        };
         if let Some(text) = flags.text("spin-us") {
             let message = format!("Spinning before sleep takes 0 to {SPIN_US_MAX} microseconds");
             self.clients.spin_us = number("--spin-us", text, 0, SPIN_US_MAX, &message)?;

@@ -80,6 +80,8 @@ pub const HANDSHAKES_MAX: usize = 4096;
 
 /// Bytes of records that a worker returns for a backup in one step.
 pub const BACKUP_STEP_BYTES: usize = 64 * 1024;
+/// Bytes of a backup that are written at once.
+pub const BACKUP_EXTENT_BYTES: usize = 1 << 20;
 /// Bytes of a backup that may be in the page cache before they are synced.
 pub const BACKUP_UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of blocks that are stored uncompressed after blocks that did not compress well.

@@ -30,7 +30,7 @@ pub use command::{CommandContext, Flow, KeyList, Login, WriteProgress};
 
 /// The worker's state that is borrowed for one call into a session.
 pub struct SessionContext<'a> {
-    /// This worker's shard, the only one that it writes.
+    /// This worker's shard.
     pub shard: &'a mut Shard,
     /// Reads all shards.
     pub reader: &'a Reader,
@@ -69,6 +69,12 @@ pub trait ShardOutbox {
         is_observed: bool,
     );
 
+    /// Executes the write on `shard` at once, if that is possible without its worker. `None`:
+    /// nothing has changed, and the write must be sent.
+    fn write_directly(&mut self, _: ShardId, _: &Write<'_>, _: Now) -> Option<Outcome> {
+        None
+    }
+
     /// Sends a step of a dump to the worker of `shard`, which returns it through
     /// `Session::handle_step`.
     fn send_step(&mut self, shard: ShardId, session_id: SessionId, step: Box<DumpStep>);
@@ -91,7 +97,7 @@ pub trait WriteGate {
 
 /// The result of [`SessionContext::write_to`].
 pub enum WriteDispatch {
-    /// Executed on this worker's shard.
+    /// Executed by this worker.
     Done(Outcome),
     /// Sent to another worker, or waiting for replicas; `Session::handle_outcome` gets the outcome.
     /// Outcomes of writes to one shard keep the order of the writes.
@@ -155,6 +161,12 @@ impl<'a> SessionContext<'a> {
             } else {
                 self.write_guarded(write)
             };
+        }
+        // Only its owner reports the evictions of a shard to watchers.
+        if self.shared.observers.wanted() == Streams(0)
+            && let Some(outcome) = self.outbox.write_directly(owner, write, self.now)
+        {
+            return WriteDispatch::Done(outcome);
         }
         self.outbox.send_write(owner, self.session_id, write, is_observed);
         WriteDispatch::Pending(owner)

@@ -1,5 +1,5 @@
-//! The interface to the kernel: io_uring rings, sockets, system calls, and the queue between two
-//! workers.
+//! The interface to the kernel: io_uring, epoll, sockets, system calls, and the means by which two
+//! workers exchange data.
 //!
 //! All unsafe code of a node is here or in the engine. This crate provides mechanisms only: its
 //! callers decide what to send, when to receive and when to sleep. Start reading at [`driver`].
@@ -10,8 +10,9 @@
 //! limits connection    buffer sizes, and the ids of connections
 //! sys                  system calls outside of the ring
 //! queue sleep_flag     lock-free messages between two workers, without lost wake-ups
-//! wakers               waking a worker that sleeps in its ring
-//! driver               the ring of a worker: requests in, completions out
+//! loan                 using a value of another worker while that one sleeps
+//! wakers               waking a worker that sleeps in the kernel
+//! driver               the socket I/O of a worker: requests in, completions out
 //! client_ring          the ring of the load generator, independent of the driver
 //! ```
 
@@ -19,18 +20,22 @@ pub mod client_ring;
 pub mod connection;
 pub mod driver;
 pub mod limits;
+pub mod loan;
 pub mod queue;
 pub mod sleep_flag;
 pub mod sys;
 pub mod wakers;
 
-/// The synchronization primitives of the queue and the sleep flag. `tests/mesh_model.rs` replaces
-/// them with loom's.
+/// The synchronization primitives of the queue, the sleep flag and loans. `tests/mesh_model.rs`
+/// replaces them with loom's.
 mod sync {
-    pub use std::sync::Arc;
     pub use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+    pub use std::sync::{Arc, Condvar, Mutex};
 
     pub use crossbeam_utils::CachePadded;
+
+    /// How often a thread polls before it sleeps: for a few microseconds.
+    pub const SPINS: usize = 200;
 
     /// The standard cell with loom's interface.
     pub struct UnsafeCell<T>(std::cell::UnsafeCell<T>);

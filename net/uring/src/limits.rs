@@ -1,6 +1,7 @@
-//! The queue lengths and buffer sizes of a worker's ring.
+//! The queue lengths and buffer sizes of a worker's driver.
 
-/// Length of the submission queue: the maximum number of requests per system call.
+/// Length of the submission queue: the maximum number of requests per system call. Under epoll,
+/// the maximum number of events per call.
 pub const SUBMISSIONS_MAX: u32 = 512;
 
 /// Length of the completion queue. The kernel buffers completions that do not fit.
@@ -17,6 +18,12 @@ pub const RECEIVE_BUFFERS_MIN: u16 = 16;
 
 /// Maximum number of `iovec`s in one send; `UIO_MAXIOV` of the kernel is 1024.
 pub const SEND_PIECES_MAX: usize = 64;
+
+/// Lists of `iovec`s that a ring keeps for its next sends.
+pub const SPARE_GATHER_LISTS_MAX: usize = 64;
+
+/// Buffers that one multishot receive fills per submission under epoll.
+pub const MULTISHOT_READS_MAX: usize = 16;
 
 /// Sizes of zero-copy sends. Below the minimum, copying is cheaper than pinning the pages. The
 /// maximum exists because pinned pages count towards the limit for locked memory, which is usually

@@ -5,16 +5,20 @@
 //! [`ClientInfo`].
 
 use std::os::fd::RawFd;
-use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crossbeam_utils::CachePadded;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys::{self, SocketEnd};
 
+use crate::endpoint::Endpoint;
+
 /// All connections and listeners of a node.
 pub struct Clients {
     workers: Box<[CachePadded<WorkerClients>]>,
+    /// Only this many workers get connections.
+    cores: AtomicUsize,
     listeners: Mutex<Vec<RawFd>>,
     /// The worker and the descriptor of each UDP socket.
     datagram_sockets: Mutex<Vec<(u16, RawFd)>>,
@@ -94,7 +98,8 @@ impl Clients {
     /// Creates an empty list for a node with `workers` workers.
     pub fn new(workers: u16) -> Self {
         let workers = (0..workers).map(|_| CachePadded::new(WorkerClients::default())).collect();
-        Self { workers, listeners: Mutex::default(), datagram_sockets: Mutex::default() }
+        let cores = AtomicUsize::new(usize::MAX);
+        Self { workers, cores, listeners: Mutex::default(), datagram_sockets: Mutex::default() }
     }
 
     /// Returns the number of connections of the whole node.
@@ -102,9 +107,16 @@ impl Clients {
         self.workers.iter().map(|worker| worker.count.load(Ordering::Relaxed)).sum()
     }
 
+    /// Sets the number of cores that the process may use; 0 if that is unknown. Further workers get
+    /// no new connections: they would only take turns on the same cores, with smaller batches.
+    pub fn set_cores(&self, cores: usize) {
+        self.cores.store(if cores == 0 { usize::MAX } else { cores }, Ordering::Relaxed);
+    }
+
     /// Assigns a new connection to the worker with the fewest connections, and returns that worker.
     pub fn assign(&self) -> u16 {
-        let counts = self.workers.iter().map(|worker| worker.count.load(Ordering::Relaxed));
+        let serving = self.workers.iter().take(self.cores.load(Ordering::Relaxed));
+        let counts = serving.map(|worker| worker.count.load(Ordering::Relaxed));
         let (worker, _) =
             counts.enumerate().min_by_key(|(_, count)| *count).expect("a node has a worker");
         self.workers[worker].count.fetch_add(1, Ordering::Relaxed);
@@ -141,7 +153,7 @@ impl Clients {
 
     /// Returns the descriptor of a connection, or of the worker's UDP socket; 0 if there is none.
     pub fn socket(&self, worker: u16, connection_id: ConnectionId) -> RawFd {
-        if connection_id.datagram_index().is_some() {
+        if matches!(Endpoint::of(connection_id), Endpoint::Datagram(_)) {
             let sockets =
                 self.datagram_sockets.lock().expect("no thread panics while it holds the lock");
             return sockets
@@ -288,5 +300,14 @@ mod tests {
         assert_eq!(clients.count(), 30);
         clients.unassign(1);
         assert_eq!(clients.assign(), 1);
+    }
+
+    #[test]
+    fn connections_gather_on_as_many_workers_as_there_are_cores() {
+        let clients = Clients::new(4);
+        clients.set_cores(2);
+        assert_eq!([(); 4].map(|()| clients.assign()), [0, 1, 0, 1]);
+        clients.set_cores(8);
+        assert_eq!([(); 4].map(|()| clients.assign()), [2, 3, 2, 3]);
     }
 }

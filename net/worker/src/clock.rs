@@ -10,6 +10,7 @@
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use ringcache_engine::checksum::crc32c;
 use ringcache_engine::{Now, STEADY_EPOCH_SECONDS, WALL_SECONDS_MIN};
 use ringcache_uring::sys;
 
@@ -159,7 +160,7 @@ impl Clock {
         for word in [steady, time.unix, time.monotonic, boot_id()] {
             bytes.extend_from_slice(&word.to_le_bytes());
         }
-        bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
+        bytes.extend_from_slice(&crc32c(&bytes).to_le_bytes());
         bytes
     }
 
@@ -169,7 +170,7 @@ impl Clock {
     pub fn resume<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
         let Some((saved, rest)) = bytes.split_at_checked(SAVED_BYTES) else { return bytes };
         let (fields, crc) = saved.split_at(SAVED_BYTES - 4);
-        if !fields.starts_with(&SAVED_MAGIC) || crc32c::crc32c(fields).to_le_bytes() != crc {
+        if !fields.starts_with(&SAVED_MAGIC) || crc32c(fields).to_le_bytes() != crc {
             return bytes;
         }
         let word =
@@ -185,11 +186,6 @@ impl Clock {
         let offset = continued.cast_signed() - time.monotonic.cast_signed();
         self.steady_offset.store(offset, Ordering::Relaxed);
         rest
-    }
-
-    /// Whether `debugtime` can change the clocks.
-    pub fn is_debug(&self) -> bool {
-        self.debug.is_some()
     }
 
     /// Stops both clocks; they can still be moved.
@@ -232,7 +228,7 @@ fn read(debug: Option<&DebugClock>) -> SystemTime {
 /// Identifies the current boot of the system; 0 if it is unknown.
 fn boot_id() -> u64 {
     let id = std::fs::read("/proc/sys/kernel/random/boot_id");
-    id.map_or(0, |id| u64::from(crc32c::crc32c(&id)))
+    id.map_or(0, |id| u64::from(crc32c(&id)))
 }
 
 impl DebugClock {

@@ -89,6 +89,8 @@ counters! {
     zero_copy_bytes,
     /// Writes sent to other workers, and their batches.
     mesh_writes,
+    /// Writes to the shard of a sleeping worker.
+    borrowed_writes,
     mesh_batches,
     /// Commands sent to other nodes of the cluster, those that were sent again, and those that
     /// failed; and commands executed for other nodes.

@@ -1,14 +1,14 @@
 //! The worker threads of a Ringcache node, which serve all requests of clients.
 //!
-//! A [`Worker`](worker::Worker) connects one io_uring ring to sessions, replication links and its
+//! A [`Worker`](worker::Worker) connects one driver to sessions, replication links and its
 //! shard: socket -> session -> shard -> session -> socket. This crate starts no threads and binds
 //! no ports. `net/node` does that, and reaches a running worker through [`tasks`].
 //!
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!
 //! ```text
-//! limits options identity            constants, options and random IDs
-//! channel mesh tasks                 queues between workers, and from other threads
+//! limits options identity endpoint   constants, options and IDs
+//! mesh tasks                         queues between workers, and from other threads
 //! clock allowance backup_state       the time, limits of UDP replies, positions of backups
 //! counters clients traffic           data for `stats` and for monitoring
 //! tls                                encryption of byte buffers
@@ -22,10 +22,10 @@
 
 pub mod allowance;
 pub mod backup_state;
-pub mod channel;
 pub mod clients;
 pub mod clock;
 pub mod counters;
+pub mod endpoint;
 pub mod forwarding;
 pub mod identity;
 pub mod limits;

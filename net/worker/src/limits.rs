@@ -94,6 +94,8 @@ pub const MESH_BATCH_BYTES: usize = 64 * 1024;
 pub const MESH_BATCH_WRITES: usize = 256;
 /// Messages that a mesh queue holds.
 pub const MESH_QUEUE_MESSAGES: usize = 64;
+/// A worker that has used more of a core than this in the last second does not lend its shard.
+pub const BUSY_PERCENT: u32 = 80;
 /// Bytes of empty batches that a worker keeps: what it can receive in one turn.
 pub const MESH_SPARE_BYTES_MAX: usize = 1 << 20;
 

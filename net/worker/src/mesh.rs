@@ -10,18 +10,21 @@
 //! deadlock.
 
 pub mod batch;
+pub mod loans;
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use ringcache_engine::{ShardId, Write};
+use ringcache_engine::{Now, Outcome, Shard, ShardId, Write};
 use ringcache_uring::connection::ConnectionId;
+use ringcache_uring::loan::Lender;
 use ringcache_uring::queue::{self, Consumer, Producer};
 use ringcache_uring::wakers::Wakers;
 
 use crate::limits::{MESH_QUEUE_MESSAGES, MESH_SPARE_BYTES_MAX};
 use batch::WriteBatch;
+use loans::BorrowedShards;
 
 const NO_OWN_QUEUE: &str = "a worker has no queue to itself";
 
@@ -41,6 +44,8 @@ pub struct MeshEnd<M> {
     pub outbox: Outbox<M>,
     /// Receives from other workers.
     pub inbox: Inbox<M>,
+    /// Lends the worker's shard to the others.
+    pub lender: Lender<Shard>,
 }
 
 /// Creates the mesh of `workers` workers: the queue ends of each worker, in order, and the wakers
@@ -60,15 +65,22 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
             sources[usize::from(receiver)].push(is_pair.then_some(consumer));
         }
     }
-    let ends = lanes.into_iter().zip(sources).map(|(lanes, sources)| MeshEnd {
-        outbox: Outbox {
-            lanes: lanes.into(),
-            spare: SpareBatches::default(),
-            batches_sent: 0,
-            writes_sent: 0,
-        },
-        inbox: Inbox { deferred: sources.iter().map(|_| None).collect(), sources: sources.into() },
+    let lenders: Vec<_> = (0..workers).map(|_| Lender::new()).collect();
+    let borrowed = |_| BorrowedShards::new(lenders.iter().map(Lender::borrower).collect());
+    let outbox = |(lanes, borrowed): (Vec<_>, _)| Outbox {
+        lanes: lanes.into(),
+        spare: SpareBatches::default(),
+        borrowed,
+        batches_sent: 0,
+        writes_sent: 0,
+    };
+    let outboxes: Vec<_> = lanes.into_iter().zip((0..workers).map(borrowed)).map(outbox).collect();
+    let inboxes = sources.into_iter().map(|sources| Inbox {
+        deferred: sources.iter().map(|_| None).collect(),
+        sources: sources.into(),
     });
+    let parts = outboxes.into_iter().zip(inboxes).zip(lenders);
+    let ends = parts.map(|((outbox, inbox), lender)| MeshEnd { outbox, inbox, lender });
     Ok((ends.collect(), wakers))
 }
 
@@ -78,6 +90,8 @@ pub struct Outbox<M> {
     /// Indexed by worker; `None` for the worker itself.
     lanes: Box<[Option<Lane<M>>]>,
     spare: SpareBatches,
+    /// The shards of sleeping workers, which need no message.
+    pub borrowed: BorrowedShards,
     batches_sent: u64,
     writes_sent: u64,
 }
@@ -121,6 +135,12 @@ impl<M> Lane<M> {
         Self { producer, filling: None, unsent: VecDeque::new(), batches_in_flight: 0 }
     }
 
+    /// Whether no message is unsent and every batch has been returned.
+    #[inline]
+    fn is_idle(&self) -> bool {
+        self.filling.is_none() && self.unsent.is_empty() && self.batches_in_flight == 0
+    }
+
     /// Moves unsent messages into the queue. Returns whether the receiver has a new message.
     fn flush(&mut self) -> bool {
         let mut pushed = false;
@@ -153,6 +173,18 @@ impl<M> Outbox<M> {
         if batch.is_full() {
             self.finish_batch(shard.0);
         }
+    }
+
+    /// Executes a write on a shard that its owner has lent. Returns `None` if it must be pushed
+    /// instead. That is also so while earlier writes are on their way, which it must not overtake.
+    #[inline]
+    pub fn write_if_lent(
+        &mut self,
+        shard: ShardId,
+        write: &Write<'_>,
+        now: Now,
+    ) -> Option<Outcome> {
+        if self.lane(shard.0).is_idle() { self.borrowed.write(shard, write, now) } else { None }
     }
 
     /// Sends any other message to `worker`, after all earlier messages to it.
@@ -194,9 +226,7 @@ impl<M> Outbox<M> {
 
     /// Whether no message is unsent and every batch has been returned.
     pub fn is_idle(&self) -> bool {
-        self.lanes.iter().flatten().all(|lane| {
-            lane.filling.is_none() && lane.unsent.is_empty() && lane.batches_in_flight == 0
-        })
+        self.lanes.iter().flatten().all(Lane::is_idle)
     }
 
     /// Number of writes and batches sent since the last call.

@@ -14,6 +14,7 @@
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, Thread};
 
@@ -22,8 +23,6 @@ use ringcache_engine::{Now, Reader, Shard};
 use ringcache_replication::verify::VerifyError;
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
-
-use crate::channel;
 
 /// The state that a task can access while it runs on a worker.
 pub struct ShardContext<'a> {
@@ -63,7 +62,7 @@ pub struct WorkerSender<T> {
 pub type TaskSender = WorkerSender<Task>;
 
 struct QueueEnd<T> {
-    sender: channel::Sender<T>,
+    sender: mpsc::Sender<T>,
     waiting: Arc<QueueLength>,
 }
 
@@ -73,7 +72,7 @@ type QueueLength = CachePadded<AtomicUsize>;
 
 /// The values that other threads have sent to one worker, in order.
 pub struct WorkerQueue<T> {
-    receiver: channel::Receiver<T>,
+    receiver: mpsc::Receiver<T>,
     waiting: Arc<QueueLength>,
 }
 
@@ -81,7 +80,7 @@ pub struct WorkerQueue<T> {
 pub fn queues<T>(workers: u16, wakers: Arc<Wakers>) -> (WorkerSender<T>, Vec<WorkerQueue<T>>) {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..workers)
         .map(|_| {
-            let (sender, receiver) = channel::unbounded();
+            let (sender, receiver) = mpsc::channel();
             let waiting = Arc::new(QueueLength::default());
             (QueueEnd { sender, waiting: Arc::clone(&waiting) }, WorkerQueue { receiver, waiting })
         })

@@ -16,13 +16,13 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicBool;
+use std::sync::mpsc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ringcache_engine::{KeyHash, Op};
 use ringcache_protocol::fetch::{FetchRequest, Upstream};
 
-use crate::channel;
 use crate::limits::WARM_TIMEOUT_DEFAULT;
 
 pub mod client;
@@ -70,12 +70,12 @@ pub struct UpstreamState {
     /// Whether reading from the upstream has ended, because every key counts as written.
     has_ended: Arc<AtomicBool>,
     /// Reports lost connections to the thread that connects.
-    lost: OnceLock<channel::Sender<LostConnection>>,
+    lost: OnceLock<mpsc::Sender<LostConnection>>,
 }
 
 impl UpstreamState {
     /// Sets the channel on which lost connections are reported. Panics if it is already set.
-    pub fn listen(&self, lost: channel::Sender<LostConnection>) {
+    pub fn listen(&self, lost: mpsc::Sender<LostConnection>) {
         self.lost.set(lost).expect("a node is started once");
     }
 

@@ -1,198 +1,138 @@
-//! One worker thread: its shard, its io_uring ring, its connections, and the event loop.
+//! One worker thread and its event loop.
 //!
-//! A turn takes all completions and messages, passes them to sessions, starts at most one send per
-//! connection and ends with one system call, which also sleeps if no work is left. `Worker::turn`
-//! lists the steps; each file in `worker/` implements some of them.
+//! A turn takes all completions and messages, passes each to the part of the worker that it is for,
+//! and ends with a call into the kernel, which also sleeps if no work is left. `Worker::turn` lists
+//! the steps. Each part is a type in `worker/`, with `has_work` and `next_timeout` if it has work
+//! that no event announces.
 
 mod accepting;
-mod connections;
 mod datagrams;
-mod fairness;
 mod forwarding;
 pub mod handshakes;
-mod latency;
+mod host;
 mod links;
 mod local;
-mod memory;
+mod lookahead;
 pub mod message;
 mod observing;
 mod peer_connection;
-mod sending;
 mod serving;
 mod sleeping;
 mod spin;
+mod start;
 mod stopping;
 mod table;
 mod tasks;
-mod tls;
-mod uploads;
 mod upstream;
 mod writes;
 
 use std::collections::VecDeque;
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{KeyHash, Reader, Shard, ShardId};
-use ringcache_protocol::node_control::NodeControl;
-use ringcache_protocol::observe::events::CloseReason;
-use ringcache_protocol::wire::peek;
-use ringcache_uring::driver::{Completion, Driver, Received, UnsupportedMachine};
-use ringcache_uring::wakers::Wakers;
+use ringcache_engine::{Outcome, Shard, ShardId};
+use ringcache_protocol::fetch::FetchRequest;
+use ringcache_protocol::session::Session;
+use ringcache_replication::log_receiver::shard_job::LinkId;
+use ringcache_uring::connection::ConnectionId;
+use ringcache_uring::driver::{Completion, Driver, Outgoing, Received, Wait};
 
-use crate::limits::MESH_QUEUE_MESSAGES;
+use crate::endpoint::Endpoint;
+use crate::limits::{MESH_QUEUE_MESSAGES, TASKS_PER_TURN};
 use crate::mesh::Message;
-use crate::shared::WorkerShared;
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
-use connections::{Connections, SpareOutputs};
 use datagrams::DatagramServer;
-use fairness::Schedule;
-use forwarding::Forwarding;
-use handshakes::HandshakeQueue;
-use latency::LatencySampler;
+use forwarding::{ForwardHost, Forwarding};
+use host::{Host, host};
 use links::Links;
 use local::Local;
-use memory::MemoryAccount;
-use message::{WorkerInbox, WorkerMeshEnd, WorkerMessage};
-use spin::Spin;
+use message::{WorkerInbox, WorkerMessage, WorkerRequest};
+use serving::ClientServer;
+use sleeping::Sleeper;
+pub use start::{WorkerInit, WorkerIo};
 use stopping::Shutdown;
 pub use tasks::ThreadQueues;
 use upstream::WorkerUpstream;
+use writes::PendingOutcome;
 
-/// How far the kernel's coarse clock may lag behind the exact time, in milliseconds.
-const CLOCK_STEP_MILLIS: u64 = 5;
-/// The index bucket of a read is prefetched this many completions in advance.
-const BUCKET_PREFETCH_DISTANCE: usize = 8;
-/// The record of a read is prefetched this many completions in advance.
-const RECORD_PREFETCH_DISTANCE: usize = 4;
+/// Longest sleep while a message waits for space in the queue to another worker.
+const FULL_MESH_PAUSE: Duration = Duration::from_micros(100);
+/// Longest sleep while a shard has maintenance work left.
+const MAINTENANCE_PAUSE: Duration = Duration::from_millis(1);
+/// Longest sleep during a shutdown, or while accepting is paused. No event signals their end.
+const STATE_CHECK_PAUSE: Duration = Duration::from_millis(10);
+/// Shortest sleep before a timeout.
+const TIMEOUT_PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// The parts of a worker that the starting thread creates; the worker's own thread adds the ring.
-pub struct WorkerInit {
-    /// State that all workers share.
-    pub shared: Arc<WorkerShared>,
-    /// Executes the commands that concern the whole node, such as `stats` and `shutdown`.
-    pub control: Arc<dyn NodeControl + Send + Sync>,
-    /// The worker's shard. The worker has the same number.
-    pub shard: Shard,
-    /// Reads all shards.
-    pub reader: Reader,
-    /// The worker's queues to and from other workers.
-    pub mesh: WorkerMeshEnd,
-    /// Wakes other workers.
-    pub wakers: Arc<Wakers>,
-    /// Sockets to accept connections on; only worker 0 has any.
-    pub listeners: Vec<Listener>,
-    /// Queue to the handshake thread, for accepted connections with TLS.
-    pub handshake_queue: Option<HandshakeQueue>,
-    /// Work from other threads.
-    pub queues: ThreadQueues,
-}
+/// Only a part of the worker that exists has sockets and sessions, and gets messages.
+const PART: &str = "the node was started with this part";
 
-/// An io_uring ring, and the UDP sockets that it receives from.
-pub struct WorkerRing {
-    driver: Driver,
-    datagrams: Option<Box<DatagramServer>>,
-}
-
-/// A worker: call [`Worker::prepare`] and [`Worker::new`] on its own thread, then [`Worker::run`]
-/// until the node stops.
+/// A worker: call [`Worker::new`] on the thread of its [`WorkerIo`], then [`Worker::run`].
 pub struct Worker {
     local: Local,
-
-    // Sources of work.
     driver: Driver,
-    /// Completions taken from the ring but not yet handled.
+    /// Completions taken from the driver but not yet handled.
     completions: VecDeque<Completion>,
     inbox: WorkerInbox,
     queues: ThreadQueues,
-    wakers: Arc<Wakers>,
-
-    // Clients.
+    sleeper: Sleeper,
+    clients: ClientServer,
+    /// The listeners, on worker 0.
     acceptor: Option<Acceptor>,
-    connections: Connections,
-    schedule: Schedule,
-    spare: SpareOutputs,
-    memory: MemoryAccount,
-    latency: LatencySampler,
     /// The UDP sockets, with `-U`.
     datagrams: Option<Box<DatagramServer>>,
-
-    // Other servers.
     /// Replication links, if the node replicates.
     links: Option<Box<Links>>,
     /// The connection to the upstream, with `--warm-from`.
     upstream: Option<Box<WorkerUpstream>>,
-    /// The connections for forwarded commands, with `--cluster`.
+    /// Forwarded commands, with `--cluster`.
     forwarding: Option<Box<Forwarding>>,
-
-    /// Busy polling before sleep (`--spin-us`).
-    spin: Spin,
     /// The second in which `run_periodic` last ran.
     periodic_second: u32,
     shutdown: Option<Shutdown>,
 }
 
 impl Worker {
-    /// Starts receiving on the UDP sockets, if there are any. Call it on the worker's own thread.
-    ///
-    /// Errors: the kernel does not support receiving datagrams through the ring.
-    pub fn prepare(
-        mut driver: Driver,
-        datagram_sockets: Vec<OwnedFd>,
-    ) -> Result<WorkerRing, UnsupportedMachine> {
-        let mut datagrams = None;
-        if !datagram_sockets.is_empty() {
-            datagrams.insert(Box::new(DatagramServer::new(datagram_sockets))).poll(&mut driver)?;
-        }
-        Ok(WorkerRing { driver, datagrams })
-    }
-
-    /// Creates the worker. Call it on the thread that called [`Worker::prepare`].
-    pub fn new(init: WorkerInit, ring: WorkerRing) -> Self {
-        let number = init.shard.id().0;
-        let WorkerRing { driver, datagrams } = ring;
-        init.wakers.set_ring(number, driver.ring());
-        let options = init.shared.options.clients;
-        let spin = Spin::new(Duration::from_micros(u64::from(options.spin_us)));
-        let upstream = WorkerUpstream::of(&init.shared);
-        let links =
-            init.shared.replication.clone().map(|replication| Box::new(Links::new(replication)));
-        let local =
-            Local::new(init.shared, init.control, init.shard, init.reader, init.mesh.outbox);
-        let now = local.now;
+    /// Creates the worker.
+    pub fn new(init: WorkerInit, WorkerIo { driver, datagrams }: WorkerIo) -> Self {
+        let WorkerInit { shared, mesh, listeners, .. } = init;
+        let options = shared.options.clients;
+        let links = shared.replication.clone().map(|replication| Box::new(Links::new(replication)));
+        let upstream = WorkerUpstream::of(&shared);
+        // Links and the upstream must learn of every write, so the owner has to wake anyway.
+        let lends = links.is_none() && upstream.is_none() && shared.workers.len() > 1;
+        accepting::count_cores(&shared.clients);
+        let spin_time = Duration::from_micros(u64::from(options.spin_us));
+        let local = Local::new(shared, init.control, init.shard, init.reader, mesh.outbox);
         Self {
-            acceptor: (!init.listeners.is_empty())
-                .then(|| Acceptor::new(init.listeners, options, init.handshake_queue)),
+            driver,
+            completions: VecDeque::new(),
+            inbox: mesh.inbox,
             queues: init.queues,
-            forwarding: local.cluster.as_ref().map(|_| Box::default()),
-            local,
+            sleeper: Sleeper::new(init.wakers, spin_time, lends.then_some(mesh.lender)),
+            clients: ClientServer::default(),
+            acceptor: (!listeners.is_empty())
+                .then(|| Acceptor::new(listeners, options, init.handshake_queue)),
+            datagrams,
             links,
             upstream,
-            driver,
-            datagrams,
-            inbox: init.mesh.inbox,
-            wakers: init.wakers,
-            connections: Connections::default(),
-            spare: SpareOutputs::default(),
-            completions: VecDeque::new(),
-            schedule: Schedule::default(),
-            memory: MemoryAccount::default(),
-            latency: LatencySampler::new(),
-            spin,
-            periodic_second: now.seconds.0,
+            forwarding: local
+                .shared
+                .routing
+                .clone()
+                .map(|routing| Box::new(Forwarding::new(routing))),
+            periodic_second: local.now.seconds.0,
             shutdown: None,
+            local,
         }
     }
 
     /// Serves until the node has stopped, then returns the shard, which nothing accesses any more.
-    /// An idle worker sleeps in the system call of its ring, where a wake-up is cheapest.
     pub fn run(mut self) -> Shard {
         while !self.has_stopped() {
             self.turn();
-            self.latency.turn_began = Instant::now();
+            self.clients.note_turn_start(Instant::now());
         }
         self.local.shard
     }
@@ -203,105 +143,135 @@ impl Worker {
         if self.links.is_some() || self.upstream.is_some() {
             self.local.at = self.local.shared.began.elapsed();
         }
-        self.driver.take_completions(&mut self.completions, &self.wakers);
-        if let Some(cluster) = &mut self.local.cluster
-            && cluster.begin_turn(self.local.at)
-        {
-            self.drop_late_replies();
-        }
-        self.schedule.turn_work = 0;
-        self.check_memory();
+        self.driver.take_completions(&mut self.completions, &self.sleeper.wakers);
+        self.forward(Forwarding::begin_turn);
+        self.clients.begin_turn(host!(self));
         self.handle_messages();
         self.handle_completions();
-        self.resume_sessions();
-        self.resume_starving();
-        self.poll_acceptor();
-        self.accept_tls_connections();
+        self.clients.resume_waiting(host!(self));
+        self.accept_clients();
         self.run_tasks();
         self.run_periodic();
-        let now = self.local.now.unix_millis;
-        self.driver.set_alarm(|| Duration::from_millis(1000 - now % 1000 + CLOCK_STEP_MILLIS));
-        if self.forwarding.is_some() {
-            // Before the links, so that the writes of other nodes reach the replicas in this turn.
-            self.serve_forwarded();
-        }
-        if self.links.is_some() {
-            self.poll_links();
-        }
-        if self.upstream.is_some() {
-            self.poll_upstream();
-        }
-        if self.forwarding.is_some() {
-            self.poll_forwarding();
-        }
-        self.serve_observers();
-        self.start_sends();
-        self.drop_blocked_resumes();
-        let shard_has_work = self.local.shard.maintain(self.local.now);
-        if self.local.shard.is_memory_short() {
-            self.wake_others();
-        }
-        self.flush_outbox();
+        // Before the links, so that the writes of other nodes reach the replicas in this turn.
+        self.forward(Forwarding::serve);
+        self.poll_links();
+        self.poll_upstream();
+        self.forward(Forwarding::end_turn);
+        observing::publish_events(&mut self.local);
+        self.clients.end_turn(host!(self));
+        self.datagrams.iter_mut().for_each(|datagrams| datagrams.start_sends(&mut self.driver));
+        let needs_maintenance = self.local.maintain();
+        self.sleeper.send_messages(&mut self.local, &mut self.driver);
         self.local.reader.end_turn();
-        self.submit(shard_has_work);
+        if self.has_work() {
+            self.driver.submit(Wait::No);
+            self.links.iter_mut().for_each(|links| links.yield_core());
+        } else {
+            let wait = self.next_timeout(needs_maintenance).map_or(Wait::Alarm, Wait::UpTo);
+            self.sleeper.sleep(wait, &mut self.local, &mut self.inbox, &mut self.driver);
+        }
+    }
+
+    /// Runs a step of forwarding, if the node is in a cluster.
+    #[inline]
+    fn forward(&mut self, step: impl FnOnce(&mut Forwarding, &mut ForwardHost<'_>)) {
+        if let Self { forwarding: Some(forwarding), local, driver, clients, .. } = self {
+            step(forwarding, &mut ForwardHost { local, driver, clients });
+        }
     }
 
     fn handle_completions(&mut self) {
-        (0..BUCKET_PREFETCH_DISTANCE).for_each(|index| self.prefetch_bucket(index));
-        (0..RECORD_PREFETCH_DISTANCE).for_each(|index| self.prefetch_record(index));
-        while let Some(completion) = self.completions.pop_front() {
-            self.prefetch_bucket(BUCKET_PREFETCH_DISTANCE - 1);
-            self.prefetch_record(RECORD_PREFETCH_DISTANCE - 1);
-            match completion {
-                Completion::Received { connection_id, received, more } => {
-                    self.handle_received(connection_id, received, more)
+        while !self.completions.is_empty() {
+            for _ in 0..lookahead::prefetch(&self.completions, &self.driver, &self.local.reader) {
+                let completion = self.completions.pop_front().expect("it was counted");
+                self.handle_completion(completion);
+                if self.clients.has_replied_enough() {
+                    return;
                 }
-                Completion::ReceivedValue { connection_id, value } => {
-                    self.handle_value(connection_id, value)
-                }
-                Completion::Sent { connection_id, outgoing, result } => {
-                    self.handle_sent(connection_id, outgoing, result)
-                }
-                Completion::Datagram { socket, received, more } => {
-                    self.handle_datagram(socket, received, more)
-                }
-                Completion::DatagramSent { datagram, result } => {
-                    self.handle_datagram_sent(datagram, result)
-                }
-                Completion::Accepted { listener, socket } => self.handle_accepted(listener, socket),
-            }
-            if self.has_replied_enough() {
-                break;
             }
         }
     }
 
-    /// Prefetches the index bucket of the first key in the completion at `index`. Within a session
-    /// the cache misses of many reads overlap anyway; this overlaps those of several connections.
-    #[inline]
-    fn prefetch_bucket(&self, index: usize) {
-        if let Some(hash) = self.first_key(index) {
-            self.local.reader.prefetch_bucket(hash);
-        }
-    }
-
-    /// Prefetches the record of the first key in the completion at `index`.
-    #[inline]
-    fn prefetch_record(&self, index: usize) {
-        if let Some(hash) = self.first_key(index) {
-            self.local.reader.probe(self.local.reader.prefetch_bucket(hash), hash);
-        }
-    }
-
-    /// The first key that the completion at `index` requests, if it can be found without parsing
-    /// the command.
-    #[inline]
-    fn first_key(&self, index: usize) -> Option<KeyHash> {
-        match self.completions.get(index)? {
-            Completion::Received { received: Received::Bytes(chunk), .. } => {
-                peek::first_key(self.driver.bytes(chunk)).map(KeyHash::of)
+    fn handle_completion(&mut self, completion: Completion) {
+        match completion {
+            Completion::Received { connection_id, received, more } => {
+                self.handle_received(connection_id, received, more)
             }
-            _ => None,
+            Completion::ReceivedValue { connection_id, value } => {
+                self.clients.handle_value(connection_id, value, host!(self))
+            }
+            Completion::Sent { connection_id, outgoing, result } => {
+                self.handle_sent(connection_id, outgoing, result)
+            }
+            Completion::Datagram { socket, received, more } => {
+                let datagrams = self.datagrams.as_mut().expect(PART);
+                datagrams.handle_received(socket, received, more, host!(self));
+            }
+            Completion::DatagramSent { datagram, result } => {
+                let datagrams = self.datagrams.as_mut().expect(PART);
+                datagrams.handle_sent(datagram, result, &self.local, &mut self.driver);
+            }
+            Completion::Accepted { listener, socket } => {
+                let (clients, counters) = (&self.local.shared.clients, self.local.counters());
+                let acceptor = self.acceptor.as_mut().expect(PART);
+                let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
+                admitted.into_iter().for_each(|client| self.assign(client));
+            }
+        }
+    }
+
+    fn handle_received(&mut self, id: ConnectionId, received: Received, more: bool) {
+        let Self { local, driver, links, upstream, .. } = self;
+        match Endpoint::of(id) {
+            Endpoint::Client(_) => self.clients.handle_received(id, received, more, host!(self)),
+            Endpoint::Link(index) => {
+                let link = LinkId { index, generation: id.generation };
+                links.as_mut().expect(PART).handle_received(link, received, more, local, driver);
+            }
+            Endpoint::Upstream => {
+                upstream.as_mut().expect(PART).handle_received(received, more, local, driver);
+            }
+            Endpoint::Forward(_) => {
+                self.forward(|part, host| part.handle_received(id, received, more, host))
+            }
+            Endpoint::Datagram(_) | Endpoint::Relay(_) => unreachable!("they have no connection"),
+        }
+    }
+
+    fn handle_sent(&mut self, id: ConnectionId, sent: Box<Outgoing>, result: Result<usize, i32>) {
+        let Self { local, driver, links, upstream, .. } = self;
+        match Endpoint::of(id) {
+            Endpoint::Client(_) => self.clients.handle_sent(id, sent, result, host!(self)),
+            Endpoint::Link(index) => {
+                let link = LinkId { index, generation: id.generation };
+                links.as_mut().expect(PART).handle_sent(link, sent, result, local, driver);
+            }
+            Endpoint::Upstream => upstream.as_mut().expect(PART).handle_sent(sent, result, driver),
+            Endpoint::Forward(_) => {
+                self.forward(|part, host| part.handle_sent(id, sent, result, host.driver))
+            }
+            Endpoint::Datagram(_) | Endpoint::Relay(_) => unreachable!("they have no connection"),
+        }
+    }
+
+    /// Passes the outcome of a write to the session that sent it.
+    fn handle_outcome(&mut self, id: ConnectionId, shard: ShardId, outcome: &Outcome) {
+        match Endpoint::of(id) {
+            Endpoint::Client(_) => {
+                self.clients.resume(id, host!(self), |session, context, output| {
+                    session.handle_outcome(shard, outcome, context, output)
+                })
+            }
+            Endpoint::Datagram(index) => {
+                let datagrams = self.datagrams.as_mut().expect(PART);
+                datagrams.handle_outcome(index, id, shard, outcome, host!(self));
+            }
+            Endpoint::Relay(index) => {
+                self.forward(|part, host| part.handle_outcome(index, shard, outcome, host))
+            }
+            Endpoint::Link(_) | Endpoint::Upstream | Endpoint::Forward(_) => {
+                unreachable!("they have no session")
+            }
         }
     }
 
@@ -309,75 +279,218 @@ impl Worker {
     fn handle_messages(&mut self) {
         for worker in 0..self.inbox.workers() {
             for _ in 0..MESH_QUEUE_MESSAGES {
-                let Some(message) = self.inbox.take(worker) else { break };
-                self.handle_message(worker, message);
-                if self.inbox.has_deferred(worker) {
-                    break;
+                match self.inbox.take(worker) {
+                    None => break,
+                    Some(Message::Writes(batch)) => {
+                        if let Err(rest) = writes::execute_batch(&mut self.local, worker, batch) {
+                            self.inbox.put_back(worker, Message::Writes(rest));
+                            break;
+                        }
+                    }
+                    Some(Message::Outcomes(batch)) => {
+                        observing::note_executed(&self.local, &batch);
+                        for (connection_id, outcome) in batch.outcomes() {
+                            self.handle_outcome(connection_id, ShardId(worker), outcome);
+                        }
+                        self.local.outbox.recycle(worker, batch);
+                    }
+                    Some(Message::Other(message)) => self.handle_message(worker, message),
                 }
             }
         }
     }
 
-    fn handle_message(&mut self, worker: u16, message: Message<WorkerMessage>) {
+    fn handle_message(&mut self, worker: u16, message: WorkerMessage) {
+        let Self { local, driver, links, upstream, .. } = self;
         match message {
-            Message::Writes(batch) => self.handle_writes(worker, batch),
-            Message::Outcomes(batch) => {
-                self.note_executed(&batch);
-                for (connection_id, outcome) in batch.outcomes() {
-                    self.handle_outcome(connection_id, ShardId(worker), outcome);
-                }
-                self.local.outbox.recycle(worker, batch);
+            WorkerMessage::Dump(id, mut step) => {
+                step.run(&local.shard, local.now);
+                local.outbox.send(worker, WorkerMessage::Dumped(id, step));
             }
-            Message::Other(message) => self.handle_worker_message(worker, message),
+            WorkerMessage::Dumped(id, step) => {
+                self.clients.resume(id, host!(self), |session, context, output| {
+                    session.handle_step(step, context, output)
+                });
+            }
+            WorkerMessage::Link(message) => {
+                links.as_mut().expect(PART).handle_message(worker, message, local, driver);
+            }
+            WorkerMessage::Fetch(request) => {
+                upstream.as_mut().expect(PART).request((worker, request), local);
+            }
+            WorkerMessage::Fetched(request) => self.handle_fetched(&request),
+            WorkerMessage::Connection(socket, settings) => {
+                self.clients.open(socket, settings, host!(self))
+            }
+            WorkerMessage::WritesFinished(done) => drop(done),
         }
     }
 
-    /// Starts a requested shutdown. Once per second, publishes samples and closes idle connections.
+    fn handle_fetched(&mut self, request: &FetchRequest) {
+        let id = ConnectionId::from_bits(request.session_id.0);
+        self.clients.resume(id, host!(self), |session, context, output| {
+            session.handle_fetched(request, context, output)
+        });
+    }
+
+    /// Continues to accept connections, and opens those whose TLS handshakes are complete.
+    fn accept_clients(&mut self) {
+        if let Some(acceptor) = self.acceptor.as_mut().filter(|_| !self.local.is_stopping) {
+            let (clients, counters) = (&self.local.shared.clients, self.local.counters());
+            let admitted = acceptor.poll(&mut self.driver, clients, counters);
+            admitted.into_iter().for_each(|client| self.assign(client));
+        }
+        for connection in self.queues.tls_connections.iter().flat_map(|queue| queue.try_iter()) {
+            self.clients.open_encrypted(connection, host!(self));
+        }
+    }
+
+    /// Passes a new connection on, or opens it if it is for this worker.
+    fn assign(&mut self, client: AdmittedClient) {
+        if let Some(own) = self.acceptor.as_ref().expect(PART).pass_on(client, &mut self.local) {
+            self.clients.open(own.socket, own.settings, host!(self));
+        }
+    }
+
+    /// Handles up to `TASKS_PER_TURN` requests of other threads, and as many tasks.
+    fn run_tasks(&mut self) {
+        for _ in 0..TASKS_PER_TURN {
+            let Some(request) = self.queues.requests.take() else { break };
+            self.handle_request(request);
+        }
+        for _ in 0..TASKS_PER_TURN {
+            let Some(task) = self.queues.tasks.take() else { return };
+            self.local.outbox.borrowed.return_all();
+            let has_installs = self.links.as_ref().is_some_and(|links| links.has_jobs());
+            task(&mut self.local.shard_context(has_installs));
+        }
+    }
+
+    fn handle_request(&mut self, request: WorkerRequest) {
+        let Self { local, driver, links, upstream, forwarding, clients, .. } = self;
+        match request {
+            WorkerRequest::OpenLink(new) => links.as_mut().expect(PART).open(*new, local, driver),
+            WorkerRequest::CloseLinks { to_replicas, to_sources } => {
+                links.iter_mut().for_each(|links| links.close(to_replicas, to_sources));
+            }
+            WorkerRequest::ConnectUpstream(new) => {
+                upstream.as_mut().expect(PART).connect(new, driver)
+            }
+            WorkerRequest::OpenForwardLink(new) => {
+                self.forward(|part, host| part.open(*new, host.local, host.driver))
+            }
+            WorkerRequest::DialFailed(node) => {
+                self.forward(|part, host| part.handle_dial_failure(node, host.local.at))
+            }
+            WorkerRequest::FinishWrites(done) => {
+                forwarding.iter_mut().for_each(|forwarding| forwarding.cluster.update_routes());
+                for worker in local.other_workers() {
+                    local.outbox.send(worker, WorkerMessage::WritesFinished(done.clone()));
+                }
+            }
+            WorkerRequest::FindReads(slots, found) => {
+                let is_relayed = forwarding.iter().any(|part| part.has_pending_reads(slots));
+                if is_relayed || clients.has_pending_reads(slots) {
+                    // Fails if another worker was faster.
+                    let _ = found.send(());
+                }
+            }
+            WorkerRequest::Resume(id) => {
+                self.clients.resume(id, host!(self), Session::handle_resume)
+            }
+        }
+    }
+
+    /// Starts a requested shutdown, and does the work that is due once per second.
     fn run_periodic(&mut self) {
         if self.local.shared.stopping.load(Ordering::Relaxed) && self.shutdown.is_none() {
             self.start_shutdown();
         }
-        let seconds = self.local.now.seconds.0;
-        if std::mem::replace(&mut self.periodic_second, seconds) == seconds {
+        let now = self.local.now;
+        sleeping::wake_at_next_second(now, &mut self.driver);
+        if std::mem::replace(&mut self.periodic_second, now.seconds.0) == now.seconds.0 {
             return;
         }
+        self.local.outbox.borrowed.return_all();
         self.local.traffic.publish(&self.local.shared.traffic, self.local.number);
-        self.poll_datagrams();
-        self.latency.adapt();
-        let limit = self.local.shared.options.clients.idle_timeout_seconds;
-        if limit == 0 {
-            return;
+        self.sleeper.measure_load();
+        self.acceptor.iter().for_each(|_| accepting::count_cores(&self.local.shared.clients));
+        if let Some(datagrams) = &mut self.datagrams {
+            datagrams.keep_receiving(host!(self));
         }
-        for connection_id in self
-            .connections
-            .connection_ids(|c| c.client.idle_seconds(seconds) > limit && c.awaits_request())
+        self.clients.run_periodic(host!(self));
+    }
+
+    /// Runs the links, and sends the replies that replicas have acknowledged.
+    fn poll_links(&mut self) {
+        let Some(links) = &mut self.links else { return };
+        links.poll(&mut self.local, &mut self.driver);
+        while let Some(links) = &mut self.links
+            && let Some(reply) = links.next_reply(&mut self.local, &mut self.driver)
         {
-            self.local.counters().idle_kicks.add(1);
-            self.close(connection_id, CloseReason::IdleTimeout);
-        }
-    }
-
-    /// Wakes all other workers, because one of their shards may have to evict.
-    #[cold]
-    fn wake_others(&mut self) {
-        for worker in (0..self.inbox.workers()).filter(|worker| *worker != self.local.number) {
-            if self.wakers.sleep_flag(worker).must_wake() {
-                self.driver.wake(worker, &self.wakers);
+            match reply {
+                PendingOutcome::Session(id, outcome) => {
+                    self.handle_outcome(id, ShardId(self.local.number), &outcome);
+                }
+                PendingOutcome::Batch(worker, batch) => {
+                    self.local.outbox.return_batch(worker, batch)
+                }
             }
         }
     }
 
-    fn flush_outbox(&mut self) {
-        let (driver, wakers) = (&mut self.driver, &self.wakers);
-        self.local.outbox.flush(|worker| {
-            if wakers.sleep_flag(worker).must_wake() {
-                driver.wake(worker, wakers);
-            }
-        });
-        let (writes, batches) = self.local.outbox.take_counts();
-        if batches > 0 {
-            self.local.counters().mesh_writes.add(writes);
-            self.local.counters().mesh_batches.add(batches);
-        }
+    fn poll_upstream(&mut self) {
+        let Some(upstream) = &mut self.upstream else { return };
+        upstream.poll(&mut self.local).iter().for_each(|(_, request)| self.handle_fetched(request));
+        self.upstream.as_mut().expect(PART).end_turn(&mut self.local, &mut self.driver);
+    }
+
+    /// Whether work is left that does not wait for an event.
+    fn has_work(&self) -> bool {
+        !self.completions.is_empty()
+            || self.clients.has_work()
+            || self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_work())
+            || self.links.as_ref().is_some_and(|links| links.has_work())
+            || self.upstream.as_ref().is_some_and(|upstream| upstream.has_work())
+            || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_work())
+            || self.queues.has_work()
+    }
+
+    /// The time until the earliest check that no event triggers; `None` if there is none.
+    fn next_timeout(&self, needs_maintenance: bool) -> Option<Duration> {
+        let (at, at_least) = (self.local.at, |timeout: Duration| timeout.max(TIMEOUT_PAUSE_MIN));
+        let waits_for_state =
+            self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
+        let timeouts = [
+            self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE),
+            needs_maintenance.then_some(MAINTENANCE_PAUSE),
+            waits_for_state.then_some(STATE_CHECK_PAUSE),
+            self.clients.next_timeout(),
+            self.local.gate.writes.next_timeout(at).map(at_least),
+            self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)).map(at_least),
+            self.forwarding.as_ref().and_then(|part| part.next_timeout(at)).map(at_least),
+        ];
+        timeouts.into_iter().flatten().min()
+    }
+
+    /// Stops accepting connections and requests.
+    fn start_shutdown(&mut self) {
+        (self.shutdown, self.local.is_stopping) = (Some(Shutdown::begin()), true);
+        // Setting `stopping` does not always wake the other workers.
+        self.sleeper.wakers.wake_all();
+        let Self { local, driver, acceptor, datagrams, links, .. } = self;
+        acceptor.iter_mut().for_each(|acceptor| acceptor.close(driver, &local.shared.clients));
+        datagrams.iter().for_each(|datagrams| datagrams.stop(driver));
+        links.iter_mut().for_each(|links| links.start_shutdown(local, driver));
+        self.clients.end_all(host!(self));
+    }
+
+    fn has_stopped(&mut self) -> bool {
+        let Some(shutdown) = &mut self.shutdown else { return false };
+        let is_drained = self.clients.is_empty()
+            && self.datagrams.as_ref().is_none_or(|datagrams| datagrams.is_drained())
+            && self.local.outbox.is_idle();
+        let has_replicated = self.links.as_ref().is_none_or(|links| links.may_stop());
+        shutdown.is_over(&self.local.shared, is_drained, has_replicated)
     }
 }

@@ -147,6 +147,7 @@ impl AdminContext {
             backups: &shared.backups,
             clock: &shared.clock,
             logs_changes: self.logs_changes,
+            io: self.io,
             replicates: shared.replication.is_some(),
         }
     }

@@ -44,6 +44,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ProgressLine};
+use ringcache_uring::driver::IoInterface;
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{Stopped, TaskSender};
@@ -84,6 +85,8 @@ pub struct AdminContext {
     pub socket: AdminSocket,
     /// Whether the log keeps all changes that an incremental backup needs.
     pub logs_changes: bool,
+    /// The kernel's interface that the node uses.
+    pub io: IoInterface,
     /// Sends tasks to the workers.
     pub tasks: TaskSender,
     /// The replication commands, if the node replicates.

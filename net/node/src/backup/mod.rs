@@ -2,13 +2,15 @@
 //! number of workers.
 //!
 //! - `format`: encodes and decodes the file format; from `net/backup`.
-//! - `take` and `writer`: create a backup.
+//! - `take` and `writer`: create a backup; `output` and `direct` get it to the disk.
 //! - `file`: checks a backup.
 //! - `restore`: restores its records.
 //! - `caveats`: what a restore cannot do in a node with later changes.
 
 pub mod caveats;
+mod direct;
 pub mod file;
+mod output;
 pub mod restore;
 pub mod take;
 pub mod writer;

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::thread;
 use std::time::Duration;
 
@@ -13,7 +14,6 @@ use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     BackupTimes, Expiry, InstallOutcome, Now, RecordHead, RecordKind, Seconds, Shard,
 };
-use ringcache_worker::channel::{self, Receiver, RecvTimeoutError, SyncSender};
 use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
 use serde_json::{Value, json};
@@ -160,7 +160,7 @@ pub fn into_shards(
         let (senders, owners): (Vec<_>, Vec<_>) = shards
             .iter_mut()
             .map(|shard| {
-                let (sender, batches) = channel::bounded::<Batch>(RESTORE_BATCHES_AHEAD);
+                let (sender, batches) = mpsc::sync_channel::<Batch>(RESTORE_BATCHES_AHEAD);
                 let thread = thread::Builder::new().name(format!("restore-{}", shard.id().0));
                 let own = move || {
                     let mut counts = RestoreCounts::default();

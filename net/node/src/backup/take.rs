@@ -17,6 +17,7 @@ use ringcache_engine::{
     Engine, LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, head_to_unix_time,
     records_to_unix_time,
 };
+use ringcache_uring::driver::IoInterface;
 use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity;
@@ -43,6 +44,8 @@ pub struct BackupSource<'a> {
     pub logs_changes: bool,
     /// Whether replicas read the log too.
     pub replicates: bool,
+    /// With io_uring, the file is written with direct I/O.
+    pub io: IoInterface,
 }
 
 /// The request for a backup.
@@ -82,8 +85,9 @@ pub fn take(
     let permit = source.backups.begin().ok_or(BackupError::Busy)?;
     let plan = Plan::make(request, source)?;
     let at = BackupError::at(&request.path);
-    let writer = BackupWriter::create(&request.path, plan.header.clone(), request.compresses)
-        .map_err(&at)?;
+    let writer =
+        BackupWriter::create(&request.path, plan.header.clone(), request.compresses, source.io)
+            .map_err(&at)?;
     let mut backup = RunningBackup {
         tasks,
         on_progress,

@@ -4,19 +4,22 @@
 //! next backup to the same path removes temporary files of processes that were killed.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use ringcache_engine::checksum::crc32c_append;
 use ringcache_engine::{RecordHead, Version};
+use ringcache_uring::driver::IoInterface;
 
 use super::format::{
     BACKUP_LZ4_BYTES_MAX, BackupHeader, BackupTotals, BlockHead, BlockKind, Closing, Codec,
     HEAD_BYTES,
 };
+use super::output::BackupOutput;
 use super::{Damage, FileFault};
 use crate::files::Replacement;
-use crate::limits::{BACKUP_CODEC_SKIPS_MAX, BACKUP_UNSYNCED_BYTES_MAX};
+use crate::limits::BACKUP_CODEC_SKIPS_MAX;
 
 /// Mode of the file, which contains clients' data.
 const MODE: u32 = 0o600;
@@ -25,12 +28,10 @@ const MODE: u32 = 0o600;
 /// [`BackupWriter::large_record`] for the contents, then [`BackupWriter::close`]. Dropping it
 /// before that removes the temporary file.
 pub struct BackupWriter {
-    file: Replacement,
+    output: BackupOutput,
     header: BackupHeader,
     blocks: u32,
     totals: BackupTotals,
-    bytes: u64,
-    unsynced_bytes: u64,
     compressor: Option<Compressor>,
 }
 
@@ -48,7 +49,12 @@ impl BackupWriter {
     /// makes smaller.
     ///
     /// Errors: the file at `path` is not a backup; a system call failed.
-    pub fn create(path: &Path, header: BackupHeader, compresses: bool) -> Result<Self, FileFault> {
+    pub fn create(
+        path: &Path,
+        header: BackupHeader,
+        compresses: bool,
+        interface: IoInterface,
+    ) -> Result<Self, FileFault> {
         let path = std::path::absolute(path)?;
         if !is_replaceable(&path)? {
             return Err(FileFault::WouldOverwrite);
@@ -63,16 +69,13 @@ impl BackupWriter {
         // The lock shows other processes that this temporary file is in use.
         file.file().lock()?;
         let mut writer = Self {
-            file,
+            output: BackupOutput::new(file, interface),
             header,
             blocks: 0,
             totals: BackupTotals::default(),
-            bytes: 0,
-            unsynced_bytes: 0,
             compressor: compresses.then(Compressor::default),
         };
-        let header = writer.header.encode();
-        writer.write(&[&header])?;
+        writer.output.write(&writer.header.encode())?;
         Ok(writer)
     }
 
@@ -91,7 +94,7 @@ impl BackupWriter {
         while !rest.is_empty() {
             let head = RecordHead::verify(rest).map_err(|error| match RecordHead::read(rest) {
                 Ok(head) => FileFault::Memory { key: head.key.into() },
-                Err(_) => Damage::Record(error).at(self.bytes),
+                Err(_) => Damage::Record(error).at(self.output.bytes()),
             })?;
             self.totals.count_head(&head);
             rest = &rest[head.total..];
@@ -137,8 +140,9 @@ impl BackupWriter {
     ) -> Result<BackupSummary, FileFault> {
         let payload = Closing { totals: self.totals, unix_millis, positions }.encode();
         self.block(BlockKind::Closing, Codec::None, 0, 0, &[&payload], payload.len())?;
-        self.file.commit()?;
-        Ok(BackupSummary { totals: self.totals, file_bytes: self.bytes })
+        let file_bytes = self.output.bytes();
+        self.output.commit()?;
+        Ok(BackupSummary { totals: self.totals, file_bytes })
     }
 
     fn block(
@@ -161,25 +165,11 @@ impl BackupWriter {
             records,
             stored_bytes: u32::try_from(stored_bytes).map_err(too_large)?,
             raw_bytes: u32::try_from(raw_bytes).map_err(too_large)?,
-            payload_crc: payload.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part)),
+            payload_crc: payload.iter().fold(0, |crc, part| crc32c_append(crc, part)),
         };
-        self.write(&[&head.encode()])?;
-        self.write(payload)?;
+        self.output.write(&head.encode())?;
+        payload.iter().try_for_each(|part| self.output.write(part))?;
         self.blocks += 1;
-        if self.unsynced_bytes >= BACKUP_UNSYNCED_BYTES_MAX {
-            // Bounds the dirty data in the page cache, so that the final sync is short.
-            self.file.file().sync_data()?;
-            self.unsynced_bytes = 0;
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, parts: &[&[u8]]) -> Result<(), FileFault> {
-        for part in parts {
-            self.file.file().write_all(part)?;
-            self.bytes += part.len() as u64;
-            self.unsynced_bytes += part.len() as u64;
-        }
         Ok(())
     }
 }
@@ -261,7 +251,7 @@ mod tests {
 
     use ringcache_engine::{Slot, Version};
 
-    use super::{BackupHeader, BackupWriter};
+    use super::{BackupHeader, BackupWriter, IoInterface};
     use crate::backup::format::BackupFileKind;
 
     /// Goal: an unfinished backup never replaces a finished one. Method: one process writes two
@@ -284,7 +274,8 @@ mod tests {
                 last,
                 since,
             };
-            BackupWriter::create(&path, header, false).expect("the directory is writable")
+            BackupWriter::create(&path, header, false, IoInterface::Uring)
+                .expect("the directory is writable")
         };
         let (finished, unfinished) = (writer(1), writer(2));
         let summary = finished.close(vec![Version::ZERO], 1).expect("the directory is writable");

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::{
@@ -10,7 +11,6 @@ use ringcache_cluster::{
 };
 use ringcache_replication::state::Replication;
 use ringcache_uring::sys;
-use ringcache_worker::channel::{Receiver, RecvTimeoutError};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::TaskSender;
 

@@ -45,6 +45,7 @@ mod voter_disk;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -54,7 +55,6 @@ use ringcache_cluster::{
     StoreReply, StoreRequest, Time, VoterState, VoterWrite,
 };
 use ringcache_uring::sys;
-use ringcache_worker::channel::{self, SyncSender, TrySendError};
 use ringcache_worker::identity::random_word;
 use ringcache_worker::routing::{DialForwarding, Routing};
 use ringcache_worker::tasks;
@@ -216,7 +216,7 @@ impl Cluster {
         &self,
         run: impl FnOnce(&mut ClusterNode, Time) -> R + Send + 'static,
     ) -> Result<R, ClusterStopped> {
-        let (reply, result) = channel::bounded(1);
+        let (reply, result) = mpsc::sync_channel(1);
         // Fails only if the caller has ended.
         let call = move |node: &mut ClusterNode, now| drop(reply.send(run(node, now)));
         self.events.send(Event::Call(Box::new(call))).map_err(|_| ClusterStopped)?;
@@ -285,7 +285,7 @@ pub struct OpenedCluster {
     addressing: Addressing,
     saved: Option<VoterState>,
     storage: Storage,
-    received_events: channel::Receiver<Event>,
+    received_events: mpsc::Receiver<Event>,
 }
 
 /// The storage that keeps the topology while this node is not running.
@@ -327,7 +327,7 @@ impl OpenedCluster {
             formats: cluster.formats,
             seed: random_word(),
         };
-        let (events, received_events) = channel::bounded(EVENTS_MAX);
+        let (events, received_events) = mpsc::sync_channel(EVENTS_MAX);
         let cluster = Arc::new(Cluster::new(options.address.clone(), events));
         Ok(Self { cluster, options, addressing, saved, storage, received_events })
     }

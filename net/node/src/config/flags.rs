@@ -150,7 +150,7 @@ fn address_flags() -> [Arg; 7] {
     ]
 }
 
-fn process_flags() -> [Arg; 13] {
+fn process_flags() -> [Arg; 14] {
     [
         switch("enable-shutdown", 'A', "allow the shutdown command"),
         switch("daemon", 'd', "run as a daemon"),
@@ -172,6 +172,11 @@ fn process_flags() -> [Arg; 13] {
             .long("pin-workers")
             .help("pin each worker to its own core; only if no other process uses these cores")
             .action(ArgAction::SetTrue),
+        long_only(
+            "io",
+            "name",
+            "uring, epoll, or auto: epoll only where io_uring does not work (default: auto)",
+        ),
         long_only(
             "spin-us",
             "num",

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use ringcache_uring::driver::IoInterface;
+
 use super::{Listen, ServiceManager};
 use crate::limits::{SCRUB_SECONDS_DEFAULT, UDP_BYTES_PER_SECOND_DEFAULT};
 
@@ -92,8 +94,17 @@ pub struct ProcessOptions {
     pub core_dumps: bool,
     /// `--pin-workers`: each worker is bound to its own core.
     pub pins_workers: bool,
+    /// `--io`; `None` for `auto`, until the node has chosen at its start.
+    pub io: Option<IoInterface>,
     /// The variables that systemd sets.
     pub service: ServiceManager,
+}
+
+impl ProcessOptions {
+    /// The interface that the workers use.
+    pub fn io_interface(&self) -> IoInterface {
+        self.io.unwrap_or(IoInterface::Uring)
+    }
 }
 
 /// The backups to load at the start.

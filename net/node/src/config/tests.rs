@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use ringcache_uring::driver::IoInterface;
 use ringcache_worker::options::ListenerSettings;
 
 use super::{AdminSocket, Binding, Config, ConfigError, Listen, StartMode};
@@ -89,6 +90,9 @@ fn every_accepted_flag_changes_its_field() {
     assert_changes("-R 7", |c| (c.reported.requests_per_turn, c.sessions.requests_limit) = (7, 7));
     assert_changes("-o relaxed_privileges", |c| c.debug_clock = Some(0));
     assert_changes("-b 0", |c| c.sockets.backlog = 0);
+    assert_changes("--io uring", |c| c.process.io = Some(IoInterface::Uring));
+    assert_changes("--io=epoll", |c| c.process.io = Some(IoInterface::Epoll));
+    assert_changes("--io epoll --io auto", |c| c.process.io = None);
     assert_changes("--spin-us 0", |c| c.clients.spin_us = 0);
     assert_changes("--spin-us=10000", |c| c.clients.spin_us = 10_000);
     assert_changes("-C", |c| c.sessions.cas = false);

@@ -121,7 +121,7 @@ fn add_process(sources: &mut MetricSources<'_>) {
         ("=resident", bytes("VmRSS:")),
         ("=virtual", bytes("VmSize:")),
         ("=open_files", open_files.filter(|count| *count > 0)),
-        ("=files_max", sys::limit(Resource::OpenFiles).ok().map(|limit| limit.soft)),
+        ("=files_max", Some(sys::limit(Resource::OpenFiles).soft)),
     ] {
         if let Some(value) = value {
             sources.set(name, value as f64);

@@ -1,11 +1,11 @@
 //! The files that a node reloads while it runs, at SIGHUP and by `refresh_certs`. A dedicated
 //! thread does this, so that no worker waits for a file system.
 
+use std::sync::mpsc;
 use std::sync::{Mutex, PoisonError};
 
 use ringcache_protocol::node_control::DelayedReply;
 use ringcache_uring::connection::ConnectionId;
-use ringcache_worker::channel;
 
 /// Reloads one resource. Returns a message for the log: on success, what was loaded; on failure,
 /// why the old state remains in use.
@@ -15,9 +15,9 @@ type Hook = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
 /// thread that runs them.
 pub struct Reload {
     hooks: Mutex<Vec<Hook>>,
-    sender: channel::Sender<ReloadRequest>,
+    sender: mpsc::Sender<ReloadRequest>,
     /// `None` after the thread has started.
-    requests: Mutex<Option<channel::Receiver<ReloadRequest>>>,
+    requests: Mutex<Option<mpsc::Receiver<ReloadRequest>>>,
 }
 
 /// A request to the thread that reloads files.
@@ -37,7 +37,7 @@ pub enum ReloadRequest {
 
 impl Default for Reload {
     fn default() -> Self {
-        let (sender, requests) = channel::unbounded();
+        let (sender, requests) = mpsc::channel();
         Self { hooks: Mutex::default(), sender, requests: Mutex::new(Some(requests)) }
     }
 }
@@ -72,7 +72,7 @@ impl Reload {
     /// # Panics
     ///
     /// If it is called twice.
-    pub fn take_requests(&self) -> channel::Receiver<ReloadRequest> {
+    pub fn take_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner).take();
         requests.expect("a node is started once")
     }

@@ -14,6 +14,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::linux::net::TcpStreamExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,6 @@ use ringcache_protocol::observe::events::WatchEvent;
 use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;
 use ringcache_uring::sys::{self, Poller, SocketEnd};
 use ringcache_uring::wakers::Wakers;
-use ringcache_worker::channel;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tls::handshake::{Handshake, HandshakeError};
 use ringcache_worker::worker::AdmittedClient;
@@ -46,10 +46,10 @@ pub struct Handshakes {
     shared: Arc<WorkerShared>,
     tls: Arc<Tls>,
     wakers: Arc<Wakers>,
-    new_clients: channel::Receiver<AdmittedClient>,
+    new_clients: mpsc::Receiver<AdmittedClient>,
     event: Arc<OwnedFd>,
     poller: Poller,
-    accepted_queues: Vec<channel::Sender<TlsConnection>>,
+    accepted_queues: Vec<mpsc::Sender<TlsConnection>>,
     /// Ordered by start, and therefore by deadline.
     handshakes: BTreeMap<u64, PendingHandshake>,
     last_key: u64,
@@ -86,9 +86,9 @@ impl Handshakes {
         let event = Arc::new(sys::event()?);
         let poller = Poller::new()?;
         poller.watch_event(event.as_fd(), NEW_CLIENTS_KEY)?;
-        let (sender, new_clients) = channel::unbounded();
+        let (sender, new_clients) = mpsc::channel();
         let (accepted_queues, ends): (Vec<_>, Vec<_>) =
-            (0..shared.workers.len()).map(|_| channel::unbounded()).unzip();
+            (0..shared.workers.len()).map(|_| mpsc::channel()).unzip();
         let handshake_queue = HandshakeQueue::new(sender, Arc::clone(&event));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES];
         let handshakes = Self {

@@ -40,7 +40,6 @@ use ringcache_engine::{Engine, EngineOptions, Shard, ShardId};
 use ringcache_protocol::limits::ITEM_CAS_BYTES;
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::history::ReplicationState;
-use ringcache_uring::driver;
 use ringcache_uring::sys::{self, Resource};
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::clock::Clock;
@@ -76,7 +75,7 @@ use worker_threads::{RunningWorker, WorkerThread};
 pub fn serve(mut config: Config) -> Result<(), ServeError> {
     sys::block_signals();
     sys::ignore_file_size_signal();
-    driver::check()?;
+    config.process.io = Some(worker_threads::choose_io(config.process.io)?);
     let descriptors = fit_to_machine(&mut config)?;
     if config.process.core_dumps {
         allow_core_dumps()?;
@@ -286,10 +285,10 @@ fn run(
     }
     let admin_socket_file = admin_listener.map(|listener| listener.start(admin)).transpose()?;
     let pid_file = start_report.publish(&config.process)?;
-    tracing::info!(workers = config.workers, "serving");
+    tracing::info!(workers = config.workers, io = config.process.io_interface().name(), "serving");
     let mut shards = Vec::new();
     for worker in workers {
-        shards.extend(worker.join().map_err(|error| ServeError::Executor(error.to_string()))?);
+        shards.extend(worker.join()?);
     }
     drop(admin_socket_file);
     drop(socket_file);
@@ -334,6 +333,7 @@ fn admin_context(
         cluster: node.cluster.clone(),
         socket: config.admin_socket.clone(),
         logs_changes: config.logs_changes(),
+        io: config.process.io_interface(),
         tasks: tasks.clone(),
         replication_commands: replication_commands.map(Arc::new),
         monitor: Arc::new(monitor),
@@ -366,12 +366,7 @@ impl WorkerParts {
             .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
         let raw_fds = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let datagram_sockets = sockets.datagrams.iter().map(raw_fds).collect();
-        let worker_threads = WorkerThread::spawn_all(
-            sockets.datagrams,
-            &wakers,
-            config.process.pins_workers,
-            config.memory.bytes,
-        )?;
+        let worker_threads = WorkerThread::spawn_all(sockets.datagrams, &wakers, config)?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
         Ok(Self {
             worker_threads,
@@ -443,7 +438,7 @@ fn start_handshakes(
 }
 
 fn allow_core_dumps() -> Result<(), ServeError> {
-    let most = sys::limit(Resource::CoreDump).map_or(0, |limit| limit.hard);
+    let most = sys::limit(Resource::CoreDump).hard;
     sys::raise_limit(Resource::CoreDump, u64::MAX)
         .or_else(|_| sys::raise_limit(Resource::CoreDump, most))
         .map_err(|source| ServeError::System { what: "failed to allow core dumps", source })?;

@@ -69,9 +69,9 @@ pub(super) fn raise_limit(needs: &DescriptorNeeds<'_>) -> Result<DescriptorShare
 /// Raises the limit to `wanted`, or else to the hard limit. Returns the new limit.
 fn raise_towards(wanted: u64) -> io::Result<u64> {
     if sys::raise_limit(Resource::OpenFiles, wanted).is_err() {
-        sys::raise_limit(Resource::OpenFiles, sys::limit(Resource::OpenFiles)?.hard.min(wanted))?;
+        sys::raise_limit(Resource::OpenFiles, sys::limit(Resource::OpenFiles).hard.min(wanted))?;
     }
-    Ok(sys::limit(Resource::OpenFiles)?.soft)
+    Ok(sys::limit(Resource::OpenFiles).soft)
 }
 
 impl DescriptorNeeds<'_> {

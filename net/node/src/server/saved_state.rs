@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use ringcache_engine::checksum::crc32c;
 use ringcache_engine::{HashSeed, Shard, Version};
 use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
 use ringcache_replication::role::Role;
@@ -51,7 +52,7 @@ pub(super) fn to_bytes(state: ReplicationState) -> Vec<u8> {
     let state = encode(&state);
     let mut bytes = (state.len() as u32).to_le_bytes().to_vec();
     bytes.extend_from_slice(&state);
-    bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
+    bytes.extend_from_slice(&crc32c(&bytes).to_le_bytes());
     bytes
 }
 
@@ -66,7 +67,7 @@ fn read(bytes: &[u8]) -> Option<(ReplicationState, &[u8])> {
     let length = u32::from_le_bytes(*bytes.first_chunk()?) as usize;
     let (head, rest) = bytes.split_at_checked(length.checked_add(4)?)?;
     let (checksum, metadata) = rest.split_first_chunk()?;
-    let is_intact = crc32c::crc32c(head) == u32::from_le_bytes(*checksum);
+    let is_intact = crc32c(head) == u32::from_le_bytes(*checksum);
     let state = || decode(&head[4..], !metadata.starts_with(FIRST_METADATA)).unwrap_or_default();
     is_intact.then(|| (state(), metadata))
 }
@@ -125,7 +126,7 @@ mod tests {
     #[test]
     fn metadata_after_the_state_of_an_earlier_version_is_found() {
         let state = [&4u32.to_le_bytes()[..], b"1234"].concat();
-        let checksum = crc32c::crc32c(&state).to_le_bytes();
+        let checksum = super::crc32c(&state).to_le_bytes();
         let bytes = [&state[..], &checksum, b"metadata"].concat();
         assert_eq!(split(&bytes), (ReplicationState::default(), &b"metadata"[..]));
     }

@@ -3,10 +3,10 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use ringcache_uring::sys;
-use ringcache_worker::channel::{self, Receiver, RecvTimeoutError};
 use ringcache_worker::limits::WARM_LINE_BYTES_MAX;
 use ringcache_worker::upstream::redials::Redials;
 use ringcache_worker::upstream::replies::{Dialect, ReplyReader};
@@ -28,7 +28,7 @@ pub(super) fn start(
     upstream_state: &UpstreamState,
     requests: RequestSender,
 ) -> Result<(), ServeError> {
-    let (sender, lost) = channel::unbounded();
+    let (sender, lost) = mpsc::channel();
     upstream_state.listen(sender);
     let run = move || {
         sys::set_nice(NICE);

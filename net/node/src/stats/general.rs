@@ -167,12 +167,14 @@ fn write_encryption(snapshot: &Snapshot, lines: &mut Lines) {
 /// Writes the statistics that memcached does not have.
 fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_version", env!("CARGO_PKG_VERSION"));
+    lines.line("ringcache_io", snapshot.config.process.io_interface().name());
     lines.line("ringcache_turns", snapshot.counters.turns);
     lines.line("ringcache_sleeps", snapshot.counters.sleeps);
     lines.line("ringcache_spins", snapshot.counters.spins);
     lines.line("ringcache_spins_paid", snapshot.counters.spins_paid);
     lines.line("ringcache_mesh_writes", snapshot.counters.mesh_writes);
     lines.line("ringcache_mesh_batches", snapshot.counters.mesh_batches);
+    lines.line("ringcache_borrowed_writes", snapshot.counters.borrowed_writes);
     lines.line("ringcache_silent_kicks", snapshot.counters.silent_kicks);
     lines.line("ringcache_held_buffer_bytes", snapshot.counters.held_buffers);
     lines.line("ringcache_held_value_bytes", snapshot.counters.held_pins);

@@ -190,6 +190,7 @@ fn values_are_printed_as_memcached_prints_them() {
         ("hash_power_level", "16"),
         ("limit_maxbytes", "67108864"),
         ("ringcache_version", env!("CARGO_PKG_VERSION")),
+        ("ringcache_io", "uring"),
     ] {
         assert_eq!(value(general::write, &now, name), expected, "{name}");
     }

@@ -1,8 +1,10 @@
 //! The addresses of a received UDP datagram, and the reusable buffer of an outgoing one.
+#![allow(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::limits::UDP_DATAGRAM_BYTES_MAX;
+use crate::sys::{PacketInfo, RawAddress};
 
 /// The two ends of an exchange of datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,5 +38,41 @@ impl OutgoingDatagram {
 impl Default for OutgoingDatagram {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+/// The arguments of `sendmsg` for one datagram.
+pub(super) struct DatagramMessage {
+    to: RawAddress,
+    from: Option<PacketInfo>,
+    piece: libc::iovec,
+    header: libc::msghdr,
+}
+
+impl DatagramMessage {
+    pub fn to(ends: DatagramEnds) -> Self {
+        // SAFETY: all-zero is a valid msghdr and a valid iovec.
+        let (header, piece) = unsafe { (std::mem::zeroed(), std::mem::zeroed()) };
+        Self {
+            to: RawAddress::of(&ends.remote),
+            from: ends.local.map(PacketInfo::of),
+            piece,
+            header,
+        }
+    }
+
+    /// The header for sending `bytes`. It is valid until they or `self` move.
+    pub fn header(&mut self, bytes: &[u8]) -> *const libc::msghdr {
+        self.piece =
+            libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
+        self.header.msg_name = self.to.as_ptr().cast_mut().cast();
+        self.header.msg_namelen = self.to.bytes();
+        self.header.msg_iov = &raw mut self.piece;
+        self.header.msg_iovlen = 1;
+        if let Some(control) = self.from.as_ref().map(PacketInfo::as_bytes) {
+            self.header.msg_control = control.as_ptr().cast_mut().cast();
+            self.header.msg_controllen = control.len();
+        }
+        &raw const self.header
     }
 }

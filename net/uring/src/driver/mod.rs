@@ -1,30 +1,51 @@
 //! A worker's requests to the kernel, and their completions.
 //!
-//! [`Driver`] owns one io_uring ring for all sockets of a worker and returns each result as a
-//! [`Completion`]. Buffers move into the driver with a request and come back with its completion,
-//! so callers need no unsafe code. [`check`] verifies at startup that the kernel supports all of
-//! this.
+//! [`Driver`] does the I/O of all sockets of a worker, through io_uring or epoll, and returns each
+//! result as a [`Completion`]. Buffers move into the driver with a request and come back with its
+//! completion, so callers need no unsafe code. [`check_uring`] finds out at startup whether
+//! io_uring works.
 
+mod chunk;
 mod datagram;
+mod dispatch;
+mod epoll;
 mod outgoing;
-mod request_table;
 mod support;
-mod tag;
 mod uring;
 mod zero_copy;
 
 use std::io;
 use std::os::fd::OwnedFd;
 
+pub use chunk::Chunk;
 pub use datagram::{DatagramEnds, OutgoingDatagram};
+pub use dispatch::Driver;
 pub use outgoing::Outgoing;
-pub use support::{UnsupportedMachine, check};
-pub use uring::{Chunk, Driver};
+pub use support::{UnsupportedMachine, check_uring};
 pub use zero_copy::ZeroCopy;
 
 use ringcache_engine::IncomingRecord;
 
 use crate::connection::ConnectionId;
+
+/// The interface of the kernel that a [`Driver`] uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IoInterface {
+    /// io_uring: one system call per turn.
+    Uring,
+    /// epoll: works wherever io_uring is forbidden or too old.
+    Epoll,
+}
+
+impl IoInterface {
+    /// The name in flags and statistics.
+    pub fn name(self) -> &'static str {
+        match self {
+            IoInterface::Uring => "uring",
+            IoInterface::Epoll => "epoll",
+        }
+    }
+}
 
 /// The completion of a request to the kernel. A multishot request completes several times; `more`
 /// is set if another completion follows.
@@ -91,6 +112,18 @@ pub enum Received {
     Canceled,
     /// The connection has failed with this error number.
     Broken(i32),
+}
+
+impl Received {
+    /// The result of a receive that has ended with this error number.
+    fn of_error(number: i32) -> Self {
+        match number {
+            // An interrupted receive does not close the connection.
+            libc::ENOBUFS | libc::EINTR => Received::NoBuffer,
+            libc::ECANCELED => Received::Canceled,
+            number => Received::Broken(number),
+        }
+    }
 }
 
 /// A large value after one part of it was received.

@@ -15,11 +15,13 @@ pub struct Outgoing {
 
 impl Outgoing {
     /// Number of unsent bytes.
+    #[inline]
     pub fn unsent_bytes(&self) -> usize {
         self.output.len() - self.sent
     }
 
     /// Counts `bytes` as sent.
+    #[inline]
     pub fn advance(&mut self, bytes: usize) {
         assert!(
             bytes <= self.unsent_bytes(),
@@ -29,6 +31,7 @@ impl Outgoing {
     }
 
     /// Empties the buffer, and shrinks it if long replies have enlarged it.
+    #[inline]
     pub fn clear(&mut self) {
         self.output.clear();
         self.output.bytes.shrink_to(OUTPUT_BYTES_KEPT);
@@ -39,6 +42,12 @@ impl Outgoing {
     pub fn reuse(&mut self) {
         self.output.clear();
         self.sent = 0;
+    }
+
+    /// The unsent bytes, if they are in one piece because no value is pinned.
+    #[inline]
+    pub fn contiguous(&self) -> Option<&[u8]> {
+        self.output.pinned.is_empty().then(|| &self.output.bytes[self.sent..])
     }
 
     /// The unsent pieces in order: encoded bytes and pinned values.

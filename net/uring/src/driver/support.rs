@@ -11,7 +11,7 @@ const KERNEL_MIN: (u32, u32) = (6, 1);
 /// The lowest RLIMIT_MEMLOCK that glommio, which starts the worker threads, accepts.
 const LOCKED_BYTES_MIN: u64 = 512 * 1024;
 
-/// The reason why this machine cannot run a node, and what to change.
+/// The reason why this machine cannot provide a driver, and what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsupportedMachine {
     /// io_uring does not work, and the kernel is older than Linux 6.1.
@@ -70,6 +70,9 @@ pub enum UnsupportedMachine {
     /// Setting up a ring failed for another reason.
     #[error("cannot set up a ring: {0}")]
     Other(io::Error),
+    /// The kernel has refused an epoll instance, a timer or memory.
+    #[error("cannot set up epoll: {0}")]
+    Epoll(io::Error),
 }
 
 impl UnsupportedMachine {
@@ -84,11 +87,11 @@ impl UnsupportedMachine {
     }
 }
 
-/// Checks that this machine can run a node. Call it before workers start. Raises the limit of
-/// locked memory if that is allowed.
-pub fn check() -> Result<(), UnsupportedMachine> {
+/// Checks that workers can use io_uring. Call it before they start. Raises the limit of locked
+/// memory if that is allowed.
+pub fn check_uring() -> Result<(), UnsupportedMachine> {
     if sys::raise_limit(sys::Resource::LockedMemory, LOCKED_BYTES_MIN).is_err() {
-        let bytes = sys::limit(sys::Resource::LockedMemory).map_or(0, |limit| limit.soft);
+        let bytes = sys::limit(sys::Resource::LockedMemory).soft;
         return Err(UnsupportedMachine::LockedMemory { bytes });
     }
     // Distributions backport io_uring, so the version only explains a failure.

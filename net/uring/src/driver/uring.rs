@@ -14,11 +14,14 @@
 pub(super) mod buffers;
 mod datagrams;
 mod in_flight;
+mod request_table;
+mod tag;
 
 use std::collections::VecDeque;
 use std::io;
 use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::rc::Rc;
 use std::time::Duration;
 
 use io_uring::squeue::{Entry, Flags};
@@ -26,35 +29,33 @@ use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{CompletionQueue, EnterFlags, IoUring, SubmissionQueue, Submitter, cqueue, opcode};
 use ringcache_engine::IncomingRecord;
 
-use super::request_table::RequestTable;
-use super::tag::Tag;
 use super::{
-    Completion, DatagramEnds, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine, Wait,
+    Chunk, Completion, DatagramEnds, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine,
+    Wait, ZeroCopy,
 };
 use crate::connection::ConnectionId;
 use crate::limits::{COMPLETIONS_MAX, RECEIVE_BUFFER_BYTES, SUBMISSIONS_MAX};
 use crate::wakers::Wakers;
-pub use buffers::Chunk;
 use buffers::{BUFFER_GROUP, Buffering, ReceiveBuffers};
 use datagrams::DatagramRing;
-use in_flight::{InFlightSend, IncomingValue};
+use in_flight::{IncomingValue, Sends};
+use request_table::RequestTable;
+use tag::Tag;
 
-/// The io_uring ring of one worker, which stays on the thread that created it. Queue requests, call
-/// [`Driver::submit`], and read their completions with [`Driver::take_completions`].
-pub struct Driver {
+/// Executes the requests of a [`Driver`](super::Driver) with io_uring.
+pub(super) struct UringDriver {
     submitter: Submitter<'static>,
     submissions: SubmissionQueue<'static>,
     completions: CompletionQueue<'static>,
     ring: RawFd,
     /// Requests that did not fit into the submission queue, oldest first.
     postponed: VecDeque<Entry>,
-    /// Sends since the last [`Driver::take_completions`] that complete during the submission
-    /// itself.
+    /// Sends since the last `take_completions` that complete during the submission itself.
     nonblocking_sends: usize,
-    buffers: ReceiveBuffers<RECEIVE_BUFFER_BYTES>,
+    pub(super) buffers: ReceiveBuffers<RECEIVE_BUFFER_BYTES>,
     datagrams: Option<Box<DatagramRing>>,
-    sends: RequestTable<InFlightSend>,
-    values: RequestTable<IncomingValue>,
+    sends: Sends,
+    values: RequestTable<Box<IncomingValue>>,
     event: Event,
     alarm: Alarm,
     /// Whether `IORING_OP_MSG_RING` can wake other workers. Otherwise their eventfds are used.
@@ -74,15 +75,9 @@ struct Alarm {
     is_set: bool,
 }
 
-impl Driver {
-    /// Creates the ring of the calling thread and starts reading `event`. Its receive buffers take
-    /// about `buffer_bytes` at most.
-    pub fn new(event: BorrowedFd<'_>, buffer_bytes: u64) -> Result<Self, UnsupportedMachine> {
-        Self::with_buffering(event, Buffering::Best, buffer_bytes)
-    }
-
-    /// As [`Driver::new`], limited to the given kind of receive buffers.
-    pub(super) fn with_buffering(
+impl UringDriver {
+    /// Creates the ring of the calling thread and starts reading `event`.
+    pub fn new(
         event: BorrowedFd<'_>,
         buffering: Buffering,
         buffer_bytes: u64,
@@ -116,7 +111,7 @@ impl Driver {
             nonblocking_sends: 0,
             buffers,
             datagrams: None,
-            sends: RequestTable::default(),
+            sends: Sends::default(),
             values: RequestTable::default(),
             event: Event { descriptor: event.as_raw_fd(), counter: Box::leak(Box::new(0)) },
             alarm: Alarm { time: Box::leak(Box::new(Timespec::new())), is_set: false },
@@ -127,13 +122,10 @@ impl Driver {
         Ok(driver)
     }
 
-    /// The ring's descriptor, for the wake-ups of other workers.
     pub fn ring(&self) -> RawFd {
         self.ring
     }
 
-    /// Accepts the next connection on `socket`. Several such requests may be active, so that the
-    /// caller decides how many connections one turn accepts.
     pub fn accept(&mut self, listener: u32, socket: BorrowedFd<'_>) {
         let (address, length) = (std::ptr::null_mut(), std::ptr::null_mut());
         let entry = opcode::Accept::new(Fd(socket.as_raw_fd()), address, length);
@@ -142,7 +134,6 @@ impl Driver {
         unsafe { self.enqueue(entry, Tag::Accept(listener)) }
     }
 
-    /// Cancels all requests of [`Driver::accept`] for this listener. Each of them still completes.
     pub fn stop_accepting(&mut self, listener: u32) {
         let all = CancelBuilder::user_data(Tag::Accept(listener).to_bits()).all();
         let entry = opcode::AsyncCancel2::new(all).build().flags(Flags::SKIP_SUCCESS);
@@ -150,16 +141,12 @@ impl Driver {
         unsafe { self.enqueue(entry, Tag::Ignored) }
     }
 
-    /// Starts a multishot receive on `socket`. It stays active until the connection fails or ends,
-    /// the request is cancelled, or the buffers run out.
     pub fn receive(&mut self, connection_id: ConnectionId, socket: BorrowedFd<'_>) {
         let entry = opcode::RecvMulti::new(Fd(socket.as_raw_fd()), BUFFER_GROUP).build();
         // SAFETY: the entry has no pointers; the buffers of the group live forever (3).
         unsafe { self.enqueue(entry, Tag::Receive(connection_id)) }
     }
 
-    /// Receives at most `bytes` on `socket`, once. The limit keeps a large value that follows out
-    /// of the shared buffers, and prevents a fast sender from using all of them.
     pub fn receive_once(
         &mut self,
         connection_id: ConnectionId,
@@ -172,8 +159,6 @@ impl Driver {
         unsafe { self.enqueue(entry, Tag::Receive(connection_id)) }
     }
 
-    /// Receives the next part of a large value directly into `record`. Returns the index for
-    /// [`Driver::stop_receiving_value`].
     pub fn receive_value(
         &mut self,
         connection_id: ConnectionId,
@@ -188,20 +173,14 @@ impl Driver {
         index
     }
 
-    /// Cancels [`Driver::receive_value`], which still completes.
     pub fn stop_receiving_value(&mut self, index: u32) {
         self.cancel(Tag::ReceiveValue(index));
     }
 
-    /// Cancels [`Driver::receive`], which may still deliver data before its final completion.
     pub fn stop_receiving(&mut self, connection_id: ConnectionId) {
         self.cancel(Tag::Receive(connection_id));
     }
 
-    /// Sends the rest of `outgoing`. Returns the index for [`Driver::stop_sending`]. A
-    /// `nonblocking` send writes only as much as fits into the socket's buffer, and completes
-    /// during the submission. Any other send completes when everything is sent or the connection
-    /// has failed.
     pub fn send(
         &mut self,
         connection_id: ConnectionId,
@@ -209,18 +188,31 @@ impl Driver {
         outgoing: Box<Outgoing>,
         nonblocking: bool,
     ) -> u32 {
-        let (index, send) = self.sends.insert(InFlightSend::new(connection_id, outgoing));
         let wait = if nonblocking { libc::MSG_DONTWAIT } else { libc::MSG_WAITALL };
-        let entry = send.entry(Fd(socket.as_raw_fd()), wait | libc::MSG_NOSIGNAL);
+        let (socket, flags) = (Fd(socket.as_raw_fd()), wait | libc::MSG_NOSIGNAL);
+        let (index, entry) = self.sends.start(connection_id, socket, outgoing, None, flags);
         self.nonblocking_sends += usize::from(nonblocking);
-        // SAFETY: the pointers point into a boxed send, which does not move before its completion
-        // (2).
+        // SAFETY: `sends` keeps the memory in place until the completion (2).
         unsafe { self.enqueue(entry, Tag::Send(index)) }
         index
     }
 
-    /// Cancels a send, which still completes. Does nothing if another connection has reused the
-    /// index.
+    pub fn send_zero_copy(
+        &mut self,
+        connection_id: ConnectionId,
+        socket: BorrowedFd<'_>,
+        outgoing: Box<Outgoing>,
+        state: &Rc<ZeroCopy>,
+    ) -> u32 {
+        let (socket, flags) = (Fd(socket.as_raw_fd()), libc::MSG_WAITALL | libc::MSG_NOSIGNAL);
+        let state = Some(Rc::clone(state));
+        let (index, entry) = self.sends.start(connection_id, socket, outgoing, state, flags);
+        // SAFETY: `sends` keeps the memory in place and unchanged until a completion without `more`
+        // has arrived (2).
+        unsafe { self.enqueue(entry, Tag::SendZeroCopy(index)) }
+        index
+    }
+
     pub fn stop_sending(&mut self, connection_id: ConnectionId, index: u32) {
         if let Some(found) = self.sends.find(index)
             && found.connection_id == connection_id
@@ -230,10 +222,6 @@ impl Driver {
         }
     }
 
-    /// Starts a multishot receive of datagrams on `socket`, whose completions carry `number`. It
-    /// stays active until it fails, it is cancelled, or the buffers run out.
-    ///
-    /// Errors: the first call registers the buffers, which the kernel may refuse.
     pub fn receive_datagrams(
         &mut self,
         number: u32,
@@ -249,23 +237,18 @@ impl Driver {
         Ok(())
     }
 
-    /// Cancels [`Driver::receive_datagrams`], which then completes for the last time.
     pub fn stop_receiving_datagrams(&mut self, number: u32) {
         self.cancel(Tag::ReceiveDatagrams(number));
     }
 
-    /// Addresses and content of a received datagram; `None` if it was truncated.
     pub fn datagram(&self, chunk: &Chunk) -> Option<(DatagramEnds, &[u8])> {
         self.datagrams.as_ref().expect("a datagram was received").read(chunk)
     }
 
-    /// Returns the buffer of a datagram to the kernel.
     pub fn release_datagram(&mut self, chunk: Chunk) {
         self.datagrams.as_mut().expect("a datagram was received").release(chunk);
     }
 
-    /// Sends a datagram. A `nonblocking` send fails if the socket's buffer is full; any other
-    /// waits.
     pub fn send_datagram(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -281,14 +264,12 @@ impl Driver {
         unsafe { self.enqueue(entry, Tag::SendDatagram(index)) }
     }
 
-    /// Closes `socket` with the next submission.
     pub fn close(&mut self, socket: OwnedFd) {
         let entry = opcode::Close::new(Fd(socket.into_raw_fd())).build().flags(Flags::SKIP_SUCCESS);
         // SAFETY: the entry has no pointers.
         unsafe { self.enqueue(entry, Tag::Ignored) }
     }
 
-    /// Sets the alarm to fire after `time`, unless it is already set.
     pub fn set_alarm(&mut self, time: impl FnOnce() -> Duration) {
         if std::mem::replace(&mut self.alarm.is_set, true) {
             return;
@@ -301,7 +282,6 @@ impl Driver {
         unsafe { self.enqueue(entry, Tag::Alarm) }
     }
 
-    /// Wakes `worker` with the next submission, or immediately if rings cannot send messages.
     pub fn wake(&mut self, worker: u16, wakers: &Wakers) {
         let Some(ring) = wakers.ring(worker).filter(|_| self.supports_messages) else {
             return crate::sys::signal_event(wakers.event(worker));
@@ -316,8 +296,6 @@ impl Driver {
         self.supports_messages = false;
     }
 
-    /// Submits all requests, lets the kernel do its deferred work and waits according to `wait`.
-    /// Costs at most one system call.
     pub fn submit(&mut self, wait: Wait) {
         self.buffers.publish();
         self.push_postponed();
@@ -356,15 +334,12 @@ impl Driver {
         unsafe { self.submitter.enter(queued, awaited, flags.bits(), limit) }
     }
 
-    /// Whether completions or deferred task work are pending, not counting the completions of
-    /// non-blocking sends. Costs no system call.
     #[inline]
     pub fn has_pending_work(&mut self) -> bool {
         self.completions.sync();
         self.completions.len() > self.nonblocking_sends || self.submissions.taskrun()
     }
 
-    /// Moves all available completions into `into`.
     pub fn take_completions(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) {
         self.nonblocking_sends = 0;
         self.completions.sync();
@@ -396,12 +371,11 @@ impl Driver {
                     into.push_back(Completion::Received { connection_id, received, more });
                 }
                 Tag::Send(index) => {
-                    let InFlightSend { connection_id, mut outgoing, .. } = *self.sends.take(index);
-                    let result = result.map(|bytes| bytes as usize);
-                    outgoing.advance(result.unwrap_or(0));
-                    into.push_back(Completion::Sent { connection_id, outgoing, result });
+                    into.push_back(self.sends.complete(index, result.map(|bytes| bytes as usize)));
                 }
-                Tag::SendZeroCopy(index) => into.extend(self.complete_zero_copy(index, &entry)),
+                Tag::SendZeroCopy(index) => {
+                    into.extend(self.sends.complete_zero_copy(index, &entry))
+                }
                 Tag::ReceiveValue(index) => {
                     let IncomingValue { connection_id, record, next, .. } =
                         *self.values.take(index);
@@ -424,21 +398,6 @@ impl Driver {
             }
         }
         self.completions.sync();
-    }
-
-    /// The received bytes.
-    pub fn bytes(&self, chunk: &Chunk) -> &[u8] {
-        self.buffers.bytes(chunk)
-    }
-
-    /// The received bytes, for decryption in place.
-    pub fn bytes_mut(&mut self, chunk: &Chunk) -> &mut [u8] {
-        self.buffers.bytes_mut(chunk)
-    }
-
-    /// Returns a buffer to the kernel with the next submission.
-    pub fn release(&mut self, chunk: Chunk) {
-        self.buffers.release(chunk);
     }
 
     fn has_nothing_to_submit(&self) -> bool {
@@ -488,7 +447,7 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
+impl Drop for UringDriver {
     /// Leaks the memory of requests in flight, which the kernel may still access (2).
     fn drop(&mut self) {
         mem::forget(mem::take(&mut self.sends));

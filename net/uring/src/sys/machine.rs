@@ -1,35 +1,21 @@
 //! The names and addresses of this machine.
+#![allow(unsafe_code)]
 
-use std::ffi::c_char;
 use std::io;
-use std::mem::{MaybeUninit, size_of};
 use std::net::IpAddr;
+
+use rustix::system::uname;
 
 use super::RawAddress;
 
 /// The kernel release, such as `6.1.0-18-amd64`.
 pub fn kernel_release() -> String {
-    text(&system_names().release)
+    uname().release().to_string_lossy().into_owned()
 }
 
 /// The host name, with or without a domain.
 pub fn host_name() -> String {
-    text(&system_names().nodename)
-}
-
-fn system_names() -> libc::utsname {
-    let mut names = MaybeUninit::<libc::utsname>::zeroed();
-    // SAFETY: the pointer is valid for writes of one utsname; the result is ignored, because
-    // all-zero is valid too.
-    unsafe {
-        libc::uname(names.as_mut_ptr());
-        names.assume_init()
-    }
-}
-
-fn text(letters: &[c_char]) -> String {
-    let letters = letters.iter().take_while(|letter| **letter != 0);
-    letters.map(|letter| char::from(*letter as u8)).collect()
+    uname().nodename().to_string_lossy().into_owned()
 }
 
 /// The IP addresses of the interfaces that are up.

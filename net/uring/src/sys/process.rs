@@ -77,8 +77,7 @@ pub fn is_root() -> bool {
 
 /// The effective user ID of this process.
 pub fn user_id() -> u32 {
-    // SAFETY: no pointers; can't fail.
-    unsafe { libc::geteuid() }
+    rustix::process::geteuid().as_raw()
 }
 
 /// A user of the system.
@@ -143,8 +142,7 @@ pub fn daemonize(keep_directory: bool, keep_output: bool) -> io::Result<Daemon> 
         let is_serving = ready_reader.read(&mut [0]).is_ok_and(|count| count == 1);
         std::process::exit(if is_serving { 0 } else { exit_code(child) });
     }
-    // SAFETY: no pointers.
-    checked(unsafe { libc::setsid() })?;
+    rustix::process::setsid()?;
     if !keep_directory {
         std::env::set_current_dir("/")?;
     }

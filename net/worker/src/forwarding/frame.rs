@@ -9,6 +9,7 @@
 //! protocol does not protect either. The payload of a flush starts with the version up to which all
 //! nodes delete their records.
 
+use ringcache_engine::checksum::crc32c;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SLOTS};
 use ringcache_engine::{Slot, Version};
 
@@ -71,7 +72,7 @@ impl ForwardHeader {
         bytes[12..20].copy_from_slice(&self.epoch.to_le_bytes());
         bytes[20..22].copy_from_slice(&slot.to_le_bytes());
         bytes[22..24].copy_from_slice(&kind.to_le_bytes());
-        let checksum = crc32c::crc32c(&bytes[..24]);
+        let checksum = crc32c(&bytes[..24]);
         bytes[24..].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
@@ -88,8 +89,8 @@ impl ForwardHeader {
             _ => return Err(InvalidFrame),
         };
         let payload_bytes = u32::from_le_bytes([b0, b1, b2, b3]);
-        let is_valid = crc32c::crc32c(&bytes[..24]).to_le_bytes() == checksum
-            && payload_bytes <= PAYLOAD_BYTES_MAX;
+        let is_valid =
+            crc32c(&bytes[..24]).to_le_bytes() == checksum && payload_bytes <= PAYLOAD_BYTES_MAX;
         let header = Self {
             kind,
             number: u64::from_le_bytes([n0, n1, n2, n3, n4, n5, n6, n7]),

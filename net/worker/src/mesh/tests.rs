@@ -1,8 +1,10 @@
 //! Tests of the mesh with real threads and with full queues.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use ringcache_engine::{Delete, KeyHash, Op, ShardId, Write};
+use ringcache_engine::{Delete, Engine, EngineOptions, KeyHash, Now, Op, ShardId, Status, Write};
+use ringcache_uring::loan::Lender;
 
 use super::{ConnectionId, Message, mesh, queue};
 use crate::limits::{MESH_BATCH_WRITES, MESH_QUEUE_MESSAGES};
@@ -71,4 +73,62 @@ fn messages_wait_in_order_while_the_queue_is_full() {
     assert!(!sender.outbox.is_blocked());
     assert!(receiver.inbox.is_empty());
     assert!(!sender.outbox.is_idle(), "the batches have not been returned");
+}
+
+/// Goal: real threads lose no update, and the owner always gets its value back.
+#[test]
+fn a_lent_value_has_one_user_at_a_time() {
+    const BORROWED_MIN: u64 = 20_000;
+    let (mut lender, mut count, is_over) = (Lender::<u64>::new(), 0, AtomicBool::new(false));
+    let add = |count: &mut u64| *count = std::hint::black_box(*count) + 1;
+    let additions: u64 = thread::scope(|scope| {
+        let borrowers = [lender.borrower(), lender.borrower()].map(|mut borrower| {
+            let is_over = &is_over;
+            scope.spawn(move || {
+                let mut added = 0;
+                while !is_over.load(Ordering::Relaxed) {
+                    added += borrower.borrow().map(add).map_or(0, |()| 1);
+                    if added % 7 == 0 || !borrower.is_holding() || borrower.is_wanted() {
+                        borrower.give_back();
+                        thread::yield_now();
+                    }
+                }
+                added
+            })
+        });
+        let mut own = 0;
+        while count - own < BORROWED_MIN {
+            lender.lend(&mut count, thread::yield_now);
+            add(&mut count);
+            own += 1;
+        }
+        is_over.store(true, Ordering::Relaxed);
+        own + borrowers.into_iter().map(|borrower| borrower.join().unwrap()).sum::<u64>()
+    });
+    assert_eq!(count, additions);
+}
+
+/// Goal: a write to a lent shard never overtakes one that is still in the mesh.
+#[test]
+fn a_shard_is_borrowed_only_while_it_is_lent_and_no_write_is_on_its_way() {
+    let options = EngineOptions { shards: 2, ..EngineOptions::default() };
+    let (_engine, mut shards) = Engine::open(&options, 1).unwrap();
+    let key = (b'a'..).map(|letter| [letter]).find(|key| KeyHash::of(key).shard(2).0 == 1).unwrap();
+    let (write, now) = (delete(&key), Now::from_unix_millis(1_800_000_000_000));
+    let (mut ends, _) = mesh::<()>(2).unwrap();
+    let [sender, owner] = &mut ends[..] else { panic!("there are two workers") };
+    let outbox = &mut sender.outbox;
+    assert!(outbox.write_if_lent(ShardId(1), &write, now).is_none(), "the owner is awake");
+    outbox.push(ShardId(1), ConnectionId::from_bits(0), &write, false);
+    owner.lender.lend(&mut shards[1], || {
+        assert!(outbox.write_if_lent(ShardId(1), &write, now).is_none(), "a batch is being filled");
+        outbox.flush(|_| {});
+        assert!(outbox.write_if_lent(ShardId(1), &write, now).is_none(), "a batch is in flight");
+        let Some(Message::Writes(batch)) = owner.inbox.take(0) else { panic!("it was sent") };
+        outbox.recycle(1, batch);
+        let outcome = outbox.write_if_lent(ShardId(1), &write, now).expect("nothing is earlier");
+        assert_eq!(outcome.status, Status::NotFound);
+        assert!(!outbox.borrowed.end_turn(now), "an empty shard needs no maintenance");
+    });
+    assert_eq!(outbox.borrowed.take_count(), 1);
 }

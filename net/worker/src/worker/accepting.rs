@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use ringcache_uring::driver::Driver;
 use ringcache_uring::sys;
 
-use super::Worker;
+use super::Local;
 use super::handshakes::HandshakeQueue;
 use super::message::WorkerMessage;
 use crate::clients::Clients;
@@ -187,6 +187,20 @@ impl Acceptor {
         admitted
     }
 
+    /// Passes a client to the handshake thread or to another worker. Returns it if it is for this
+    /// worker.
+    pub fn pass_on(&self, client: AdmittedClient, local: &mut Local) -> Option<AdmittedClient> {
+        match &self.handshake_queue {
+            Some(queue) if client.settings.encryption != Encryption::Off => queue.submit(client),
+            _ if client.worker == local.number => return Some(client),
+            _ => {
+                let message = WorkerMessage::Connection(client.socket, client.settings);
+                local.outbox.send(client.worker, message);
+            }
+        }
+        None
+    }
+
     /// Whether accepting is paused or connections are waiting. The acceptor must then be polled
     /// even without an event.
     pub fn is_paused(&self) -> bool {
@@ -208,35 +222,7 @@ impl Acceptor {
     }
 }
 
-impl Worker {
-    pub(super) fn handle_accepted(&mut self, listener: u32, socket: io::Result<OwnedFd>) {
-        let acceptor = self.acceptor.as_mut().expect("only a worker with listeners accepts");
-        let (clients, counters) = (&self.local.shared.clients, self.local.counters());
-        let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
-        admitted.into_iter().for_each(|admitted| self.dispatch_client(admitted));
-    }
-
-    fn dispatch_client(&mut self, admitted: AdmittedClient) {
-        if let Some(handshake_queue) =
-            self.acceptor.as_ref().and_then(|acceptor| acceptor.handshake_queue.as_ref())
-            && admitted.settings.encryption != Encryption::Off
-        {
-            return handshake_queue.submit(admitted);
-        }
-        let AdmittedClient { socket, settings, worker } = admitted;
-        if worker == self.local.number {
-            return self.open(socket, settings);
-        }
-        self.local.outbox.send(worker, WorkerMessage::Connection(socket, settings));
-    }
-
-    pub(super) fn poll_acceptor(&mut self) {
-        if self.shutdown.is_some() {
-            return;
-        }
-        let Some(acceptor) = &mut self.acceptor else { return };
-        let admitted =
-            acceptor.poll(&mut self.driver, &self.local.shared.clients, self.local.counters());
-        admitted.into_iter().for_each(|admitted| self.dispatch_client(admitted));
-    }
+/// Tells the list of clients how many cores the process may use. That can change while it runs.
+pub fn count_cores(clients: &Clients) {
+    clients.set_cores(sys::allowed_processors().len());
 }

@@ -19,10 +19,11 @@ use ringcache_uring::driver::{
     Chunk, DatagramEnds, Driver, OutgoingDatagram, Received, UnsupportedMachine,
 };
 
-use super::Worker;
 use super::table::Table;
+use super::{Host, Local};
 use crate::allowance::{Allowances, free_bytes};
 use crate::counters::Counters;
+use crate::endpoint::Endpoint;
 use crate::limits::{
     UDP_REQUESTS_MAX, UDP_SENDS_MAX, UDP_SOURCE_PORT_MIN, UDP_SPARE_BUFFERS_MAX,
     UDP_UNSENT_BYTES_MAX,
@@ -30,7 +31,7 @@ use crate::limits::{
 use crate::shared::WorkerShared;
 
 /// The UDP sockets of a worker and their requests and replies in flight.
-pub struct DatagramServer {
+pub(super) struct DatagramServer {
     sockets: Vec<Socket>,
     requests: Table<PendingRequest>,
     replies: SendQueue,
@@ -100,7 +101,7 @@ impl DatagramServer {
     }
 
     /// Whether more datagrams can be sent immediately.
-    pub fn has_unsent(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         !self.replies.waiting.is_empty() && !self.replies.is_blocked
     }
 
@@ -110,6 +111,113 @@ impl DatagramServer {
             && let Some(datagram) = self.replies.waiting.pop_front()
         {
             self.send(datagram, driver);
+        }
+    }
+
+    /// Handles the result of a receive on a UDP socket.
+    pub fn handle_received(
+        &mut self,
+        socket: u32,
+        received: Received,
+        more: bool,
+        host: &mut Host<'_>,
+    ) {
+        self.sockets[socket as usize].armed &= more;
+        match received {
+            Received::Bytes(chunk) => {
+                self.execute(socket, &chunk, host);
+                host.driver.release_datagram(chunk);
+            }
+            Received::End | Received::NoBuffer | Received::Canceled => {}
+            // Receiving restarts when the next second begins, which limits the rate of repeated
+            // failures.
+            Received::Broken(number) => {
+                return tracing::debug!(socket, number, "a UDP socket failed");
+            }
+        }
+        if !more {
+            self.keep_receiving(host);
+        }
+    }
+
+    /// Makes sure that every UDP socket is receiving.
+    pub fn keep_receiving(&mut self, host: &mut Host<'_>) {
+        if !host.local.is_stopping {
+            self.poll(host.driver).expect("the buffers were registered at startup");
+        }
+    }
+
+    fn execute(&mut self, socket: u32, chunk: &Chunk, host: &mut Host<'_>) {
+        let Host { local, driver, cluster } = host;
+        let Some((ends, bytes)) = driver.datagram(chunk) else {
+            return local.counters().udp_malformed.add(1);
+        };
+        // A system service, or another node, would treat the reply as a request.
+        let port = ends.remote.port();
+        if port < UDP_SOURCE_PORT_MIN || local.shared.options.udp_port == Some(port) {
+            return local.counters().udp_dropped.add(1);
+        }
+        local.counters().bytes_read.add(bytes.len() as u64);
+        let request = match DatagramRequest::read(bytes) {
+            Ok(request) => request,
+            Err(InvalidDatagram::Short) => return local.counters().udp_malformed.add(1),
+            Err(InvalidDatagram::Fragmented) => return local.counters().udp_fragmented.add(1),
+        };
+        let Some((index, connection_id)) = self.reserve() else {
+            return local.counters().udp_dropped.add(1);
+        };
+        local.counters().udp_requests.add(1);
+        let origin =
+            Origin { socket, ends, request: request.id, free_bytes: free_bytes(bytes.len()) };
+        let mut pending = PendingRequest { datagram: Datagram::new(), origin };
+        let stage = pending.resume(
+            local.context_and_shared(connection_id, cluster.as_deref_mut()),
+            &mut self.replies,
+            |datagram, context, send_reply| datagram.begin(request.commands, context, send_reply),
+        );
+        self.store_or_free(index, pending, stage);
+    }
+
+    /// Passes the outcome of a write to the request that sent it.
+    pub fn handle_outcome(
+        &mut self,
+        index: u32,
+        connection_id: ConnectionId,
+        shard: ShardId,
+        outcome: &Outcome,
+        Host { local, cluster, .. }: &mut Host<'_>,
+    ) {
+        let pending = self.requests.take(index, connection_id.generation);
+        let mut pending = pending.expect("a request is kept until all outcomes have arrived");
+        let stage = pending.resume(
+            local.context_and_shared(connection_id, cluster.as_deref_mut()),
+            &mut self.replies,
+            |datagram, context, send_reply| {
+                datagram.handle_outcome(shard, outcome, context, send_reply)
+            },
+        );
+        self.store_or_free(index, pending, stage);
+    }
+
+    /// Handles the completion of a send. If the socket buffer was full, sends the datagram again
+    /// and lets the kernel wait for space.
+    pub fn handle_sent(
+        &mut self,
+        datagram: Box<OutgoingDatagram>,
+        result: Result<usize, i32>,
+        local: &Local,
+        driver: &mut Driver,
+    ) {
+        self.replies.in_flight -= 1;
+        self.replies.is_blocked = matches!(result, Err(libc::EAGAIN | libc::EINTR));
+        if self.replies.is_blocked {
+            return self.send(datagram, driver);
+        }
+        self.replies.unsent_bytes -= datagram.bytes.len();
+        self.replies.put_spare(datagram);
+        match result {
+            Ok(bytes) => local.counters().bytes_written.add(bytes as u64),
+            Err(_) => local.counters().udp_dropped.add(1),
         }
     }
 
@@ -125,7 +233,7 @@ impl DatagramServer {
             return None;
         }
         let (index, generation) = self.requests.reserve();
-        Some((index, ConnectionId::of_datagram(index, generation)))
+        Some((index, Endpoint::Datagram(index).id(generation)))
     }
 
     /// Stores a request that waits for an outcome, or frees the entry of a finished one.
@@ -181,112 +289,6 @@ struct ReplyLimits<'r> {
     allowances: &'r Allowances,
     counters: &'r Counters,
     now_millis: u64,
-}
-
-impl Worker {
-    /// Handles the result of a receive on a UDP socket.
-    pub(super) fn handle_datagram(&mut self, socket: u32, received: Received, more: bool) {
-        let datagrams =
-            self.datagrams.as_mut().expect("only a worker with UDP sockets receives datagrams");
-        datagrams.sockets[socket as usize].armed &= more;
-        match received {
-            Received::Bytes(chunk) => {
-                self.execute_datagram(socket, &chunk);
-                self.driver.release_datagram(chunk);
-            }
-            Received::End | Received::NoBuffer | Received::Canceled => {}
-            // Receiving restarts when the next second begins, which limits the rate of repeated
-            // failures.
-            Received::Broken(number) => {
-                return tracing::debug!(socket, number, "a UDP socket failed");
-            }
-        }
-        if !more {
-            self.poll_datagrams();
-        }
-    }
-
-    /// Makes sure that every UDP socket is receiving.
-    pub(super) fn poll_datagrams(&mut self) {
-        if let Some(datagrams) = self.datagrams.as_mut().filter(|_| self.shutdown.is_none()) {
-            datagrams.poll(&mut self.driver).expect("the buffers were registered at startup");
-        }
-    }
-
-    fn execute_datagram(&mut self, socket: u32, chunk: &Chunk) {
-        let Self { datagrams, driver, local, .. } = self;
-        let datagrams = datagrams.as_mut().expect("the datagram arrived on one of its sockets");
-        let Some((ends, bytes)) = driver.datagram(chunk) else {
-            return local.counters().udp_malformed.add(1);
-        };
-        // A system service, or another node, would treat the reply as a request.
-        let port = ends.remote.port();
-        if port < UDP_SOURCE_PORT_MIN || local.shared.options.udp_port == Some(port) {
-            return local.counters().udp_dropped.add(1);
-        }
-        local.counters().bytes_read.add(bytes.len() as u64);
-        let request = match DatagramRequest::read(bytes) {
-            Ok(request) => request,
-            Err(InvalidDatagram::Short) => return local.counters().udp_malformed.add(1),
-            Err(InvalidDatagram::Fragmented) => return local.counters().udp_fragmented.add(1),
-        };
-        let Some((index, connection_id)) = datagrams.reserve() else {
-            return local.counters().udp_dropped.add(1);
-        };
-        local.counters().udp_requests.add(1);
-        let origin =
-            Origin { socket, ends, request: request.id, free_bytes: free_bytes(bytes.len()) };
-        let mut pending = PendingRequest { datagram: Datagram::new(), origin };
-        let stage = pending.resume(
-            local.context_and_shared(connection_id),
-            &mut datagrams.replies,
-            |datagram, context, send_reply| datagram.begin(request.commands, context, send_reply),
-        );
-        datagrams.store_or_free(index, pending, stage);
-    }
-
-    /// Passes the outcome of a write to the request that sent it.
-    pub(super) fn handle_datagram_outcome(
-        &mut self,
-        index: u32,
-        connection_id: ConnectionId,
-        shard: ShardId,
-        outcome: &Outcome,
-    ) {
-        let Self { datagrams, local, .. } = self;
-        let datagrams = datagrams.as_mut().expect("the request arrived at this worker");
-        let pending = datagrams.requests.take(index, connection_id.generation);
-        let mut pending = pending.expect("a request is kept until all outcomes have arrived");
-        let stage = pending.resume(
-            local.context_and_shared(connection_id),
-            &mut datagrams.replies,
-            |datagram, context, send_reply| {
-                datagram.handle_outcome(shard, outcome, context, send_reply)
-            },
-        );
-        datagrams.store_or_free(index, pending, stage);
-    }
-
-    /// Handles the completion of a send. If the socket buffer was full, sends the datagram again
-    /// and lets the kernel wait for space.
-    pub(super) fn handle_datagram_sent(
-        &mut self,
-        datagram: Box<OutgoingDatagram>,
-        result: Result<usize, i32>,
-    ) {
-        let datagrams = self.datagrams.as_mut().expect("the datagram was sent by this worker");
-        datagrams.replies.in_flight -= 1;
-        datagrams.replies.is_blocked = matches!(result, Err(libc::EAGAIN | libc::EINTR));
-        if datagrams.replies.is_blocked {
-            return datagrams.send(datagram, &mut self.driver);
-        }
-        datagrams.replies.unsent_bytes -= datagram.bytes.len();
-        datagrams.replies.put_spare(datagram);
-        match result {
-            Ok(bytes) => self.local.counters().bytes_written.add(bytes as u64),
-            Err(_) => self.local.counters().udp_dropped.add(1),
-        }
-    }
 }
 
 /// Whether a reply is an error: by its text, or by its status in the binary protocol.

@@ -1,413 +1,403 @@
-//! Runs a worker's connections for forwarded commands: sends those of its clients to the nodes that
-//! serve their keys, and executes those of other nodes.
+//! Forwards the commands of a worker's clients to the nodes that serve their keys, and executes the
+//! commands that other nodes forward. All commands of a turn leave in one send per node.
 //!
-//! Each worker has one connection to each other node that serves slots. All commands of a turn
-//! leave in one send.
+//! Replies go straight to the [`ClientServer`]: returning them as values would cost a copy.
 
-mod frames;
+mod links;
 mod local_cluster;
-mod order;
 mod relays;
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::Version;
+use ringcache_engine::{KeyHash, Outcome, Reader, ShardId, SlotSpan, Version};
 use ringcache_protocol::forward::ForwardError;
-use ringcache_protocol::observe::events::CloseReason;
+use ringcache_protocol::session::relayed::RelayedCommand;
+use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
-use super::peer_connection::PeerConnection;
-use super::table::Table;
-use super::{Local, Worker};
-use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
+use super::serving::ClientServer;
+use super::{Host, Local};
+use crate::endpoint::Endpoint;
+use crate::forwarding::frame::{ForwardKind, InvalidFrame, parse_flush};
 use crate::forwarding::proxy::{CompleteCommand, SendableCommand};
-use crate::limits::{
-    FLUSH_AHEAD_MILLIS, FORWARD_INPUT_BYTES_MAX, FORWARD_OUTPUT_BYTES_MAX, FORWARD_REDIAL_PAUSE,
-    FORWARD_RELAYS_MAX,
-};
+use crate::limits::{FLUSH_AHEAD_MILLIS, FORWARD_REDIAL_PAUSE};
 use crate::routes::Destination;
-use crate::worker::message::{ForwardEnd, ForwardPeer, NewForwardLink};
+use crate::routing::Routing;
+use crate::worker::message::{ForwardEnd, NewForwardLink};
+use links::{ForwardLink, ForwardLinks};
 pub use local_cluster::LocalCluster;
 use relays::{Origin, Relays};
 
-/// A worker's connections for forwarded commands.
-#[derive(Default)]
+/// Number of forwarded commands whose records are prefetched together.
+const PREFETCH_FRAMES: usize = Reader::PREFETCH_KEYS_MAX;
+
+/// A worker's part in a cluster. In each turn, call [`Forwarding::begin_turn`], then
+/// [`Forwarding::serve`], and [`Forwarding::end_turn`] last.
 pub(super) struct Forwarding {
-    links: Table<Box<ForwardLink>>,
-    /// For each node that was dialed: the earliest time for another attempt, or `None` while an
-    /// attempt is in progress.
-    dials: Vec<(NodeId, Option<Duration>)>,
+    pub cluster: LocalCluster,
+    links: ForwardLinks,
     relays: Relays,
     /// There is more work than fits into one turn.
     has_more: bool,
 }
 
-struct ForwardLink {
-    connection: PeerConnection,
-    end: ForwardEnd,
-    peer: ForwardPeer,
-    /// When the handshake began.
-    began: Instant,
-    reader: ForwardReader,
-    /// When data last arrived from the other node.
-    received_at: Duration,
-    /// The send time of the first command that has timed out after `received_at`.
-    unanswered_since: Option<Duration>,
-    /// Data that is sent next.
-    output: Box<Outgoing>,
-    /// Number of the other node's commands that are being executed.
-    relayed: usize,
-    is_lost: bool,
-}
-
-impl ForwardLink {
-    /// Whether the other node's commands must wait for earlier ones, or until replies are sent.
-    fn is_blocked(&self) -> bool {
-        let is_busy = self.relayed >= FORWARD_RELAYS_MAX
-            || self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX;
-        is_busy && self.end == ForwardEnd::Proxy
-    }
-
-    /// Whether the other node must wait before it sends more commands. One command may be longer
-    /// than the limit.
-    fn is_full(&self) -> bool {
-        let has_enough = self.reader.waiting_bytes() >= FORWARD_INPUT_BYTES_MAX;
-        self.is_blocked() || has_enough && self.end == ForwardEnd::Proxy && self.reader.has_frame()
-    }
-
-    /// Appends a command. Returns false if the output is full.
-    fn send(&mut self, sendable: &SendableCommand<'_>, epoch: u64) -> bool {
-        if self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX {
-            return false;
-        }
-        let SendableCommand { number, slot, flush, command } = *sendable;
-        let (kind, version) = match flush {
-            Some(version) => (ForwardKind::Flush(slot), &version.0.to_le_bytes()[..]),
-            None => (ForwardKind::Command(slot), &[][..]),
-        };
-        let payload_bytes = (version.len() + command.len()) as u32;
-        let header = ForwardHeader { kind, number, epoch, payload_bytes };
-        [&header.to_bytes()[..], version, command]
-            .iter()
-            .for_each(|part| self.output.output.push(part));
-        true
-    }
+/// The other parts of the worker that forwarding uses.
+pub(super) struct ForwardHost<'w> {
+    pub local: &'w mut Local,
+    pub driver: &'w mut Driver,
+    pub clients: &'w mut ClientServer,
 }
 
 impl Forwarding {
+    pub fn new(routing: Arc<Routing>) -> Self {
+        let cluster = LocalCluster::new(routing);
+        Self { cluster, links: ForwardLinks::default(), relays: Relays::default(), has_more: false }
+    }
+
     /// Whether there is work that does not wait for an event.
-    pub fn has_more(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         self.has_more
     }
 
-    fn find(&mut self, connection_id: ConnectionId) -> Option<&mut ForwardLink> {
-        self.links.find(connection_id.forward_index()?, connection_id.generation).map(Box::as_mut)
+    /// The time until a forwarded command must be retried or times out.
+    pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
+        self.cluster.proxy.next_timeout(at)
     }
 
-    fn links(&mut self) -> impl Iterator<Item = &mut ForwardLink> {
-        self.links.values_mut().map(Box::as_mut)
+    /// Whether a pending reply to another node needs a record in these slots.
+    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
+        self.relays.has_pending_reads(slots)
     }
 
-    /// The open connection to a node that serves slots.
-    fn find_owner(&mut self, node: NodeId) -> Option<&mut ForwardLink> {
-        self.links().find(|link| link.end.owner() == Some(node) && !link.connection.is_closing())
-    }
-
-    /// Records the start of an attempt to connect to `node`. Returns false if another one is in
-    /// progress or has just failed.
-    fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
-        match self.dials.iter_mut().find(|(id, _)| *id == node) {
-            Some((_, Some(not_before))) if *not_before > at => false,
-            Some((_, None)) => false,
-            Some((_, state)) => {
-                *state = None;
-                true
-            }
-            None => {
-                self.dials.push((node, None));
-                true
-            }
+    /// Starts to use a new connection. A node that is shutting down accepts no more commands, but
+    /// still forwards the last ones of its clients.
+    pub fn open(&mut self, new: NewForwardLink, local: &Local, driver: &mut Driver) {
+        if local.is_stopping && new.end == ForwardEnd::Proxy {
+            return driver.close(new.socket);
         }
-    }
-
-    fn set_redial_time(&mut self, node: NodeId, not_before: Duration) {
-        let dial = self.dials.iter_mut().find(|(id, _)| *id == node);
-        dial.into_iter().for_each(|(_, state)| *state = Some(not_before));
-    }
-}
-
-impl Worker {
-    /// Starts to use a new connection for forwarded commands.
-    pub(super) fn open_forward_link(&mut self, new: NewForwardLink) {
-        let NewForwardLink { socket, channel, early, end, peer, began } = new;
-        // A node that is shutting down still forwards the last commands of its clients.
-        let is_refused = self.shutdown.is_some() && end == ForwardEnd::Proxy;
-        let (Some(forwarding), false) = (&mut self.forwarding, is_refused) else {
-            return self.driver.close(socket);
-        };
-        if let Some(node) = end.owner() {
-            forwarding.set_redial_time(node, Duration::ZERO);
-        }
-        let (number, generation) = forwarding.links.reserve();
-        let connection_id = ConnectionId::of_forward(number, generation);
-        let mut reader = ForwardReader::default();
-        reader.push(&early);
-        let connection = PeerConnection::open(socket, channel, connection_id, &mut self.driver);
-        let mut link = Box::new(ForwardLink {
-            connection,
-            end,
-            peer,
-            began,
-            reader,
-            received_at: self.local.at,
-            unanswered_since: None,
-            output: Box::default(),
-            relayed: 0,
-            is_lost: false,
-        });
-        if end == ForwardEnd::Proxy {
-            forwarding.close_abandoned(&mut link);
-        }
-        *forwarding.links.value(number) = Some(link);
+        self.links.open(new, local.at, driver);
     }
 
     /// Handles a failed attempt to connect to `node`: delays the next one.
-    pub(super) fn handle_dial_failure(&mut self, node: NodeId) {
-        if let Some(forwarding) = &mut self.forwarding {
-            forwarding.set_redial_time(node, self.local.at + FORWARD_REDIAL_PAUSE);
-        }
+    pub fn handle_dial_failure(&mut self, node: NodeId, at: Duration) {
+        self.links.set_redial_time(node, at + FORWARD_REDIAL_PAUSE);
     }
 
-    /// Handles the result of a receive on a connection for forwarded commands.
-    pub(super) fn handle_forward_received(
+    pub fn handle_received(
         &mut self,
         connection_id: ConnectionId,
         received: Received,
         more: bool,
+        ForwardHost { local, driver, .. }: &mut ForwardHost<'_>,
     ) {
-        let forwarding = self.forwarding.as_mut().expect("only a cluster has such connections");
-        let link =
-            forwarding.find(connection_id).expect("a connection stays until its receive has ended");
-        if let (Received::Bytes(_), Some(node), Some(cluster)) =
-            (&received, link.end.owner(), &mut self.local.cluster)
-        {
-            link.unanswered_since = None;
-            cluster.proxy.handle_heard(node);
-        }
-        let (reader, received_at, at) = (&mut link.reader, &mut link.received_at, self.local.at);
-        link.connection.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
-            reader.push(bytes);
-            *received_at = at;
-            // Forwarded commands count as client traffic, which limits replication's share of a
-            // turn.
-            self.local.received_at = at;
-            self.local.received_bytes += bytes.len();
-            Ok(())
-        });
+        let proxy = &mut self.cluster.proxy;
+        self.links.handle_received(connection_id, (received, more), proxy, local, driver);
     }
 
-    /// Handles the completion of a send on a connection for forwarded commands.
-    pub(super) fn handle_forward_sent(
+    pub fn handle_sent(
         &mut self,
         connection_id: ConnectionId,
         outgoing: Box<Outgoing>,
         result: Result<usize, i32>,
+        driver: &mut Driver,
     ) {
-        let forwarding = self.forwarding.as_mut().expect("only a cluster has such connections");
-        let link =
-            forwarding.find(connection_id).expect("a connection stays until its send has ended");
-        link.connection.handle_sent(connection_id, outgoing, result, &mut self.driver);
+        let link = self.links.find(connection_id).expect("it stays until its send has ended");
+        link.connection.handle_sent(connection_id, outgoing, result, driver);
+    }
+
+    /// Passes the outcome of a write to the relayed command that sent it.
+    pub fn handle_outcome(
+        &mut self,
+        index: u32,
+        shard: ShardId,
+        outcome: &Outcome,
+        host: &mut ForwardHost<'_>,
+    ) {
+        let done = self.relays.resume(index, host.local, |relayed, context| {
+            relayed.handle_outcome(shard, outcome, context)
+        });
+        if let Some((origin, relayed)) = done {
+            self.finish_relay(origin, relayed, host);
+        }
+    }
+
+    /// Switches to the newest routes and checks the lease.
+    pub fn begin_turn(&mut self, host: &mut ForwardHost<'_>) {
+        if self.cluster.begin_turn(host.local.at) {
+            self.drop_late_replies(host);
+        }
     }
 
     /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes
     /// to the waiting sessions.
-    pub(super) fn serve_forwarded(&mut self) {
-        let Some(forwarding) = &mut self.forwarding else { return };
-        forwarding.has_more = false;
-        for number in forwarding.links.indexes() {
-            self.take_frames(number);
+    pub fn serve(&mut self, host: &mut ForwardHost<'_>) {
+        self.has_more = false;
+        for index in self.links.table.indexes() {
+            self.take_frames(index, host);
         }
-        self.resume_relays();
+        if self.relays.has_starving() {
+            self.resume_starving(host);
+        }
     }
 
     /// Sends commands and replies to other nodes.
-    pub(super) fn poll_forwarding(&mut self) {
-        let Self { forwarding: Some(forwarding), local, .. } = self else { return };
-        let Some(cluster) = &mut local.cluster else { return };
-        cluster.proxy.expire(|node, sent_at| forwarding.close_if_silent(node, sent_at));
-        self.fail_commands();
-        self.send_commands();
-        self.fail_commands();
+    pub fn end_turn(&mut self, host: &mut ForwardHost<'_>) {
+        self.cluster.proxy.expire(|node, sent_at| self.links.close_if_silent(node, sent_at));
+        self.fail_commands(host);
+        self.send_commands(host);
+        self.fail_commands(host);
         // The lease must be checked before any reply to another node reaches the kernel.
-        if self.local.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease()) {
-            self.drop_late_replies();
+        if self.cluster.has_lost_lease() {
+            self.drop_late_replies(host);
         }
-        let Self { forwarding: Some(forwarding), local, driver, .. } = self else { return };
-        forwarding.links.indexes().for_each(|number| forwarding.poll_link(number, local, driver));
+        for index in self.links.table.indexes() {
+            self.has_more |=
+                self.links.poll(index, &mut self.cluster, host.local.number, host.driver);
+        }
     }
 
     /// Handles the frames that a connection has received.
-    fn take_frames(&mut self, number: u32) {
-        let Some(forwarding) = &mut self.forwarding else { return };
-        let connection_id = ConnectionId::of_forward(number, forwarding.links.generation(number));
+    fn take_frames(&mut self, index: u32, host: &mut ForwardHost<'_>) {
+        let connection_id = Endpoint::Forward(index).id(self.links.table.generation(index));
         // Taken out of the table, so that the frames can be borrowed while sessions handle them.
-        let Some(mut link) = forwarding.links.value(number).take() else { return };
+        let Some(mut link) = self.links.table.value(index).take() else { return };
         // Handle at least one frame, because the node's own clients alone could use up the output
         // of every turn.
         let mut taken = 0;
-        while !link.connection.is_closing() && (taken == 0 || !self.has_replied_enough()) {
-            if taken % frames::PREFETCH_FRAMES == 0 && link.end == ForwardEnd::Proxy {
-                self.prefetch_frames(&link);
+        while !link.connection.is_closing() && (taken == 0 || !host.clients.has_replied_enough()) {
+            if taken % PREFETCH_FRAMES == 0 && link.end == ForwardEnd::Proxy {
+                // Commands are executed one by one, so their cache misses would not overlap.
+                let keys = link.reader.upcoming().take(PREFETCH_FRAMES).filter_map(peek::first_key);
+                host.local.reader.prefetch_keys(keys.map(KeyHash::of));
             }
             taken += 1;
-            match self.take_frame(&mut link, connection_id) {
+            match self.take_frame(&mut link, connection_id, host) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => link.connection.start_closing(error.to_string()),
             }
         }
-        let has_more =
+        self.has_more |=
             !link.connection.is_closing() && !link.is_blocked() && link.reader.has_frame();
-        let Some(forwarding) = &mut self.forwarding else { return };
-        forwarding.has_more |= has_more;
-        *forwarding.links.value(number) = Some(link);
+        *self.links.table.value(index) = Some(link);
     }
 
-    /// Passes a reply to the session that waits for it.
-    fn finish_command(&mut self, command: &CompleteCommand, reply: Result<&[u8], ForwardError>) {
-        let reply = command
-            .reply
-            .as_ref()
-            .map_or(reply, |combined| combined.as_deref().map_err(|error| *error));
-        let connection_id = ConnectionId::from_bits(command.session_id.0);
-        self.resume(connection_id, |session, context, output| {
-            session.handle_forwarded(command.number, reply, context, output)
-        });
+    /// Handles one frame. Returns false if there is none, or if the other node has to wait.
+    fn take_frame(
+        &mut self,
+        link: &mut ForwardLink,
+        connection_id: ConnectionId,
+        host: &mut ForwardHost<'_>,
+    ) -> Result<bool, InvalidFrame> {
+        if link.is_blocked() {
+            return Ok(false);
+        }
+        let Some((header, payload)) = link.reader.next_frame()? else { return Ok(false) };
+        let (slot, admitted, command) = match (link.end, header.kind) {
+            (ForwardEnd::Owner(_), ForwardKind::Reply) => {
+                self.complete(header.number, payload, host);
+                return Ok(true);
+            }
+            (ForwardEnd::Owner(_), ForwardKind::NotServed) => {
+                let latest = parse_flush(payload).map_or(Version::ZERO, |(latest, _)| latest);
+                self.cluster.proxy.retry(header.number, latest);
+                host.local.counters().forward_retries.add(1);
+                return Ok(true);
+            }
+            (ForwardEnd::Proxy, ForwardKind::Command(slot)) => {
+                let is_served = self.cluster.lend().served.has(slot)
+                    && !self.relays.would_overtake(connection_id, Some(slot));
+                (slot, if is_served { Ok(()) } else { Err(Version::ZERO) }, payload)
+            }
+            (ForwardEnd::Proxy, ForwardKind::Flush(slot)) => {
+                let (version, command) = parse_flush(payload)?;
+                let admitted = if self.relays.would_overtake(connection_id, None) {
+                    Err(Version::ZERO)
+                } else {
+                    self.admit_flush(version, Some(header.epoch), host.local)
+                };
+                (slot, admitted, command)
+            }
+            _ => return Err(InvalidFrame),
+        };
+        let (number, epoch, output) =
+            (header.number, self.cluster.routes.epoch, &mut link.output.output);
+        if let Err(latest) = admitted {
+            relays::push_not_served(number, epoch, latest, output);
+            return Ok(true);
+        }
+        let origin = Origin { connection_id: Some(connection_id), number, slot };
+        if let Some(mut reply) = self.relays.begin(origin, command, host.local) {
+            relays::push_reply(number, epoch, &mut reply, output);
+            self.relays.recycle(reply);
+        } else {
+            link.relayed += 1;
+        }
+        Ok(true)
     }
 
-    /// Starts the next turn without sleeping, because a resumed session may have executed writes
-    /// that the replication links must send.
-    fn request_next_turn(&mut self) {
-        if let Some(forwarding) = &mut self.forwarding {
-            forwarding.has_more = true;
+    /// Prepares to execute a flush that deletes all records up to `version`. `epoch` is the
+    /// sender's topology epoch if the flush comes from another node.
+    ///
+    /// Errors: the latest version if this node has newer records. Zero if it has a different epoch
+    /// or does not serve all of its slots, because a record in a moving slot could then miss the
+    /// flush.
+    fn admit_flush(
+        &self,
+        version: Version,
+        epoch: Option<u64>,
+        local: &mut Local,
+    ) -> Result<(), Version> {
+        let cluster = &self.cluster;
+        let is_same = epoch.is_none_or(|epoch| epoch == cluster.routes.epoch);
+        if !is_same || !cluster.routes.is_whole || !cluster.has_lease {
+            return Err(Version::ZERO);
+        }
+        local.shard.agree_on_flush(version)
+    }
+
+    /// Passes the reply to a forwarded command to the proxy.
+    fn complete(&mut self, number: u64, reply: &[u8], host: &mut ForwardHost<'_>) {
+        if let Some(command) = self.cluster.proxy.complete(number, Ok(reply)) {
+            self.answer(&command, Ok(reply), host);
         }
     }
 
+    /// Passes a reply to the session that waits for it.
+    fn answer(
+        &mut self,
+        command: &CompleteCommand,
+        reply: Result<&[u8], ForwardError>,
+        ForwardHost { local, driver, clients }: &mut ForwardHost<'_>,
+    ) {
+        let combined = command.reply.as_ref();
+        let reply = combined.map_or(reply, |combined| combined.as_deref().map_err(|error| *error));
+        let host = &mut Host { local, driver, cluster: Some(&mut self.cluster) };
+        clients.resume(
+            ConnectionId::from_bits(command.session_id.0),
+            host,
+            |session, context, output| {
+                session.handle_forwarded(command.number, reply, context, output)
+            },
+        );
+    }
+
     /// Reports failed commands to their sessions.
-    fn fail_commands(&mut self) {
-        while let Some((error, command)) =
-            self.local.cluster.as_mut().and_then(|cluster| cluster.proxy.take_failed())
-        {
-            self.local.counters().forward_errors.add(1);
+    fn fail_commands(&mut self, host: &mut ForwardHost<'_>) {
+        while let Some((error, command)) = self.cluster.proxy.take_failed() {
+            host.local.counters().forward_errors.add(1);
             if let Some(command) = command {
-                self.finish_command(&command, Err(error));
-                self.request_next_turn();
+                self.answer(&command, Err(error), host);
+                // The session may have executed writes that the replication links must send.
+                self.has_more = true;
             }
         }
     }
 
     /// Sends the commands that can be sent now. Commands for slots that have moved to this node in
     /// the meantime are executed here.
-    fn send_commands(&mut self) {
-        let Self { forwarding: Some(forwarding), local, .. } = self else { return };
-        let (number, at) = (local.number, local.at);
-        let counters = &local.shared.workers[usize::from(number)];
-        let soon = Version::last_of(local.now.unix_millis + FLUSH_AHEAD_MILLIS);
-        let newest = soon.max(local.shard.latest());
-        let Some(cluster) = &mut local.cluster else { return };
-        let LocalCluster { routing, routes, proxy, has_lease, .. } = &mut **cluster;
+    fn send_commands(&mut self, host: &mut ForwardHost<'_>) {
+        let (worker, at, counters) = (host.local.number, host.local.at, host.local.counters());
+        let soon = Version::last_of(host.local.now.unix_millis + FLUSH_AHEAD_MILLIS);
+        let newest = soon.max(host.local.shard.latest());
+        let LocalCluster { routing, routes, proxy, has_lease, .. } = &mut self.cluster;
         let mut local_commands: Vec<(Origin, Option<Version>, Vec<u8>)> = Vec::new();
-        proxy.dispatch(*has_lease, newest, |destination, sendable| match destination {
-            Destination::Node(owner) => {
-                if let Some(link) = forwarding.find_owner(owner.node) {
-                    let is_sent = link.send(&sendable, routes.epoch);
-                    counters.forwarded.add(u64::from(is_sent && !sendable.command.is_empty()));
-                    return is_sent;
-                }
-                if forwarding.begin_dial(owner.node, at) {
-                    routing.dial(number, owner);
-                }
-                false
-            }
-            _ => {
+        proxy.dispatch(*has_lease, newest, |destination, sendable| {
+            let Destination::Node(owner) = destination else {
                 let SendableCommand { number, slot, flush, command } = sendable;
-                local_commands.push((
-                    Origin { connection_id: None, number, slot },
-                    flush,
-                    command.to_vec(),
-                ));
-                true
+                let origin = Origin { connection_id: None, number, slot };
+                local_commands.push((origin, flush, command.to_vec()));
+                return true;
+            };
+            if let Some(link) = self.links.find_owner(owner.node) {
+                let is_sent = link.send(&sendable, routes.epoch);
+                counters.forwarded.add(u64::from(is_sent && !sendable.command.is_empty()));
+                return is_sent;
             }
+            if self.links.begin_dial(owner.node, at) {
+                routing.dial(worker, owner);
+            }
+            false
         });
         for (origin, flush, command) in local_commands {
-            self.request_next_turn();
-            if let Some(Err(latest)) = flush.map(|version| self.admit_flush(version, None)) {
-                let cluster = self.local.cluster.as_mut().expect("checked above");
-                cluster.proxy.retry(origin.number, latest);
-            } else if let Some(reply) = self.relay(origin, &command) {
-                self.finish_local_command(origin.number, reply);
+            // The command may be a write that the replication links must send.
+            self.has_more = true;
+            if let Some(Err(latest)) =
+                flush.map(|version| self.admit_flush(version, None, host.local))
+            {
+                self.cluster.proxy.retry(origin.number, latest);
+            } else if let Some(reply) = self.relays.begin(origin, &command, host.local) {
+                self.finish_relay(origin, reply, host);
             }
         }
+    }
+
+    /// Resumes the relayed commands that waited for memory.
+    fn resume_starving(&mut self, host: &mut ForwardHost<'_>) {
+        for (index, origin) in self.relays.take_starving() {
+            if self.refuse_if_outdated(origin) {
+                self.relays.discard(index);
+            } else if let Some((_, done)) =
+                self.relays.resume(index, host.local, RelayedCommand::resume)
+            {
+                self.finish_relay(origin, done, host);
+            }
+        }
+        self.has_more |= self.relays.has_starving();
+    }
+
+    /// Refuses a waiting command if this node no longer serves its slot, so that the proxy retries
+    /// it, or if the proxy has given it up. Returns whether it was refused.
+    fn refuse_if_outdated(&mut self, origin: Origin) -> bool {
+        let is_awaited = match origin.connection_id {
+            Some(id) => self.links.find(id).is_some_and(|link| !link.connection.is_closing()),
+            None => self.cluster.proxy.is_pending(origin.number),
+        };
+        if is_awaited && self.cluster.lend().served.has(origin.slot) {
+            return false;
+        }
+        match origin.connection_id.map(|connection_id| self.links.find(connection_id)) {
+            None => self.cluster.proxy.retry(origin.number, Version::ZERO),
+            Some(None) => {}
+            Some(Some(link)) => {
+                link.relayed -= 1;
+                let (epoch, output) = (self.cluster.routes.epoch, &mut link.output.output);
+                relays::push_not_served(origin.number, epoch, Version::ZERO, output);
+            }
+        }
+        true
+    }
+
+    /// Sends the reply of a command that has waited, or that a client of this worker has sent.
+    fn finish_relay(
+        &mut self,
+        origin: Origin,
+        mut relayed: Box<RelayedCommand>,
+        host: &mut ForwardHost<'_>,
+    ) {
+        match origin.connection_id.map(|connection_id| self.links.find(connection_id)) {
+            None => {
+                let reply = relayed.reply.pieces().collect::<Vec<_>>().concat();
+                self.complete(origin.number, &reply, host);
+            }
+            // The connection has closed in the meantime.
+            Some(None) => {}
+            Some(Some(link)) => {
+                link.relayed -= 1;
+                let (epoch, output) = (self.cluster.routes.epoch, &mut link.output.output);
+                relays::push_reply(origin.number, epoch, &mut relayed, output);
+            }
+        }
+        self.relays.recycle(relayed);
     }
 
     /// Closes the connections of clients and nodes whose replies may contain old values, because
-    /// the lease of this node has expired. This includes replies that are queued behind a pending
-    /// write of the same client.
-    pub(super) fn drop_late_replies(&mut self) {
-        let waiting = self.connections.connection_ids(|one| one.session.writes_waiting() > 0);
-        for connection_id in self.schedule.unsent.iter().copied().chain(waiting).collect::<Vec<_>>()
-        {
-            self.close(connection_id, CloseReason::Error);
-        }
-        let links = self.forwarding.iter_mut().flat_map(|forwarding| forwarding.links());
-        let has_replies = |link: &&mut ForwardLink| {
-            link.end == ForwardEnd::Proxy && (link.output.unsent_bytes() > 0 || link.relayed > 0)
-        };
-        links.filter(has_replies).for_each(|link| {
-            link.output.clear();
-            link.connection.start_closing("the lease of this node has expired".to_owned());
-        });
-    }
-}
-
-impl Forwarding {
-    /// Sends the output of one connection, and closes it if it has failed or is no longer needed.
-    fn poll_link(&mut self, number: u32, local: &mut Local, driver: &mut Driver) {
-        let Some(cluster) = &mut local.cluster else { return };
-        let connection_id = ConnectionId::of_forward(number, self.links.generation(number));
-        let Some(link) = self.links.value(number) else { return };
-        if let Some(node) = link.end.owner()
-            && !cluster.routes.owners.iter().any(|owner| owner.node == node)
-            // A live node that has handed its slots over still answers the pending commands.
-            && !(cluster.routes.live.contains(&node) && cluster.proxy.is_waiting_for(node))
-        {
-            link.connection.start_closing("the node serves no slots any more".to_owned());
-        }
-        if !link.connection.is_closing() {
-            link.connection.apply_backpressure(connection_id, link.is_full(), driver);
-            return link.connection.send(connection_id, &mut link.output, driver);
-        }
-        if !std::mem::replace(&mut link.is_lost, true)
-            && let Some(node) = link.end.owner()
-        {
-            cluster.proxy.handle_lost(node);
-            self.has_more = true;
-        }
-        if link.connection.cancel_requests(connection_id, driver) {
-            let link = self.links.release(number).expect("checked above");
-            let end = link.end;
-            if end.owner().is_some() {
-                // Clients were told that these commands have failed.
-                link.connection.discard_unsent();
-            }
-            let reason = link.connection.close(driver);
-            tracing::debug!(
-                worker = local.number,
-                ?end,
-                "connection for forwarded commands closed: {reason}"
-            );
-        }
+    /// the lease of this node has expired.
+    fn drop_late_replies(&mut self, ForwardHost { local, driver, clients }: &mut ForwardHost<'_>) {
+        clients.close_unanswered(&mut Host { local, driver, cluster: Some(&mut self.cluster) });
+        self.links.drop_replies("the lease of this node has expired");
     }
 }

@@ -5,11 +5,11 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::mpsc;
 
 use ringcache_uring::sys;
 
 use super::AdmittedClient;
-use crate::channel;
 use crate::options::ListenerSettings;
 use crate::tls::Channel;
 
@@ -27,13 +27,13 @@ pub struct TlsConnection {
 
 /// Submits accepted connections to the handshake thread.
 pub struct HandshakeQueue {
-    sender: channel::Sender<AdmittedClient>,
+    sender: mpsc::Sender<AdmittedClient>,
     event: Arc<OwnedFd>,
 }
 
 impl HandshakeQueue {
     /// Creates a queue into `sender`. `event` wakes the thread that receives from it.
-    pub fn new(sender: channel::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
+    pub fn new(sender: mpsc::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
         Self { sender, event }
     }
 
@@ -47,4 +47,4 @@ impl HandshakeQueue {
 }
 
 /// The queue from which one worker receives its new TLS connections.
-pub type AcceptedQueue = channel::Receiver<TlsConnection>;
+pub type AcceptedQueue = mpsc::Receiver<TlsConnection>;

@@ -17,16 +17,17 @@ use ringcache_replication::state::Replication;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
+use super::Local;
 use super::message::{LinkPermit, NewLink, WorkerMessage, WorkerOutbox};
 use super::peer_connection::PeerConnection;
-use super::writes::ReplicationGate;
-use super::{Local, Worker};
+use super::writes::{PendingOutcome, ReplicationGate};
+use crate::endpoint::Endpoint;
 use crate::limits::{LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
 use crate::shared::WorkerShared;
 use crate::tls::ends::EstablishedChannel;
 
 /// All replication links of a worker with their connections.
-pub struct Links {
+pub(super) struct Links {
     state: WorkerLinks,
     connections: LinkConnections,
     /// The earliest time for [`Links::yield_core`].
@@ -72,16 +73,11 @@ impl LinkConnections {
 }
 
 fn connection_id(link: LinkId) -> ConnectionId {
-    ConnectionId::of_link(link.index, link.generation)
+    Endpoint::Link(link.index).id(link.generation)
 }
 
-fn link_id(connection_id: ConnectionId) -> LinkId {
-    let index = connection_id.link_index().expect("only links have such IDs");
-    LinkId { index, generation: connection_id.generation }
-}
-
-/// Gives the links access to the worker's ring and to its queues to other workers.
-struct Host<'a> {
+/// Gives the links access to the worker's driver and to its queues to other workers.
+struct LinkAccess<'a> {
     connections: &'a mut LinkConnections,
     driver: &'a mut Driver,
     outbox: &'a mut WorkerOutbox,
@@ -89,7 +85,7 @@ struct Host<'a> {
     number: u16,
 }
 
-impl LinkHost for Host<'_> {
+impl LinkHost for LinkAccess<'_> {
     fn transfer(
         &mut self,
         link: LinkId,
@@ -149,7 +145,7 @@ impl Links {
     }
 
     /// Whether there is work that does not wait for an event.
-    pub fn has_more(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         self.state.has_more()
     }
 
@@ -157,7 +153,7 @@ impl Links {
     /// nodes on its core would wait for a whole time slice. If a thread keeps the core for long,
     /// the worker stops yielding for a while, because its own clients would wait instead.
     pub fn yield_core(&mut self) {
-        let Some(began) = self.has_more().then(Instant::now).filter(|now| *now >= self.yield_at)
+        let Some(began) = self.has_work().then(Instant::now).filter(|now| *now >= self.yield_at)
         else {
             return;
         };
@@ -177,107 +173,108 @@ impl Links {
     pub fn may_stop(&self) -> bool {
         self.state.may_stop()
     }
-}
 
-impl Worker {
-    /// Calls `call` with the links and their context. Returns `None` if the node does not
-    /// replicate.
-    fn with_links<T>(
+    /// Calls `call` with the links and their context.
+    fn with_context<T>(
         &mut self,
+        local: &mut Local,
+        driver: &mut Driver,
         call: impl FnOnce(&mut WorkerLinks, &mut ReplicationGate, &mut LinkContext<'_>) -> T,
-    ) -> Option<T> {
-        let Self { links: Some(links), local, driver, .. } = self else { return None };
-        let Links { state, connections, .. } = &mut **links;
+    ) -> T {
+        let Self { state, connections, .. } = self;
         let moment = local.moment();
         let Local { shard, reader, outbox, shared, number, gate, .. } = local;
-        let mut host = Host { connections, driver, outbox, shared, number: *number };
-        Some(call(state, gate, &mut LinkContext { shard, reader, host: &mut host, moment }))
+        let mut host = LinkAccess { connections, driver, outbox, shared, number: *number };
+        call(state, gate, &mut LinkContext { shard, reader, host: &mut host, moment })
     }
 
     /// Opens a link whose handshake is complete.
-    pub(super) fn open_link(&mut self, new: NewLink) {
+    pub fn open(&mut self, new: NewLink, local: &Local, driver: &mut Driver) {
         let NewLink { socket, channel, admitted, link } = new;
-        let (shard, moment) = (self.local.shard.id(), self.local.moment());
-        let value_bytes_max = self.local.value_bytes_max();
-        let links = self.links.as_mut().expect("only replicating nodes have links");
-        match links.state.open(link, shard, value_bytes_max, moment) {
-            Some(link) => {
-                links.connections.insert(link, socket, channel, admitted, &mut self.driver)
-            }
-            None => self.driver.close(socket),
+        match self.state.open(link, local.shard.id(), local.value_bytes_max(), local.moment()) {
+            Some(link) => self.connections.insert(link, socket, channel, admitted, driver),
+            None => driver.close(socket),
         }
     }
 
     /// Handles the result of a receive on a link.
-    pub(super) fn handle_link_received(
+    pub fn handle_received(
         &mut self,
-        connection_id: ConnectionId,
+        link: LinkId,
         received: Received,
         more: bool,
+        local: &Local,
+        driver: &mut Driver,
     ) {
-        let moment = self.local.moment();
-        let Links { state, connections, .. } =
-            &mut **self.links.as_mut().expect("only links have such IDs");
-        let link = link_id(connection_id);
-        let connection = connections.find(link);
-        connection.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
-            state.handle_bytes(link, bytes, moment);
+        let connection = self.connections.find(link);
+        connection.handle_received(connection_id(link), received, more, driver, |bytes| {
+            self.state.handle_bytes(link, bytes, local.moment());
             Ok(())
         });
         if let Some(reason) = connection.close_reason() {
-            state.handle_failure(link, reason);
+            self.state.handle_failure(link, reason);
         }
     }
 
     /// Handles the completion of a send on a link.
-    pub(super) fn handle_link_sent(
+    pub fn handle_sent(
         &mut self,
-        connection_id: ConnectionId,
+        link: LinkId,
         outgoing: Box<Outgoing>,
         result: Result<usize, i32>,
+        local: &Local,
+        driver: &mut Driver,
     ) {
-        let Links { state, connections, .. } =
-            &mut **self.links.as_mut().expect("only links have such IDs");
-        let link = link_id(connection_id);
-        let connection = connections.find(link);
-        connection.handle_sent(connection_id, outgoing, result, &mut self.driver);
+        let connection = self.connections.find(link);
+        connection.handle_sent(connection_id(link), outgoing, result, driver);
         let saved = connection.zero_copy.as_ref().map_or(0, |state| state.take_saved_bytes());
-        self.local.counters().zero_copy_bytes.add(saved);
+        local.counters().zero_copy_bytes.add(saved);
         if let Some(reason) = connection.close_reason() {
-            state.handle_failure(link, reason);
+            self.state.handle_failure(link, reason);
         }
     }
 
     /// Handles a message from the links of another worker.
-    pub(super) fn handle_link_message(&mut self, worker: u16, message: LinkMessage) {
-        self.with_links(|links, _, context| links.handle_message(worker, message, context));
+    pub fn handle_message(
+        &mut self,
+        worker: u16,
+        message: LinkMessage,
+        local: &mut Local,
+        driver: &mut Driver,
+    ) {
+        self.with_context(local, driver, |links, _, context| {
+            links.handle_message(worker, message, context);
+        });
     }
 
-    /// Does all work of the links for one turn, and sends the replies that replicas have
-    /// acknowledged.
-    pub(super) fn poll_links(&mut self) {
-        let turn_bytes = self.local.link_turn_bytes();
-        self.with_links(|links, gate, context| links.poll(&mut gate.writes, context, turn_bytes));
-        self.local.received_bytes = 0;
-        let next = |worker: &mut Self| {
-            worker
-                .with_links(|links, gate, context| links.next_reply(&mut gate.writes, context))
-                .flatten()
-        };
-        while let Some((reply, in_doubt)) = next(self) {
-            self.send_delayed(reply, in_doubt);
+    /// Does all work of the links for one turn. Call [`Links::next_reply`] afterwards.
+    pub fn poll(&mut self, local: &mut Local, driver: &mut Driver) {
+        let turn_bytes = local.link_turn_bytes();
+        self.with_context(local, driver, |links, gate, context| {
+            links.poll(&mut gate.writes, context, turn_bytes);
+        });
+        local.received_bytes = 0;
+    }
+
+    /// The next reply that replicas have acknowledged, or that has waited too long for them.
+    pub fn next_reply(&mut self, local: &mut Local, driver: &mut Driver) -> Option<PendingOutcome> {
+        let (mut reply, is_in_doubt) =
+            self.with_context(local, driver, |links, gate, context| {
+                links.next_reply(&mut gate.writes, context)
+            })?;
+        if is_in_doubt {
+            local.counters().writes_in_doubt.add(reply.mark_in_doubt());
         }
+        Some(reply)
     }
 
     /// Closes the links to replicas, to sources or both.
-    pub(super) fn close_links(&mut self, to_replicas: bool, to_sources: bool) {
-        if let Some(links) = &mut self.links {
-            links.state.close(to_replicas, to_sources);
-        }
+    pub fn close(&mut self, to_replicas: bool, to_sources: bool) {
+        self.state.close(to_replicas, to_sources);
     }
 
     /// Closes the links to sources during shutdown.
-    pub(super) fn close_source_links(&mut self) {
-        self.with_links(|links, _, context| links.start_shutdown(context.host));
+    pub fn start_shutdown(&mut self, local: &mut Local, driver: &mut Driver) {
+        self.with_context(local, driver, |links, _, context| links.start_shutdown(context.host));
     }
 }

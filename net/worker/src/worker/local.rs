@@ -17,12 +17,13 @@ use super::writes::ReplicationGate;
 use crate::counters::Counters;
 use crate::limits::{BUSY_LINK_TURN_BYTES, LINK_QUIET_TIME, LINK_TURN_BYTES};
 use crate::shared::WorkerShared;
+use crate::tasks::ShardContext;
 use crate::traffic::WorkerTraffic;
 use crate::upstream::FetchContext;
 
 /// The shard, and everything else that commands need. It is separate from `Worker`, so that it can
 /// be borrowed together with a connection.
-pub(super) struct Local {
+pub struct Local {
     pub number: u16,
     pub shared: Arc<WorkerShared>,
     control: Arc<dyn NodeControl>,
@@ -35,13 +36,13 @@ pub(super) struct Local {
     pub gate: ReplicationGate,
     /// Pending fetch requests and written keys, with `--warm-from`.
     pub fetch_context: Option<Box<FetchContext>>,
-    /// Routes, lease and proxy, with `--cluster`.
-    pub cluster: Option<Box<LocalCluster>>,
+    /// Whether the worker has begun to shut down.
+    pub is_stopping: bool,
     /// Time from the start of the node to the start of the turn. Only updated if there are links or
     /// an upstream.
     pub at: Duration,
     /// When a client last sent data, on the same clock as `at`.
-    pub received_at: Duration,
+    received_at: Duration,
     /// Bytes received from clients since links were last polled.
     pub received_bytes: usize,
 }
@@ -63,11 +64,10 @@ impl Local {
             .map(|upstream| Box::new(FetchContext::new(memory_bytes, upstream)));
         let moment = Moment { now, at: Duration::ZERO };
         let gate = ReplicationGate::new(&mut shard, shared.replication.as_deref(), moment);
-        let cluster = shared.routing.clone().map(|routing| Box::new(LocalCluster::new(routing)));
         Self {
             number: shard.id().0,
             traffic: WorkerTraffic::new(&shared.traffic),
-            cluster,
+            is_stopping: false,
             shared,
             control,
             shard,
@@ -82,17 +82,24 @@ impl Local {
         }
     }
 
+    /// The context for one call into a session. Without `cluster`, no command is forwarded.
     #[inline]
-    pub fn context(&mut self, connection_id: ConnectionId) -> SessionContext<'_> {
-        self.context_and_shared(connection_id).0
+    pub fn context<'a>(
+        &'a mut self,
+        connection_id: ConnectionId,
+        cluster: Option<&'a mut LocalCluster>,
+    ) -> SessionContext<'a> {
+        self.context_and_shared(connection_id, cluster).0
     }
 
     /// As [`Local::context`], with the shared state and this worker's counters.
     #[inline]
-    pub fn context_and_shared(
-        &mut self,
+    pub fn context_and_shared<'a>(
+        &'a mut self,
         connection_id: ConnectionId,
-    ) -> (SessionContext<'_>, &WorkerShared, &Counters) {
+        cluster: Option<&'a mut LocalCluster>,
+    ) -> (SessionContext<'a>, &'a WorkerShared, &'a Counters) {
+        self.outbox.borrowed.return_wanted();
         let moment = self.moment();
         let (shared, counters) = (&*self.shared, &*self.shared.workers[usize::from(self.number)]);
         let context = SessionContext {
@@ -104,7 +111,7 @@ impl Local {
                 .fetch_context
                 .as_deref_mut()
                 .map(|upstream| upstream as &mut dyn Upstream),
-            cluster: self.cluster.as_deref_mut().map(LocalCluster::lend),
+            cluster: cluster.map(LocalCluster::lend),
             shared: &shared.sessions,
             node: &*self.control,
             counters: &counters.commands,
@@ -115,9 +122,32 @@ impl Local {
         (context, shared, counters)
     }
 
-    /// The context of a command that another node has forwarded. It is never forwarded again.
-    pub fn context_of_relay(&mut self, connection_id: ConnectionId) -> SessionContext<'_> {
-        SessionContext { cluster: None, ..self.context(connection_id) }
+    /// Borrows the state that a task may use.
+    pub fn shard_context(&mut self, has_installs: bool) -> ShardContext<'_> {
+        let Self { shard, reader, number, now, .. } = self;
+        ShardContext { shard, reader, number: *number, now: *now, has_installs }
+    }
+
+    /// Does the background work of the worker's shard, and of those that it has borrowed, which it
+    /// gives back. Returns whether work is left.
+    pub fn maintain(&mut self) -> bool {
+        let borrowed_have_work = self.outbox.borrowed.end_turn(self.now);
+        let writes = self.outbox.borrowed.take_count();
+        self.counters().borrowed_writes.add(writes);
+        self.shard.maintain(self.now) || borrowed_have_work
+    }
+
+    /// The numbers of all other workers.
+    pub fn other_workers(&self) -> impl Iterator<Item = u16> + use<> {
+        let own = self.number;
+        (0..self.reader.shards()).filter(move |worker| *worker != own)
+    }
+
+    /// Counts received requests, which limit replication's share of a turn.
+    #[inline]
+    pub fn note_request_bytes(&mut self, bytes: usize) {
+        self.received_at = self.at;
+        self.received_bytes += bytes;
     }
 
     /// How many bytes a link may send or install in this turn. The limit is low while clients are

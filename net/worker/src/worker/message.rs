@@ -2,10 +2,11 @@
 //! send to a worker.
 
 use std::os::fd::OwnedFd;
+use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{ShardId, SlotSpan, Write};
+use ringcache_engine::{Now, Outcome, ShardId, SlotSpan, Write};
 use ringcache_protocol::context::ShardOutbox;
 use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::fetch::FetchRequest;
@@ -13,8 +14,6 @@ use ringcache_protocol::node_control::SessionId;
 use ringcache_replication::links::{GreetedLink, LinkMessage};
 use ringcache_uring::connection::ConnectionId;
 
-use super::Worker;
-use crate::channel::Sender;
 use crate::mesh;
 use crate::options::ListenerSettings;
 use crate::tasks::WorkerSender;
@@ -160,25 +159,12 @@ impl ShardOutbox for WorkerOutbox {
         self.push(shard, ConnectionId::from_bits(session_id.0), write, is_noted);
     }
 
+    #[inline]
+    fn write_directly(&mut self, shard: ShardId, write: &Write<'_>, now: Now) -> Option<Outcome> {
+        self.write_if_lent(shard, write, now)
+    }
+
     fn send_step(&mut self, shard: ShardId, session_id: SessionId, step: Box<DumpStep>) {
         self.send(shard.0, WorkerMessage::Dump(ConnectionId::from_bits(session_id.0), step));
-    }
-}
-
-impl Worker {
-    /// Handles a message of another worker that is not about writes.
-    pub(super) fn handle_worker_message(&mut self, worker: u16, message: WorkerMessage) {
-        match message {
-            WorkerMessage::Dump(connection_id, mut step) => {
-                step.run(&self.local.shard, self.local.now);
-                self.local.outbox.send(worker, WorkerMessage::Dumped(connection_id, step));
-            }
-            WorkerMessage::Dumped(connection_id, step) => self.handle_step(connection_id, step),
-            WorkerMessage::Link(message) => self.handle_link_message(worker, message),
-            WorkerMessage::Fetch(request) => self.handle_fetch_request(worker, request),
-            WorkerMessage::Fetched(request) => self.handle_fetched(&request),
-            WorkerMessage::Connection(socket, settings) => self.open(socket, settings),
-            WorkerMessage::WritesFinished(done) => drop(done),
-        }
     }
 }

@@ -1,74 +1,52 @@
-//! Sends events to watchers. Costs one check per turn while there are none.
+//! Reports events to watchers. Costs one check per turn while there are none.
 
 use std::os::fd::{AsRawFd, RawFd};
 
 use ringcache_protocol::observe::Streams;
 use ringcache_protocol::observe::events::{CloseReason, Peer, WatchEvent};
-use ringcache_protocol::session::Session;
-use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys::{self, SocketEnd};
 
-use super::Worker;
+use super::Local;
 use crate::mesh::batch::WriteBatch;
 
-impl Worker {
-    /// Passes the events of this turn to all watchers, and sends pending events to the watchers
-    /// that are connected to this worker.
-    pub(super) fn serve_observers(&mut self) {
-        let observers = &self.local.shared.sessions.observers;
-        self.local.shard.remember_evicted(observers.wants(Streams::EVICTIONS));
-        if observers.wanted() != Streams(0) {
-            for evicted in self.local.shard.take_evicted() {
-                observers.emit(self.local.number, &WatchEvent::Evict(&evicted, self.local.now));
-            }
-            observers.flush(self.local.number, self.local.now);
+/// Passes the events of this turn to all watchers.
+pub(super) fn publish_events(local: &mut Local) {
+    let observers = &local.shared.sessions.observers;
+    local.shard.remember_evicted(observers.wants(Streams::EVICTIONS));
+    if observers.wanted() != Streams(0) {
+        for evicted in local.shard.take_evicted() {
+            observers.emit(local.number, &WatchEvent::Evict(&evicted, local.now));
         }
-        if !self.schedule.watching.is_empty() {
-            let mut watching = std::mem::take(&mut self.schedule.watching);
-            watching.retain(|connection_id| self.connections.find(*connection_id).is_some());
-            watching
-                .iter()
-                .for_each(|connection_id| self.resume(*connection_id, Session::handle_resume));
-            watching.append(&mut self.schedule.watching);
-            self.schedule.watching = watching;
-        }
+        observers.flush(local.number, local.now);
     }
+}
 
-    /// Reports the writes of a batch that another worker has executed.
-    pub(super) fn note_executed(&self, batch: &WriteBatch) {
-        let shared = &self.local.shared;
-        if shared.sessions.observers.wanted() == Streams(0) {
-            return;
-        }
-        for done in batch.executed() {
-            let socket = shared.clients.socket(self.local.number, done.connection_id);
-            let observer = shared.sessions.observers.observer(self.local.number, socket);
-            observer.observe_write(
-                done.key,
-                done.op,
-                done.value_bytes,
-                done.outcome,
-                self.local.now,
-            );
-        }
+/// Reports the writes of a batch that another worker has executed.
+pub(super) fn note_executed(local: &Local, batch: &WriteBatch) {
+    let shared = &local.shared;
+    if shared.sessions.observers.wanted() == Streams(0) {
+        return;
     }
-
-    /// Reports a new connection.
-    pub(super) fn note_open(&self, socket: &impl AsRawFd) {
-        if self.local.shared.sessions.observers.wants(Streams::CONNEVENTS) {
-            let event = WatchEvent::Open(peer(socket.as_raw_fd()));
-            self.local.shared.sessions.observers.emit(self.local.number, &event);
-        }
+    for done in batch.executed() {
+        let socket = shared.clients.socket(local.number, done.connection_id);
+        let observer = shared.sessions.observers.observer(local.number, socket);
+        observer.observe_write(done.key, done.op, done.value_bytes, done.outcome, local.now);
     }
+}
 
-    /// Reports a closed connection.
-    pub(super) fn note_close(&mut self, connection_id: ConnectionId, reason: CloseReason) {
-        if !self.local.shared.sessions.observers.wants(Streams::CONNEVENTS) {
-            return;
-        }
-        let Some(connection) = self.connections.find(connection_id) else { return };
-        let event = WatchEvent::Close(peer(connection.socket.as_raw_fd()), reason);
-        self.local.shared.sessions.observers.emit(self.local.number, &event);
+/// Reports a new connection.
+pub(super) fn note_open(local: &Local, socket: &impl AsRawFd) {
+    let observers = &local.shared.sessions.observers;
+    if observers.wants(Streams::CONNEVENTS) {
+        observers.emit(local.number, &WatchEvent::Open(peer(socket.as_raw_fd())));
+    }
+}
+
+/// Reports a closed connection.
+pub(super) fn note_close(local: &Local, socket: &impl AsRawFd, reason: CloseReason) {
+    let observers = &local.shared.sessions.observers;
+    if observers.wants(Streams::CONNEVENTS) {
+        observers.emit(local.number, &WatchEvent::Close(peer(socket.as_raw_fd()), reason));
     }
 }
 

@@ -1,5 +1,5 @@
-//! A connection to another node with its io_uring requests: one active receive, one send at a time,
-//! and a close that waits until both have completed.
+//! A connection to another node with its requests: one active receive, one send at a time, and a
+//! close that waits until both have completed.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,7 +9,7 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received, ZeroCopy};
 use ringcache_uring::sys;
 
-use super::connections::Receiving;
+use super::serving::Receiving;
 use crate::tls::ends::EstablishedChannel;
 use tls::PeerTls;
 
@@ -126,7 +126,7 @@ impl PeerConnection {
     ) {
         match self.receiving {
             Receiving::On if is_full => {
-                driver.stop_receiving(connection_id);
+                driver.stop_receiving(connection_id, self.socket.as_fd());
                 self.receiving = Receiving::Stopping;
             }
             Receiving::Off if !is_full && !self.is_closing() => {
@@ -204,7 +204,7 @@ impl PeerConnection {
             driver.stop_sending(connection_id, send_in_flight);
         }
         if self.receiving == Receiving::On {
-            driver.stop_receiving(connection_id);
+            driver.stop_receiving(connection_id, self.socket.as_fd());
             self.receiving = Receiving::Stopping;
         }
         self.send_in_flight.is_none() && self.receiving == Receiving::Off

@@ -1,341 +1,346 @@
-//! The lifecycle of a client connection: open, receive, pause, drain, close. Received bytes enter
-//! the session here.
+//! The client connections of a worker: opens and removes them, and chooses which one is served
+//! next. [`Service`] does the work for the chosen connection.
+
+mod connections;
+mod fairness;
+mod latency;
+mod memory;
+mod pace;
+mod service;
+mod tls;
 
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::{Duration, Instant};
 
+use ringcache_engine::SlotSpan;
+use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Outcome, ShardId};
 use ringcache_protocol::context::SessionContext;
-use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::session::{Session, SessionProgress};
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::driver::Received;
+use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
 
-use super::Worker;
-use super::connections::{Connection, Phase, Receiving};
-use super::fairness::{Backlog, count_work};
-use crate::clients::ClientState;
-use crate::limits::{HELD_BYTES_MAX, RESUME_WORK_MIN};
+use super::handshakes::TlsConnection;
+use super::{Host, observing};
+use crate::limits::{RESUME_WORK_MIN, SHORTENED_PER_TURN, STARVING_PER_TURN, WATCH_PAUSE_MILLIS};
 use crate::options::ListenerSettings;
+pub(super) use connections::Receiving;
+use connections::{Connection, Connections, Phase};
+use service::Service;
+use tls::ClientTls;
 
-impl Worker {
-    /// Opens a new connection, which is already counted in the list of clients.
-    pub(super) fn open(&mut self, socket: OwnedFd, settings: ListenerSettings) {
-        if let Some(connection_id) = self.register(socket, settings) {
-            self.adjust_receiving(connection_id);
+/// All client connections of a worker.
+#[derive(Default)]
+pub(super) struct ClientServer {
+    connections: Connections,
+    service: Service,
+}
+
+impl ClientServer {
+    /// Runs `step` for a connection, unless it is gone. Then starts or stops its receive, and
+    /// removes it if it has ended.
+    #[inline]
+    fn serve(
+        &mut self,
+        connection_id: ConnectionId,
+        host: &mut Host<'_>,
+        step: impl FnOnce(&mut Service, &mut Connection, &mut Host<'_>),
+    ) {
+        let Some(connection) = self.connections.find(connection_id) else { return };
+        step(&mut self.service, connection, host);
+        if self.service.settle(connection, host) {
+            self.remove(connection_id, host);
         }
+    }
+
+    /// Opens a new connection, which is already counted in the list of clients.
+    pub fn open(&mut self, socket: OwnedFd, settings: ListenerSettings, host: &mut Host<'_>) {
+        if let Some(connection_id) = self.register(socket, settings, host) {
+            self.serve(connection_id, host, |_, _, _| {});
+        }
+    }
+
+    /// Opens a connection whose handshake is complete.
+    pub fn open_encrypted(&mut self, new: TlsConnection, host: &mut Host<'_>) {
+        let TlsConnection { socket, settings, channel, early } = new;
+        let Some(connection_id) = self.register(socket, settings, host) else { return };
+        self.serve(connection_id, host, |service, connection, host| {
+            let has_ended = channel.has_ended();
+            connection.tls = Some(ClientTls::new(channel));
+            if !early.is_empty() {
+                host.local.counters().bytes_read.add(early.len() as u64);
+                connection.held_bytes += early.len();
+                service.resume(connection, host, |session, context, output| {
+                    session.handle_bytes(&early, context, output)
+                });
+            }
+            if has_ended {
+                connection.end_input();
+            }
+        });
     }
 
     /// Registers a new connection. Returns `None` and closes it if the node is shutting down.
-    pub(super) fn register(
+    fn register(
         &mut self,
         socket: OwnedFd,
         settings: ListenerSettings,
+        Host { local, driver, .. }: &mut Host<'_>,
     ) -> Option<ConnectionId> {
-        if self.shutdown.is_some() {
-            self.local.shared.clients.unassign(self.local.number);
-            self.driver.close(socket);
+        let (clients, worker) = (&local.shared.clients, local.number);
+        if local.is_stopping {
+            clients.unassign(worker);
+            driver.close(socket);
             return None;
         }
-        let connection_id = self.connections.reserve();
-        let (number, seconds) = (self.local.number, self.local.now.seconds.0);
-        let client = self.local.shared.clients.add(
-            number,
-            connection_id.connection,
-            socket.as_raw_fd(),
-            seconds,
-        );
-        self.note_open(&socket);
-        self.connections.insert(connection_id, Connection::new(socket, settings, client));
-        self.local.counters().curr_connections.add(1);
-        self.local.counters().total_connections.add(1);
-        tracing::debug!(
-            worker = number,
-            connection = connection_id.connection,
-            "connection opened"
-        );
-        Some(connection_id)
+        let id = self.connections.reserve();
+        let client = clients.add(worker, id.connection, socket.as_raw_fd(), local.now.seconds.0);
+        observing::note_open(local, &socket);
+        self.connections.insert(Connection::new(id, socket, settings, client));
+        local.counters().curr_connections.add(1);
+        local.counters().total_connections.add(1);
+        tracing::debug!(worker, connection = id.connection, "connection opened");
+        Some(id)
     }
 
-    /// Handles the result of a receive on a connection.
-    pub(super) fn handle_received(
+    #[cold]
+    fn remove(&mut self, connection_id: ConnectionId, Host { local, driver, .. }: &mut Host<'_>) {
+        let mut connection = self.connections.remove(connection_id).expect("it was just served");
+        self.service.memory.forget(&mut connection, local.counters());
+        if let Some(tls) = &mut connection.tls {
+            tls.send_close_notify(&connection.socket);
+        }
+        let (worker, index) = (local.number, connection_id.connection);
+        local.shared.clients.remove(worker, index);
+        local.counters().curr_connections.sub(1);
+        tracing::debug!(worker, connection = index, "connection closed");
+        driver.close(connection.socket);
+    }
+
+    fn close(&mut self, connection_id: ConnectionId, reason: CloseReason, host: &mut Host<'_>) {
+        self.serve(connection_id, host, |service, connection, host| {
+            service.start_closing(connection, reason, host);
+        });
+    }
+
+    /// Handles the result of a receive.
+    #[inline]
+    pub fn handle_received(
         &mut self,
         connection_id: ConnectionId,
         received: Received,
         more: bool,
+        host: &mut Host<'_>,
     ) {
-        if connection_id.is_peer() {
-            return match (connection_id.link_index(), connection_id.forward_index()) {
-                (Some(_), _) => self.handle_link_received(connection_id, received, more),
-                (_, Some(_)) => self.handle_forward_received(connection_id, received, more),
-                _ => self.handle_upstream_received(connection_id, received, more),
-            };
-        }
-        if let Some(connection) = self.connections.find(connection_id)
-            && !more
-        {
-            connection.receiving = Receiving::Off;
-        }
-        match received {
-            Received::Bytes(chunk) => {
-                self.local.received_at = self.local.at;
-                let bytes = self.driver.bytes(&chunk).len();
-                self.local.received_bytes += bytes;
-                self.note_transferred(connection_id, bytes);
-                self.pass_to_session(connection_id, &chunk);
-                self.driver.release(chunk);
-            }
-            Received::End => self.end_input(connection_id),
-            Received::NoBuffer => tracing::trace!("no receive buffer available"),
-            Received::Canceled => {}
-            Received::Broken(number) => {
-                tracing::debug!(connection = connection_id.connection, number, "connection failed");
-                self.close(connection_id, CloseReason::Error);
-            }
-        }
-        self.adjust_receiving(connection_id);
-        self.close_if_done(connection_id);
-    }
-
-    fn pass_to_session(
-        &mut self,
-        connection_id: ConnectionId,
-        chunk: &ringcache_uring::driver::Chunk,
-    ) {
-        let (reserved, is_crowded) = (self.reserved_output(), self.is_crowded());
-        let Some(connection) =
-            self.connections.find(connection_id).filter(|c| c.phase == Phase::Open)
-        else {
-            return;
-        };
-        if connection.tls.is_some() {
-            return self.handle_encrypted(connection_id, chunk);
-        }
-        let bytes = self.driver.bytes(chunk);
-        connection.client.mark_active(self.local.now.seconds.0);
-        connection.client.mark(ClientState::Executing);
-        connection.held_bytes += bytes.len();
-        self.latency.note_input(&mut connection.timing, &connection.session, bytes);
-        connection.note_received(self.local.counters().turns.value() as u32, bytes.len());
-        self.local.counters().bytes_read.add(bytes.len() as u64);
-        let mut outgoing = connection.output.take().unwrap_or_else(|| self.spare.take());
-        outgoing.output.reserved = reserved;
-        let progress = if connection.must_wait(is_crowded, bytes.len()) {
-            connection.session.postpone(bytes)
-        } else {
-            let before = Backlog::new(&connection.session, &outgoing, bytes.len());
-            let mut context = self.local.context(connection_id);
-            let progress =
-                connection.session.handle_bytes(bytes, &mut context, &mut outgoing.output);
-            self.schedule.turn_work += count_work(connection, &outgoing, &before);
-            progress
-        };
-        connection.output = Some(outgoing);
-        self.update_connection(connection_id, progress);
-    }
-
-    /// Passes the outcome of a write to the session that sent it.
-    pub(super) fn handle_outcome(
-        &mut self,
-        connection_id: ConnectionId,
-        shard: ShardId,
-        outcome: &Outcome,
-    ) {
-        if connection_id.is_request() {
-            return match (connection_id.datagram_index(), connection_id.relay_index()) {
-                (Some(index), _) => {
-                    self.handle_datagram_outcome(index, connection_id, shard, outcome)
-                }
-                (_, index) => {
-                    let index = index.expect("it is not a datagram");
-                    self.handle_relay_outcome(index, connection_id, shard, outcome);
-                }
-            };
-        }
-        self.resume(connection_id, |session, context, output| {
-            session.handle_outcome(shard, outcome, context, output)
+        debug_assert!(self.connections.find(connection_id).is_some(), "it had a receive");
+        self.serve(connection_id, host, |service, connection, host| {
+            service.handle_received(connection, received, more, host);
         });
     }
 
-    /// Returns a dump step, which another worker has run, to its session.
-    pub(super) fn handle_step(&mut self, connection_id: ConnectionId, step: Box<DumpStep>) {
-        self.resume(connection_id, |session, context, output| {
-            session.handle_step(step, context, output)
+    /// Handles the completion of one receive of a large value.
+    pub fn handle_value(&mut self, id: ConnectionId, value: ReceivedValue, host: &mut Host<'_>) {
+        self.serve(id, host, |service, connection, host| {
+            service.handle_value(connection, value, host);
         });
     }
 
-    /// Resumes sessions that waited for space in their output.
-    pub(super) fn resume_sessions(&mut self) {
-        let mut resume = std::mem::take(&mut self.schedule.resume);
-        let mut at = 0;
-        // Resume at least one, because new requests alone could use up the output of every turn.
-        while at < resume.len() && (at == 0 || !self.has_worked_enough()) {
-            let connection_id = resume[at];
-            at += 1;
-            if let Some(connection) = self.connections.find(connection_id) {
-                connection.is_queued_to_resume = false;
-            }
-            let work = self.schedule.turn_work;
-            self.resume(connection_id, |session, context, output| {
-                session.handle_resume(context, output)
-            });
-            self.schedule.turn_work = self.schedule.turn_work.max(work + RESUME_WORK_MIN);
-            // Waiting in the queue does not count as silence.
-            self.reset_silence(connection_id);
-        }
-        // Sessions that were queued in the meantime are resumed in the next turn.
-        resume.drain(..at);
-        resume.append(&mut self.schedule.resume);
-        self.schedule.resume = resume;
+    /// Handles the completion of a send.
+    #[inline]
+    pub fn handle_sent(
+        &mut self,
+        connection_id: ConnectionId,
+        outgoing: Box<Outgoing>,
+        result: Result<usize, i32>,
+        host: &mut Host<'_>,
+    ) {
+        self.serve(connection_id, host, |service, connection, host| {
+            service.handle_sent(connection, outgoing, result, host);
+        });
     }
 
     /// Calls `call` with the session of a connection, unless it is closing, and with an output to
     /// write to.
-    pub(super) fn resume<F>(&mut self, connection_id: ConnectionId, call: F)
+    pub fn resume<F>(&mut self, connection_id: ConnectionId, host: &mut Host<'_>, call: F)
     where
         F: FnOnce(&mut Session, &mut SessionContext<'_>, &mut SendBuffer) -> SessionProgress,
     {
-        let reserved = self.reserved_output();
-        let Some(connection) =
-            self.connections.find(connection_id).filter(|c| c.phase < Phase::Closing)
-        else {
+        self.serve(connection_id, host, |service, connection, host| {
+            service.resume(connection, host, call);
+        });
+    }
+
+    /// Checks which memory limits the node exceeds, and applies backpressure or closes silent
+    /// clients. Call it at the start of each turn.
+    pub fn begin_turn(&mut self, host: &mut Host<'_>) {
+        self.service.schedule.turn_work = 0;
+        let Some(reviews) = self.service.memory.begin_turn(host.local) else { return };
+        for _ in 0..reviews {
+            if let Some(silent) = self.service.memory.review_holder(&mut self.connections) {
+                self.serve(silent, host, Service::probe_or_close);
+            }
+        }
+        let workers = host.local.shared.workers.len();
+        while let Some(suspended) = self.service.memory.next_to_resume(workers) {
+            self.serve(suspended, host, |service, connection, _| {
+                connection.waits_for_memory = false;
+                service.memory.reset_silence(connection);
+            });
+        }
+        for _ in 0..SHORTENED_PER_TURN {
+            let Some(next) = self.service.memory.next_to_shorten(&self.connections) else { break };
+            self.serve(next, host, |_, _, _| {});
+        }
+    }
+
+    /// Sets the start time of the next turn, from which the latency of its requests is measured.
+    #[inline]
+    pub fn note_turn_start(&mut self, now: Instant) {
+        self.service.latency.turn_began = now;
+    }
+
+    /// Resumes sessions that waited for space in their output, for other clients or for memory.
+    pub fn resume_waiting(&mut self, host: &mut Host<'_>) {
+        if !self.service.schedule.resume.is_empty() {
+            self.resume_queued(host);
+        }
+        if !self.service.memory.starving.is_empty() {
+            self.resume_starving(host);
+        }
+    }
+
+    fn resume_queued(&mut self, host: &mut Host<'_>) {
+        let mut queued = std::mem::take(&mut self.service.schedule.resume);
+        let mut at = 0;
+        // Resume at least one, because new requests alone could use up the output of every turn.
+        while at < queued.len() && (at == 0 || !self.service.has_worked_enough()) {
+            let work_min = self.service.schedule.turn_work + RESUME_WORK_MIN;
+            self.serve(queued[at], host, |service, connection, host| {
+                connection.is_queued_to_resume = false;
+                service.resume_after_wait(connection, host);
+            });
+            self.service.schedule.turn_work = self.service.schedule.turn_work.max(work_min);
+            at += 1;
+        }
+        // Sessions that were queued in the meantime are resumed in the next turn.
+        queued.drain(..at);
+        queued.append(&mut self.service.schedule.resume);
+        self.service.schedule.resume = queued;
+    }
+
+    fn resume_starving(&mut self, host: &mut Host<'_>) {
+        for _ in 0..self.service.memory.starving.len().min(STARVING_PER_TURN) {
+            let connection_id = self.service.memory.starving.pop_front().expect("counted above");
+            self.serve(connection_id, host, |service, connection, host| {
+                (connection.waits_for_memory, connection.is_queued_for_memory) = (false, false);
+                // A session that still finds no memory goes to the end of the queue.
+                service.resume_after_wait(connection, host);
+            });
+        }
+        host.local.counters().starving.set(self.service.memory.starving.len() as u64);
+    }
+
+    /// Passes new events to watchers, and starts a send for every connection that has replies and
+    /// no send in flight. Call it at the end of each turn.
+    pub fn end_turn(&mut self, host: &mut Host<'_>) {
+        if !self.service.schedule.watching.is_empty() {
+            self.resume_watchers(host);
+        }
+        let mut unsent = std::mem::take(&mut self.service.schedule.unsent);
+        for connection_id in unsent.drain(..) {
+            let Some(connection) = self.connections.find(connection_id) else { continue };
+            self.service.send(connection, host);
+            if connection.tls.is_some() {
+                // Encryption can end the connection.
+                self.serve(connection_id, host, |_, _, _| {});
+            }
+        }
+        self.service.schedule.unsent = unsent;
+        self.drop_blocked_resumes();
+    }
+
+    fn resume_watchers(&mut self, host: &mut Host<'_>) {
+        let mut watching = std::mem::take(&mut self.service.schedule.watching);
+        watching.retain(|connection_id| self.connections.find(*connection_id).is_some());
+        watching.iter().for_each(|watcher| self.resume(*watcher, host, Session::handle_resume));
+        watching.append(&mut self.service.schedule.watching);
+        self.service.schedule.watching = watching;
+    }
+
+    /// Removes sessions whose output is still full from the resume queue. The completion of their
+    /// send queues them again.
+    fn drop_blocked_resumes(&mut self) {
+        let lacks_buffers = self.service.memory.lacks_buffers();
+        self.service.schedule.resume.retain(|connection_id| {
+            let Some(connection) = self.connections.find(*connection_id) else { return false };
+            let waiting = connection.output.as_ref().map_or(0, |outgoing| outgoing.unsent_bytes());
+            connection.is_queued_to_resume = connection.send_in_flight.is_none()
+                || (waiting < OUTPUT_BYTES_HIGH && !lacks_buffers);
+            connection.is_queued_to_resume
+        });
+    }
+
+    /// Closes idle connections, and adapts the sampling of latencies. Call it once per second.
+    pub fn run_periodic(&mut self, host: &mut Host<'_>) {
+        self.service.latency.adapt();
+        let limit = host.local.shared.options.clients.idle_timeout_seconds;
+        if limit == 0 {
             return;
-        };
-        let mut outgoing = connection.output.take().unwrap_or_else(|| self.spare.take());
-        outgoing.output.reserved = reserved;
-        connection.client.mark(ClientState::Executing);
-        let before = Backlog::new(&connection.session, &outgoing, 0);
-        let progress = call(
-            &mut connection.session,
-            &mut self.local.context(connection_id),
-            &mut outgoing.output,
-        );
-        self.schedule.turn_work += count_work(connection, &outgoing, &before);
-        connection.output = Some(outgoing);
-        self.update_connection(connection_id, progress);
-        self.adjust_receiving(connection_id);
-        self.close_if_done(connection_id);
-    }
-
-    /// Updates the connection after a call into its session: its phase, sends, receives and memory.
-    pub(super) fn update_connection(
-        &mut self,
-        connection_id: ConnectionId,
-        progress: SessionProgress,
-    ) {
-        let connection = self.connections.find(connection_id).expect("the caller has just used it");
-        if let Some(outgoing) = connection.output.take_if(|outgoing| outgoing.output.is_empty()) {
-            self.spare.put(outgoing);
         }
-        connection.is_paused = progress == SessionProgress::Hold;
-        if progress == SessionProgress::WaitForMemory {
-            connection.waits_for_memory = true;
-            if !std::mem::replace(&mut connection.is_queued_for_memory, true) {
-                self.memory.starving.push_back(connection_id);
-            }
-        }
-        // A watcher's input is discarded. Receiving continues so that the end of the connection is
-        // noticed.
-        if !connection.is_paused || connection.session.is_watching() {
-            connection.held_bytes = 0;
-        }
-        let resumes = matches!(progress, SessionProgress::Hold | SessionProgress::WaitForMemory)
-            && !connection.session.is_watching();
-        if progress == SessionProgress::Close || (!resumes && connection.phase == Phase::Ended) {
-            connection.phase = connection.phase.max(Phase::Draining);
-        }
-        connection.client.mark(connection.state());
-        self.queue_send(connection_id);
-        self.queue_resume(connection_id);
-        self.suspend_long_request(connection_id);
-        self.account(connection_id);
-    }
-
-    /// Handles the end of the input: the session executes what it has buffered, its replies are
-    /// sent, and then the connection is closed.
-    pub(super) fn end_input(&mut self, connection_id: ConnectionId) {
-        let Some(connection) = self.connections.find(connection_id) else { return };
-        let resumes = (connection.is_paused || connection.is_queued_for_memory)
-            && !connection.session.is_watching();
-        let end = if resumes { Phase::Ended } else { Phase::Draining };
-        connection.phase = connection.phase.max(end);
-        self.adjust_receiving(connection_id);
-        self.close_if_done(connection_id);
-    }
-
-    /// Starts or stops receiving, depending on whether the session accepts input. A paused session
-    /// still receives up to `HELD_BYTES_MAX`, because stopping costs two io_uring requests and most
-    /// pauses are short.
-    pub(super) fn adjust_receiving(&mut self, connection_id: ConnectionId) {
-        let lacks_buffers = self.lacks_buffers();
-        let held_bytes_max = if lacks_buffers { 1 } else { HELD_BYTES_MAX };
-        let Some(connection) = self.connections.find(connection_id) else { return };
-        let is_full = connection.is_paused && connection.held_bytes >= held_bytes_max;
-        let is_wanted = connection.phase == Phase::Open && !is_full && !connection.waits_for_memory;
-        match connection.receiving {
-            Receiving::Off if is_wanted => self.receive(connection_id),
-            Receiving::On
-                if !is_wanted
-                    || connection.can_receive_directly()
-                    || connection.needs_receive_limit(lacks_buffers) =>
-            {
-                self.driver.stop_receiving(connection_id);
-                connection.receiving = Receiving::Stopping;
-            }
-            Receiving::Value(request) if !is_wanted => {
-                self.driver.stop_receiving_value(request);
-                connection.receiving = Receiving::Stopping;
-            }
-            _ => {}
+        let seconds = host.local.now.seconds.0;
+        let is_idle =
+            |one: &Connection| one.client.idle_seconds(seconds) > limit && one.awaits_request();
+        for connection_id in self.connections.connection_ids(is_idle) {
+            host.local.counters().idle_kicks.add(1);
+            self.close(connection_id, CloseReason::IdleTimeout, host);
         }
     }
 
-    /// Closes a connection that has ended and has sent all its replies.
-    pub(super) fn close_if_done(&mut self, connection_id: ConnectionId) {
-        let end = if self.shutdown.is_some() { CloseReason::Shutdown } else { CloseReason::Normal };
-        let Some(connection) = self.connections.find(connection_id) else { return };
-        match connection.phase {
-            Phase::Draining if connection.is_drained() => {
-                let reason = connection.close_reason().unwrap_or(end);
-                self.close(connection_id, reason);
-            }
-            // The reason was reported when the connection started to close.
-            Phase::Closing => self.close(connection_id, end),
-            _ => {}
+    /// Stops receiving requests. Each connection closes after its last reply.
+    pub fn end_all(&mut self, host: &mut Host<'_>) {
+        for connection_id in self.connections.connection_ids(|one| one.phase == Phase::Open) {
+            self.serve(connection_id, host, |_, connection, _| connection.end_input());
         }
     }
 
-    /// Closes a connection in any phase. The socket and the table entry stay until the kernel has
-    /// completed every request, so that no request can affect a new connection that reuses them.
-    pub(super) fn close(&mut self, connection_id: ConnectionId, reason: CloseReason) {
-        let Some(connection) = self.connections.find(connection_id) else { return };
-        if connection.phase != Phase::Closing {
-            connection.phase = Phase::Closing;
-            if let Some(send_in_flight) = connection.send_in_flight {
-                self.driver.stop_sending(connection_id, send_in_flight);
-            }
-            self.note_close(connection_id, reason);
+    /// Closes the connections with replies that the kernel does not have yet. This includes replies
+    /// that are queued after a pending write of the same client.
+    pub fn close_unanswered(&mut self, host: &mut Host<'_>) {
+        let mut unanswered = self.service.schedule.unsent.clone();
+        unanswered.extend(self.connections.connection_ids(|one| one.session.writes_waiting() > 0));
+        for connection_id in unanswered {
+            self.close(connection_id, CloseReason::Error, host);
         }
-        let connection = self.connections.find(connection_id).expect("found above");
-        if let Some(outgoing) = connection.output.take() {
-            self.spare.put(outgoing);
-        }
-        if !connection.is_quiescent() {
-            return self.adjust_receiving(connection_id);
-        }
-        self.forget_held(connection_id);
-        let mut connection = self.connections.remove(connection_id).expect("found above");
-        if let Some(tls) = &mut connection.tls {
-            tls.send_close_notify(&connection.socket);
-        }
-        self.local.shared.clients.remove(self.local.number, connection_id.connection);
-        self.local.counters().curr_connections.sub(1);
-        tracing::debug!(
-            worker = self.local.number,
-            connection = connection_id.connection,
-            "connection closed"
-        );
-        self.driver.close(connection.socket);
+    }
+
+    /// Whether a pending reply needs a record in these slots. Cost: a pass over all connections.
+    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
+        let reads =
+            |one: &Connection| one.phase < Phase::Closing && one.session.has_pending_reads(slots);
+        !self.connections.connection_ids(reads).is_empty()
+    }
+
+    /// Whether the replies of this turn must be sent before more are created.
+    #[inline]
+    pub fn has_replied_enough(&self) -> bool {
+        self.service.memory.has_replied_enough()
+    }
+
+    /// Whether there are no connections.
+    pub fn is_empty(&self) -> bool {
+        self.connections.is_empty()
+    }
+
+    /// Whether there is work that does not wait for an event.
+    pub fn has_work(&self) -> bool {
+        self.service.schedule.has_work()
+    }
+
+    /// The time until the next check for memory or for events of watchers.
+    pub fn next_timeout(&self) -> Option<Duration> {
+        let has_watchers = !self.service.schedule.watching.is_empty();
+        let watch_pause = has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS));
+        self.service.memory.pause().into_iter().chain(watch_pause).min()
     }
 }

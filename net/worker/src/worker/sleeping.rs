@@ -1,103 +1,132 @@
-//! The end of a turn: one system call, in which a worker without work sleeps.
+//! The end of a turn: the call into the kernel, in which a worker without work sleeps.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use ringcache_uring::driver::Wait;
+use ringcache_engine::{Now, Shard};
+use ringcache_uring::driver::{Driver, Wait};
+use ringcache_uring::loan::Lender;
+use ringcache_uring::sys;
+use ringcache_uring::wakers::Wakers;
 
-use super::Worker;
-use super::accepting::Acceptor;
-use crate::limits::WATCH_PAUSE_MILLIS;
+use super::Local;
+use super::message::WorkerInbox;
+use super::spin::Spin;
+use crate::limits::BUSY_PERCENT;
 
-/// Longest sleep while a message waits for space in the queue to another worker.
-const FULL_MESH_PAUSE: Duration = Duration::from_micros(100);
-/// Longest sleep while the shard has maintenance work left.
-const MAINTENANCE_PAUSE: Duration = Duration::from_millis(1);
-/// Longest sleep during a shutdown, or while accepting is paused. No event signals their end.
-const STATE_CHECK_PAUSE: Duration = Duration::from_millis(10);
-/// Shortest sleep before a timeout.
-const TIMEOUT_PAUSE_MIN: Duration = Duration::from_millis(1);
+/// How far the kernel's coarse clock may lag behind the exact time, in milliseconds.
+const CLOCK_STEP_MILLIS: u64 = 5;
 
-impl Worker {
-    /// Ends the turn with its system call. The worker counts as asleep for other workers and for
-    /// memory reclamation only during this call.
-    pub(super) fn submit(&mut self, shard_has_work: bool) {
-        let wait = self.wait(shard_has_work);
-        if wait == Wait::No {
-            self.driver.submit(wait);
-            return self.links.iter_mut().for_each(|links| links.yield_core());
-        }
-        if wait == Wait::Alarm && self.spin.is_due() && self.spin_for_work() {
+/// Puts a worker to sleep, and wakes other workers.
+pub(super) struct Sleeper {
+    pub wakers: Arc<Wakers>,
+    /// Busy polling before sleep (`--spin-us`).
+    spin: Spin,
+    /// `None` if only the worker itself may write to its shard.
+    lending: Option<Lending>,
+}
+
+/// Lends the shard during sleeps, unless the worker is busy. Its sleeps are then too short, and it
+/// would often have to wait for its own shard.
+struct Lending {
+    lender: Lender<Shard>,
+    is_busy: bool,
+    measured_at: Instant,
+    cpu_time: Duration,
+}
+
+impl Sleeper {
+    pub fn new(wakers: Arc<Wakers>, spin_time: Duration, lender: Option<Lender<Shard>>) -> Self {
+        let lending = lender.map(|lender| Lending {
+            lender,
+            is_busy: false,
+            measured_at: Instant::now(),
+            cpu_time: sys::thread_cpu_time(),
+        });
+        Self { wakers, spin: Spin::new(spin_time), lending }
+    }
+
+    /// Ends the turn. The worker counts as asleep for other workers and for memory reclamation only
+    /// during this call.
+    pub fn sleep(
+        &mut self,
+        wait: Wait,
+        local: &mut Local,
+        inbox: &mut WorkerInbox,
+        driver: &mut Driver,
+    ) {
+        if wait == Wait::Alarm && self.spin.is_due() && self.spin_for_work(local, inbox, driver) {
             return;
         }
-        self.wakers.sleep_flag(self.local.number).set_asleep();
-        if self.inbox.is_empty() {
-            self.local.counters().sleeps.add(1);
-            let _asleep = self.local.reader.sleep();
-            self.driver.submit(wait);
-        } else {
-            self.driver.submit(Wait::No);
+        let flag = self.wakers.sleep_flag(local.number);
+        flag.set_asleep();
+        if !inbox.is_empty() {
+            driver.submit(Wait::No);
+            return flag.set_awake();
         }
-        self.wakers.sleep_flag(self.local.number).set_awake();
+        local.counters().sleeps.add(1);
+        let _asleep = local.reader.sleep();
+        let mut sleep = || {
+            driver.submit(wait);
+            flag.set_awake();
+        };
+        match self.lending.as_mut().filter(|lending| !lending.is_busy) {
+            Some(lending) => lending.lender.lend(&mut local.shard, sleep),
+            None => sleep(),
+        }
     }
 
     /// Polls for work before sleeping, after submitting everything to the kernel.
-    fn spin_for_work(&mut self) -> bool {
-        self.driver.submit(Wait::No);
-        let (driver, inbox) = (&mut self.driver, &mut self.inbox);
+    fn spin_for_work(
+        &mut self,
+        local: &Local,
+        inbox: &mut WorkerInbox,
+        driver: &mut Driver,
+    ) -> bool {
+        driver.submit(Wait::No);
         let found = self.spin.poll(|| driver.has_pending_work() || !inbox.is_empty());
-        self.local.counters().spins.add(1);
+        local.counters().spins.add(1);
         if found {
-            self.local.counters().spins_paid.add(1);
+            local.counters().spins_paid.add(1);
             // The new work may be deferred work of the kernel, which runs only in a system call.
-            self.driver.submit(Wait::No);
+            driver.submit(Wait::No);
         }
         found
     }
 
-    /// How long the worker may sleep. Without work it sleeps until the next second begins, when the
-    /// coarse clock advances and `run_periodic` is due.
-    fn wait(&self, shard_has_work: bool) -> Wait {
-        if self.has_work() {
-            return Wait::No;
+    /// Finds out whether the worker is busy. Call it once per second.
+    pub fn measure_load(&mut self) {
+        let Some(lending) = &mut self.lending else { return };
+        let (now, cpu_time) = (Instant::now(), sys::thread_cpu_time());
+        let elapsed = now - std::mem::replace(&mut lending.measured_at, now);
+        let used = cpu_time - std::mem::replace(&mut lending.cpu_time, cpu_time);
+        lending.is_busy = used * 100 > elapsed * BUSY_PERCENT;
+    }
+
+    /// Sends the messages of this turn, and wakes their receivers. While memory is short, it wakes
+    /// all other workers, because one of their shards may have to evict.
+    pub fn send_messages(&self, local: &mut Local, driver: &mut Driver) {
+        if local.shard.is_memory_short() {
+            local.other_workers().for_each(|worker| self.wake(worker, driver));
         }
-        self.sleep_limit(shard_has_work).map_or(Wait::Alarm, Wait::UpTo)
+        local.outbox.flush(|worker| self.wake(worker, driver));
+        let (writes, batches) = local.outbox.take_counts();
+        if batches > 0 {
+            local.counters().mesh_writes.add(writes);
+            local.counters().mesh_batches.add(batches);
+        }
     }
 
-    /// Whether work is left that does not wait for an event.
-    fn has_work(&self) -> bool {
-        !self.completions.is_empty()
-            || self.schedule.has_work()
-            || self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_unsent())
-            || self.links.as_ref().is_some_and(|links| links.has_more())
-            || self.upstream.as_ref().is_some_and(|upstream| upstream.has_more())
-            || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_more())
-            || self.queues.has_work()
+    #[inline]
+    fn wake(&self, worker: u16, driver: &mut Driver) {
+        if self.wakers.sleep_flag(worker).must_wake() {
+            driver.wake(worker, &self.wakers);
+        }
     }
+}
 
-    /// The time until the earliest check that no event triggers; `None` if there is none.
-    fn sleep_limit(&self, shard_has_work: bool) -> Option<Duration> {
-        let waits_for_state =
-            self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
-        let has_watchers = !self.schedule.watching.is_empty();
-        let limits = [
-            self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE),
-            shard_has_work.then_some(MAINTENANCE_PAUSE),
-            self.holders_pause(),
-            waits_for_state.then_some(STATE_CHECK_PAUSE),
-            self.next_timeout(),
-            has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS)),
-        ];
-        limits.into_iter().flatten().min()
-    }
-
-    /// The time until a delayed reply, a fetch from the upstream or a forwarded command times out.
-    fn next_timeout(&self) -> Option<Duration> {
-        let at = self.local.at;
-        let timeouts = [
-            self.local.gate.writes.next_timeout(at),
-            self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)),
-            self.local.cluster.as_ref().and_then(|cluster| cluster.next_timeout(at)),
-        ];
-        timeouts.into_iter().flatten().min().map(|timeout| timeout.max(TIMEOUT_PAUSE_MIN))
-    }
+/// Makes sure that a sleep ends when the coarse clock shows the next second.
+#[inline]
+pub(super) fn wake_at_next_second(now: Now, driver: &mut Driver) {
+    driver.set_alarm(|| Duration::from_millis(1000 - now.unix_millis % 1000 + CLOCK_STEP_MILLIS));
 }

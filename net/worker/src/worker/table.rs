@@ -5,7 +5,7 @@
 ///
 /// An index is in use from [`Table::reserve`] to [`Table::release`]. Its entry may be empty
 /// meanwhile, so that the caller can use the value while it borrows the table's owner.
-pub(super) struct Table<T> {
+pub struct Table<T> {
     entries: Vec<Entry<T>>,
     free: Vec<u32>,
 }

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::ShardId;
-use ringcache_protocol::fetch::FetchRequest;
 use ringcache_replication::role::Role;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
+use super::Local;
 use super::message::WorkerMessage;
 use super::peer_connection::PeerConnection;
-use super::{Local, Worker};
+use crate::endpoint::Endpoint;
 use crate::shared::WorkerShared;
 use crate::upstream::client::{ClientContext, UpstreamClient};
 use crate::upstream::fetches::FetchWaiter;
@@ -54,7 +54,7 @@ impl WorkerUpstream {
     }
 
     /// Whether there is work that does not wait for an event.
-    pub fn has_more(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         self.has_more
     }
 
@@ -64,16 +64,17 @@ impl WorkerUpstream {
     }
 
     fn connection_id(&self) -> ConnectionId {
-        ConnectionId::of_upstream(self.generation)
+        Endpoint::Upstream.id(self.generation)
     }
 
-    fn request(&mut self, waiting: FetchWaiter, local: &mut Local) {
-        self.client.request(waiting, &mut local.client_context(), &mut self.output.output.bytes);
+    /// Starts a fetch for a key of this worker's shard.
+    pub fn request(&mut self, waiting: FetchWaiter, local: &mut Local) {
+        self.client.request(waiting, &mut client_context(local), &mut self.output.output.bytes);
     }
 
     /// Runs the client for this turn, and starts to close a connection that has failed.
     fn poll_client(&mut self, local: &mut Local) {
-        let mut context = local.client_context();
+        let mut context = client_context(local);
         self.has_more = false;
         match self.client.poll(&mut context) {
             Ok(has_more) => self.has_more = has_more,
@@ -110,96 +111,75 @@ impl WorkerUpstream {
         tracing::warn!(worker = local.number, "connection to the upstream closed: {reason}");
         self.upstream_state.report_lost(LostConnection { worker: local.number });
     }
-}
 
-impl Worker {
     /// Starts to use a new connection to the upstream.
-    pub(super) fn connect_upstream(&mut self, connection: UpstreamConnection) {
-        let UpstreamConnection { socket, dialect } = connection;
-        let Some(upstream) =
-            self.upstream.as_mut().filter(|upstream| upstream.connection.is_none())
-        else {
-            return self.driver.close(socket);
-        };
-        upstream.generation = upstream.generation.wrapping_add(1);
-        upstream.client.connect(dialect);
-        upstream.connection =
-            Some(PeerConnection::open(socket, None, upstream.connection_id(), &mut self.driver));
+    pub fn connect(&mut self, new: UpstreamConnection, driver: &mut Driver) {
+        if self.connection.is_some() {
+            return driver.close(new.socket);
+        }
+        self.generation = self.generation.wrapping_add(1);
+        self.client.connect(new.dialect);
+        self.connection =
+            Some(PeerConnection::open(new.socket, None, self.connection_id(), driver));
     }
 
     /// Handles the result of a receive from the upstream.
-    pub(super) fn handle_upstream_received(
+    pub fn handle_received(
         &mut self,
-        connection_id: ConnectionId,
         received: Received,
         more: bool,
+        local: &Local,
+        driver: &mut Driver,
     ) {
-        let upstream = self.upstream.as_mut().expect("only the upstream connection has such IDs");
-        let connection =
-            upstream.connection.as_mut().expect("a connection stays until its receive has ended");
-        let (client, at) = (&mut upstream.client, self.local.at);
-        connection.handle_received(connection_id, received, more, &mut self.driver, |bytes| {
-            client.handle_bytes(bytes, at);
+        let connection_id = self.connection_id();
+        let connection = self.connection.as_mut().expect("it stays until its receive has ended");
+        connection.handle_received(connection_id, received, more, driver, |bytes| {
+            self.client.handle_bytes(bytes, local.at);
             Ok(())
         });
     }
 
     /// Handles the completion of a send to the upstream.
-    pub(super) fn handle_upstream_sent(
+    pub fn handle_sent(
         &mut self,
-        connection_id: ConnectionId,
         outgoing: Box<Outgoing>,
         result: Result<usize, i32>,
+        driver: &mut Driver,
     ) {
-        let upstream = self.upstream.as_mut().expect("only the upstream connection has such IDs");
-        let connection =
-            upstream.connection.as_mut().expect("a connection stays until its send has ended");
-        connection.handle_sent(connection_id, outgoing, result, &mut self.driver);
+        let connection_id = self.connection_id();
+        let connection = self.connection.as_mut().expect("it stays until its send has ended");
+        connection.handle_sent(connection_id, outgoing, result, driver);
     }
 
-    /// Handles a fetch request from a session of another worker.
-    pub(super) fn handle_fetch_request(&mut self, worker: u16, request: Box<FetchRequest>) {
-        let upstream =
-            self.upstream.as_mut().expect("fetches are only requested if there is an upstream");
-        upstream.request((worker, request), &mut self.local);
-    }
-
-    /// Passes a completed fetch to the session of this worker that requested it.
-    pub(super) fn handle_fetched(&mut self, request: &FetchRequest) {
-        self.resume(ConnectionId::from_bits(request.session_id.0), |session, context, output| {
-            session.handle_fetched(request, context, output)
-        });
-    }
-
-    /// Does all work for the upstream in one turn.
-    pub(super) fn poll_upstream(&mut self) {
-        self.collect_requests();
-        let Self { upstream: Some(upstream), local, .. } = self else { return };
-        local.stop_fetching_unless_primary();
-        upstream.poll_client(local);
-        for (worker, request) in upstream.client.take_complete() {
-            if worker == self.local.number {
-                self.handle_fetched(&request);
-            } else {
-                self.local.outbox.send(worker, WorkerMessage::Fetched(request));
-            }
+    /// Runs the client for one turn. Returns the completed fetches of this worker's sessions; pass
+    /// them on, and then call [`WorkerUpstream::end_turn`].
+    pub fn poll(&mut self, local: &mut Local) -> Vec<FetchWaiter> {
+        self.collect_requests(local);
+        stop_fetching_unless_primary(local);
+        self.poll_client(local);
+        let mut complete = self.client.take_complete();
+        let number = local.number;
+        for (worker, request) in complete.extract_if(.., |(worker, _)| *worker != number) {
+            local.outbox.send(worker, WorkerMessage::Fetched(request));
         }
-        // Sessions that have resumed may have requested more.
-        self.collect_requests();
-        let Self { upstream: Some(upstream), local, driver, .. } = self else { return };
-        upstream.has_more |= upstream.client.has_complete();
-        upstream.update_connection(local, driver);
+        complete
+    }
+
+    /// Sends the requests of this turn, including those of sessions that have just resumed.
+    pub fn end_turn(&mut self, local: &mut Local, driver: &mut Driver) {
+        self.collect_requests(local);
+        self.has_more |= self.client.has_complete();
+        self.update_connection(local, driver);
     }
 
     /// Collects the fetch requests of this worker's sessions and sends each to the worker that owns
     /// its key.
-    fn collect_requests(&mut self) {
-        let Self { upstream: Some(upstream), local, .. } = self else { return };
+    fn collect_requests(&mut self, local: &mut Local) {
         let Some(fetch_context) = &mut local.fetch_context else { return };
         for request in std::mem::take(&mut fetch_context.requests) {
             let ShardId(owner) = request.hash.shard(local.reader.shards());
             if owner == local.number {
-                upstream.request((owner, request), local);
+                self.request((owner, request), local);
             } else {
                 local.outbox.send(owner, WorkerMessage::Fetch(request));
             }
@@ -207,30 +187,28 @@ impl Worker {
     }
 }
 
-impl Local {
-    /// Borrows the state that the upstream client needs.
-    fn client_context(&mut self) -> ClientContext<'_> {
-        let fetch_context = self.fetch_context.as_mut().expect("the node has an upstream");
-        ClientContext {
-            shard: &mut self.shard,
-            reader: &self.reader,
-            written: &mut fetch_context.written,
-            refusal: self.gate.writes.refusal(),
-            options: &self.shared.sessions.options,
-            counters: &self.shared.workers[usize::from(self.number)],
-            now: self.now,
-            at: self.at,
-        }
+/// Borrows the state that the upstream client needs.
+fn client_context(local: &mut Local) -> ClientContext<'_> {
+    let fetch_context = local.fetch_context.as_mut().expect("the node has an upstream");
+    ClientContext {
+        shard: &mut local.shard,
+        reader: &local.reader,
+        written: &mut fetch_context.written,
+        refusal: local.gate.writes.refusal(),
+        options: &local.shared.sessions.options,
+        counters: &local.shared.workers[usize::from(local.number)],
+        now: local.now,
+        at: local.at,
     }
+}
 
-    /// Stops using the upstream while the node is not a primary. Writes from other nodes are not
-    /// recorded key by key, so a fetched value could replace a newer one.
-    fn stop_fetching_unless_primary(&self) {
-        let replicating = self.shared.replication.as_ref();
-        if let Some(fetch_context) = &self.fetch_context
-            && replicating.is_some_and(|replicating| replicating.role() != Role::Primary)
-        {
-            fetch_context.written.insert_all();
-        }
+/// Stops using the upstream while the node is not a primary. Writes from other nodes are not
+/// recorded key by key, so a fetched value could replace a newer one.
+fn stop_fetching_unless_primary(local: &Local) {
+    let replicating = local.shared.replication.as_ref();
+    if let Some(fetch_context) = &local.fetch_context
+        && replicating.is_some_and(|replicating| replicating.role() != Role::Primary)
+    {
+        fetch_context.written.insert_all();
     }
 }

@@ -1,6 +1,6 @@
 //! Refuses writes, or delays the replies to them until replicas have acknowledged them.
 
-use ringcache_engine::{Outcome, Shard, ShardId, Status, Write, WriteRefusal};
+use ringcache_engine::{Outcome, Shard, Status, Write, WriteRefusal};
 use ringcache_protocol::context::WriteGate;
 use ringcache_protocol::node_control::SessionId;
 use ringcache_replication::links::WriteAdmission;
@@ -8,9 +8,8 @@ use ringcache_replication::state::Replication;
 use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
 
-use crate::mesh::Message;
 use crate::mesh::batch::WriteBatch;
-use crate::worker::{Local, Worker};
+use crate::worker::Local;
 
 /// A reply that waits for replicas.
 pub enum PendingOutcome {
@@ -64,46 +63,44 @@ impl WriteGate for ReplicationGate {
     }
 }
 
-impl Worker {
-    /// Sends a reply that has waited for replicas. If it has timed out, the writes are `in_doubt`.
-    pub(super) fn send_delayed(&mut self, reply: PendingOutcome, in_doubt: bool) {
-        match reply {
-            PendingOutcome::Session(connection_id, mut outcome) => {
-                if in_doubt {
-                    self.local.counters().writes_in_doubt.add(1);
-                    outcome.status = Status::Refused(WriteRefusal::InDoubt);
-                }
-                self.handle_outcome(connection_id, ShardId(self.local.number), &outcome);
+impl PendingOutcome {
+    /// Replaces successful outcomes by `WriteRefusal::InDoubt`, after the wait for replicas has
+    /// timed out. Returns their number.
+    pub fn mark_in_doubt(&mut self) -> u64 {
+        match self {
+            PendingOutcome::Session(_, outcome) => {
+                outcome.status = Status::Refused(WriteRefusal::InDoubt);
+                1
             }
-            PendingOutcome::Batch(worker, mut batch) => {
-                if in_doubt {
-                    let writes = batch.mark_in_doubt();
-                    self.local.counters().writes_in_doubt.add(writes);
-                }
-                self.local.outbox.return_batch(worker, batch);
-            }
+            PendingOutcome::Batch(_, batch) => batch.mark_in_doubt(),
         }
     }
+}
 
-    /// Executes another worker's writes. Delays their outcomes if replicas must acknowledge them
-    /// first.
-    pub(super) fn handle_writes(&mut self, worker: u16, mut batch: Box<WriteBatch>) {
-        if self.local.gate.writes.refusal().is_some() {
-            self.local.counters().commands.writes_refused.add(batch.writes().count() as u64);
-        }
-        let Local { shard, reader, outbox, gate, fetch_context, now, at, .. } = &mut self.local;
-        if let Some(fetch_context) = fetch_context {
-            batch.writes().for_each(|(hash, op)| fetch_context.written.insert(hash, op));
-        }
-        if !batch.apply(shard, reader, gate.writes.refusal(), *now) {
-            return self.inbox.put_back(worker, Message::Writes(batch));
-        }
-        let has_changes = batch.has_changes();
-        let reply = PendingOutcome::Batch(worker, batch);
-        if let Some(PendingOutcome::Batch(worker, batch)) =
-            gate.writes.admit_reply(shard, has_changes, reply, *at)
-        {
-            outbox.return_batch(worker, batch);
-        }
+/// Executes another worker's writes, and returns their outcomes to it once replicas allow that.
+///
+/// Errors: the batch, if the shard is out of memory until the next turn.
+pub fn execute_batch(
+    local: &mut Local,
+    worker: u16,
+    mut batch: Box<WriteBatch>,
+) -> Result<(), Box<WriteBatch>> {
+    if local.gate.writes.refusal().is_some() {
+        local.counters().commands.writes_refused.add(batch.writes().count() as u64);
     }
+    let Local { shard, reader, outbox, gate, fetch_context, now, at, .. } = local;
+    if let Some(fetch_context) = fetch_context {
+        batch.writes().for_each(|(hash, op)| fetch_context.written.insert(hash, op));
+    }
+    if !batch.apply(shard, reader, gate.writes.refusal(), *now) {
+        return Err(batch);
+    }
+    let has_changes = batch.has_changes();
+    let reply = PendingOutcome::Batch(worker, batch);
+    if let Some(PendingOutcome::Batch(worker, batch)) =
+        gate.writes.admit_reply(shard, has_changes, reply, *at)
+    {
+        outbox.return_batch(worker, batch);
+    }
+    Ok(())
 }

@@ -3,13 +3,13 @@
 //! The source pauses the slots repeatedly, each time for longer, until the target has caught up. A
 //! thread times the pauses, because the target's requests are late on a congested link.
 
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::duties::pause_length;
 use ringcache_cluster::{SlotRange, Time, timing};
 use ringcache_uring::sys;
-use ringcache_worker::channel::{self, Receiver, RecvTimeoutError, Sender};
 use ringcache_worker::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 
 use super::MoveContext;
@@ -38,7 +38,7 @@ impl Backpressure {
             return;
         }
         let context = context.clone();
-        let (renewals, received) = channel::unbounded();
+        let (renewals, received) = mpsc::channel();
         let run = move || {
             // Fails only if the node stops.
             let _ = pause_repeatedly(&context, slots, since, &received);

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
@@ -11,7 +12,6 @@ use ringcache_protocol::sampler::Volume;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
-use ringcache_worker::channel::{self, RecvTimeoutError};
 use ringcache_worker::worker::message::WorkerRequest;
 
 use super::ThreadContext;
@@ -39,7 +39,7 @@ impl MoveHost for ThreadContext {
     }
 
     fn finish_writes(&self, timeout: Duration) -> bool {
-        let (done, finished) = channel::unbounded();
+        let (done, finished) = mpsc::channel();
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::FinishWrites(done.clone()));
         }
@@ -48,7 +48,7 @@ impl MoveHost for ThreadContext {
     }
 
     fn has_pending_reads(&self, slots: SlotSpan) -> bool {
-        let (found, any) = channel::unbounded();
+        let (found, any) = mpsc::channel();
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::FindReads(slots, found.clone()));
         }

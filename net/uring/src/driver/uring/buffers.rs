@@ -15,7 +15,7 @@ use io_uring::types::BufRingEntry;
 use io_uring::{Submitter, cqueue};
 use memmap2::MmapMut;
 
-use crate::driver::Received;
+use crate::driver::{Chunk, Received};
 use crate::limits::{
     RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RECEIVE_BUFFERS_MIN, RECEIVE_BUFFERS_WHOLE,
     UDP_BUFFER_BYTES, UDP_BUFFERS,
@@ -36,14 +36,6 @@ pub const BUFFER_GROUP: u16 = 0;
 pub const DATAGRAM_GROUP: u16 = 1;
 /// `IOU_PBUF_RING_INC`: incremental consumption (Linux 6.12).
 const INCREMENTAL: u16 = 2;
-
-/// Received bytes in a buffer. Release it, or the kernel cannot reuse the buffer.
-#[must_use = "the kernel cannot reuse the buffer until the chunk is released"]
-pub struct Chunk {
-    buffer: u16,
-    at: u32,
-    bytes: u32,
-}
 
 /// A group of receive buffers of `BYTES` bytes each, and their buffer ring.
 pub struct ReceiveBuffers<const BYTES: usize> {
@@ -161,10 +153,7 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
                 Received::End
             }
             (Ok(_), None) => Received::End,
-            // An interrupted receive does not close the connection.
-            (Err(libc::ENOBUFS | libc::EINTR), _) => Received::NoBuffer,
-            (Err(libc::ECANCELED), _) => Received::Canceled,
-            (Err(number), _) => Received::Broken(number),
+            (Err(number), _) => Received::of_error(number),
         }
     }
 

@@ -11,8 +11,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use io_uring::types::{Fd, RecvMsgOut};
 use io_uring::{Submitter, opcode, squeue};
 
-use super::buffers::{Chunk, DATAGRAM_GROUP, ReceiveBuffers};
-use crate::driver::{DatagramEnds, OutgoingDatagram, Received, UnsupportedMachine};
+use super::buffers::{DATAGRAM_GROUP, ReceiveBuffers};
+use super::request_table::RequestTable;
+use crate::driver::datagram::DatagramMessage;
+use crate::driver::{Chunk, DatagramEnds, OutgoingDatagram, Received, UnsupportedMachine};
 use crate::limits::UDP_BUFFER_BYTES;
 use crate::sys::{PacketInfo, RawAddress};
 
@@ -21,17 +23,13 @@ pub struct DatagramRing {
     /// Template for received messages: it reserves space for both addresses (1).
     template: *mut libc::msghdr,
     buffers: ReceiveBuffers<UDP_BUFFER_BYTES>,
-    sends: Vec<Option<Box<InFlightDatagram>>>,
-    free: Vec<u32>,
+    sends: RequestTable<Box<InFlightDatagram>>,
 }
 
 /// A datagram that the kernel sends. Boxed, because the kernel has pointers into it.
 struct InFlightDatagram {
     datagram: Box<OutgoingDatagram>,
-    to: RawAddress,
-    from: Option<PacketInfo>,
-    piece: libc::iovec,
-    header: libc::msghdr,
+    message: DatagramMessage,
 }
 
 impl DatagramRing {
@@ -44,8 +42,7 @@ impl DatagramRing {
         Ok(Self {
             template: Box::leak(Box::new(template)),
             buffers: ReceiveBuffers::for_datagrams(submitter).map_err(UnsupportedMachine::of)?,
-            sends: Vec::new(),
-            free: Vec::new(),
+            sends: RequestTable::default(),
         })
     }
 
@@ -86,12 +83,9 @@ impl DatagramRing {
         datagram: Box<OutgoingDatagram>,
         flags: i32,
     ) -> (u32, squeue::Entry) {
-        let index = self.free.pop().unwrap_or_else(|| {
-            self.sends.push(None);
-            (self.sends.len() - 1) as u32
-        });
-        let send = self.sends[index as usize].insert(InFlightDatagram::new(datagram));
-        let header = &raw const send.header;
+        let message = DatagramMessage::to(datagram.ends);
+        let (index, send) = self.sends.insert(Box::new(InFlightDatagram { datagram, message }));
+        let header = send.message.header(&send.datagram.bytes);
         let entry =
             opcode::SendMsg::new(Fd(socket.as_raw_fd()), header).flags(flags as u32).build();
         (index, entry)
@@ -99,8 +93,7 @@ impl DatagramRing {
 
     /// Removes a datagram whose send has completed.
     pub fn sent(&mut self, index: u32) -> Box<OutgoingDatagram> {
-        self.free.push(index);
-        self.sends[index as usize].take().expect("a send completes once").datagram
+        self.sends.take(index).datagram
     }
 }
 
@@ -108,28 +101,5 @@ impl Drop for DatagramRing {
     /// Leaks the memory of datagrams in flight, which the kernel may still access (2).
     fn drop(&mut self) {
         mem::forget(mem::take(&mut self.sends));
-    }
-}
-
-impl InFlightDatagram {
-    fn new(datagram: Box<OutgoingDatagram>) -> Box<Self> {
-        // SAFETY: all-zero is a valid msghdr and a valid iovec.
-        let (header, piece) = unsafe { (mem::zeroed(), mem::zeroed()) };
-        let to = RawAddress::of(&datagram.ends.remote);
-        let from = datagram.ends.local.map(PacketInfo::of);
-        let mut send = Box::new(Self { datagram, to, from, piece, header });
-        send.piece = libc::iovec {
-            iov_base: send.datagram.bytes.as_mut_ptr().cast(),
-            iov_len: send.datagram.bytes.len(),
-        };
-        send.header.msg_name = send.to.as_ptr().cast_mut().cast();
-        send.header.msg_namelen = send.to.bytes();
-        send.header.msg_iov = &raw mut send.piece;
-        send.header.msg_iovlen = 1;
-        if let Some(control) = send.from.as_ref().map(PacketInfo::as_bytes) {
-            send.header.msg_control = control.as_ptr().cast_mut().cast();
-            send.header.msg_controllen = control.len();
-        }
-        send
     }
 }

@@ -1,7 +1,6 @@
 //! Requests in flight whose memory the kernel accesses: sends, and large values being received.
 
 use std::mem;
-use std::os::fd::{AsRawFd, BorrowedFd};
 use std::rc::Rc;
 
 use io_uring::squeue::Entry;
@@ -9,23 +8,36 @@ use io_uring::types::Fd;
 use io_uring::{cqueue, opcode};
 use ringcache_engine::IncomingRecord;
 
+use super::request_table::RequestTable;
 use crate::connection::ConnectionId;
-use crate::driver::tag::Tag;
-use crate::driver::{Completion, Driver, Outgoing, ZeroCopy};
-use crate::limits::{SEND_PIECES_MAX, UPLOAD_STEP_BYTES};
+use crate::driver::{Completion, Outgoing, ZeroCopy};
+use crate::limits::{SEND_PIECES_MAX, SPARE_GATHER_LISTS_MAX, UPLOAD_STEP_BYTES};
 
 /// `IORING_SEND_ZC_REPORT_USAGE`, since Linux 6.2.
 const REPORT_USAGE: u16 = 1 << 3;
 /// `IORING_NOTIF_USAGE_ZC_COPIED`.
 const USAGE_COPIED: i32 = i32::MIN;
+const NO_PIECE: libc::iovec = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
 
-/// A send in flight. Boxed, because the kernel has pointers into it.
+/// The sends in flight. Starting one allocates nothing, once the table has grown.
+#[derive(Default)]
+pub(super) struct Sends {
+    table: RequestTable<InFlightSend>,
+    #[expect(clippy::vec_box, reason = "the kernel has pointers into a list that is in use")]
+    spare_lists: Vec<Box<GatherList>>,
+}
+
 pub(super) struct InFlightSend {
     pub(super) connection_id: ConnectionId,
-    pub(super) outgoing: Box<Outgoing>,
     pub(super) zero_copy: Option<Rc<ZeroCopy>>,
-    pub(super) pieces: Vec<libc::iovec>,
-    pub(super) header: libc::msghdr,
+    outgoing: Box<Outgoing>,
+    /// Only for a send of several pieces.
+    list: Option<Box<GatherList>>,
+}
+
+struct GatherList {
+    pieces: [libc::iovec; SEND_PIECES_MAX],
+    header: libc::msghdr,
 }
 
 /// A large value that is being received. Boxed, because the kernel has pointers into it.
@@ -35,71 +47,66 @@ pub(super) struct IncomingValue {
     /// Space for the two bytes after the value. In the text protocol they are its `\r\n`, which
     /// then needs no separate receive.
     pub(super) next: [u8; 2],
-    pub(super) pieces: [libc::iovec; 2],
-    pub(super) header: libc::msghdr,
+    pieces: [libc::iovec; 2],
+    header: libc::msghdr,
 }
 
-impl InFlightSend {
-    pub(super) fn new(connection_id: ConnectionId, outgoing: Box<Outgoing>) -> Box<Self> {
-        // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
-        let header = unsafe { mem::zeroed() };
-        Box::new(Self { connection_id, outgoing, zero_copy: None, pieces: Vec::new(), header })
-    }
-
-    fn has_sent(&self) -> bool {
-        self.outgoing.unsent_bytes() < self.outgoing.output.len()
-    }
-
-    /// Builds the request that sends the rest, with pointers into `self`. A single piece needs no
-    /// `msghdr`.
-    pub(super) fn entry(&mut self, socket: Fd, flags: i32) -> Entry {
-        let mut pieces = self.outgoing.pieces();
-        let first = pieces.next().unwrap_or_default();
-        let Some(second) = pieces.next() else {
-            let length = u32::try_from(first.len()).unwrap_or(u32::MAX);
-            if self.zero_copy.is_some() {
-                let entry = opcode::SendZc::new(socket, first.as_ptr(), length);
-                return entry.flags(flags).zc_flags(REPORT_USAGE).build();
-            }
-            return opcode::Send::new(socket, first.as_ptr(), length).flags(flags).build();
-        };
-        let all = [first, second].into_iter().chain(pieces).take(SEND_PIECES_MAX);
-        self.pieces = all
-            .map(|piece| libc::iovec {
-                iov_base: piece.as_ptr().cast_mut().cast(),
-                iov_len: piece.len(),
-            })
-            .collect();
-        self.header.msg_iov = self.pieces.as_mut_ptr();
-        self.header.msg_iovlen = self.pieces.len();
-        if self.zero_copy.is_some() {
-            let entry = opcode::SendMsgZc::new(socket, &raw const self.header);
-            return entry.flags(flags as u32).ioprio(REPORT_USAGE).build();
-        }
-        opcode::SendMsg::new(socket, &raw const self.header).flags(flags as u32).build()
-    }
-}
-
-impl Driver {
-    /// As [`Driver::send`] without `nonblocking`, but zero-copy if `state` allows it. The
-    /// completion then returns a different buffer, because the kernel still reads `outgoing`.
-    pub fn send_bulk(
+impl Sends {
+    /// Stores a send, and returns its index and its request. The request points to heap memory
+    /// that neither moves nor changes until the send's last completion.
+    #[inline]
+    pub(super) fn start(
         &mut self,
         connection_id: ConnectionId,
-        socket: BorrowedFd<'_>,
+        socket: Fd,
         outgoing: Box<Outgoing>,
-        state: &Rc<ZeroCopy>,
-    ) -> u32 {
-        if !state.should_use(&outgoing) {
-            return self.send(connection_id, socket, outgoing, false);
+        zero_copy: Option<Rc<ZeroCopy>>,
+        flags: i32,
+    ) -> (u32, Entry) {
+        let is_zero_copy = zero_copy.is_some();
+        let (index, send) =
+            self.table.insert(InFlightSend { connection_id, zero_copy, outgoing, list: None });
+        if let Some(bytes) = send.outgoing.contiguous() {
+            let (start, length) = (bytes.as_ptr(), u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+            let entry = if is_zero_copy {
+                opcode::SendZc::new(socket, start, length)
+                    .flags(flags)
+                    .zc_flags(REPORT_USAGE)
+                    .build()
+            } else {
+                opcode::Send::new(socket, start, length).flags(flags).build()
+            };
+            return (index, entry);
         }
-        let (index, send) = self.sends.insert(InFlightSend::new(connection_id, outgoing));
-        send.zero_copy = Some(Rc::clone(state));
-        let entry = send.entry(Fd(socket.as_raw_fd()), libc::MSG_WAITALL | libc::MSG_NOSIGNAL);
-        // SAFETY: the pointers point into a boxed send. It does not move, and its bytes do not
-        // change, until a completion without `more` has arrived.
-        unsafe { self.enqueue(entry, Tag::SendZeroCopy(index)) }
-        index
+        let list = send.list.insert(self.spare_lists.pop().unwrap_or_else(GatherList::new));
+        let (header, flags) = (list.describe(&send.outgoing), flags as u32);
+        let entry = if is_zero_copy {
+            opcode::SendMsgZc::new(socket, header).flags(flags).ioprio(REPORT_USAGE).build()
+        } else {
+            opcode::SendMsg::new(socket, header).flags(flags).build()
+        };
+        (index, entry)
+    }
+
+    pub(super) fn find(&mut self, index: u32) -> Option<&mut InFlightSend> {
+        self.table.find(index)
+    }
+
+    #[inline]
+    fn take(&mut self, index: u32) -> (ConnectionId, Box<Outgoing>) {
+        let InFlightSend { connection_id, outgoing, list, .. } = self.table.take(index);
+        if let Some(list) = list.filter(|_| self.spare_lists.len() < SPARE_GATHER_LISTS_MAX) {
+            self.spare_lists.push(list);
+        }
+        (connection_id, outgoing)
+    }
+
+    /// Handles the completion of a plain send.
+    #[inline]
+    pub(super) fn complete(&mut self, index: u32, result: Result<usize, i32>) -> Completion {
+        let (connection_id, mut outgoing) = self.take(index);
+        outgoing.advance(result.unwrap_or(0));
+        Completion::Sent { connection_id, outgoing, result }
     }
 
     /// Handles either completion of a zero-copy send. A send that the kernel refuses has only one.
@@ -108,7 +115,7 @@ impl Driver {
         index: u32,
         entry: &cqueue::Entry,
     ) -> Option<Completion> {
-        let send = self.sends.find(index).expect("a send is stored until its last completion");
+        let send = self.table.find(index).expect("a send is stored until its last completion");
         let state = send.zero_copy.clone().expect("a zero-copy send has its state");
         let is_notification = cqueue::notif(entry.flags());
         let sent = (!is_notification).then(|| {
@@ -117,20 +124,36 @@ impl Driver {
             Completion::Sent { connection_id: send.connection_id, outgoing, result }
         });
         if !cqueue::more(entry.flags()) {
-            let was_copied =
-                is_notification && send.has_sent() && entry.result() & USAGE_COPIED != 0;
-            state.handle_released(self.sends.take(index).outgoing, was_copied);
+            let has_sent = send.outgoing.unsent_bytes() < send.outgoing.output.len();
+            let was_copied = is_notification && has_sent && entry.result() & USAGE_COPIED != 0;
+            state.handle_released(self.take(index).1, was_copied);
         }
         sent
     }
 }
 
+impl GatherList {
+    fn new() -> Box<Self> {
+        // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
+        Box::new(Self { pieces: [NO_PIECE; SEND_PIECES_MAX], header: unsafe { mem::zeroed() } })
+    }
+
+    /// Lists the first pieces of `outgoing`, and returns the header that points to them.
+    fn describe(&mut self, outgoing: &Outgoing) -> *const libc::msghdr {
+        let filled = self.pieces.iter_mut().zip(outgoing.pieces()).map(|(entry, piece)| {
+            (entry.iov_base, entry.iov_len) = (piece.as_ptr().cast_mut().cast(), piece.len());
+        });
+        self.header.msg_iovlen = filled.count();
+        self.header.msg_iov = self.pieces.as_mut_ptr();
+        &raw const self.header
+    }
+}
+
 impl IncomingValue {
     pub(super) fn new(connection_id: ConnectionId, record: Box<IncomingRecord>) -> Box<Self> {
-        let empty = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
         // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
         let header = unsafe { mem::zeroed() };
-        Box::new(Self { connection_id, record, next: [0; 2], pieces: [empty; 2], header })
+        Box::new(Self { connection_id, record, next: [0; 2], pieces: [NO_PIECE; 2], header })
     }
 
     /// Builds the request that receives the next part, with pointers into `self` and the record.

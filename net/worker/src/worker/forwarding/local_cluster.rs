@@ -52,11 +52,6 @@ impl LocalCluster {
         self.has_lease && !self.routing.has_lease()
     }
 
-    /// The time until a forwarded command must be retried or times out.
-    pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        self.proxy.next_timeout(at)
-    }
-
     /// Lends the cluster to a session.
     #[inline]
     pub fn lend(&mut self) -> ClusterContext<'_> {

@@ -1,7 +1,7 @@
 //! Measures how long a sample of the requests takes (`docs/decisions/0041-latency.md`).
 //!
 //! A measurement lasts from the start of the turn that receives a request until its reply is handed
-//! to the ring. So it includes the wait for other clients, workers, replicas and nodes. Requests
+//! to the driver. So it includes the wait for other clients, workers, replicas and nodes. Requests
 //! that arrive together are measured as one. A request that is not sampled costs a decrement and
 //! two branches.
 
@@ -44,8 +44,8 @@ pub struct LatencySampler {
     random: u32,
 }
 
-impl LatencySampler {
-    pub fn new() -> Self {
+impl Default for LatencySampler {
+    fn default() -> Self {
         let now = Instant::now();
         Self {
             turn_began: now,
@@ -58,7 +58,9 @@ impl LatencySampler {
             random: 1,
         }
     }
+}
 
+impl LatencySampler {
     /// Counts a receive, and starts a measurement if one is due. Call it before the session gets
     /// the input.
     #[inline]
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn few_samples_estimate_alternating_commands() {
         let (mut sampler, session, counters) =
-            (LatencySampler::new(), Session::new(), Counters::default());
+            (LatencySampler::default(), Session::new(), Counters::default());
         let mut samples = 0;
         for _second in 0..5 {
             for input in [&b"get k\r\n"[..], b"delete k\r\n"].repeat(100_000) {

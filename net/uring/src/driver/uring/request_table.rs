@@ -1,11 +1,12 @@
-//! Storage with stable addresses for data that the kernel has pointers to.
+//! Storage for the data of requests in flight.
 
 use super::tag::INDEXES_MAX;
 
-/// A table of boxed values, one per request in flight. A request carries the index of its value,
-/// and its completion returns that index. Indexes are reused.
+/// A table with one value per request in flight. A request carries the index of its value, and its
+/// completion returns that index. Indexes are reused. Values move when the table grows, so the
+/// kernel may only have pointers to their heap memory.
 pub struct RequestTable<T> {
-    values: Vec<Option<Box<T>>>,
+    values: Vec<Option<T>>,
     free: Vec<u32>,
 }
 
@@ -16,8 +17,9 @@ impl<T> Default for RequestTable<T> {
 }
 
 impl<T> RequestTable<T> {
-    /// Stores a value and returns its index. Its address does not change until it is removed.
-    pub fn insert(&mut self, value: Box<T>) -> (u32, &mut T) {
+    /// Stores a value and returns its index.
+    #[inline]
+    pub fn insert(&mut self, value: T) -> (u32, &mut T) {
         let index = self.free.pop().unwrap_or_else(|| {
             self.values.push(None);
             u32::try_from(self.values.len() - 1)
@@ -30,11 +32,12 @@ impl<T> RequestTable<T> {
 
     /// The value at an index, if there is one.
     pub fn find(&mut self, index: u32) -> Option<&mut T> {
-        self.values.get_mut(index as usize)?.as_deref_mut()
+        self.values.get_mut(index as usize)?.as_mut()
     }
 
     /// Removes the value and frees its index.
-    pub fn take(&mut self, index: u32) -> Box<T> {
+    #[inline]
+    pub fn take(&mut self, index: u32) -> T {
         self.free.push(index);
         self.values[index as usize].take().expect("a request completes once")
     }

@@ -1,28 +1,29 @@
 //! The state of a client connection, and the table of a worker's connections. Nothing here does
-//! I/O; `serving.rs` and `sending.rs` do.
+//! I/O; `service.rs` does.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use ringcache_protocol::observe::events::CloseReason;
-use ringcache_protocol::session::{AwaitedInput, Session};
+use ringcache_protocol::session::{AwaitedInput, Session, SessionProgress};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
 use super::fairness::RecentWork;
 use super::latency::Timing;
 use super::memory::ConnectionMemory;
-use super::table::Table;
+use super::pace::ReceivePace;
 use super::tls::ClientTls;
 use crate::clients::{ClientInfo, ClientState};
-use crate::limits::{
-    FAST_TURN_BYTES, NONBLOCKING_SEND_BYTES_MAX, SHORT_RECEIVES_MAX, SPARE_OUTPUTS_MAX,
-    UPLOAD_DIRECT_BYTES_MIN,
-};
+use crate::endpoint::Endpoint;
+use crate::limits::{NONBLOCKING_SEND_BYTES_MAX, SPARE_OUTPUTS_MAX, UPLOAD_DIRECT_BYTES_MIN};
 use crate::options::ListenerSettings;
+use crate::worker::table::Table;
 
 /// One client connection. It holds no buffers while it is idle.
 pub struct Connection {
+    /// Identifies it to the driver and to other workers.
+    pub id: ConnectionId,
     /// The socket. Closed through the driver.
     pub socket: OwnedFd,
     /// The protocol state.
@@ -45,19 +46,8 @@ pub struct Connection {
     pub is_queued_for_memory: bool,
     /// The memory that the connection holds.
     pub memory: ConnectionMemory,
-    /// The last command had a large value, so the next one probably has one too.
-    pub had_upload: bool,
-    /// The client has sent more than [`FAST_TURN_BYTES`](crate::limits::FAST_TURN_BYTES) in one
-    /// turn, and more is waiting. Each receive is then limited to `FAST_RECEIVE_BYTES`, so that
-    /// other clients are not delayed.
-    pub sends_fast: bool,
-    /// The byte limit of the active receive request, if it is single-shot. `None`: the request is
-    /// multishot and runs until it is canceled.
-    pub receives_at_most: Option<u32>,
-    /// While `sends_fast`: consecutive receives that returned less than half of their limit.
-    pub short_receives: u8,
-    /// The turn of the last receive, and the bytes received in it.
-    pub received_in: (u32, usize),
+    /// Limits the size of receives.
+    pub pace: ReceivePace,
     /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
     /// The latency measurement in progress, if any.
@@ -103,33 +93,15 @@ pub enum Phase {
 }
 
 impl Connection {
-    /// Whether the multishot receive must be replaced by one with a byte limit, because the client
-    /// sends fast or because memory for buffers is short.
-    #[inline]
-    pub fn needs_receive_limit(&self, lacks_buffers: bool) -> bool {
-        (self.sends_fast || lacks_buffers) && self.receives_at_most.is_none()
-    }
-
-    /// Counts received bytes, and updates `sends_fast`. Clearing it takes `SHORT_RECEIVES_MAX`
-    /// consecutive short receives, because a single one may only have reached the end of a buffer.
-    #[inline]
-    pub fn note_received(&mut self, turn: u32, bytes: usize) {
-        if let Some(most) = self.receives_at_most {
-            let is_short = bytes < most as usize / 2;
-            self.short_receives = if is_short { self.short_receives.saturating_add(1) } else { 0 };
-            self.sends_fast &= self.short_receives < SHORT_RECEIVES_MAX;
-            return;
-        }
-        let before = if self.received_in.0 == turn { self.received_in.1 } else { 0 };
-        self.received_in = (turn, before + bytes);
-        if before + bytes > FAST_TURN_BYTES {
-            (self.sends_fast, self.short_receives) = (true, 0);
-        }
-    }
-
     /// Creates a new, open connection.
-    pub fn new(socket: OwnedFd, settings: ListenerSettings, client: Arc<ClientInfo>) -> Self {
+    pub fn new(
+        id: ConnectionId,
+        socket: OwnedFd,
+        settings: ListenerSettings,
+        client: Arc<ClientInfo>,
+    ) -> Self {
         Self {
+            id,
             socket,
             session: Session::with_binding(settings.binding),
             output: None,
@@ -141,11 +113,7 @@ impl Connection {
             waits_for_memory: false,
             is_queued_for_memory: false,
             memory: ConnectionMemory::default(),
-            had_upload: false,
-            sends_fast: false,
-            receives_at_most: None,
-            short_receives: 0,
-            received_in: (0, 0),
+            pace: ReceivePace::default(),
             recent_work: RecentWork::default(),
             timing: None,
             held_bytes: 0,
@@ -156,9 +124,33 @@ impl Connection {
         }
     }
 
+    /// Pauses, continues or ends the connection after a call into its session.
+    #[inline]
+    pub fn note_progress(&mut self, progress: SessionProgress) {
+        self.is_paused = progress == SessionProgress::Hold;
+        // A watcher's input is discarded. Receiving continues so that the end of the connection is
+        // noticed.
+        if !self.is_paused || self.session.is_watching() {
+            self.held_bytes = 0;
+        }
+        let resumes = matches!(progress, SessionProgress::Hold | SessionProgress::WaitForMemory)
+            && !self.session.is_watching();
+        if progress == SessionProgress::Close || (!resumes && self.phase == Phase::Ended) {
+            self.phase = self.phase.max(Phase::Draining);
+        }
+        self.client.mark(self.state());
+    }
+
+    /// Handles the end of the input: the session executes what it has buffered, its replies are
+    /// sent, and then the connection is closed.
+    pub fn end_input(&mut self) {
+        let resumes = (self.is_paused || self.is_queued_for_memory) && !self.session.is_watching();
+        self.phase = self.phase.max(if resumes { Phase::Ended } else { Phase::Draining });
+    }
+
     /// The state that `stats conns` shows between two calls into the session.
     #[inline]
-    pub fn state(&self) -> ClientState {
+    fn state(&self) -> ClientState {
         if self.phase >= Phase::Draining {
             ClientState::Closing
         } else if self.session.is_streaming() {
@@ -225,13 +217,13 @@ pub struct Connections(Table<Connection>);
 impl Connections {
     /// Reserves an ID for the next connection. It refers to nothing until [`Connections::insert`].
     pub fn reserve(&mut self) -> ConnectionId {
-        let (connection, generation) = self.0.reserve();
-        ConnectionId { connection, generation }
+        let (index, generation) = self.0.reserve();
+        Endpoint::Client(index).id(generation)
     }
 
     /// Inserts a connection under its reserved ID.
-    pub fn insert(&mut self, connection_id: ConnectionId, connection: Connection) {
-        let ConnectionId { connection: index, generation } = connection_id;
+    pub fn insert(&mut self, connection: Connection) {
+        let ConnectionId { connection: index, generation } = connection.id;
         let was_empty = self.0.value(index).replace(connection).is_none();
         assert!(was_empty && self.0.generation(index) == generation, "the ID was reserved");
     }
@@ -255,16 +247,13 @@ impl Connections {
 
     /// The first connection at or after `index`.
     pub fn next_from(&self, index: usize) -> Option<ConnectionId> {
-        let (connection, generation, _) = self.0.iter_from(index).next()?;
-        Some(ConnectionId { connection, generation })
+        self.0.iter_from(index).next().map(|(.., connection)| connection.id)
     }
 
     /// The IDs of all connections that match `condition`.
     pub fn connection_ids(&self, condition: impl Fn(&Connection) -> bool) -> Vec<ConnectionId> {
         let matching = self.0.iter_from(0).filter(|(.., connection)| condition(connection));
-        matching
-            .map(|(connection, generation, _)| ConnectionId { connection, generation })
-            .collect()
+        matching.map(|(.., connection)| connection.id).collect()
     }
 }
 
@@ -296,9 +285,7 @@ mod tests {
 
     use super::{Connection, Connections, Phase};
     use crate::clients::Clients;
-    use crate::limits::{
-        FAST_RECEIVE_BYTES, FAST_TURN_BYTES, NONBLOCKING_SEND_BYTES_MAX, SHORT_RECEIVES_MAX,
-    };
+    use crate::limits::NONBLOCKING_SEND_BYTES_MAX;
     use crate::options::ListenerSettings;
 
     /// Goal: no connection depends on a completion that the worker does not wait for.
@@ -306,7 +293,12 @@ mod tests {
     fn only_small_sends_on_open_connections_are_nonblocking() {
         let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports").into();
         let client = Clients::new(1).add(0, 0, 0, 0);
-        let mut connection = Connection::new(socket, ListenerSettings::default(), client);
+        let mut connection = Connection::new(
+            Connections::default().reserve(),
+            socket,
+            ListenerSettings::default(),
+            client,
+        );
         assert!(connection.sends_nonblocking(NONBLOCKING_SEND_BYTES_MAX));
         assert!(
             !connection.sends_nonblocking(NONBLOCKING_SEND_BYTES_MAX + 1),
@@ -319,26 +311,6 @@ mod tests {
             connection.phase = phase;
             assert!(!connection.sends_nonblocking(1), "the connection closes after this send");
         }
-    }
-
-    #[test]
-    fn several_short_receives_end_the_fast_mode() {
-        let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports").into();
-        let client = Clients::new(1).add(0, 0, 0, 0);
-        let mut connection = Connection::new(socket, ListenerSettings::default(), client);
-        connection.note_received(1, FAST_TURN_BYTES);
-        connection.note_received(2, FAST_TURN_BYTES);
-        assert!(!connection.needs_receive_limit(false), "these were different turns");
-        assert!(connection.needs_receive_limit(true), "memory is short");
-        connection.note_received(2, 1);
-        assert!(connection.needs_receive_limit(false));
-        connection.receives_at_most = Some(FAST_RECEIVE_BYTES);
-        for turn in 1..=u32::from(SHORT_RECEIVES_MAX) {
-            assert!(connection.sends_fast && !connection.needs_receive_limit(false));
-            connection.note_received(2 + turn, 1);
-        }
-        assert!(!connection.sends_fast);
-        (0..300).for_each(|turn| connection.note_received(turn, 1));
     }
 
     #[test]

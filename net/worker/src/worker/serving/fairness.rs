@@ -10,13 +10,12 @@ use ringcache_protocol::session::Session;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
-use super::Worker;
-use super::connections::Connection;
-use crate::limits::{LIGHT_WORK_MAX, RECEIVED_BYTE_WORK, TURN_WORK_MAX};
+use super::connections::{Connection, Phase};
+use crate::limits::{LIGHT_WORK_MAX, RECEIVED_BYTE_WORK};
 
 /// The connections that the worker serves without waiting for a completion.
 #[derive(Default)]
-pub(super) struct Schedule {
+pub struct Schedule {
     /// Connections with replies to send at the end of this turn.
     pub unsent: Vec<ConnectionId>,
     /// Sessions to resume in the next turn.
@@ -31,6 +30,46 @@ impl Schedule {
     /// Whether the next turn must begin at once.
     pub fn has_work(&self) -> bool {
         !self.resume.is_empty() || !self.unsent.is_empty()
+    }
+
+    /// Queues a connection for whatever it needs next: a send, or to be resumed.
+    #[inline]
+    pub fn queue(&mut self, connection: &mut Connection) {
+        self.queue_send(connection);
+        // A session that waits for an outcome is resumed by that outcome.
+        if connection.is_paused
+            && connection.phase <= Phase::Ended
+            && !connection.is_queued_to_resume
+            && connection.session.writes_waiting() == 0
+        {
+            connection.is_queued_to_resume = true;
+            let is_watching = connection.session.is_watching();
+            let list = if is_watching { &mut self.watching } else { &mut self.resume };
+            list.push(connection.id);
+        }
+    }
+
+    /// Queues a connection if it has data to send.
+    #[inline]
+    pub fn queue_send(&mut self, connection: &mut Connection) {
+        if connection.has_unsent() && !connection.is_queued_to_send {
+            connection.is_queued_to_send = true;
+            self.unsent.push(connection.id);
+        }
+    }
+
+    /// Counts the work that a session has done since `before`. Only that of heavy clients counts
+    /// against the turn's limit.
+    #[inline]
+    pub fn count_work(
+        &mut self,
+        connection: &mut Connection,
+        outgoing: &Outgoing,
+        before: &Backlog,
+    ) {
+        let work = before.done(&connection.session, outgoing);
+        connection.recent_work = connection.recent_work.with(work);
+        self.turn_work += if connection.recent_work.is_light() { 0 } else { work };
     }
 }
 
@@ -75,42 +114,12 @@ impl RecentWork {
     fn is_light(self) -> bool {
         self.0 <= LIGHT_WORK_MAX
     }
-}
 
-impl Worker {
-    /// Whether heavy clients must wait, because others are already waiting or because the turn's
-    /// limit is reached.
+    /// Whether the client is light, also after executing `request_bytes`.
     #[inline]
-    pub(super) fn is_crowded(&self) -> bool {
-        !self.schedule.resume.is_empty() || self.has_worked_enough()
+    pub fn stays_light(self, request_bytes: usize) -> bool {
+        self.is_light() && Self(request_bytes * RECEIVED_BYTE_WORK).is_light()
     }
-
-    /// Whether this turn has no more time for heavy clients.
-    #[inline]
-    pub(super) fn has_worked_enough(&self) -> bool {
-        self.schedule.turn_work > TURN_WORK_MAX || self.has_replied_enough()
-    }
-}
-
-impl Connection {
-    /// Whether the next requests of this client, of which `received_bytes` are new, must wait until
-    /// those of others are executed.
-    #[inline]
-    pub fn must_wait(&self, is_crowded: bool, received_bytes: usize) -> bool {
-        let bytes = self.session.unread_bytes() + received_bytes;
-        let is_light =
-            self.recent_work.is_light() && RecentWork(bytes * RECEIVED_BYTE_WORK).is_light();
-        is_crowded && !is_light && self.session.upload_missing() == 0
-    }
-}
-
-/// Counts the work that a session has done since `before`. Returns the part that counts against the
-/// turn's limit.
-#[inline]
-pub fn count_work(connection: &mut Connection, outgoing: &Outgoing, before: &Backlog) -> usize {
-    let work = before.done(&connection.session, outgoing);
-    connection.recent_work = connection.recent_work.with(work);
-    if connection.recent_work.is_light() { 0 } else { work }
 }
 
 #[cfg(test)]

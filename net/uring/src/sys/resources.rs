@@ -1,0 +1,89 @@
+//! The limits, priorities and cores of this process and its threads.
+#![allow(unsafe_code)]
+
+use std::io;
+
+use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::process::{self, Rlimit, getrlimit, setpriority_process, setrlimit};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+/// Lowers the priority of this thread (`nice`, 0 to 19).
+pub fn set_nice(nice: i32) {
+    // On Linux this affects only the calling thread; a refusal changes nothing.
+    let _ = setpriority_process(None, nice);
+}
+
+/// Runs this thread only when its core is otherwise idle (`SCHED_IDLE`). Any other thread that
+/// wakes up preempts it at once; a thread with only a high `nice` value may first finish its time
+/// slice.
+pub fn set_idle_priority() {
+    let parameters = libc::sched_param { sched_priority: 0 };
+    // SAFETY: the pointer is valid for reads of one sched_param; 0 is the calling thread. A refusal
+    // changes nothing.
+    unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) };
+}
+
+/// A resource limit of this process.
+#[derive(Clone, Copy, Debug)]
+pub struct Limit {
+    /// The current (soft) limit.
+    pub soft: u64,
+    /// The hard limit, which only a privileged process can raise.
+    pub hard: u64,
+}
+
+/// A limited resource.
+#[derive(Clone, Copy, Debug)]
+pub enum Resource {
+    /// Open file descriptors.
+    OpenFiles,
+    /// Locked memory, in bytes.
+    LockedMemory,
+    /// Size of a core dump, in bytes.
+    CoreDump,
+}
+
+impl Resource {
+    fn number(self) -> process::Resource {
+        match self {
+            Resource::OpenFiles => process::Resource::Nofile,
+            Resource::LockedMemory => process::Resource::Memlock,
+            Resource::CoreDump => process::Resource::Core,
+        }
+    }
+}
+
+/// Returns the limit of `resource`. `u64::MAX` means that there is none.
+pub fn limit(resource: Resource) -> Limit {
+    let Rlimit { current, maximum } = getrlimit(resource.number());
+    Limit { soft: current.unwrap_or(u64::MAX), hard: maximum.unwrap_or(u64::MAX) }
+}
+
+/// Raises the soft limit of `resource` to at least `minimum`. Only root can exceed the hard limit.
+pub fn raise_limit(resource: Resource, minimum: u64) -> io::Result<()> {
+    let limit = limit(resource);
+    if limit.soft >= minimum {
+        return Ok(());
+    }
+    let raised = Rlimit { current: Some(minimum), maximum: Some(limit.hard.max(minimum)) };
+    Ok(setrlimit(resource.number(), raised)?)
+}
+
+/// Locks all present and future memory of the process, so that it is never swapped. Reserved
+/// address space does not use memory until its first access.
+pub fn lock_all_memory() -> io::Result<()> {
+    Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
+}
+
+/// The numbers of the cores that this process may use, also if the calling thread is pinned.
+pub fn allowed_processors() -> Vec<usize> {
+    let Ok(set) = sched_getaffinity(Some(process::getpid())) else { return Vec::new() };
+    (0..CpuSet::MAX_CPU).filter(|number| set.is_set(*number)).collect()
+}
+
+/// Binds the calling thread to one of the [`allowed_processors`].
+pub fn pin_thread(processor: usize) -> io::Result<()> {
+    let mut set = CpuSet::new();
+    set.set(processor);
+    Ok(sched_setaffinity(None, &set)?)
+}

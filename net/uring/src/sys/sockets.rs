@@ -1,0 +1,109 @@
+//! Creating sockets, finding their addresses, and using them without a driver.
+#![allow(unsafe_code)]
+
+use std::ffi::OsStr;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use rustix::net::{
+    self, AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags,
+    SocketType, sockopt,
+};
+
+use super::checked;
+
+/// Sends as much as possible without blocking and returns the number of bytes.
+pub fn send_now(socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
+    Ok(net::send(socket, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?)
+}
+
+/// Receives the available bytes without blocking and returns their number; 0 at the end of the
+/// stream.
+pub fn receive_now(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
+    Ok(net::recv(socket, buffer, RecvFlags::DONTWAIT)?.0)
+}
+
+/// Creates a socket for the family of `address`. An IPv6 socket is only for IPv6.
+fn socket_for(address: &SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, kind, SocketFlags::CLOEXEC, None)?;
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, true)?;
+    }
+    Ok(socket)
+}
+
+/// Creates a listening TCP socket. Accepted connections inherit `TCP_NODELAY` and keep-alive. An
+/// IPv6 socket accepts only IPv6.
+pub fn listen_tcp(address: &SocketAddr, backlog: u32) -> io::Result<OwnedFd> {
+    let socket = socket_for(address, SocketType::STREAM)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_nodelay(&socket, true)?;
+    net::bind(&socket, address)?;
+    listen(&socket, backlog)?;
+    Ok(socket)
+}
+
+/// Starts listening on a bound socket, or changes the backlog of a listening one.
+pub fn listen(socket: &OwnedFd, backlog: u32) -> io::Result<()> {
+    Ok(net::listen(socket, i32::try_from(backlog).unwrap_or(i32::MAX))?)
+}
+
+/// Creates a bound UDP socket. With `is_shared`, it joins the other sockets on the same address
+/// (`SO_REUSEPORT`), and the kernel distributes datagrams among them by source. Pass `false` for
+/// the first socket, which could otherwise join those of another process. A socket on all addresses
+/// receives a [`PacketInfo`](super::PacketInfo) with each datagram.
+pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
+    let socket = socket_for(address, SocketType::DGRAM)?;
+    match address {
+        _ if !address.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => enable_option(&socket, libc::IPPROTO_IP, libc::IP_PKTINFO)?,
+        SocketAddr::V6(_) => enable_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)?,
+    }
+    sockopt::set_socket_reuseport(&socket, is_shared)?;
+    net::bind(&socket, address)?;
+    // Lets further sockets join this one.
+    sockopt::set_socket_reuseport(&socket, true)?;
+    Ok(socket)
+}
+
+fn enable_option(socket: &OwnedFd, level: i32, option: i32) -> io::Result<()> {
+    let on: libc::c_int = 1;
+    let (value, length) = ((&raw const on).cast(), size_of_val(&on) as u32);
+    // SAFETY: the value is valid for reads of the length that is given with it.
+    checked(unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, length) }).map(drop)
+}
+
+/// An end of a connected socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SocketEnd {
+    /// The address of this process.
+    Local,
+    /// The address of the other end.
+    Peer,
+}
+
+/// The internet address of one end of a socket; `None` for other families and closed connections.
+pub fn socket_address(socket: RawFd, end: SocketEnd) -> Option<SocketAddr> {
+    name(socket, end)?.try_into().ok()
+}
+
+/// The path of a bound or accepted Unix socket; `None` for other families and closed connections.
+pub fn socket_path(socket: RawFd) -> Option<PathBuf> {
+    let address = SocketAddrUnix::try_from(name(socket, SocketEnd::Local)?).ok()?;
+    address.path_bytes().filter(|path| !path.is_empty()).map(|path| OsStr::from_bytes(path).into())
+}
+
+fn name(socket: RawFd, end: SocketEnd) -> Option<SocketAddrAny> {
+    // SAFETY: the descriptor is only asked for its address. If it is closed or not a socket, the
+    // call fails.
+    let socket = (socket >= 0).then(|| unsafe { BorrowedFd::borrow_raw(socket) })?;
+    match end {
+        SocketEnd::Local => net::getsockname(socket).ok(),
+        SocketEnd::Peer => net::getpeername(socket).ok()?,
+    }
+}

@@ -1,0 +1,81 @@
+//! Writes to the shards of sleeping workers (`docs/decisions/0062-lent-shards.md`).
+//!
+//! A write over the mesh wakes the shard's owner, and the outcome wakes the sender again. Both
+//! wake-ups cost more than the write. So a worker lends its shard while it sleeps, and the sender
+//! executes the write itself.
+
+use ringcache_engine::{Now, Outcome, Shard, ShardId, Status, Write};
+use ringcache_uring::loan::Borrower;
+
+/// A worker's access to the shards of all others.
+///
+/// A shard stays borrowed until the end of the turn, or until its owner wakes up. Call
+/// [`BorrowedShards::return_wanted`] often, and [`BorrowedShards::end_turn`] before the worker
+/// sleeps.
+pub struct BorrowedShards {
+    /// Indexed by shard.
+    borrowers: Box<[Borrower<Shard>]>,
+    /// Shards that this worker has written to, and whose maintenance it must do or hand over.
+    in_care: Vec<u16>,
+    writes: u64,
+}
+
+impl BorrowedShards {
+    pub(super) fn new(borrowers: Box<[Borrower<Shard>]>) -> Self {
+        Self { in_care: Vec::with_capacity(borrowers.len()), borrowers, writes: 0 }
+    }
+
+    /// Executes a write if its shard is lent. `None`: nothing has changed, and the owner must
+    /// execute it.
+    #[inline]
+    pub(super) fn write(&mut self, shard: ShardId, write: &Write<'_>, now: Now) -> Option<Outcome> {
+        let borrower = &mut self.borrowers[usize::from(shard.0)];
+        let was_held = borrower.is_holding();
+        let outcome = borrower.borrow()?.apply(write, now);
+        if !was_held && !self.in_care.contains(&shard.0) {
+            self.in_care.push(shard.0);
+        }
+        if borrower.is_wanted() {
+            borrower.give_back();
+        }
+        let is_done = outcome.status != Status::TryAgain;
+        self.writes += u64::from(is_done);
+        is_done.then_some(outcome)
+    }
+
+    /// Gives back the shards whose owners wait for them.
+    #[inline]
+    pub fn return_wanted(&mut self) {
+        for shard in &self.in_care {
+            let borrower = &mut self.borrowers[usize::from(*shard)];
+            if borrower.is_wanted() {
+                borrower.give_back();
+            }
+        }
+    }
+
+    /// Gives all shards back, before work that may take long.
+    pub fn return_all(&mut self) {
+        self.in_care.iter().for_each(|shard| self.borrowers[usize::from(*shard)].give_back());
+    }
+
+    /// Maintains the shards that were written to, and gives them back. Returns whether maintenance
+    /// is left for the next turn. A shard that is not available needs nothing: its owner or another
+    /// borrower has taken it since the last write, and maintains it.
+    #[inline]
+    pub fn end_turn(&mut self, now: Now) -> bool {
+        self.in_care.retain(|shard| {
+            let borrower = &mut self.borrowers[usize::from(*shard)];
+            let has_work =
+                !borrower.is_wanted() && borrower.borrow().is_some_and(|shard| shard.maintain(now));
+            borrower.give_back();
+            has_work
+        });
+        !self.in_care.is_empty()
+    }
+
+    /// Number of writes since the last call.
+    pub fn take_count(&mut self) -> u64 {
+        std::mem::take(&mut self.writes)
+    }
+}

@@ -1,0 +1,267 @@
+//! A worker's connections for forwarded commands: one to each other node that serves slots, and one
+//! from each worker of another node that forwards to this one.
+//!
+//! A write in doubt is never executed after a later command of its client. A client's commands come
+//! from one worker of the proxy, which may replace its connection to the owner. The owner keeps
+//! them in order like this:
+//!
+//! - All connections of that worker go to the same worker here: [`ForwardPeer::executor`]. Its
+//!   writes reach each shard in the order in which it executes the commands.
+//! - A new connection closes the earlier ones, and their remaining commands are discarded.
+//! - No command overtakes one for the same slot that waits for memory: see `relays.rs`.
+//!
+//! [`ForwardPeer::executor`]: crate::worker::message::ForwardPeer::executor
+
+use std::time::{Duration, Instant};
+
+use ringcache_cluster::NodeId;
+use ringcache_uring::connection::ConnectionId;
+use ringcache_uring::driver::{Driver, Outgoing, Received};
+
+use super::LocalCluster;
+use crate::endpoint::Endpoint;
+use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
+use crate::forwarding::proxy::{Proxy, SendableCommand};
+use crate::limits::{
+    FORWARD_INPUT_BYTES_MAX, FORWARD_OUTPUT_BYTES_MAX, FORWARD_RELAYS_MAX,
+    FORWARD_UNORDERED_SILENCE_MAX,
+};
+use crate::worker::Local;
+use crate::worker::message::{ForwardEnd, ForwardPeer, NewForwardLink};
+use crate::worker::peer_connection::PeerConnection;
+use crate::worker::table::Table;
+
+const ABANDONED: &str = "the other node has abandoned the connection";
+
+/// The connections, and the attempts to open more.
+#[derive(Default)]
+pub struct ForwardLinks {
+    pub table: Table<Box<ForwardLink>>,
+    /// For each node that was dialed: the earliest time for another attempt, or `None` while an
+    /// attempt is in progress.
+    dials: Vec<(NodeId, Option<Duration>)>,
+}
+
+/// A connection for forwarded commands, in either direction.
+pub struct ForwardLink {
+    pub connection: PeerConnection,
+    pub end: ForwardEnd,
+    peer: ForwardPeer,
+    /// When the handshake began.
+    began: Instant,
+    pub reader: ForwardReader,
+    /// When data last arrived from the other node.
+    received_at: Duration,
+    /// The send time of the first command that has timed out after `received_at`.
+    unanswered_since: Option<Duration>,
+    /// Data that is sent next.
+    pub output: Box<Outgoing>,
+    /// Number of the other node's commands that are being executed.
+    pub relayed: usize,
+    is_lost: bool,
+}
+
+impl ForwardLink {
+    /// Whether the other node's commands must wait for earlier ones, or until replies are sent.
+    pub fn is_blocked(&self) -> bool {
+        let is_busy = self.relayed >= FORWARD_RELAYS_MAX
+            || self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX;
+        is_busy && self.end == ForwardEnd::Proxy
+    }
+
+    /// Whether the other node must wait before it sends more commands. One command may be longer
+    /// than the limit.
+    fn is_full(&self) -> bool {
+        let has_enough = self.reader.waiting_bytes() >= FORWARD_INPUT_BYTES_MAX;
+        self.is_blocked() || has_enough && self.end == ForwardEnd::Proxy && self.reader.has_frame()
+    }
+
+    /// Appends a command. Returns false if the output is full.
+    pub fn send(&mut self, sendable: &SendableCommand<'_>, epoch: u64) -> bool {
+        if self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX {
+            return false;
+        }
+        let SendableCommand { number, slot, flush, command } = *sendable;
+        let (kind, version) = match flush {
+            Some(version) => (ForwardKind::Flush(slot), &version.0.to_le_bytes()[..]),
+            None => (ForwardKind::Command(slot), &[][..]),
+        };
+        let payload_bytes = (version.len() + command.len()) as u32;
+        let header = ForwardHeader { kind, number, epoch, payload_bytes };
+        [&header.to_bytes()[..], version, command]
+            .iter()
+            .for_each(|part| self.output.output.push(part));
+        true
+    }
+}
+
+impl ForwardLinks {
+    /// The connection with this ID, unless it was closed.
+    pub fn find(&mut self, connection_id: ConnectionId) -> Option<&mut ForwardLink> {
+        let Endpoint::Forward(index) = Endpoint::of(connection_id) else { return None };
+        self.table.find(index, connection_id.generation).map(Box::as_mut)
+    }
+
+    fn links(&mut self) -> impl Iterator<Item = &mut ForwardLink> {
+        self.table.values_mut().map(Box::as_mut)
+    }
+
+    /// The open connection to a node that serves slots.
+    pub fn find_owner(&mut self, node: NodeId) -> Option<&mut ForwardLink> {
+        self.links().find(|link| link.end.owner() == Some(node) && !link.connection.is_closing())
+    }
+
+    /// Records the start of an attempt to connect to `node`. Returns false if another one is in
+    /// progress or has just failed.
+    pub fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
+        match self.dials.iter_mut().find(|(id, _)| *id == node) {
+            Some((_, Some(not_before))) if *not_before > at => false,
+            Some((_, None)) => false,
+            Some((_, state)) => {
+                *state = None;
+                true
+            }
+            None => {
+                self.dials.push((node, None));
+                true
+            }
+        }
+    }
+
+    pub fn set_redial_time(&mut self, node: NodeId, not_before: Duration) {
+        let dial = self.dials.iter_mut().find(|(id, _)| *id == node);
+        dial.into_iter().for_each(|(_, state)| *state = Some(not_before));
+    }
+
+    /// Starts to use a new connection.
+    pub fn open(&mut self, new: NewForwardLink, at: Duration, driver: &mut Driver) {
+        let NewForwardLink { socket, channel, early, end, peer, began } = new;
+        if let Some(node) = end.owner() {
+            self.set_redial_time(node, Duration::ZERO);
+        }
+        let (index, generation) = self.table.reserve();
+        let connection_id = Endpoint::Forward(index).id(generation);
+        let mut reader = ForwardReader::default();
+        reader.push(&early);
+        let mut link = Box::new(ForwardLink {
+            connection: PeerConnection::open(socket, channel, connection_id, driver),
+            end,
+            peer,
+            began,
+            reader,
+            received_at: at,
+            unanswered_since: None,
+            output: Box::default(),
+            relayed: 0,
+            is_lost: false,
+        });
+        if end == ForwardEnd::Proxy {
+            self.close_abandoned(&mut link);
+        }
+        *self.table.value(index) = Some(link);
+    }
+
+    /// Handles the result of a receive.
+    pub fn handle_received(
+        &mut self,
+        connection_id: ConnectionId,
+        (received, more): (Received, bool),
+        proxy: &mut Proxy,
+        local: &mut Local,
+        driver: &mut Driver,
+    ) {
+        let link =
+            self.find(connection_id).expect("a connection stays until its receive has ended");
+        if let (Received::Bytes(_), Some(node)) = (&received, link.end.owner()) {
+            link.unanswered_since = None;
+            proxy.handle_heard(node);
+        }
+        link.connection.handle_received(connection_id, received, more, driver, |bytes| {
+            link.reader.push(bytes);
+            link.received_at = local.at;
+            local.note_request_bytes(bytes.len());
+            Ok(())
+        });
+    }
+
+    /// Closes the connections of proxies that wait for replies, and discards these replies.
+    pub fn drop_replies(&mut self, reason: &str) {
+        let has_replies = |link: &&mut ForwardLink| {
+            link.end == ForwardEnd::Proxy && (link.output.unsent_bytes() > 0 || link.relayed > 0)
+        };
+        self.links().filter(has_replies).for_each(|link| {
+            link.output.clear();
+            link.connection.start_closing(reason.to_owned());
+        });
+    }
+
+    /// Sends the output of one connection, and closes it if it has failed or is no longer needed.
+    /// Returns whether the proxy has just lost it.
+    pub fn poll(
+        &mut self,
+        index: u32,
+        cluster: &mut LocalCluster,
+        worker: u16,
+        driver: &mut Driver,
+    ) -> bool {
+        let connection_id = Endpoint::Forward(index).id(self.table.generation(index));
+        let Some(link) = self.table.value(index) else { return false };
+        if let Some(node) = link.end.owner()
+            && !cluster.routes.owners.iter().any(|owner| owner.node == node)
+            // A live node that has handed its slots over still answers the pending commands.
+            && !(cluster.routes.live.contains(&node) && cluster.proxy.is_waiting_for(node))
+        {
+            link.connection.start_closing("the node serves no slots any more".to_owned());
+        }
+        if !link.connection.is_closing() {
+            link.connection.apply_backpressure(connection_id, link.is_full(), driver);
+            link.connection.send(connection_id, &mut link.output, driver);
+            return false;
+        }
+        let end = link.end;
+        let lost = end.owner().filter(|_| !std::mem::replace(&mut link.is_lost, true));
+        if let Some(node) = lost {
+            cluster.proxy.handle_lost(node);
+        }
+        if link.connection.cancel_requests(connection_id, driver) {
+            let link = self.table.release(index).expect("checked above");
+            if end.owner().is_some() {
+                // Clients were told that these commands have failed.
+                link.connection.discard_unsent();
+            }
+            let reason = link.connection.close(driver);
+            tracing::debug!(worker, ?end, "connection for forwarded commands closed: {reason}");
+        }
+        lost.is_some()
+    }
+
+    /// Closes the connections that a proxy no longer uses, after it has opened `new`. That may be
+    /// `new` itself, because handshakes finish in any order.
+    fn close_abandoned(&mut self, new: &mut ForwardLink) {
+        if new.connection.has_hung_up() {
+            return new.connection.start_closing(ABANDONED.to_owned());
+        }
+        let peer = new.peer;
+        for link in self.links().filter(|link| link.end == ForwardEnd::Proxy && link.peer == peer) {
+            // Without the worker's number, only a reset shows which connection was replaced.
+            let abandoned = match peer.worker {
+                Some(_) if link.began > new.began => &mut *new,
+                None if !link.connection.has_hung_up() => continue,
+                _ => link,
+            };
+            abandoned.connection.start_closing(ABANDONED.to_owned());
+        }
+    }
+
+    /// Closes the connection to `node` after a command has timed out, if nothing has arrived since
+    /// `sent_at`. A node that does not order commands across connections gets more time.
+    pub fn close_if_silent(&mut self, node: NodeId, sent_at: Duration) {
+        let Some(link) = self.find_owner(node).filter(|link| link.received_at <= sent_at) else {
+            return;
+        };
+        let silence = sent_at.saturating_sub(*link.unanswered_since.get_or_insert(sent_at));
+        if link.peer.worker.is_some() || silence >= FORWARD_UNORDERED_SILENCE_MAX {
+            link.connection.start_closing("the other node does not reply".to_owned());
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Decides how many bytes a connection may receive at once.
+
+use ringcache_uring::limits::UPLOAD_HEAD_BYTES;
+
+use crate::limits::{
+    FAST_RECEIVE_BYTES, FAST_TURN_BYTES, SCARCE_RECEIVE_BYTES, SHORT_RECEIVES_MAX,
+};
+
+/// How a client has been sending lately.
+#[derive(Default)]
+pub struct ReceivePace {
+    /// The last command had a large value, so the next one probably has one too.
+    had_upload: bool,
+    /// The client has sent more than [`FAST_TURN_BYTES`] in one turn, and more is waiting. Each
+    /// receive is then limited to [`FAST_RECEIVE_BYTES`], so that other clients are not delayed.
+    sends_fast: bool,
+    /// The byte limit of the active receive request, if it is single-shot. `None`: the request is
+    /// multishot and runs until it is canceled.
+    limit: Option<u32>,
+    /// While `sends_fast`: consecutive receives that returned less than half of their limit.
+    short_receives: u8,
+    /// The turn of the last receive, and the bytes received in it.
+    received_in: (u32, usize),
+}
+
+impl ReceivePace {
+    /// Records that a large value is received directly into its record.
+    pub fn start_upload(&mut self) {
+        (self.had_upload, self.limit) = (true, None);
+    }
+
+    /// Chooses the byte limit of a receive into the shared buffers; `None` for a multishot one.
+    pub fn next_limit(&mut self, lacks_buffers: bool) -> Option<u32> {
+        self.limit = if std::mem::take(&mut self.had_upload) {
+            Some(UPLOAD_HEAD_BYTES)
+        } else if lacks_buffers {
+            Some(SCARCE_RECEIVE_BYTES)
+        } else {
+            self.sends_fast.then_some(FAST_RECEIVE_BYTES)
+        };
+        self.limit
+    }
+
+    /// Whether the multishot receive must be replaced by one with a byte limit, because the client
+    /// sends fast or because memory for buffers is short.
+    #[inline]
+    pub fn needs_limit(&self, lacks_buffers: bool) -> bool {
+        (self.sends_fast || lacks_buffers) && self.limit.is_none()
+    }
+
+    /// Counts received bytes, and updates `sends_fast`. Clearing it takes `SHORT_RECEIVES_MAX`
+    /// consecutive short receives, because a single one may only have reached the end of a buffer.
+    #[inline]
+    pub fn note_received(&mut self, turn: u32, bytes: usize) {
+        if let Some(most) = self.limit {
+            let is_short = bytes < most as usize / 2;
+            self.short_receives = if is_short { self.short_receives.saturating_add(1) } else { 0 };
+            self.sends_fast &= self.short_receives < SHORT_RECEIVES_MAX;
+            return;
+        }
+        let before = if self.received_in.0 == turn { self.received_in.1 } else { 0 };
+        self.received_in = (turn, before + bytes);
+        if before + bytes > FAST_TURN_BYTES {
+            (self.sends_fast, self.short_receives) = (true, 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_short_receives_end_the_fast_mode() {
+        let mut pace = ReceivePace::default();
+        pace.note_received(1, FAST_TURN_BYTES);
+        pace.note_received(2, FAST_TURN_BYTES);
+        assert!(!pace.needs_limit(false), "these were different turns");
+        assert!(pace.needs_limit(true), "memory is short");
+        pace.note_received(2, 1);
+        assert!(pace.needs_limit(false));
+        assert_eq!(pace.next_limit(false), Some(FAST_RECEIVE_BYTES));
+        for turn in 1..=u32::from(SHORT_RECEIVES_MAX) {
+            assert!(pace.sends_fast && !pace.needs_limit(false));
+            pace.note_received(2 + turn, 1);
+        }
+        assert!(!pace.sends_fast);
+        (0..300).for_each(|turn| pace.note_received(turn, 1));
+    }
+}
