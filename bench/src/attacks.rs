@@ -17,7 +17,7 @@ use clap::Args;
 
 use crate::compare::row::Row;
 use crate::compare::rows::{RowsArgs, measure};
-use crate::compare::setup::ProgramArgs;
+use crate::compare::setup::{ExtraArgs, ProgramArgs, Setup};
 use crate::error::BenchError;
 
 /// Options of `ringbench attacks`.
@@ -26,13 +26,16 @@ pub struct AttacksArgs {
     #[command(flatten)]
     programs: ProgramArgs,
     #[command(flatten)]
+    extra: ExtraArgs,
+    #[command(flatten)]
     rows: RowsArgs,
 }
 
 /// Runs the command. Each attack lasts `--seconds` per server, size and round.
 pub fn run(args: &AttacksArgs) -> Result<(), BenchError> {
     let rows = args.rows.choose(ROW_TABLES)?;
-    let report = measure(rows, &args.rows.setup(&args.programs)?)?;
+    let setup = Setup { extra_arguments: args.extra.split(), ..args.rows.setup(&args.programs)? };
+    let report = measure(rows, &setup)?;
     args.rows.print(&report)
 }
 

@@ -101,13 +101,7 @@ impl ServerProcess {
         cpus: &[usize],
         errors: Stdio,
     ) -> Result<ServerProcess, BenchError> {
-        let launcher =
-            std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
-        let mut command = Command::new(launcher);
-        command.args(["launch", "--parent", &std::process::id().to_string()]);
-        command.args(cpus.iter().map(|cpu| format!("--cpus={cpu}")));
-        command.arg("--");
-        command.arg(path);
+        let mut command = pinned_command(path, cpus)?;
         command.args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
         let child = command.spawn().map_err(BenchError::os_error("cannot start a process"))?;
@@ -187,6 +181,19 @@ impl Drop for ServerProcess {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// A command that runs `path`, pinned to `cpus` unless that is empty. The kernel kills the process
+/// when the thread that started it ends.
+pub fn pinned_command(path: &Path, cpus: &[usize]) -> Result<Command, BenchError> {
+    let launcher =
+        std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
+    let mut command = Command::new(launcher);
+    command.args(["launch", "--parent", &std::process::id().to_string()]);
+    command.args(cpus.iter().map(|cpu| format!("--cpus={cpu}")));
+    command.arg("--");
+    command.arg(path);
+    Ok(command)
 }
 
 /// Returns `count` distinct TCP ports that are currently free.

@@ -5,12 +5,14 @@
 //!
 //! ```text
 //! requests, latency, ...    the tables of rows
+//! cpu                       the rows that use memtier_benchmark
 //! row, rows                 the types of a row and its result; selecting and running rows
 //! setup                     starts the servers
 //! rounds                    measures servers alternately, and computes medians
 //! report                    text, JSON and Markdown
 //! ```
 
+mod cpu;
 mod large;
 mod latency;
 mod memory;
@@ -34,9 +36,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use crate::error::BenchError;
+use cpu::CpuRowsArgs;
 use row::Row;
 use rows::{RowsArgs, choose, measure};
-use setup::{ProgramArgs, Setup, find_program, program};
+use setup::{ExtraArgs, ProgramArgs, Setup, find_program, program};
 
 /// Options of `ringbench compare`.
 #[derive(Args, Debug)]
@@ -47,7 +50,11 @@ pub struct CompareArgs {
     #[arg(long)]
     redis: Option<PathBuf>,
     #[command(flatten)]
+    extra: ExtraArgs,
+    #[command(flatten)]
     rows: RowsArgs,
+    #[command(flatten)]
+    cpu: CpuRowsArgs,
     /// Folder with the traces that the row `misses` replays
     #[arg(long)]
     traces: Option<PathBuf>,
@@ -57,16 +64,20 @@ pub struct CompareArgs {
 }
 
 /// Runs the command. The report is printed after all rows are measured, so a comparison that fails
-/// reports nothing.
+/// reports nothing. Only the CPU rows also print a line each to stderr.
 pub fn run(args: &CompareArgs) -> Result<(), BenchError> {
-    let rows = args.rows.choose(ROW_TABLES)?;
+    let has_only_cpu_rows = args.cpu.has_names() && !args.rows.has_names();
+    let rows = if has_only_cpu_rows { Vec::new() } else { args.rows.choose(ROW_TABLES)? };
     let redis = match &args.redis {
         Some(path) => Some(program(path)?),
         None => find_program(Path::new("redis-server")),
     };
     let traces = args.traces.as_deref().map(folder).transpose()?;
-    let setup = Setup { redis, traces, ..args.rows.setup(&args.programs)? };
-    let report = measure(rows, &setup)?;
+    let extra_arguments = args.extra.split();
+    let setup = Setup { extra_arguments, redis, traces, ..args.rows.setup(&args.programs)? };
+    let cpu_rows = args.cpu.choose(&setup, args.rows.has_names())?;
+    let mut report = measure(rows, &setup)?;
+    cpu_rows.measure(&setup, &mut report)?;
     if let Some(folder) = &args.plots {
         report.draw(folder)?;
     }

@@ -61,6 +61,9 @@ pub enum BenchError {
         /// Requests per second that were answered.
         reached: f64,
     },
+    /// A round had misses, errors or no requests, so it measured another load than intended.
+    #[error("{0}")]
+    InvalidRound(String),
     /// An option is invalid, alone or in combination with another one.
     #[error("{0}")]
     Usage(String),

@@ -225,9 +225,10 @@ fn verdict(met: bool) -> &'static str {
     if met { "met" } else { "LOST" }
 }
 
-/// Formats a figure with fewer decimals the larger it is.
+/// Formats a figure with fewer decimals the larger it is. A missing one (NaN) is a dash.
 fn figure_text(figure: f64) -> String {
     match figure.abs() {
+        size if size.is_nan() => "-".to_string(),
         size if size >= 1000.0 || size == 0.0 => format!("{figure:.0}"),
         size if size >= 10.0 => format!("{figure:.1}"),
         _ => format!("{figure:.3}"),

@@ -38,6 +38,11 @@ pub struct FormatArgs {
 }
 
 impl RowsArgs {
+    /// Whether the command line names rows.
+    pub fn has_names(&self) -> bool {
+        !self.rows.is_empty()
+    }
+
     /// The rows of `tables` that `--rows` selects. If a name is unknown, the error lists all
     /// names.
     pub fn choose(

@@ -27,11 +27,32 @@ pub struct ProgramArgs {
     client_cpu: usize,
 }
 
+/// The option for additional arguments of ringcached.
+#[derive(Args, Debug)]
+pub struct ExtraArgs {
+    /// Additional arguments for every ringcached, separated by spaces, such as "--io epoll"
+    #[arg(long, allow_hyphen_values = true)]
+    ringcached_args: Option<String>,
+}
+
+impl ExtraArgs {
+    /// The arguments, one by one.
+    pub fn split(&self) -> Vec<String> {
+        self.ringcached_args
+            .iter()
+            .flat_map(|line| line.split_whitespace())
+            .map(String::from)
+            .collect()
+    }
+}
+
 /// Programs, CPUs and duration of a comparison.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// The ringcached to measure.
     pub ringcached: PathBuf,
+    /// Arguments for every ringcached, after those of the row.
+    pub extra_arguments: Vec<String>,
     /// The memcached to measure against.
     pub memcached: PathBuf,
     /// The redis-server to measure against, if one is installed.
@@ -91,6 +112,7 @@ impl ProgramArgs {
         Ok(Setup {
             ringcached: program(&ringcached)?,
             memcached: program(&self.memcached)?,
+            extra_arguments: Vec::new(),
             redis: None,
             own,
             server_cpu: self.server_cpu,
@@ -141,7 +163,10 @@ impl Setup {
                 )
             })?,
         };
-        let arguments = launch.arguments(program);
+        let mut arguments = launch.arguments(program);
+        if program == Program::Ringcached {
+            arguments.extend(self.extra_arguments.iter().cloned());
+        }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         ServerProcess::start(path, &arguments, &launch.cpus)
     }

@@ -1,0 +1,121 @@
+//! Runs memtier_benchmark for one round.
+//!
+//! The round begins when the server has counted the first request, and memtier_benchmark is killed
+//! at its end. So connecting is not measured, and a generator that hangs delays nothing.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use super::loads::{CpuLoad, ServerPlacement};
+use super::peers::{PeerKind, RunningPeer};
+use super::summary::CpuSample;
+use crate::child::pinned_command;
+use crate::compare::setup::Setup;
+use crate::error::BenchError;
+use crate::process::CpuTime;
+use crate::protocol::Protocol;
+use crate::target::ServerAddress;
+
+/// A process that is killed when dropped.
+struct Generator(Child);
+
+/// Measures one round. Misses and errors make it a [`BenchError::InvalidRound`].
+pub fn measure(
+    memtier: &Path,
+    setup: &Setup,
+    load: &CpuLoad,
+    peer: &RunningPeer,
+) -> Result<CpuSample, BenchError> {
+    let ServerAddress::Tcp(address) = peer.server.target() else { unreachable!("peers use TCP") };
+    let failed = || BenchError::os_error("cannot use the log of memtier_benchmark");
+    let log = peer.folder.path().join("memtier.log");
+    let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);
+    let seconds_max = (setup.duration + 2 * START_TIME_MAX).as_secs();
+    let mut command = pinned_command(memtier, cpus.as_slice())?;
+    command.args(options(load, peer.kind, address.port(), seconds_max).split(' '));
+    command.stdin(Stdio::null()).stdout(Stdio::null());
+    command.stderr(File::create(&log).map_err(failed())?);
+
+    let mut client = peer.connect_for_counts()?;
+    let (idle, launched) = (peer.counts(&mut client)?, Instant::now());
+    let child = command.spawn().map_err(BenchError::os_error("cannot start a process"))?;
+    let mut generator = Generator(child);
+    let mut before = idle;
+    while before == idle && generator.is_running() && launched.elapsed() < START_TIME_MAX {
+        std::thread::sleep(POLL_INTERVAL);
+        before = peer.counts(&mut client)?;
+    }
+    // Both ends read the counters first, so the delay until the CPU time is read cancels out.
+    let (cpu_before, start) = (CpuTime::of(peer.server.pid())?, Instant::now());
+    if before != idle {
+        std::thread::sleep(setup.duration);
+    }
+    let counts = peer.counts(&mut client)?.since(&before);
+    let (cpu, elapsed) = (CpuTime::of(peer.server.pid())?.since(&cpu_before), start.elapsed());
+
+    let output = String::from_utf8_lossy(&fs::read(&log).map_err(failed())?).into_owned();
+    let ended = (!generator.is_running()).then(|| output.lines().next().unwrap_or("it has ended"));
+    if let Some(error) = first_error(&output).or(ended) {
+        return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
+    }
+    CpuSample::checked(counts, cpu.total_ns, elapsed.as_secs_f64())
+}
+
+fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
+    let CpuLoad { keys, value_bytes, connections, depth, sets_to_gets: (sets, gets), .. } = load;
+    let protocol = match (kind, load.protocol) {
+        (PeerKind::Valkey, _) => "redis",
+        (_, Protocol::Binary) => "memcache_binary",
+        _ => "memcache_text",
+    };
+    let rate = load.rate.map(|rate| format!(" --rate-limiting {rate}")).unwrap_or_default();
+    format!(
+        "-s 127.0.0.1 -p {port} -P {protocol} -t 1 --key-maximum {keys} -d {value_bytes} \
+         --hide-histogram --distinct-client-seed --test-time {seconds} \
+         --ratio {sets}:{gets} -c {connections} --pipeline {depth}{rate}"
+    )
+}
+
+/// The first line of memtier_benchmark's stderr that reports a failure. It continues after most.
+fn first_error(output: &str) -> Option<&str> {
+    let starts = ["error", "server ", "Connection error", "connection dropped", "connect failed"];
+    let mut lines = output.split(['\r', '\n']);
+    lines.find(|line| starts.iter().any(|start| line.starts_with(start)))
+}
+
+impl Generator {
+    fn is_running(&mut self) -> bool {
+        matches!(self.0.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for Generator {
+    fn drop(&mut self) {
+        // Fails only if the process has already ended.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+const START_TIME_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_are_found_between_progress_lines() {
+        let progress = "[RUN #1] Launching threads now...\n[RUN #1 9%, 1 secs] 1 threads: 5 ops\r";
+        assert_eq!(first_error(progress), None);
+        for error in [
+            "error: response parsing failed.",
+            "server 127.0.0.1:1 handle error response: -OOM",
+            "connection dropped.",
+        ] {
+            assert_eq!(first_error(&format!("{progress}{error}\n{progress}")), Some(error));
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The servers of the CPU rows: starting them with equal settings, filling them, and reading their
+//! counters.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+
+use super::loads::{CpuLoad, ServerPlacement};
+use crate::child::{ServerProcess, free_ports};
+use crate::client::{BlockingClient, append_set, unexpected_reply};
+use crate::compare::setup::Setup;
+use crate::error::BenchError;
+use crate::folder::TempFolder;
+use crate::protocol::Protocol;
+use crate::reply::ReplyPart;
+use crate::target::ServerAddress;
+
+/// A kind of server in the CPU rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerKind {
+    /// The server under test.
+    Ringcached,
+    /// The same with `--io epoll`.
+    RingcachedEpoll,
+    /// The reference of all ratios.
+    Memcached,
+    /// Valkey, with its own protocol.
+    Valkey,
+    /// Pelikan's Segcache, with the text protocol.
+    Pelikan,
+}
+
+/// A server's program.
+pub struct PeerProgram {
+    /// The kind of server.
+    pub kind: PeerKind,
+    /// The path of the program.
+    pub path: PathBuf,
+}
+
+/// A server that is stopped when dropped.
+pub struct RunningPeer {
+    /// The kind of server.
+    pub kind: PeerKind,
+    /// The process.
+    pub server: ServerProcess,
+    /// The folder for the files of the server and its client.
+    pub folder: TempFolder,
+    /// The address for statistics.
+    admin: ServerAddress,
+}
+
+/// A server's own counters, or their growth between two readings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestCounts {
+    /// Gets and sets.
+    pub requests: u64,
+    /// Gets of missing keys.
+    pub misses: u64,
+    /// Requests that failed.
+    pub refused: u64,
+}
+
+impl PeerKind {
+    /// Name in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            PeerKind::Ringcached => "ringcached",
+            PeerKind::RingcachedEpoll => "ringcached epoll",
+            PeerKind::Memcached => "memcached",
+            PeerKind::Valkey => "valkey",
+            PeerKind::Pelikan => "pelikan",
+        }
+    }
+
+    /// Whether a comparison continues if this server fails.
+    pub fn is_optional(self) -> bool {
+        matches!(self, PeerKind::Valkey | PeerKind::Pelikan)
+    }
+
+    /// Whether it runs the rows of `protocol`. Valkey runs the text rows with its own protocol.
+    pub fn speaks(self, protocol: Protocol) -> bool {
+        !self.is_optional() || protocol == Protocol::Text
+    }
+}
+
+impl PeerProgram {
+    /// Starts an empty server with the settings of `load`. Call this only from the main thread.
+    pub fn start(&self, setup: &Setup, load: &CpuLoad) -> Result<RunningPeer, BenchError> {
+        let kind = self.kind;
+        let folder = TempFolder::new(&format!("cpu-{kind:?}"))?;
+        let cpus = match load.placement {
+            ServerPlacement::OwnCpu => vec![setup.server_cpu],
+            ServerPlacement::BothCpus => vec![setup.server_cpu, setup.client_cpu],
+            ServerPlacement::Defaults => Vec::new(),
+        };
+        if kind == PeerKind::Pelikan {
+            return self.start_pelikan(load, &cpus, folder);
+        }
+        let (line, directory) = (flags(kind, load), folder.path().to_string_lossy().into_owned());
+        let mut arguments: Vec<&str> = line.split(' ').collect();
+        match kind {
+            PeerKind::Valkey => arguments.extend(["--save", "", "--dir", &directory]),
+            PeerKind::Memcached => {}
+            _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
+        }
+        let server = ServerProcess::start(&self.path, &arguments, &cpus)?;
+        Ok(RunningPeer { kind, admin: server.target().clone(), server, folder })
+    }
+
+    fn start_pelikan(
+        &self,
+        load: &CpuLoad,
+        cpus: &[usize],
+        folder: TempFolder,
+    ) -> Result<RunningPeer, BenchError> {
+        let failed = || BenchError::os_error("cannot write Pelikan's files");
+        let (ports, path) = (free_ports(2)?, folder.path().join("segcache.toml"));
+        fs::write(&path, pelikan_configuration(load, ports[0], ports[1])).map_err(failed())?;
+        let log = File::create(folder.path().join("server.log")).map_err(failed())?;
+        let [data, admin] =
+            [ports[0], ports[1]].map(|port| ServerAddress::Tcp(([127, 0, 0, 1], port).into()));
+        let arguments = [path.display().to_string()];
+        let server = ServerProcess::start_at(data, &self.path, &arguments, cpus, log)?;
+        Ok(RunningPeer { kind: self.kind, server, folder, admin })
+    }
+}
+
+fn flags(kind: PeerKind, load: &CpuLoad) -> String {
+    let CpuLoad { threads, memory_mib, .. } = load;
+    let (always, sizes) = match kind {
+        PeerKind::Valkey => (
+            "--bind 127.0.0.1 --port {port} --appendonly no --maxmemory-policy allkeys-lru",
+            format!(" --io-threads {threads} --maxmemory {memory_mib}mb"),
+        ),
+        _ => ("-u root -l 127.0.0.1 -p {port} -U 0", format!(" -t {threads} -m {memory_mib}")),
+    };
+    let sizes = if load.placement == ServerPlacement::Defaults { "" } else { &sizes };
+    let driver = if kind == PeerKind::RingcachedEpoll { " --io epoll" } else { "" };
+    format!("{always}{sizes}{driver}")
+}
+
+/// Segcache's hash table does not grow, so even the row with default flags sets its size.
+fn pelikan_configuration(load: &CpuLoad, port: u16, admin_port: u16) -> String {
+    let hash_power = if load.memory_mib > 1024 { 25 } else { 22 };
+    let segment_bytes = (load.value_bytes + 1024).next_power_of_two().max(1 << 20);
+    let mut text = format!(
+        "[admin]\nhost = \"127.0.0.1\"\nport = \"{admin_port}\"\nhttp_enabled = false\n\
+         [server]\nhost = \"127.0.0.1\"\nport = \"{port}\"\n\
+         [seg]\nhash_power = {hash_power}\nsegment_size = {segment_bytes}\n"
+    );
+    if load.placement != ServerPlacement::Defaults {
+        let (heap_bytes, threads) = (load.memory_mib << 20, load.threads);
+        text.push_str(&format!("heap_size = {heap_bytes}\n[worker]\nthreads = {threads}\n"));
+    }
+    text
+}
+
+impl RunningPeer {
+    /// Stores every key that memtier_benchmark will ask for, if the load needs that. This is faster
+    /// than a run of memtier_benchmark, which takes whole seconds.
+    pub fn fill(&self, load: &CpuLoad) -> Result<(), BenchError> {
+        if !load.is_filled {
+            return Ok(());
+        }
+        let mut client = BlockingClient::connect(self.server.target())?;
+        let (value, mut batch, mut sets) = (vec![b'x'; load.value_bytes], Vec::new(), 0);
+        for number in 0..=load.keys {
+            let key = format!("memtier-{number}");
+            if self.kind == PeerKind::Valkey {
+                let lengths = (key.len(), value.len());
+                write!(batch, "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", lengths.0, lengths.1)
+                    .expect("writing to a Vec can't fail");
+                batch.extend_from_slice(&value);
+                batch.extend_from_slice(b"\r\n");
+            } else {
+                append_set(&mut batch, key.as_bytes(), 0, &value);
+            }
+            sets += 1;
+            if batch.len() >= BATCH_BYTES || number == load.keys {
+                client.exchange(&batch, sets, |part| match part {
+                    ReplyPart::Line(b"STORED" | b"+OK") => Ok(true),
+                    other => Err(unexpected_reply("set", other)),
+                })?;
+                batch.clear();
+                sets = 0;
+            }
+        }
+        Ok(())
+    }
+
+    /// A connection for [`RunningPeer::counts`].
+    pub fn connect_for_counts(&self) -> Result<BlockingClient, BenchError> {
+        BlockingClient::connect(&self.admin)
+    }
+
+    /// The server's counters since its start.
+    pub fn counts(&self, client: &mut BlockingClient) -> Result<RequestCounts, BenchError> {
+        let (request, end): (&[u8], &[u8]) = match self.kind {
+            PeerKind::Valkey => (b"INFO stats commandstats\r\nPING\r\n", b"+PONG"),
+            _ => (b"stats\r\n", b"END"),
+        };
+        let mut lines = Vec::new();
+        client.exchange(request, 1, |part| {
+            let ReplyPart::Line(line) = part else { return Err(unexpected_reply("stats", part)) };
+            lines.push(String::from_utf8_lossy(line).into_owned());
+            Ok(line == end)
+        })?;
+        parse_counts(self.kind, &lines).ok_or_else(|| BenchError::UnexpectedReply {
+            request: "stats",
+            reply: "statistics without a count of misses".to_string(),
+        })
+    }
+}
+
+/// `None` without a count of misses. Valkey lists a command only after its first call.
+fn parse_counts(kind: PeerKind, lines: &[String]) -> Option<RequestCounts> {
+    let (requests, misses, refused): ([&str; 2], _, &[&str]) = match kind {
+        PeerKind::Valkey => (
+            ["cmdstat_get:calls=", "cmdstat_set:calls="],
+            "keyspace_misses:",
+            &["total_error_replies:"],
+        ),
+        PeerKind::Pelikan => {
+            (["STAT get ", "STAT set "], "STAT get_key_miss ", &["STAT get_ex ", "STAT set_ex "])
+        }
+        _ => (
+            ["STAT cmd_get ", "STAT cmd_set "],
+            "STAT get_misses ",
+            &["STAT store_no_memory ", "STAT store_too_large "],
+        ),
+    };
+    let number = |prefix: &&str| -> Option<u64> {
+        lines.iter().find_map(|line| line.strip_prefix(prefix))?.split(',').next()?.parse().ok()
+    };
+    Some(RequestCounts {
+        requests: requests.iter().filter_map(number).sum(),
+        misses: number(&misses)?,
+        refused: refused.iter().filter_map(number).sum(),
+    })
+}
+
+impl RequestCounts {
+    /// The growth since the reading `before`.
+    pub fn since(&self, before: &RequestCounts) -> RequestCounts {
+        RequestCounts {
+            requests: self.requests.saturating_sub(before.requests),
+            misses: self.misses.saturating_sub(before.misses),
+            refused: self.refused.saturating_sub(before.refused),
+        }
+    }
+}
+
+/// The replies to a batch fit into the socket's buffer, so neither side blocks.
+const BATCH_BYTES: usize = 128 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compare::cpu::loads::choose;
+
+    #[test]
+    fn the_counters_of_each_server_are_read() {
+        let parse = |kind, text: &str| {
+            parse_counts(kind, &text.split('|').map(String::from).collect::<Vec<_>>())
+        };
+        let memcached = "STAT cmd_get 7|STAT cmd_set 3|STAT get_misses 2|STAT store_no_memory 1";
+        let pelikan = "STAT get_ex 0|STAT get 7|STAT get_key_miss 2|STAT set 3|STAT set_ex 1";
+        let valkey = "keyspace_misses:2|total_error_replies:1|cmdstat_get:calls=10,usec=4";
+        let expected = Some(RequestCounts { requests: 10, misses: 2, refused: 1 });
+        assert_eq!(parse(PeerKind::Memcached, memcached), expected);
+        assert_eq!(parse(PeerKind::Pelikan, pelikan), expected);
+        assert_eq!(parse(PeerKind::Valkey, valkey), expected);
+        assert_eq!(parse(PeerKind::Pelikan, memcached), None);
+    }
+
+    #[test]
+    fn only_the_default_row_has_no_sizes() {
+        let loads = choose(&["default", "set16-t4"].map(String::from)).unwrap();
+        assert!(flags(PeerKind::Memcached, loads[0]).ends_with("-U 0"));
+        assert!(flags(PeerKind::RingcachedEpoll, loads[1]).ends_with("-t 4 -m 1024 --io epoll"));
+    }
+}
