@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, ringctl_path};
+use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, ringctl_path};
 use crate::wait::await_that;
 
 /// A server with an admin socket for `ringctl`.
@@ -174,7 +174,7 @@ fn the_socket_is_private_and_removed_at_exit() {
 fn the_default_socket_is_named_after_the_port() {
     let directory = Directory::create();
     let ports = directory.path().join("ports");
-    let mut server = Command::new(ringcached_path())
+    let mut server = ringcached_command()
         .args(["-l", "127.0.0.1", "-p", "-1"])
         .env("MEMCACHED_PORT_FILENAME", &ports)
         .env_remove("RUNTIME_DIRECTORY")

@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
 use crate::frames::{Frame, code, status};
-use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_path, run, run_ringcached};
+use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, run, run_ringcached};
 
 fn file(directory: &Directory, text: &str) -> PathBuf {
     let path = directory.path().join("users");
@@ -136,8 +135,7 @@ fn invalid_configurations_are_refused() {
         (&["-S", "-B", "auto"], users, 64, "ASCII"),
         (&["-S"], "/no/such/file", 1, "/no/such/file"),
     ] {
-        let output =
-            run(Command::new(ringcached_path()).args(flags).env("MEMCACHED_SASL_PWDB", file));
+        let output = run(ringcached_command().args(flags).env("MEMCACHED_SASL_PWDB", file));
         assert_eq!(output.status.code(), Some(code), "{flags:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{flags:?}: {output:?}");
     }

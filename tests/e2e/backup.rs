@@ -12,7 +12,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::admin::{ServerWithAdmin, text};
-use crate::server::{Connection, Directory, Server, ringcached_path, ringctl_path, run_ringcached};
+use crate::server::{
+    Connection, Directory, Server, ringcached_command, ringctl_path, run_ringcached,
+};
 
 /// The expected flags and value of each key.
 type Model = HashMap<String, (u32, String)>;
@@ -420,7 +422,7 @@ fn a_killed_server_never_leaves_a_wrong_backup() {
 
 fn kill_a_restore(path: &Path, model: &Model, after: Duration) {
     let before = fs::read(path).expect("the file exists");
-    let mut server = Command::new(ringcached_path())
+    let mut server = ringcached_command()
         .args(["-l", "127.0.0.1", "-p", "-1", "-m", "256", "--admin-socket", "off", "--restore"])
         .arg(path)
         .stderr(Stdio::null())

@@ -23,6 +23,8 @@ mod clocks;
 mod cluster;
 /// The memory limit for unfinished requests and unread replies.
 mod connection_memory;
+/// The choice between io_uring and epoll, and nodes that have chosen differently.
+mod drivers;
 /// Dumps of all keys, which are complete and do not delay other clients.
 mod dumps;
 /// Primaries that restart without records, and their replicas.
@@ -43,6 +45,8 @@ mod hash_seed;
 mod http;
 /// Hot keys, lists of keys, and why a key is missing.
 mod inspection;
+/// Writes to the shards of sleeping workers.
+mod lent_shards;
 /// Many connections, too many, idle ones, and ones that never read.
 mod limits;
 /// Malformed requests, which are derived from valid ones.

@@ -5,7 +5,9 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
 use crate::ports::free_port;
-use crate::server::{Directory, Server, peer_program, ringcached_path, run, run_ringcached, skip};
+use crate::server::{
+    Directory, Server, peer_program, ringcached_command, run, run_ringcached, skip,
+};
 
 #[test]
 fn a_killed_node_starts_again_at_once() {
@@ -30,8 +32,7 @@ fn a_node_does_not_replace_the_socket_of_a_running_one() {
     let directory = Directory::create();
     let path = directory.path().join("socket");
     let server = Server::ringcached_at(&path);
-    let second =
-        run(Command::new(ringcached_path()).args(["--admin-socket", "off", "-s"]).arg(&path));
+    let second = run(ringcached_command().args(["--admin-socket", "off", "-s"]).arg(&path));
     let text = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(
         second.status.code() == Some(71) && text.contains("another process listens there"),
@@ -71,7 +72,13 @@ fn a_worker_survives_a_delay_after_each_system_call() {
     let server = Server::ringcached(&["-t", "1"]);
     let mut connection = server.connect();
     let mut tracer = Command::new(strace)
-        .args(["-f", "-o", "/dev/null", "-e", "inject=io_uring_enter:delay_exit=150000"])
+        .args([
+            "-f",
+            "-o",
+            "/dev/null",
+            "-e",
+            "inject=io_uring_enter,epoll_pwait:delay_exit=150000",
+        ])
         .args(["-p", &server.pid().to_string()])
         .stderr(Stdio::piped())
         .spawn()

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::frames::{Frame, code};
 use crate::server::{
-    Address, Connection, Directory, Server, Transport, is_root, ringcached_path, run,
+    Address, Connection, Directory, Server, Transport, is_root, ringcached_command, run,
     run_ringcached,
 };
 
@@ -115,7 +115,7 @@ fn a_daemon_detaches_and_removes_its_pid_file() {
     for (flags, stays) in [("-d", false), ("-dr", true)] {
         let directory = Directory::create();
         let (pid_file, ports) = (directory.path().join("pid"), directory.path().join("ports"));
-        let mut command = Command::new(ringcached_path());
+        let mut command = ringcached_command();
         command
             .args([flags, "-l", "127.0.0.1", "-p", "-1", "-P"])
             .arg(&pid_file)
@@ -145,7 +145,7 @@ fn a_daemon_that_cannot_start_reports_the_reason() {
 fn a_closed_log_pipe_does_not_end_the_server() {
     let directory = Directory::create();
     let socket = directory.path().join("socket");
-    let mut command = Command::new(ringcached_path());
+    let mut command = ringcached_command();
     command.arg("-v").arg("-s").arg(&socket).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the program was built");
     let answers =
@@ -170,7 +170,7 @@ fn a_unix_socket_belongs_to_the_user_of_the_server() {
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777))
         .expect("the directory belongs to this user");
     let path = directory.path().join("socket");
-    let mut command = Command::new(ringcached_path());
+    let mut command = ringcached_command();
     let mut child =
         command.args(["-u", "nobody", "-s"]).arg(&path).spawn().expect("the program was built");
     let appears = wait_for(|| path.exists());

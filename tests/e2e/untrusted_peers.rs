@@ -3,7 +3,6 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ringcache_node::peer::PeerStream;
@@ -16,7 +15,7 @@ use ringcache_replication::wire::message::{FollowRequest, Welcome};
 use crate::admin::text;
 use crate::ports::free_port;
 use crate::replication::{Node, await_equal, write_some};
-use crate::server::{Directory, Server, ringcached_path, run_ringcached};
+use crate::server::{Directory, Server, ringcached_command, run_ringcached};
 use crate::wait::await_that;
 
 /// Bytes that a hostile peer sends for each kind of frame.
@@ -58,7 +57,7 @@ fn a_public_replication_port_needs_a_secret() {
     std::fs::write(&secret, "open sesame").expect("the directory is writable");
     for has_secret in [false, true] {
         let port = free_port();
-        let mut command = Command::new(ringcached_path());
+        let mut command = ringcached_command();
         command.args(["-m", "64", "-t", "1", "-p", "0", "--admin-socket", "off"]);
         command.args(["--replication-port", &port.to_string()]);
         if has_secret {

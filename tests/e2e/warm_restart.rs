@@ -6,7 +6,10 @@ use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::server::{Connection, Directory, Server, is_root, ringcached_path, run, run_ringcached};
+use crate::server::{
+    Connection, Directory, Server, io_flags, is_root, ringcached_command, ringcached_path, run,
+    run_ringcached,
+};
 
 /// A directory with a memory file in it.
 struct MemoryDirectory {
@@ -193,7 +196,7 @@ fn a_killed_server_never_leaves_wrong_records() {
 }
 
 fn kill_while_it_starts(files: &MemoryDirectory, flags: &[&str], delay: Duration) {
-    let mut child = std::process::Command::new(crate::server::ringcached_path())
+    let mut child = ringcached_command()
         .args(["-l", "127.0.0.1", "-p", "-1", "-e", &files.file])
         .args(flags)
         .stderr(std::process::Stdio::null())
@@ -253,7 +256,7 @@ fn a_start_that_fails_for_lack_of_threads_keeps_every_record() {
     fill(&mut server.connect(), 1_000, 0);
     stop(server, "USR1");
     let mut limited = std::process::Command::new("prlimit");
-    limited.arg("--nproc=1").arg(ringcached_path()).args([
+    limited.arg("--nproc=1").arg(ringcached_path()).args(io_flags()).args([
         "-t",
         "2",
         "-p",
@@ -342,7 +345,7 @@ fn a_daemon_keeps_its_records_too() {
     let pid_file = files.directory.path().join("pid");
     let port_file = files.directory.path().join("ports");
     let start = || {
-        let status = std::process::Command::new(crate::server::ringcached_path())
+        let status = ringcached_command()
             .args(["-d", "-l", "127.0.0.1", "-p", "-1", "-e", "memory", "-P"])
             .arg(&pid_file)
             .env("MEMCACHED_PORT_FILENAME", &port_file)

@@ -13,7 +13,7 @@ const SECRET = "only for this test";
 const KEYS = 40000;
 const FILL_BATCH = 500;
 /** Each node has its own loopback address, so all can have the same ports. */
-const NETWORK = `127.${1 + (process.pid % 250)}.0`;
+const NETWORK = `127.${1 + (process.pid % 250)}.${process.env.RINGCACHE_TEST_IO ? 1 : 0}`;
 const [CLIENT_PORT, REPLICATION_PORT, HTTP_PORT] = [11311, 12311, 9350];
 
 const host = (at) => `${NETWORK}.${at + 1}`;
@@ -57,6 +57,7 @@ class Cluster {
         "--replication-secret": `${this.folder}/secret`,
         "--cluster-dir": `${this.folder}/${at}`, "--admin-socket": `${this.folder}/${at}.socket`,
       };
+      if (process.env.RINGCACHE_TEST_IO) flags["--io"] = process.env.RINGCACHE_TEST_IO;
       this.processes[at] = spawn(this.ringcached, Object.entries(flags).flat(), { stdio: ["ignore", "ignore", "inherit"] });
     }
     for (const at of numbers) await until(`node ${at} is ready`, async () => (await fetch(`${this.url(at)}readyz`)).ok);

@@ -11,7 +11,7 @@ use super::{assert_filled, discover, fill};
 use crate::admin::text;
 use crate::certificates::Authority;
 use crate::server::{
-    Address, Connection, Directory, ringcached_path, ringctl_path, run, run_within,
+    Address, Connection, Directory, ringcached_command, ringctl_path, run, run_within,
 };
 use crate::startup::machine::in_namespace;
 use crate::wait::await_that;
@@ -57,7 +57,7 @@ impl NamedNode {
         let directory = Directory::create();
         let path = |name| directory.path().join(name);
         fs::write(path("secret"), "the secret of a test").expect("the folder is new");
-        let mut command = Command::new(ringcached_path());
+        let mut command = ringcached_command();
         command.args(["-t", "1", "-v"]).args(flags.split(' '));
         command.arg("--replication-secret").arg(path("secret"));
         command.arg("--admin-socket").arg(path("admin")).arg("--cluster-dir").arg(path("state"));

@@ -1,12 +1,12 @@
 //! The memory files and node files of every release open with all that they contain.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use super::fixture::{Fixture, PastNode, RELEASES};
-use crate::server::ringcached_path;
+use crate::server::ringcached_command;
 use crate::wait::{await_that, await_value};
 
 const DAY: u64 = 86_400;
@@ -173,7 +173,7 @@ fn an_interrupted_conversion_leaves_all_records_or_none() {
     for delay_millis in [0, 5, 20, 60] {
         let fixture = Fixture::unpack(RELEASES[0], "full-cache");
         let (metadata, path) = (fixture.read("memory.meta"), fixture.path("memory.meta"));
-        let mut command = Command::new(ringcached_path());
+        let mut command = ringcached_command();
         command.args(["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off"]);
         command.args(SAME.split(' ')).arg("-e").arg(fixture.path("memory")).stderr(Stdio::null());
         let mut child = command.spawn().expect("ringcached was built");

@@ -2,25 +2,27 @@
 //! recent kernel. Other programs imitate these machines.
 
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::process::{Child, Command};
 
 use crate::server::{
-    Address, Connection, Directory, is_root, peer_program, ringcached_path, run, skip,
+    Address, Connection, Directory, io_flags, is_root, peer_program, ringcached_path, run, skip,
 };
 use crate::wait::await_some;
 
 /// A node that another program has started in its own process. Dropping it kills the process.
-struct WrappedNode {
+pub struct WrappedNode {
     child: Child,
     directory: Directory,
 }
 
 impl WrappedNode {
     /// Runs `wrapper` with the node's command line as further arguments, and waits for the start.
-    fn start(mut wrapper: Command, flags: &[&str]) -> Self {
+    pub fn start(mut wrapper: Command, flags: &[&str]) -> Self {
         let directory = Directory::create();
         let path = |name| directory.path().join(name);
-        wrapper.arg(ringcached_path()).args(["-p", "-1", "-l", "127.0.0.1"]).args(flags);
+        wrapper.arg(ringcached_path()).args(io_flags());
+        wrapper.args(["-p", "-1", "-l", "127.0.0.1"]).args(flags);
         wrapper.arg("--admin-socket").arg(path("admin"));
         wrapper.env("MEMCACHED_PORT_FILENAME", path("ports"));
         wrapper.stderr(File::create(path("log")).expect("the directory was just created"));
@@ -33,11 +35,16 @@ impl WrappedNode {
         node
     }
 
-    fn file(&self, name: &str) -> String {
-        fs::read_to_string(self.directory.path().join(name)).unwrap_or_default()
+    pub fn file(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
     }
 
-    fn connect(&self) -> Connection {
+    /// The path of a file in the node's directory, such as `admin` for its admin socket.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    pub fn connect(&self) -> Connection {
         let ports = self.file("ports");
         let port = ports.lines().find_map(|line| line.strip_prefix("TCP INET: ")?.parse().ok());
         let address = Address::Tcp(([127, 0, 0, 1], port.expect("a port is listed")).into());
@@ -105,17 +112,25 @@ fn the_addresses_of_the_package_work_without_ipv6() {
     assert!(node.file("log").contains("not listening on ::1"), "{}", node.file("log"));
     for addresses in ["::1", "127.0.0.1,2001:db8::1"] {
         let Some(mut wrapper) = in_namespace("--net", setup) else { return };
-        let output = run(wrapper.arg(ringcached_path()).args(["-p", "-1", "-l", addresses]));
+        wrapper.arg(ringcached_path()).args(io_flags());
+        let output = run(wrapper.args(["-p", "-1", "-l", addresses]));
         assert_eq!(output.status.code(), Some(71), "{addresses}: {output:?}");
     }
 }
 
-/// Runs a node whose system call `call` fails with `error`, as under a seccomp filter. Returns its
-/// message.
-fn refusal(wrapper: &[&str], call: &str, error: &str) -> Option<String> {
+/// A command that runs its further arguments so that the system call `call` fails with `error`, as
+/// under a seccomp filter.
+pub fn refusing(call: &str, error: &str) -> Option<Command> {
     let mut strace = Command::new(peer_program("strace")?);
-    strace.args(["-Df", "-o/dev/null", &format!("--inject={call}:error={error}")]).args(wrapper);
-    let output = run(strace.arg(ringcached_path()).args(["-p", "-1", "-l", "127.0.0.1"]));
+    strace.args(["-Df", "-o/dev/null", &format!("--inject={call}:error={error}")]);
+    Some(strace)
+}
+
+/// Runs a node that requires io_uring under [`refusing`]. Returns its message.
+fn refusal(wrapper: &[&str], call: &str, error: &str) -> Option<String> {
+    let mut strace = refusing(call, error)?;
+    strace.args(wrapper).arg(ringcached_path());
+    let output = run(strace.args(["--io", "uring", "-p", "-1", "-l", "127.0.0.1"]));
     assert_eq!(output.status.code(), Some(71), "{call}, {error}: {output:?}");
     Some(String::from_utf8_lossy(&output.stderr).into_owned())
 }
@@ -136,7 +151,7 @@ fn an_old_kernel_version_only_explains_a_failure() {
     const OLD_VERSION: [&str; 2] = ["setarch", "--uname-2.6"];
     let mut setarch = Command::new(OLD_VERSION[0]);
     setarch.arg(OLD_VERSION[1]);
-    assert_eq!(WrappedNode::start(setarch, &[]).connect().ask("mn"), "MN");
+    assert_eq!(WrappedNode::start(setarch, &["--io", "uring"]).connect().ask("mn"), "MN");
     let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EINVAL") else { return };
     assert!(text.contains("the kernel is 2.6.") && text.contains("6.1 or later"), "{text}");
     let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EPERM") else { return };
@@ -154,7 +169,7 @@ fn a_sleeping_worker_does_not_count_as_waiting_for_io() {
     let Some(strace) = peer_program("strace") else { return };
     let mut strace = Command::new(strace);
     strace.args(["-Df", "--trace=io_uring_enter", "--raw=io_uring_enter"]);
-    let node = WrappedNode::start(strace, &["-t", "1"]);
+    let node = WrappedNode::start(strace, &["--io", "uring", "-t", "1"]);
     assert_eq!(node.connect().ask("mn"), "MN");
     let sleep_flags = |line: &str| {
         let arguments = line.split_once("io_uring_enter(")?.1.split(", ");

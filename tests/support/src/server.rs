@@ -4,6 +4,7 @@
 //! Each server listens on loopback, on a port that the kernel chose or on a Unix socket in its own
 //! directory, so tests run in parallel. Dropping the value stops the server by its process id.
 
+mod programs;
 mod stream;
 
 use std::fs;
@@ -16,6 +17,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+pub use programs::{forced_io, io_flags, ringcached_command, ringcached_path, ringctl_path};
 use stream::Stream;
 
 /// Longest wait for a reply. A failing test waits this long once; a passing one never does.
@@ -58,19 +60,19 @@ impl Server {
 
     /// Starts `ringcached` with `flags`, listening on `transport`.
     pub fn ringcached_on(transport: Transport, flags: &[&str]) -> Server {
-        Server::start(Command::new(ringcached_path()), transport, None, flags)
+        Server::start(ringcached_command(), transport, None, flags)
     }
 
     /// Starts `ringcached` with `flags` and an environment variable with a file's path.
     pub fn ringcached_with_file(variable: &str, file: &Path, flags: &[&str]) -> Server {
-        let mut command = Command::new(ringcached_path());
+        let mut command = ringcached_command();
         command.env(variable, file);
         Server::start(command, Transport::Tcp, None, flags)
     }
 
     /// Starts `ringcached` on the Unix socket `path`.
     pub fn ringcached_at(path: &Path) -> Server {
-        Server::start(Command::new(ringcached_path()), Transport::Unix, Some(path), &[])
+        Server::start(ringcached_command(), Transport::Unix, Some(path), &[])
     }
 
     /// Starts the stock `memcached` with `flags`. Returns `None` if it is not installed, which is
@@ -400,36 +402,21 @@ impl Connection {
     }
 }
 
-/// The server under test: the binary just built, or the one in `RINGCACHE_TEST_SERVER`, so that the
-/// transcripts can test another server.
-pub fn ringcached_path() -> PathBuf {
-    std::env::var_os("RINGCACHE_TEST_SERVER").map_or_else(|| built("ringcached"), PathBuf::from)
-}
-
-/// The operator's tool, built with the server.
-pub fn ringctl_path() -> PathBuf {
-    built("ringctl")
-}
-
-/// A program that Cargo has built for this test. Older versions of Cargo do not set the variable at
-/// run time; they put programs into the parent of the test's folder.
-fn built(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("Linux has /proc/self/exe");
-    let folder = test.parent().expect("a file is in a folder");
-    std::env::var_os(format!("CARGO_BIN_EXE_{name}"))
-        .map_or_else(|| folder.with_file_name(name), PathBuf::from)
-}
-
 /// Runs `ringcached` until it exits, for flags that it answers or refuses. Kills it if it starts to
 /// serve.
 pub fn run_ringcached(flags: &[&str]) -> Output {
-    run(Command::new(ringcached_path()).args(flags))
+    run(ringcached_command().args(flags))
 }
 
 /// Like [`run_ringcached`], under a limit of `descriptors` open files.
 pub fn run_limited(descriptors: u32, flags: &[&str]) -> Output {
     let script = format!("ulimit -n {descriptors} && exec \"$0\" \"$@\"");
-    run(Command::new("sh").arg("-c").arg(script).arg(ringcached_path()).args(flags))
+    run(Command::new("sh")
+        .arg("-c")
+        .arg(script)
+        .arg(ringcached_path())
+        .args(io_flags())
+        .args(flags))
 }
 
 /// Like [`run_ringcached`], for any command.

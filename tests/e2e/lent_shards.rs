@@ -1,0 +1,151 @@
+//! Writes to the shards of sleeping workers: none is lost, repeated or reordered.
+//!
+//! Several clients send bursts with pauses between them, so their writes find the owner of a shard
+//! sometimes asleep and sometimes awake.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::admin::text;
+use crate::server::{Connection, Server};
+use crate::wait::await_that;
+
+const CLIENTS: usize = 6;
+const ROUNDS: usize = 60;
+/// Enough that each of four shards has some.
+const KEYS: usize = 24;
+/// New keys per client and round.
+const FILLERS: usize = 40;
+
+/// Runs all clients, and returns when each has received its last reply.
+fn run_clients(server: &Server, round: impl Fn(&mut Connection, usize, usize) + Sync) {
+    std::thread::scope(|scope| {
+        for client in 0..CLIENTS {
+            let (mut connection, round) = (server.connect(), &round);
+            scope.spawn(move || {
+                for number in 0..ROUNDS {
+                    round(&mut connection, client, number);
+                    let pause = (client * 7 + number * 3) % 5 * 4;
+                    std::thread::sleep(Duration::from_millis(pause as u64));
+                }
+            });
+        }
+    });
+}
+
+/// Sets of new keys, which make the indexes grow.
+fn fillers(client: usize, round: usize, bytes: usize) -> String {
+    let value = "f".repeat(bytes);
+    let set = |key| format!("set f{client}:{round}:{key} 0 0 {bytes} noreply\r\n{value}\r\n");
+    (0..FILLERS).map(set).collect()
+}
+
+/// Increments the shared counters, and changes and reads the client's own keys, in one pipeline.
+fn exact_round(connection: &mut Connection, client: usize, round: usize) {
+    let (mut sent, mut expected) = (fillers(client, round, 10), String::new());
+    for key in 0..KEYS {
+        let own = format!("own{client}:{key}");
+        sent += &format!(
+            "incr counter{key} 1 noreply\r\nset {own} 0 0 4\r\n1{round:03}\r\n\
+             append {own} 0 0 1\r\n0\r\nincr {own} 7\r\nmg {own} v\r\n"
+        );
+        expected += &format!("STORED\r\nSTORED\r\n1{round:03}7\r\nVA 5\r\n1{round:03}7\r\n");
+    }
+    connection.send(sent);
+    assert_eq!(text(&connection.receive(expected.len())), expected, "{client}, round {round}");
+    while !tries_to_swap(connection, round % KEYS) {}
+}
+
+/// Increments a shared number with `cas`. Returns whether no other client was faster.
+fn tries_to_swap(connection: &mut Connection, key: usize) -> bool {
+    let head = connection.ask(&format!("mg swapped{key} v c"));
+    let (_, unique) = head.split_once(" c").expect("the key exists");
+    let next = (connection.receive_line().parse::<u32>().expect("a number") + 1).to_string();
+    let reply = connection.ask(&format!("cas swapped{key} 0 0 {} {unique}\r\n{next}", next.len()));
+    assert!(reply == "STORED" || reply == "EXISTS", "{reply}");
+    reply == "STORED"
+}
+
+/// Runs [`exact_round`] on a node that evicts nothing, and checks the totals.
+fn assert_exact_totals(server: &Server) {
+    let mut connection = server.connect();
+    for name in ["counter", "swapped"] {
+        for key in 0..KEYS {
+            assert_eq!(connection.ask(&format!("set {name}{key} 0 0 1\r\n0")), "STORED");
+        }
+    }
+    run_clients(server, exact_round);
+    let mut number = |key: String| connection.ask(&format!("incr {key} 0")).parse::<usize>();
+    for key in 0..KEYS {
+        let swaps = (0..ROUNDS).filter(|round| round % KEYS == key).count();
+        assert_eq!(number(format!("counter{key}")), Ok(CLIENTS * ROUNDS));
+        assert_eq!(number(format!("swapped{key}")), Ok(CLIENTS * swaps));
+    }
+    let items = 2 * KEYS + CLIENTS * (KEYS + ROUNDS * FILLERS);
+    assert_eq!(server.stat_number("curr_items"), items as u64);
+}
+
+#[test]
+fn writes_are_exact_while_shards_change_hands() {
+    let server = Server::ringcached(&["-t", "4", "-m", "64"]);
+    assert_exact_totals(&server);
+    assert!(server.stat_number("ringcache_borrowed_writes") > 0);
+    assert!(server.stat_number("ringcache_mesh_writes") > 0);
+}
+
+#[test]
+fn a_node_that_replicates_lends_no_shard() {
+    let server = Server::ringcached(&["-t", "4", "-m", "64", "--replication-port", "-1"]);
+    assert_exact_totals(&server);
+    assert_eq!(server.stat_number("ringcache_borrowed_writes"), 0);
+}
+
+/// Goal: in a full cache, a key may be missing, but it never has an older value.
+#[test]
+fn clients_read_their_writes_while_borrowers_evict() {
+    let server = Server::ringcached(&["-t", "4", "-m", "4", "-I", "100k"]);
+    run_clients(&server, |connection, client, round| {
+        let mut sent = fillers(client, round, 1_000);
+        for key in 0..KEYS {
+            sent += &format!("set own{client}:{key} 0 0 3\r\n{round:03}\r\n");
+            sent += &format!("mg own{client}:{key} v\r\n");
+        }
+        connection.send(sent);
+        for _ in 0..KEYS {
+            assert_eq!(connection.receive_line(), "STORED");
+            let head = connection.receive_line();
+            if head != "EN" {
+                assert_eq!([head, connection.receive_line()], ["VA 3", &format!("{round:03}")]);
+            }
+        }
+    });
+    assert!(server.stat_number("evictions") > 0);
+    assert!(server.stat_number("ringcache_borrowed_writes") > 0);
+}
+
+/// Method: one client writes, so that the owners of three shards sleep from the start.
+#[test]
+fn evictions_in_lent_shards_are_streamed() {
+    let server = Server::ringcached(&["-t", "4", "-m", "4", "-I", "100k"]);
+    let (mut connection, value) = (server.connect(), "x".repeat(10_000));
+    let mut store = |keys: std::ops::Range<usize>| {
+        for key in keys {
+            assert_eq!(connection.ask(&format!("set key{key} 0 0 10000\r\n{value}")), "STORED");
+        }
+    };
+    store(0..100);
+    assert_eq!(server.stat_number("evictions"), 0);
+    let mut watcher = server.connect();
+    assert_eq!(watcher.ask("watch evictions"), "OK");
+    store(100..700);
+    let is_missing = |key: &String| connection.ask(&format!("mg {key}")) == "EN";
+    let mut unreported: BTreeSet<String> =
+        (0..700).map(|key| format!("key{key}")).filter(is_missing).collect();
+    assert!(unreported.len() > 200, "{unreported:?}");
+    await_that("writes were borrowed", || server.stat_number("ringcache_borrowed_writes") > 0);
+    while !unreported.is_empty() {
+        let event = text(&watcher.receive_until(b"\n"));
+        let key = event.split(' ').find_map(|field| field.strip_prefix("key="));
+        unreported.remove(key.unwrap_or_else(|| panic!("{event:?}; no event for {unreported:?}")));
+    }
+}
