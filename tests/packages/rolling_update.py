@@ -74,11 +74,14 @@ def volume_flag(name, mount):
 
 def start(name):
     create_network(name)
+    # Every other pod has our profile and thus io_uring, as while an operator introduces it.
+    assert CONTAINER["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    profile = f"--security-opt seccomp={PROFILE}" if NAMES.index(name) % 2 else ""
     run(
         f"podman run --detach --name {name} --network ns:/run/netns/{name} --no-hosts --volume {HOSTS}:/etc/hosts "
         "--env RESOLV_MULTI=on "  # Like DNS, the hosts file must return all addresses of a name.
         "--read-only --read-only-tmpfs=false --cap-drop ALL --security-opt no-new-privileges "
-        f"--security-opt seccomp={PROFILE}",
+        f"{profile}",
         *(volume_flag(name, mount) for mount in CONTAINER["volumeMounts"]),
         "ringcache",
         *arguments(name),

@@ -1,5 +1,5 @@
 # A cache of 2 GiB on four machines: two groups of a primary and a replica. For Kubernetes 1.30 or later.
-# It needs an image, a secret and a seccomp profile first: see docs/installing.md.
+# It needs an image and a secret first: see docs/installing.md.
 
 # Clients connect to ringcache:11211. Any pod serves any key.
 apiVersion: v1
@@ -133,7 +133,9 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-            seccompProfile: { type: Localhost, localhostProfile: ringcache.json }
+            # The default profile forbids io_uring, so the pods serve with epoll. To save CPU, install seccomp.json
+            # on each machine and use { type: Localhost, localhostProfile: ringcache.json }.
+            seccompProfile: { type: RuntimeDefault }
           volumeMounts:
             - { name: state, mountPath: /var/lib/ringcache }
             - { name: run, mountPath: /run/ringcached }
