@@ -9,6 +9,7 @@
 //!    |        |-> guarantees -> disturbance              one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
 //!    |----> operations, link, zone -> site               machines, zones, addresses and names
+//!    |----> zero_copy -> faults                          zero-copy sends between namespaces
 //!    |----> upgrade                                      the command `ringbench upgrade`
 //!    '----> nodes -> faults                              starts nodes, finds primaries
 //! ```
@@ -34,6 +35,7 @@ mod slot_pairs;
 mod start;
 mod timed_clients;
 pub mod upgrade;
+mod zero_copy;
 mod zone;
 
 use std::path::{Path, PathBuf};
@@ -235,6 +237,7 @@ const ROW_TABLES: &[&[Row<ClusterSetup>]] = &[
     start::ROWS,
     false_failovers::ROWS,
     forward::ROWS,
+    zero_copy::ROWS,
 ];
 
 #[cfg(test)]

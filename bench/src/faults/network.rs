@@ -9,12 +9,15 @@
 //! Clients use Unix sockets, so they reach every node all the time.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::process::{Pid, test_kill_process};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::error::BenchError;
 
@@ -81,6 +84,22 @@ impl VirtualNetwork {
         }
         arguments.push(program.display().to_string());
         arguments
+    }
+
+    /// Runs `open` in a node's namespace. A socket that it returns stays in that namespace.
+    pub fn inside<T: Send>(
+        &self,
+        index: usize,
+        open: impl FnOnce() -> io::Result<T> + Send,
+    ) -> Result<T, BenchError> {
+        let enter = || {
+            let namespace = File::open(Path::new(NAMESPACES).join(self.name(index)))?;
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            open()
+        };
+        // Only this thread enters the namespace.
+        std::thread::scope(|scope| scope.spawn(enter).join().expect("`open` does not panic"))
+            .map_err(BenchError::os_error("cannot open a socket in a network namespace"))
     }
 
     /// Name of a node's namespace for `ip netns`.
@@ -215,26 +234,15 @@ const UNUSED_INDEX: usize = 0xff;
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
     use std::io::Write as _;
     use std::net::UdpSocket;
-    use std::os::fd::AsFd;
     use std::time::Duration;
-
-    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
     use super::*;
 
     /// A socket in the namespace of a node.
     fn socket(network: &VirtualNetwork, index: usize) -> UdpSocket {
-        let (path, host) = (Path::new(NAMESPACES).join(network.name(index)), network.host(index));
-        let open = move || {
-            let namespace = File::open(path).unwrap();
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            UdpSocket::bind((host, 7)).unwrap()
-        };
-        // Only this thread enters the namespace.
-        std::thread::spawn(open).join().unwrap()
+        network.inside(index, || UdpSocket::bind((network.host(index), 7))).unwrap()
     }
 
     /// Whether a packet arrives. A loss can only be inferred from a timeout.
