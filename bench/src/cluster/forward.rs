@@ -24,7 +24,7 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 }];
 
 /// Requests in flight on each connection, and the highest allowed ratio.
-const DEPTHS: [(u32, f64); 2] = [(1, 3.0), (16, 2.5)];
+const DEPTHS: [(u32, f64); 2] = [(1, 3.0), (16, 2.0)];
 
 /// Both nodes share a CPU and the client has another one, so the ratio does not depend on how the
 /// scheduler places them.

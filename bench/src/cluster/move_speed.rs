@@ -141,8 +141,8 @@ fn row_result(systems: &[MoveSeries], megabytes: f64, [reused, fresh]: [f64; 2])
     )];
     match systems.get(1).map(|valkey| valkey.figures(megabytes)) {
         Some(valkey) => ratios.extend([
-            ("speed, ringcached/valkey", idle / valkey[0], least(3.0)),
-            ("speed with writers, ringcached/valkey", loaded / valkey[1], least(3.0)),
+            ("speed, ringcached/valkey", idle / valkey[0], least(5.0)),
+            ("speed with writers, ringcached/valkey", loaded / valkey[1], least(4.0)),
             ("p99 of writes, ringcached/valkey", p99 / valkey[2], most(0.05)),
             ("longest write, ringcached/valkey", longest / valkey[3], most(0.05)),
         ]),
