@@ -2,29 +2,16 @@
 //! clock, compared with a map. The engine may miss a key only if it was evicted; any record that it
 //! returns must equal the model's.
 
+#[path = "../../tests/support/src/random.rs"]
+mod random;
+
+use random::Random;
 use std::collections::HashMap;
 
 use ringcache_engine::{
     Arithmetic, Delete, Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Seconds,
     Shard, ShardId, Status, Store, StoreMode, Write,
 };
-
-/// SplitMix64: small, seeded, good enough for choosing operations.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
 
 #[derive(Clone, Debug, PartialEq)]
 struct Expected {

@@ -5,6 +5,10 @@
 //! again in the shard's next turn, and a shard without work sleeps unless another one needs it.
 //! Slow clients hold large values meanwhile.
 
+#[path = "../../tests/support/src/random.rs"]
+mod random;
+
+use random::Random;
 use std::collections::VecDeque;
 
 use ringcache_engine::{
@@ -15,19 +19,6 @@ use ringcache_engine::{
 const START: u64 = 1_800_000_000_000;
 /// Maximum number of turns that a write may wait for memory.
 const TURNS_MAX: u32 = 2000;
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
 
 /// A worker without connections: a shard, its reader, and writes that wait for it.
 struct Worker {

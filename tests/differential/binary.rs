@@ -20,9 +20,9 @@ use std::collections::HashMap;
 use crate::exceptions::{Exception, ExceptionCounts};
 use crate::frames::{Frame, code};
 use crate::padding::{Numbers, Shrinking};
-use crate::random::Random;
 use crate::server::{Connection, Server};
 use crate::{STOCK_FLAGS, number_from_env, seed_from_clock};
+use ringcache_test_support::random::Random;
 
 /// Default number of frames for each seed.
 const FRAMES_SHORT: usize = 30_000;
@@ -101,7 +101,7 @@ enum Compare {
 /// `shrinking` says how numbers on `ours` change their length.
 fn run(stock: &Server, ours: &Server, shrinking: Shrinking, seed: u64, count: usize) {
     println!("differential run of frames: seed {seed}, {count} frames");
-    let mut random = Random::from_seed(seed);
+    let mut random = Random(seed);
     let mut pair = [Side::open(stock), Side::open(ours)];
     let mut known = KnownDifferences {
         numbers: [Shrinking::Sometimes, shrinking].map(Numbers::new),
@@ -110,12 +110,12 @@ fn run(stock: &Server, ours: &Server, shrinking: Shrinking, seed: u64, count: us
     let (mut done, mut batches) = (0, 0);
     while done < count {
         let mut batch: Vec<TestRequest> =
-            (0..=random.below(60)).map(|_| request(&mut random)).collect();
+            (0..=random.index(60)).map(|_| request(&mut random)).collect();
         for (number, sent) in batch.iter_mut().enumerate() {
             sent.frame.opaque = number as u32;
         }
         let last =
-            if random.once_in(10) { closing(&mut random) } else { Frame::request(code::NOOP) };
+            if random.one_in(10) { closing(&mut random) } else { Frame::request(code::NOOP) };
         let piece = *random.pick(&[usize::MAX, usize::MAX, 16_384, 1_000, 77]);
         let turn = batches % CONNECTIONS;
         let replies = std::thread::scope(|scope| {
@@ -307,11 +307,11 @@ fn receive(connection: &mut Connection) -> Option<Frame> {
 /// A random request that leaves its connection open.
 fn request(random: &mut Random) -> TestRequest {
     let key = key(random);
-    let counter = format!("counter{}", random.below(COUNTERS)).into_bytes();
-    let number = format!("number{}", random.below(NUMBERS)).into_bytes();
+    let counter = format!("counter{}", random.index(COUNTERS)).into_bytes();
+    let number = format!("number{}", random.index(NUMBERS)).into_bytes();
     let exptime =
         *random.pick(&[0, 0, 1000, 2_592_000, 2_592_001, 2_000_000_000, 0x8000_0000, u32::MAX]);
-    let frame = match random.below(100) {
+    let frame = match random.index(100) {
         0..25 => {
             let opcode = *random.pick(&[
                 code::SET,
@@ -325,15 +325,15 @@ fn request(random: &mut Random) -> TestRequest {
             Frame::store(opcode, &key, flags, exptime, value(random))
         }
         25..50 => {
-            let key = if random.once_in(5) { number } else { key };
+            let key = if random.one_in(5) { number } else { key };
             Frame::request(*random.pick(&[code::GET, code::GETQ, code::GETK, code::GETKQ])).key(key)
         }
         50..58 => {
             let opcode =
                 *random.pick(&[code::APPEND, code::APPENDQ, code::PREPEND, code::PREPENDQ]);
-            let text = "v".repeat(random.below(30));
+            let text = "v".repeat(random.index(30));
             let is_append = matches!(opcode, code::APPEND | code::APPENDQ);
-            let (key, text) = match random.below(10) {
+            let (key, text) = match random.index(10) {
                 0 => (counter, text),
                 1 if is_append => (number, format!(" {text}")),
                 _ if is_append => (key, format!(" {text}")),
@@ -348,7 +348,7 @@ fn request(random: &mut Random) -> TestRequest {
         64..76 => {
             let opcode =
                 *random.pick(&[code::TOUCH, code::GAT, code::GATQ, code::GATK, code::GATKQ]);
-            let key = if random.once_in(5) { number } else { key };
+            let key = if random.one_in(5) { number } else { key };
             Frame::request(opcode).extras(exptime.to_be_bytes()).key(key)
         }
         76..92 => {
@@ -358,25 +358,25 @@ fn request(random: &mut Random) -> TestRequest {
                 code::DECREMENT,
                 code::DECREMENTQ,
             ]);
-            let key = match random.below(8) {
+            let key = match random.index(8) {
                 0 => key,
                 1..4 => number,
                 _ => counter,
             };
             let delta = *random.pick(&[0, 1, 9, 1000, 1 << 40]);
             let exptime = *random.pick(&[0, 1000, u32::MAX]);
-            Frame::count(opcode, key, delta, random.below(1000) as u64, exptime)
+            Frame::count(opcode, key, delta, random.index(1000) as u64, exptime)
         }
         92..94 => Frame::request(code::NOOP),
         94..96 => Frame::request(code::STAT).key(*random.pick(&["none", "sizes"])),
         96..98 => Frame::request(*random.pick(&[code::SASL_LIST, 0x1f, 0x25, 0x30, 0x7f, 0xff])),
         98 => Frame::request(code::SASL_AUTH).key("PLAIN").value("\0user\0password"),
-        _ if random.once_in(20) => Frame::request(*random.pick(&[code::FLUSH, code::FLUSHQ])),
+        _ if random.one_in(20) => Frame::request(*random.pick(&[code::FLUSH, code::FLUSHQ])),
         _ => Frame::request(code::GETK).key(&key),
     };
     let is_store =
         frame.opcode <= code::DECREMENT || (code::APPEND..=code::PREPENDQ).contains(&frame.opcode);
-    let compare = match random.below(10) {
+    let compare = match random.index(10) {
         0..3 if is_store => Compare::LastSeen,
         3 if is_store => Compare::Other,
         _ => Compare::Nothing,
@@ -386,8 +386,8 @@ fn request(random: &mut Random) -> TestRequest {
 
 /// A random request that closes its connection. It has no value.
 fn closing(random: &mut Random) -> Frame {
-    let opcode = random.below(0x25) as u8;
-    match random.below(5) {
+    let opcode = random.index(0x25) as u8;
+    match random.index(5) {
         0 => Frame::request(code::QUIT),
         1 => Frame::request(code::QUITQ),
         2 => Frame::request(opcode).key("k".repeat(251)),
@@ -412,7 +412,7 @@ fn closing(random: &mut Random) -> Frame {
 
 /// A random key. Keys of the binary protocol may contain any byte.
 fn key(random: &mut Random) -> Vec<u8> {
-    match random.below(KEYS) {
+    match random.index(KEYS) {
         0 => vec![b'k'; 250],
         1 => b"\0\r\n \xff".to_vec(),
         number => format!("key{number}").into_bytes(),
@@ -421,10 +421,10 @@ fn key(random: &mut Random) -> Vec<u8> {
 
 /// A value that is not a number.
 fn value(random: &mut Random) -> String {
-    match random.below(200) {
+    match random.index(200) {
         0 => "x".repeat(1_100_000),
         1..4 => "x".repeat(400_000),
-        4..100 => "v".repeat(random.below(40)),
-        _ => "v".repeat(random.below(3000)),
+        4..100 => "v".repeat(random.index(40)),
+        _ => "v".repeat(random.index(3000)),
     }
 }

@@ -23,7 +23,7 @@
 mod invalid;
 
 use crate::exceptions::Exception;
-use crate::random::Random;
+use ringcache_test_support::random::Random;
 
 /// Placeholder in a command for a CAS unique. The next byte is the number of the key, whose last
 /// seen CAS unique is inserted.
@@ -91,14 +91,14 @@ pub fn key_name(number: usize) -> String {
 impl Commands {
     /// The commands of `seed`.
     pub fn from_seed(seed: u64, peer: StockVersion) -> Commands {
-        Commands { random: Random::from_seed(seed), batches: 0, peer }
+        Commands { random: Random(seed), batches: 0, peer }
     }
 
     /// The next batch: up to 200 commands that are sent without waiting.
     pub fn batch(&mut self) -> Vec<Command> {
-        let count = 1 + self.random.below(200);
+        let count = 1 + self.random.index(200);
         let mut batch = Vec::with_capacity(count + 1);
-        if self.random.once_in(20) {
+        if self.random.one_in(20) {
             batch.push(self.failing_get());
         }
         batch.extend((0..count).map(|_| self.command()));
@@ -108,7 +108,7 @@ impl Commands {
     }
 
     fn command(&mut self) -> Command {
-        match self.random.below(100) {
+        match self.random.index(100) {
             0..14 => self.classic_store(),
             14..28 => self.classic_fetch(),
             28..36 => self.classic_arithmetic(),
@@ -132,7 +132,7 @@ impl Commands {
         let value = if verb.ends_with("pend") { self.part() } else { self.value() };
         let flags = *self.random.pick(&["0", "0", "1", "4294967295", "77", "4294967296", "+3"]);
         let exptime = self.exptime();
-        let noreply = if self.random.once_in(8) { " noreply" } else { "" };
+        let noreply = if self.random.one_in(8) { " noreply" } else { "" };
         let mut bytes = format!("{verb} {key} {flags} {exptime} {}", value.len()).into_bytes();
         if verb == "cas" {
             bytes.push(b' ');
@@ -148,7 +148,7 @@ impl Commands {
         if verb.starts_with("gat") {
             line += &format!(" {}", self.exptime());
         }
-        for _ in 0..1 + self.random.below(5) {
+        for _ in 0..1 + self.random.index(5) {
             line += &format!(" {}", self.key_to_fetch());
         }
         self.plain(line)
@@ -158,7 +158,7 @@ impl Commands {
         let verb = *self.random.pick(&["incr", "decr"]);
         let deltas = ["1", "1", "9", "10", "0", "100", "99999", "18446744073709551616", "-1", "x"];
         let delta = *self.random.pick(&deltas);
-        let noreply = if self.random.once_in(8) { " noreply" } else { "" };
+        let noreply = if self.random.one_in(8) { " noreply" } else { "" };
         let key = self.key_to_change();
         self.plain(format!("{verb} {key} {delta}{noreply}"))
     }
@@ -173,22 +173,22 @@ impl Commands {
 
     fn classic_touch(&mut self) -> Command {
         let (key, exptime) = (self.key_to_fetch(), self.exptime());
-        let noreply = if self.random.once_in(8) { " noreply" } else { "" };
+        let noreply = if self.random.one_in(8) { " noreply" } else { "" };
         self.plain(format!("touch {key} {exptime}{noreply}"))
     }
 
     fn meta_get(&mut self) -> Command {
-        let is_base64 = self.random.once_in(10);
+        let is_base64 = self.random.one_in(10);
         let key = if is_base64 { self.base64_key() } else { self.key_to_fetch() };
         let mut flags =
             self.some_of(&["v", "s", "t", "c", "f", "k", "h", "l", "u", "q", "Oabc", "P1", "Lx"]);
-        if self.random.once_in(4) {
+        if self.random.one_in(4) {
             flags.push(self.token('T'));
         }
-        if self.random.once_in(5) && !is_base64 {
+        if self.random.one_in(5) && !is_base64 {
             flags.push(self.token('N'));
         }
-        if self.random.once_in(4) {
+        if self.random.one_in(4) {
             flags.push((*self.random.pick(&["R30", "R10000", "R100000"])).to_owned());
         }
         if is_base64 {
@@ -200,12 +200,12 @@ impl Commands {
     }
 
     fn meta_set(&mut self) -> Command {
-        let is_base64 = self.random.once_in(10);
+        let is_base64 = self.random.one_in(10);
         let key = if is_base64 { self.base64_key() } else { self.key() };
         let mode = *self.random.pick(&["", "", "MS", "ME", "MA", "MP", "MR", "MX"]);
         let value = if ["MA", "MP"].contains(&mode) { self.part() } else { self.value() };
         let mut flags = self.some_of(&["c", "k", "Oxyz", "q", "I", "F5", "F4294967295"]);
-        if self.random.once_in(3) {
+        if self.random.one_in(3) {
             flags.push(self.token('T'));
         }
         if !mode.is_empty() {
@@ -215,13 +215,13 @@ impl Commands {
             flags.push("b".to_owned());
         }
         // Two F flags are a duplicate, which is an error that must not be too frequent.
-        if flags.iter().filter(|flag| flag.starts_with('F')).count() > 1 && !self.random.once_in(10)
+        if flags.iter().filter(|flag| flag.starts_with('F')).count() > 1 && !self.random.one_in(10)
         {
             flags.retain(|flag| flag != "F5");
         }
         self.shuffle(&mut flags);
         let mut bytes = format!("ms {key} {} {}", value.len(), flags.join(" ")).into_bytes();
-        if self.random.once_in(4) {
+        if self.random.one_in(4) {
             bytes.extend(b" C");
             bytes.extend(self.cas(&key));
         }
@@ -229,17 +229,17 @@ impl Commands {
     }
 
     fn meta_delete(&mut self) -> Command {
-        let is_base64 = self.random.once_in(10);
+        let is_base64 = self.random.one_in(10);
         let key = if is_base64 { self.base64_key() } else { self.key() };
         let mut flags = self.some_of(&["k", "Oq", "q", "I"]);
-        if self.random.once_in(4) {
+        if self.random.one_in(4) {
             flags.push(self.token('T'));
         }
         if is_base64 {
             flags.push("b".to_owned());
         }
         let mut bytes = format!("md {key} {}", flags.join(" ")).into_bytes();
-        if self.random.once_in(4) {
+        if self.random.one_in(4) {
             bytes.extend(b" C");
             bytes.extend(self.cas(&key));
         }
@@ -250,24 +250,24 @@ impl Commands {
     fn meta_arithmetic(&mut self) -> Command {
         let key = self.key_to_change();
         let mut flags = self.some_of(&["v", "t", "c", "k", "Oabc"]);
-        if self.random.once_in(3) {
+        if self.random.one_in(3) {
             flags.push((*self.random.pick(&["MI", "MD", "M+", "M-", "MX"])).to_owned());
         }
-        if self.random.once_in(2) {
+        if self.random.one_in(2) {
             flags.push(
                 (*self.random.pick(&["D1", "D10", "D0", "D18446744073709551616", "Dx"])).to_owned(),
             );
         }
-        if self.random.once_in(3) {
+        if self.random.one_in(3) {
             flags.push(self.token('N'));
             flags.push((*self.random.pick(&["J0", "J13", "J4611686018427"])).to_owned());
-        } else if self.random.once_in(4) {
+        } else if self.random.one_in(4) {
             // With N, the differences belong to `Exception::QuietCreate`.
             flags.push("q".to_owned());
         }
         self.shuffle(&mut flags);
         let mut bytes = format!("ma {key} {}", flags.join(" ")).into_bytes();
-        if self.random.once_in(5) {
+        if self.random.one_in(5) {
             bytes.extend(b" C");
             bytes.extend(self.cas(&key));
         }
@@ -285,7 +285,7 @@ impl Commands {
     fn known_difference(&mut self) -> Command {
         let key = self.key();
         let long = "l".repeat(251);
-        let (text, exception) = match self.random.below(17) {
+        let (text, exception) = match self.random.index(17) {
             0 => ("get".to_owned(), Exception::Arguments),
             1 => (format!("set {key}"), Exception::Arguments),
             2 => (format!("set {key} 0 0"), Exception::Arguments),
@@ -309,18 +309,18 @@ impl Commands {
 
     fn rare(&mut self) -> Command {
         let key = self.key();
-        match self.random.below(9) {
+        match self.random.index(9) {
             0 => self.plain("flush_all".to_owned()),
             1 => self.plain("flush_all 0 noreply".to_owned()),
             2 => self.plain("verbosity 0".to_owned()),
             3 => self.plain("stats reset".to_owned()),
             4 => self.around_the_largest(),
             5 => {
-                let others = " missing".repeat(self.random.below(300));
+                let others = " missing".repeat(self.random.index(300));
                 self.plain(format!("set {key} 0 0 0\r\n\r\nget nothing{others}"))
             }
             6 => Command {
-                bytes: format!("ma silent{} N0 q\r\n", self.random.bits()).into_bytes(),
+                bytes: format!("ma silent{} N0 q\r\n", self.random.next()).into_bytes(),
                 exception: Some(Exception::QuietCreate),
                 batch: 0,
             },
@@ -333,7 +333,7 @@ impl Commands {
     fn around_the_largest(&mut self) -> Command {
         let flags = *self.random.pick(&[0, 7]);
         let fits = 1_048_517 - "large".len() - if flags == 0 { 0 } else { 4 };
-        let bytes = fits - 1 + self.random.below(3);
+        let bytes = fits - 1 + self.random.index(3);
         let value = vec![b'x'; bytes];
         let verb = *self.random.pick(&["set", "add", "replace", "append"]);
         let mut command = format!("{verb} large {flags} 0 {bytes}\r\n").into_bytes();
@@ -344,7 +344,7 @@ impl Commands {
 
     fn failing_get(&mut self) -> Command {
         let long = "l".repeat(251);
-        let line = match self.random.below(3) {
+        let line = match self.random.index(3) {
             0 => format!("get {long}"),
             1 => format!("gets {ABSENT} {long}"),
             _ => format!("gat 0 {ABSENT} {long}"),
@@ -355,16 +355,16 @@ impl Commands {
 
     fn plain(&mut self, line: String) -> Command {
         let mut bytes = line.into_bytes();
-        if self.random.once_in(20) {
+        if self.random.one_in(20) {
             bytes = doubled_spaces(&bytes);
         }
-        let end: &[u8] = if self.random.once_in(20) { b"\n" } else { b"\r\n" };
+        let end: &[u8] = if self.random.one_in(20) { b"\n" } else { b"\r\n" };
         bytes.extend(end);
         Command { bytes, exception: None, batch: 0 }
     }
 
     fn spaced(&mut self, line: Vec<u8>, value: &[u8]) -> Command {
-        let mut bytes = if self.random.once_in(20) { doubled_spaces(&line) } else { line };
+        let mut bytes = if self.random.one_in(20) { doubled_spaces(&line) } else { line };
         bytes.extend(b"\r\n");
         bytes.extend(value);
         bytes.extend(b"\r\n");
@@ -372,12 +372,12 @@ impl Commands {
     }
 
     fn key(&mut self) -> String {
-        key_name(self.random.below(KEYS))
+        key_name(self.random.index(KEYS))
     }
 
     fn key_to_fetch(&mut self) -> String {
         loop {
-            let number = self.random.below(KEYS);
+            let number = self.random.index(KEYS);
             if !self.is_counter(number) {
                 return key_name(number);
             }
@@ -390,7 +390,7 @@ impl Commands {
             return UNFETCHED.to_owned();
         }
         loop {
-            let number = self.random.below(KEYS);
+            let number = self.random.index(KEYS);
             if self.is_counter(number) {
                 return key_name(number);
             }
@@ -410,7 +410,7 @@ impl Commands {
     fn exptime(&mut self) -> &'static str {
         let times =
             ["0", "0", "0", "0", "20000", "200000", "2592000", "2000000000", "-1", "2592001"];
-        times[self.random.below(times.len())]
+        times[self.random.index(times.len())]
     }
 
     fn token(&mut self, letter: char) -> String {
@@ -421,7 +421,7 @@ impl Commands {
     /// The CAS unique last seen for this key, or one that no record has.
     fn cas(&mut self, key: &str) -> Vec<u8> {
         let number = (0..KEYS).find(|number| key_name(*number) == key);
-        match (self.random.below(6), number) {
+        match (self.random.index(6), number) {
             (0, _) => b"0".to_vec(),
             (1, _) | (_, None) => b"18446744073709551615".to_vec(),
             (_, Some(number)) => vec![CAS_MARK, b'A' + number as u8],
@@ -430,33 +430,33 @@ impl Commands {
 
     /// A part to append or prepend. It rarely has digits, so that no number reaches 2^63.
     fn part(&mut self) -> Vec<u8> {
-        if self.random.once_in(4) { self.value() } else { b"part".to_vec() }
+        if self.random.one_in(4) { self.value() } else { b"part".to_vec() }
     }
 
     fn value(&mut self) -> Vec<u8> {
         let numbers =
             ["0", "1", "9", "10", "99", "100", "4611686018427", "18446744073709551616", "12 ", ""];
-        if self.random.once_in(2) {
+        if self.random.one_in(2) {
             return self.random.pick(&numbers).as_bytes().to_vec();
         }
-        let bytes_max = match self.random.below(100) {
+        let bytes_max = match self.random.index(100) {
             0..70 => 50,
             70..92 => 2_000,
             92..99 => 20_000,
             _ => 100_000,
         };
-        let bytes = self.random.below(bytes_max);
+        let bytes = self.random.index(bytes_max);
         let first = (bytes > 0).then_some(b'v');
         first.into_iter().chain((1..bytes).map(|_| *self.random.pick(VALUE_LETTERS))).collect()
     }
 
     fn some_of(&mut self, flags: &[&str]) -> Vec<String> {
-        flags.iter().filter(|_| self.random.once_in(4)).map(|flag| (*flag).to_owned()).collect()
+        flags.iter().filter(|_| self.random.one_in(4)).map(|flag| (*flag).to_owned()).collect()
     }
 
     fn shuffle(&mut self, flags: &mut [String]) {
         for last in (1..flags.len()).rev() {
-            flags.swap(last, self.random.below(last + 1));
+            flags.swap(last, self.random.index(last + 1));
         }
     }
 }

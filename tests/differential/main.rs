@@ -21,7 +21,6 @@ mod exceptions;
 /// The possible lengths of numbers that became shorter.
 mod padding;
 /// Random numbers from a seed.
-mod random;
 /// Compares replies.
 mod replies;
 /// Reduces a difference to the few commands that cause it.
@@ -34,8 +33,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use commands::{Command, Commands, StockVersion};
 use exceptions::{Exception, ExceptionCounts};
-use random::Random;
 use replies::{Side, Uniques, compare};
+use ringcache_test_support::random::Random;
 use server::{Connection, Server};
 
 /// Disables the threads that move items in the background. They hold references to items, and
@@ -165,7 +164,7 @@ impl Conversation {
             stock: connect(pair.stock),
             ours: connect(pair.ours),
             uniques: Uniques::default(),
-            pieces: Random::from_seed(seed),
+            pieces: Random(seed),
             turn: 0,
             exceptions: pair.exceptions,
         }

@@ -16,6 +16,7 @@ mod network;
 mod node;
 mod oracle;
 mod peers;
+#[path = "../support/src/random.rs"]
 mod random;
 mod verify;
 mod worker;

@@ -4,6 +4,10 @@
 
 pub mod memory;
 
+#[path = "../../../tests/support/src/random.rs"]
+mod random;
+
+pub use random::Random;
 use std::collections::HashMap;
 
 use ringcache_engine::{
@@ -13,27 +17,6 @@ use ringcache_engine::{
 };
 
 pub const START: u64 = 1_800_000_000_000;
-
-/// SplitMix64: small, seeded, good enough for choosing operations.
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn one_in(&mut self, bound: u64) -> bool {
-        self.below(bound) == 0
-    }
-}
 
 /// The seeds of a randomized test: `usual` seeds starting at 0. The environment variables
 /// `MODEL_SEEDS` and `MODEL_FIRST` override the count and the first seed.

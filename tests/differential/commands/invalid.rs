@@ -6,13 +6,13 @@ impl Commands {
     /// Invalid input that all versions refuse with the same reply.
     pub(super) fn bad_input(&mut self) -> Command {
         let key = self.key();
-        let long = "l".repeat(251 + self.random.below(20));
-        let line = match self.random.below(22) {
+        let long = "l".repeat(251 + self.random.index(20));
+        let line = match self.random.index(22) {
             0 => "nonsense".to_owned(),
             1 => format!("GET {key}"),
             2 => format!("get\t{key}"),
-            3 => format!("set {key} 0 0 -{}", 1 + self.random.below(9)),
-            4 => format!("set {key} 0 0 x{}", self.random.below(9)),
+            3 => format!("set {key} 0 0 -{}", 1 + self.random.index(9)),
+            4 => format!("set {key} 0 0 x{}", self.random.index(9)),
             5 => format!("touch {key} soon"),
             6 => format!("gat soon {key}"),
             7 => format!("incr {long} 1"),
@@ -20,7 +20,7 @@ impl Commands {
             9 => format!("mg {long} v"),
             10 => format!("mg {key} v v"),
             11 => format!("mg {key} 5"),
-            12 => format!("mg {ABSENT} O{}", "o".repeat(32 + self.random.below(9))),
+            12 => format!("mg {ABSENT} O{}", "o".repeat(32 + self.random.index(9))),
             13 => format!("mg {key} Tsoon"),
             14 => format!("mg {key} a b c d e f g h i j k l m n o p q r s t u v"),
             15 => "mg @@ b".to_owned(),
@@ -38,7 +38,7 @@ impl Commands {
 
     /// A data block that is longer or shorter than announced, or invalid flags.
     pub(super) fn bad_data(&mut self, key: &str) -> Command {
-        let bytes = match self.random.below(8) {
+        let bytes = match self.random.index(8) {
             0 => format!("set {key} 0 0 3\r\nabcdefghijkl\r\n"),
             1 => format!("set {key} 0 0 10\r\nabc\r\nxxxxxxxxxx\r\n"),
             2 => format!("ms {key} 3\r\nabcdefghijkl\r\n"),

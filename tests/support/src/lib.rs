@@ -9,6 +9,7 @@
 pub mod certificates;
 pub mod frames;
 pub mod ports;
+pub mod random;
 pub mod server;
 pub mod wait;
 

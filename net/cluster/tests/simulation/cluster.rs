@@ -11,11 +11,11 @@ use crate::records::KEYS;
 use crate::world::{World, WorldOptions};
 
 pub fn random_options(random: &mut Random) -> WorldOptions {
-    let machines = 1 + random.below(7);
+    let machines = 1 + random.index(7);
     let mut settings = Settings {
-        replicas: random.below(3) as u8,
+        replicas: random.index(3) as u8,
         is_semi_sync: random.percent(50),
-        without_majority: [WithoutMajority::Serve, WithoutMajority::Stop][random.below(2)],
+        without_majority: [WithoutMajority::Serve, WithoutMajority::Stop][random.index(2)],
         copy_timeout: Duration::from_secs(2),
         settling_time: Duration::from_millis(500),
         ..Settings::default()
@@ -27,13 +27,13 @@ pub fn random_options(random: &mut Random) -> WorldOptions {
     }
     WorldOptions {
         machines,
-        nodes_per_host: 1 + random.below(2),
-        zones: [0, 0, 2, 3][random.below(4)],
-        listed: 1 + random.below(machines.min(3)),
+        nodes_per_host: 1 + random.index(2),
+        zones: [0, 0, 2, 3][random.index(4)],
+        listed: 1 + random.index(machines.min(3)),
         shared_name: None,
         settings,
-        loss: [0, 1, 5][random.below(3)],
-        late: [0, 2, 25][random.below(3)],
+        loss: [0, 1, 5][random.index(3)],
+        late: [0, 2, 25][random.index(3)],
     }
 }
 
@@ -85,7 +85,7 @@ impl World {
         for _ in 0..1_000 {
             let pause = self.random.next() % (20 * MS);
             self.run_for(pause);
-            let key = self.random.below(KEYS);
+            let key = self.random.index(KEYS);
             self.use_key(key);
             if let Some(victim) = self.choose_victim() {
                 self.inject_fault(victim);
@@ -94,7 +94,7 @@ impl World {
                 self.move_slots();
             }
             if self.random.percent(2) {
-                let at = self.random.below(self.machines.len());
+                let at = self.random.index(self.machines.len());
                 self.start_if_stopped(at);
             }
         }
@@ -110,9 +110,9 @@ impl World {
         let owners: Vec<usize> = (0..KEYS).flat_map(|key| self.owners(key)).collect();
         let is_targeted = self.random.percent(50) && !owners.is_empty();
         Some(if is_targeted {
-            owners[self.random.below(owners.len())]
+            owners[self.random.index(owners.len())]
         } else {
-            self.random.below(self.machines.len())
+            self.random.index(self.machines.len())
         })
     }
 }

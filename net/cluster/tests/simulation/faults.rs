@@ -10,7 +10,7 @@ impl World {
     /// Injects a random fault at a machine. Most last about as long as it takes to mark a node as
     /// down, and a few as long as it takes to give up a group.
     pub fn inject_fault(&mut self, at: usize) {
-        let time = match self.random.below(20) {
+        let time = match self.random.index(20) {
             0 => 3_000 * MS + self.random.next() % (4_000 * MS),
             1..7 => self.random.next() % (2_000 * MS),
             _ => 450 * MS + self.random.next() % (350 * MS),
@@ -18,8 +18,8 @@ impl World {
         if self.options.listed == 0 && self.random.percent(25) {
             return self.inject_store_fault(at, time);
         }
-        let (other, end) = (self.random.below(self.machines.len()), self.now + time);
-        let kind = self.random.below(21);
+        let (other, end) = (self.random.index(self.machines.len()), self.now + time);
+        let kind = self.random.index(21);
         self.trace(format_args!("fault {kind} at {at} with {other} for {} ms", time / MS));
         match kind {
             0..4 => self.crash(at),
@@ -70,9 +70,9 @@ impl World {
 
     /// An operator moves some keys to a random node, or changes their mind.
     pub fn move_slots(&mut self) {
-        let [a, b] = [(); 2].map(|()| SLOTS_WITH_KEY[self.random.below(KEYS)]);
+        let [a, b] = [(); 2].map(|()| SLOTS_WITH_KEY[self.random.index(KEYS)]);
         let slots = SlotRange::between(a.min(b), a.max(b) + 1).expect("slots of keys");
-        let (at, kind) = (self.random.below(self.machines.len()), self.random.below(6));
+        let (at, kind) = (self.random.index(self.machines.len()), self.random.index(6));
         self.command(at, |node| match kind {
             0 => PlacementCommand::Cancel,
             1 => PlacementCommand::Unpin(slots),
@@ -83,7 +83,7 @@ impl World {
     /// Cuts off a node until it is marked as down or replaced. When it returns, it or all nodes
     /// learn of this late.
     fn isolate_unnoticed(&mut self, at: usize) {
-        let time = [500 * MS, 1_000 * MS][self.random.below(2)] + self.random.next() % (200 * MS);
+        let time = [500 * MS, 1_000 * MS][self.random.index(2)] + self.random.next() % (200 * MS);
         self.isolate(at, time, true, true);
         let end = self.now + time + 300 * MS;
         if self.random.percent(50) {
@@ -119,11 +119,11 @@ impl World {
 
     /// Starts the stopped machines in a random order, at once or up to a second apart.
     pub fn start_in_any_order(&mut self) {
-        let pause_max = [1, 50 * MS, 1_000 * MS][self.random.below(3)];
+        let pause_max = [1, 50 * MS, 1_000 * MS][self.random.index(3)];
         let is_stopped = |at: &usize| self.machines[*at].process.is_none();
         let mut stopped: Vec<usize> = (0..self.machines.len()).filter(is_stopped).collect();
         while !stopped.is_empty() {
-            let at = stopped.swap_remove(self.random.below(stopped.len()));
+            let at = stopped.swap_remove(self.random.index(stopped.len()));
             self.start_if_stopped(at);
             let pause = self.random.next() % pause_max;
             self.run_for(pause);

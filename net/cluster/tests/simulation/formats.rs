@@ -260,7 +260,7 @@ fn upgrades_survive_random_faults() {
         for step in 0..1_000 {
             world.use_key(step % SLOTS_WITH_KEY.len());
             world.crash_during_rise(20);
-            let at = world.random.below(world.machines.len());
+            let at = world.random.index(world.machines.len());
             if world.random.percent(2) {
                 world.inject_fault(at);
             } else if world.program(at).accepted().newest == 2 && world.random.percent(3) {
@@ -268,7 +268,7 @@ fn upgrades_survive_random_faults() {
             }
             if world.machines[at].process.is_none() && world.random.percent(20) {
                 let is_late = step > 300 && world.random.percent(90);
-                let version = if is_late { NEW } else { [OLD, HELD, NEW][world.random.below(3)] };
+                let version = if is_late { NEW } else { [OLD, HELD, NEW][world.random.index(3)] };
                 world.install(at, version);
                 world.start(at);
             }

@@ -11,7 +11,7 @@ use crate::world::World;
 impl World {
     pub fn lasting_fault(&mut self) {
         let (at, other) = (self.any_machine(), self.any_machine());
-        let kind = self.random.below(50);
+        let kind = self.random.index(50);
         self.trace(format_args!("lasting fault {kind} at {at} with {other}"));
         match kind {
             0..10 => self.keep_link_broken(self.host_of(at), self.host_of(other)),
@@ -27,7 +27,7 @@ impl World {
     }
 
     fn any_machine(&mut self) -> usize {
-        self.random.below(self.machines.len())
+        self.random.index(self.machines.len())
     }
 
     /// Runs for some time, with a write every 20 ms.
@@ -89,17 +89,17 @@ impl World {
     }
 
     fn restart_hosts(&mut self, hosts: [usize; 2]) {
-        let count = 1 + self.random.below(2);
+        let count = 1 + self.random.index(2);
         for host in &hosts[..count] {
             self.on_host(*host).into_iter().for_each(|at| self.crash(at));
         }
-        let millis = [0, 300, 2_000][self.random.below(3)];
+        let millis = [0, 300, 2_000][self.random.index(3)];
         self.write_for(millis);
     }
 
     /// Some or all nodes return at other addresses, with their directories.
     fn change_addresses(&mut self) {
-        let share = [40, 100][self.random.below(2)];
+        let share = [40, 100][self.random.index(2)];
         for at in 0..self.machines.len() {
             if self.random.percent(share) {
                 self.move_away(at);
@@ -136,7 +136,7 @@ impl World {
             if self.options.listed == 1 && at == 0 || !self.has_majority_without(|it| it == at) {
                 continue;
             }
-            match self.random.below(3) {
+            match self.random.index(3) {
                 0 => self.stop(at),
                 1 => self.crash(at),
                 _ => self.move_away(at),

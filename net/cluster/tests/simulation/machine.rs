@@ -118,7 +118,7 @@ impl Machine {
             last_sync: 0,
             clock_offset: random.next() % 1_000_000_000_000,
             // Rates differ by at most 1 %.
-            clock_error: [0, 10_000, random.next() % 10_000][random.below(3)],
+            clock_error: [0, 10_000, random.next() % 10_000][random.index(3)],
         }
     }
 

@@ -34,6 +34,7 @@ mod operations;
 mod oracle;
 mod programs;
 mod races;
+#[path = "../../../../tests/support/src/random.rs"]
 mod random;
 mod records;
 mod register;

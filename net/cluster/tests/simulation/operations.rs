@@ -224,11 +224,11 @@ fn a_cluster_forms_when_the_names_of_its_nodes_resolve() {
 fn one_name_for_all_nodes_forms_one_cluster() {
     crate::run_seeds(40, |seed| {
         let mut random = Random(seed);
-        let (count, has_size) = (2 + random.below(4), seed % 2 == 0);
+        let (count, has_size) = (2 + random.index(4), seed % 2 == 0);
         let shared_name = Some(SharedName { size: has_size.then_some(count) });
         let options = WorldOptions { shared_name, ..options(count, 0, WithoutMajority::Serve) };
         let mut world = World::new(seed, options);
-        let mut draw = |limit| (0..count).map(|_| random.below(limit)).collect::<Vec<_>>();
+        let mut draw = |limit| (0..count).map(|_| random.index(limit)).collect::<Vec<_>>();
         let (starts, delays) = (draw(80), draw(if has_size { 80 } else { 15 }));
         for step in 0..170 {
             for at in (0..count).filter(|at| starts[*at] <= step) {

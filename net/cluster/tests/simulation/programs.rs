@@ -44,7 +44,7 @@ impl Program {
         let halves = self.halves.as_mut().expect("the program has opened its file");
         match halves.next_write(state) {
             VoterFileWrite::Half { at, bytes } => {
-                let length = crash.map_or(bytes.len(), |random| random.below(2 * bytes.len()));
+                let length = crash.map_or(bytes.len(), |random| random.index(2 * bytes.len()));
                 let written = &bytes[..length.min(bytes.len())];
                 self.file[at as usize..][..written.len()].copy_from_slice(written);
             }

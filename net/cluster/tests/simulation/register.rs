@@ -105,8 +105,8 @@ impl Run {
 
     fn step(&mut self) {
         self.now += Duration::from_millis(self.random.next() % 8);
-        let at = self.random.below(PROPOSERS);
-        match self.random.below(100) {
+        let at = self.random.index(PROPOSERS);
+        match self.random.index(100) {
             0..62 => self.deliver(),
             62..83 => self.sync(),
             83..88 => self.propose(at),
@@ -127,7 +127,7 @@ impl Run {
         // Most messages arrive soon, some much later.
         let oldest =
             if self.random.percent(90) { self.messages.len().saturating_sub(8) } else { 0 };
-        let at = oldest + self.random.below(self.messages.len() - oldest);
+        let at = oldest + self.random.index(self.messages.len() - oldest);
         let message = self.messages.remove(at);
         if self.random.percent(10) {
             return;
@@ -154,7 +154,7 @@ impl Run {
         let voter = VoterId(self.random.next() % VOTERS);
         let disk = self.disks.get_mut(&voter).expect("a voter of this run");
         if !disk.writes.is_empty() {
-            let write = disk.writes.remove(self.random.below(disk.writes.len()));
+            let write = disk.writes.remove(self.random.index(disk.writes.len()));
             disk.writes.retain(|other| other.number > write.number);
             disk.saved = write.state;
             disk.voter.persisted(write.number, self.now);
@@ -182,7 +182,7 @@ impl Run {
 
     fn any_committed(&mut self) -> Arc<Topology> {
         let epochs: Vec<u64> = self.committed.keys().copied().collect();
-        self.committed[&epochs[epochs.len() - 1 - self.random.below(epochs.len().min(3))]].clone()
+        self.committed[&epochs[epochs.len() - 1 - self.random.index(epochs.len().min(3))]].clone()
     }
 
     fn spread_committed(&mut self, at: usize) {
@@ -201,7 +201,7 @@ impl Run {
         (next.voters, next.voters_term) = (base.voters.clone(), base.voters_term);
         if self.random.percent(25) {
             let first = self.random.next() % VOTERS;
-            let count = [1, 3, 3, 5][self.random.below(4)];
+            let count = [1, 3, 3, 5][self.random.index(4)];
             next.voters = voters((first..first + count).map(|id| id % VOTERS));
             next.voters_term = next.epoch;
         }

@@ -81,7 +81,7 @@ impl World {
     /// Cuts a machine off from the store, or stops the store.
     pub fn inject_store_fault(&mut self, at: usize, time: Micros) {
         let end = self.now + time;
-        match self.random.below(5) {
+        match self.random.index(5) {
             0 => self.store.down_until = end,
             4 => self.store.read_only_until = end,
             1 => _ = self.cuts.insert((STORE, at), end),

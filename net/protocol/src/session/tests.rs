@@ -5,6 +5,10 @@
 //! shards wait in a model of the mesh and are executed at random moments, in order per shard. Each
 //! [`Conversation`] is played step by step and as one pipelined stream, with 1, 2 and 4 shards.
 
+#[path = "../../../../tests/support/src/random.rs"]
+mod random;
+
+pub use random::Random;
 use std::collections::VecDeque;
 
 use ringcache_engine::send_buffer::SendBuffer;
@@ -52,22 +56,6 @@ use ringcache_test_support::frames;
 const FRAGMENTS: [usize; 6] = [usize::MAX, 100, 10, 5, 2, 1];
 const SHARDS: [u16; 3] = [1, 2, 4];
 const START_MILLIS: u64 = 1_700_000_000_000;
-
-/// A random number generator with a fixed seed, so that a failure can be reproduced.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) as usize % bound
-    }
-}
 
 /// A write in flight, which owns its bytes.
 struct OwnedWrite {
@@ -174,7 +162,7 @@ impl World {
             mesh: TestMesh { writes: (0..shards).map(|_| VecDeque::new()).collect(), step: None },
             shards: opened,
             reader,
-            random: Random::new(u64::from(shards)),
+            random: Random(u64::from(shards)),
             upstream: None,
             cluster: None,
             gate: None,
@@ -190,11 +178,11 @@ impl World {
             }
             // A receive that was already in flight may complete after `SessionProgress::Hold`, but
             // no new one is started.
-            if self.progress == SessionProgress::Hold && self.random.below(4) > 0 {
+            if self.progress == SessionProgress::Hold && self.random.index(4) > 0 {
                 self.complete_all();
             }
             self.receive(piece);
-            match self.random.below(4) {
+            match self.random.index(4) {
                 0 => self.complete_all(),
                 1 => self.deliver_one(),
                 2 => self.take_output(),
@@ -206,11 +194,11 @@ impl World {
     /// Passes received bytes to the session. Half of the time, the bytes of a large value go into
     /// its record, as if the kernel had received them there. Others are sometimes postponed.
     fn receive(&mut self, piece: &[u8]) {
-        if self.session.upload_missing() == 0 && self.random.below(4) == 0 {
+        if self.session.upload_missing() == 0 && self.random.index(4) == 0 {
             self.call(|session, _, _| session.postpone(piece));
             return self.resume();
         }
-        let record = if self.random.below(2) == 0 { self.session.lend_upload() } else { None };
+        let record = if self.random.index(2) == 0 { self.session.lend_upload() } else { None };
         let Some(mut record) = record else { return self.send_at_once(piece) };
         let (value, next) = piece.split_at(piece.len().min(record.missing()));
         record.room()[..value.len()].copy_from_slice(value);
@@ -263,16 +251,16 @@ impl World {
     pub fn deliver_one(&mut self) {
         let queues = &self.mesh.writes;
         let waiting: Vec<usize> = (0..queues.len()).filter(|&at| !queues[at].is_empty()).collect();
-        if self.forwards() > 0 && (waiting.is_empty() || self.random.below(2) == 0) {
+        if self.forwards() > 0 && (waiting.is_empty() || self.random.index(2) == 0) {
             return self.deliver_forwarded();
         }
-        if self.fetches() > 0 && (waiting.is_empty() || self.random.below(2) == 0) {
+        if self.fetches() > 0 && (waiting.is_empty() || self.random.index(2) == 0) {
             return self.deliver_fetched();
         }
         if waiting.is_empty() {
             return;
         }
-        let at = waiting[self.random.below(waiting.len())];
+        let at = waiting[self.random.index(waiting.len())];
         self.deliver_from(at);
     }
 

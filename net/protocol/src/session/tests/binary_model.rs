@@ -14,17 +14,17 @@ struct Model(BTreeMap<String, (u32, Vec<u8>)>);
 impl Model {
     /// Returns a random request and its reply, if it has one.
     fn request(&mut self, random: &mut Random) -> (Frame, Option<Frame>) {
-        let key = format!("key{}", random.below(12));
-        let quiet = random.below(2) == 0;
-        let opaque = random.below(1 << 30) as u32;
-        let (send, expect) = match random.below(10) {
+        let key = format!("key{}", random.index(12));
+        let quiet = random.index(2) == 0;
+        let opaque = random.index(1 << 30) as u32;
+        let (send, expect) = match random.index(10) {
             0..3 => self.get(&key, random, quiet),
             3 => self.get_and_touch(&key, random, quiet),
             4 | 5 => self.store(&key, random, quiet),
             6 => self.join(&key, random, quiet),
             7 => self.delete(&key, quiet),
             8 => self.count(&key, random, quiet),
-            _ if random.below(20) == 0 => self.flush(quiet),
+            _ if random.index(20) == 0 => self.flush(quiet),
             _ => (Frame::request(code::NOOP), Some(Frame::response(code::NOOP))),
         };
         (send.opaque(opaque), expect.map(|frame| frame.opaque(opaque)))
@@ -46,14 +46,14 @@ impl Model {
 
     fn get(&self, key: &str, random: &mut Random, quiet: bool) -> (Frame, Option<Frame>) {
         let opcodes = if quiet { [code::GETQ, code::GETKQ] } else { [code::GET, code::GETK] };
-        let opcode = opcodes[random.below(2)];
+        let opcode = opcodes[random.index(2)];
         (Frame::request(opcode).key(key), self.read(opcode, key, quiet))
     }
 
     fn get_and_touch(&self, key: &str, random: &mut Random, quiet: bool) -> (Frame, Option<Frame>) {
         let opcodes = if quiet { [code::GATQ, code::GATKQ] } else { [code::GAT, code::GATK] };
-        let opcode = opcodes[random.below(2)];
-        let exptime = [0, 1000, u32::MAX][random.below(3)];
+        let opcode = opcodes[random.index(2)];
+        let exptime = [0, 1000, u32::MAX][random.index(3)];
         (
             Frame::request(opcode).extras(exptime.to_be_bytes()).key(key),
             self.read(opcode, key, quiet),
@@ -69,9 +69,9 @@ impl Model {
                 code::REPLACEQ,
                 (!self.0.contains_key(key)).then_some(status::NOT_FOUND),
             ),
-        ][random.below(3)];
+        ][random.index(3)];
         let opcode = if quiet { silent } else { loud };
-        let (flags, value) = (random.below(3) as u32, value(random));
+        let (flags, value) = (random.index(3) as u32, value(random));
         let send = Frame::store(opcode, key, flags, 0, &value);
         if let Some(error) = error {
             return (send, Some(Frame::error(opcode, error)));
@@ -81,7 +81,7 @@ impl Model {
     }
 
     fn join(&mut self, key: &str, random: &mut Random, quiet: bool) -> (Frame, Option<Frame>) {
-        let is_append = random.below(2) == 0;
+        let is_append = random.index(2) == 0;
         let opcode = match (is_append, quiet) {
             (true, false) => code::APPEND,
             (true, true) => code::APPENDQ,
@@ -108,7 +108,7 @@ impl Model {
 
     fn count(&mut self, key: &str, random: &mut Random, quiet: bool) -> (Frame, Option<Frame>) {
         let opcode = if quiet { code::INCREMENTQ } else { code::INCREMENT };
-        let (delta, initial) = (random.below(50) as u64, random.below(50) as u64);
+        let (delta, initial) = (random.index(50) as u64, random.index(50) as u64);
         let send = Frame::count(opcode, key, delta, initial, 0);
         let number = match self.0.get(key) {
             None => initial,
@@ -132,25 +132,25 @@ impl Model {
 }
 
 fn value(random: &mut Random) -> Vec<u8> {
-    match random.below(3) {
-        0 => (1 + random.below(1000)).to_string().into_bytes(),
-        1 => vec![b'x'; 1 + random.below(40)],
-        _ => vec![b'v'; 1 + random.below(3000)],
+    match random.index(3) {
+        0 => (1 + random.index(1000)).to_string().into_bytes(),
+        1 => vec![b'x'; 1 + random.index(40)],
+        _ => vec![b'v'; 1 + random.index(3000)],
     }
 }
 
 #[test]
 fn random_frames_match_the_model() {
     for seed in 0..150 {
-        let mut random = Random::new(seed);
-        let shards = SHARDS[random.below(SHARDS.len())];
-        let fragment = FRAGMENTS[random.below(FRAGMENTS.len())];
+        let mut random = Random(seed);
+        let shards = SHARDS[random.index(SHARDS.len())];
+        let fragment = FRAGMENTS[random.index(FRAGMENTS.len())];
         let mut world =
             World::with_options(shards, SessionOptions { cas: false, ..SessionOptions::default() });
         let mut model = Model::default();
         for _ in 0..8 {
             let (mut send, mut expect) = (Vec::new(), Vec::new());
-            for _ in 0..random.below(60) {
+            for _ in 0..random.index(60) {
                 let (request, reply) = model.request(&mut random);
                 send.extend(request.bytes());
                 expect.extend(reply);

@@ -14,8 +14,8 @@ const STEPS: [i64; 5] = [0, 3600, -3600, 2 * 86_400, -2 * 86_400];
 #[test]
 fn times_to_live_do_not_depend_on_the_wall_clock() {
     for seed in 0..20 {
-        let mut random = Random::new(seed);
-        let mut world = World::new(SHARDS[random.below(3)]);
+        let mut random = Random(seed);
+        let mut world = World::new(SHARDS[random.index(3)]);
         // For each key, the second at which it expires, and whether the wall clock decides that
         // instead of the steady clock.
         let mut expected: HashMap<usize, (u64, bool)> = HashMap::new();
@@ -23,11 +23,11 @@ fn times_to_live_do_not_depend_on_the_wall_clock() {
         for _ in 0..2000 {
             let wall = (WALL_MILLIS / 1000 + second).saturating_add_signed(ahead);
             world.now = Now::of_clocks(STEADY_MILLIS + second * 1000, wall * 1000);
-            let key = random.below(50);
-            let ttl = 1 + random.below(900) as u64;
-            match random.below(8) {
-                0 => second += random.below(100) as u64,
-                1 => ahead = STEPS[random.below(STEPS.len())],
+            let key = random.index(50);
+            let ttl = 1 + random.index(900) as u64;
+            match random.index(8) {
+                0 => second += random.index(100) as u64,
+                1 => ahead = STEPS[random.index(STEPS.len())],
                 2 => {
                     world.ask(format!("set k{key} 0 {ttl} 1\r\nx\r\n"));
                     expected.insert(key, (second + ttl, false));

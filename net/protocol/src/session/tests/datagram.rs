@@ -142,13 +142,13 @@ fn random_input_never_panics() {
     ];
     for shards in SHARDS {
         let mut world = World::new(shards);
-        let mut random = super::Random::new(u64::from(shards));
+        let mut random = super::Random(u64::from(shards));
         for _ in 0..2000 {
             let mut commands = Vec::new();
-            for _ in 0..random.below(6) {
-                commands.extend_from_slice(PIECES[random.below(PIECES.len())]);
+            for _ in 0..random.index(6) {
+                commands.extend_from_slice(PIECES[random.index(PIECES.len())]);
             }
-            commands.truncate(commands.len() - random.below(3).min(commands.len()));
+            commands.truncate(commands.len() - random.index(3).min(commands.len()));
             ask(&mut world, &commands);
         }
     }

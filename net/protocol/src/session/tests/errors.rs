@@ -179,16 +179,16 @@ fn random_input_never_panics() {
         b"Zm9v",
     ];
     for seed in 0..300 {
-        let mut random = Random::new(seed);
+        let mut random = Random(seed);
         let mut input = Vec::new();
         for _ in 0..400 {
-            input.extend_from_slice(WORDS[random.below(WORDS.len())]);
-            if random.below(4) > 0 {
+            input.extend_from_slice(WORDS[random.index(WORDS.len())]);
+            if random.index(4) > 0 {
                 input.push(b' ');
             }
         }
-        let mut world = World::new(SHARDS[random.below(3)]);
-        world.send(&input, FRAGMENTS[random.below(FRAGMENTS.len())]);
+        let mut world = World::new(SHARDS[random.index(3)]);
+        world.send(&input, FRAGMENTS[random.index(FRAGMENTS.len())]);
         world.complete_all();
     }
 }

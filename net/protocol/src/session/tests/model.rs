@@ -23,8 +23,8 @@ struct Model {
 impl Model {
     /// Returns a random command and its reply.
     fn command(&mut self, random: &mut Random) -> (String, String) {
-        let key = format!("key{}", random.below(12));
-        match random.below(14) {
+        let key = format!("key{}", random.index(12));
+        match random.index(14) {
             0 | 1 => self.get(random),
             2 => self.set(&key, random, "set"),
             3 => self.set(&key, random, "add"),
@@ -39,7 +39,7 @@ impl Model {
             9 | 10 => self.meta_get(&key, random),
             11 => self.meta_set(&key, random),
             12 => self.meta_delete(&key, random),
-            _ if random.below(20) == 0 => {
+            _ if random.index(20) == 0 => {
                 self.records.clear();
                 ("flush_all\r\n".into(), "OK\r\n".into())
             }
@@ -49,8 +49,8 @@ impl Model {
 
     fn get(&self, random: &mut Random) -> (String, String) {
         let (mut send, mut expect) = ("get".to_owned(), String::new());
-        for _ in 0..=random.below(6) {
-            let key = format!("key{}", random.below(12));
+        for _ in 0..=random.index(6) {
+            let key = format!("key{}", random.index(12));
             send += &format!(" {key}");
             if let Some(record) = self.records.get(&key) {
                 expect += &format!(
@@ -65,10 +65,10 @@ impl Model {
     }
 
     fn value(random: &mut Random) -> String {
-        match random.below(3) {
-            0 => random.below(1000).to_string(),
-            1 => "x".repeat(random.below(40)),
-            _ => "v".repeat(random.below(3000)),
+        match random.index(3) {
+            0 => random.index(1000).to_string(),
+            1 => "x".repeat(random.index(40)),
+            _ => "v".repeat(random.index(3000)),
         }
     }
 
@@ -77,8 +77,8 @@ impl Model {
     }
 
     fn set(&mut self, key: &str, random: &mut Random, verb: &str) -> (String, String) {
-        let (value, flags) = (Self::value(random), random.below(3));
-        let silent = random.below(4) == 0;
+        let (value, flags) = (Self::value(random), random.index(3));
+        let silent = random.index(4) == 0;
         let send = format!(
             "{verb} {key} {flags} 0 {}{}\r\n{value}\r\n",
             value.len(),
@@ -95,7 +95,7 @@ impl Model {
 
     fn join(&mut self, key: &str, random: &mut Random) -> (String, String) {
         let value = Self::value(random);
-        let is_append = random.below(2) == 0;
+        let is_append = random.index(2) == 0;
         let verb = if is_append { "append" } else { "prepend" };
         let send = format!("{verb} {key} 9 9 {}\r\n{value}\r\n", value.len());
         let Some(record) = self.records.get_mut(key) else {
@@ -108,8 +108,8 @@ impl Model {
     }
 
     fn arithmetic(&mut self, key: &str, random: &mut Random) -> (String, String) {
-        let delta = random.below(50);
-        let is_up = random.below(2) == 0;
+        let delta = random.index(50);
+        let is_up = random.index(2) == 0;
         let send = format!("{} {key} {delta}\r\n", if is_up { "incr" } else { "decr" });
         let Some(record) = self.records.get_mut(key) else { return (send, "NOT_FOUND\r\n".into()) };
         let digits = record.value.trim_end_matches(' ');
@@ -126,7 +126,7 @@ impl Model {
     }
 
     fn get_and_touch(&mut self, key: &str, random: &mut Random) -> (String, String) {
-        let ttl = 100 + random.below(100);
+        let ttl = 100 + random.index(100);
         let Some(record) = self.records.get_mut(key) else {
             return (format!("gat {ttl} {key}\r\n"), "END\r\n".into());
         };
@@ -139,8 +139,8 @@ impl Model {
     }
 
     fn meta_get(&mut self, key: &str, random: &mut Random) -> (String, String) {
-        let ttl = 100 + random.below(100);
-        let touches = random.below(3) == 0;
+        let ttl = 100 + random.index(100);
+        let touches = random.index(3) == 0;
         let touch = if touches { format!(" T{ttl}") } else { String::new() };
         let send = format!("mg {key} s f k Oid t{touch} v\r\n");
         let Some(record) = self.records.get_mut(key) else {
@@ -159,7 +159,7 @@ impl Model {
         let value = Self::value(random);
         let known = self.records.get(key).map(|record| record.cas);
         let compare =
-            if random.below(2) == 0 { known.filter(|&cas| cas > 0) } else { Some(1_000_000) };
+            if random.index(2) == 0 { known.filter(|&cas| cas > 0) } else { Some(1_000_000) };
         let token = compare.map_or(String::new(), |cas| format!(" C{cas}"));
         let next = self.cas + 1;
         let send = format!("ms {key} {} T500 E{next} c k{token}\r\n{value}\r\n", value.len());
@@ -175,7 +175,7 @@ impl Model {
     }
 
     fn meta_delete(&mut self, key: &str, random: &mut Random) -> (String, String) {
-        let quiet = random.below(2) == 0;
+        let quiet = random.index(2) == 0;
         let send = format!("md {key} k{}\r\n", if quiet { " q" } else { "" });
         match self.records.remove(key) {
             Some(_) if quiet => (send, String::new()),
@@ -188,17 +188,17 @@ impl Model {
 #[test]
 fn random_pipelines_match_the_model() {
     for seed in 0..150 {
-        let mut random = Random::new(seed);
-        let shards = SHARDS[random.below(SHARDS.len())];
-        let fragment = FRAGMENTS[random.below(FRAGMENTS.len())];
+        let mut random = Random(seed);
+        let shards = SHARDS[random.index(SHARDS.len())];
+        let fragment = FRAGMENTS[random.index(FRAGMENTS.len())];
         let mut world = World::new(shards);
         if seed % 2 == 0 {
-            world.serve_one_slot_in([2, 5, 20_000][random.below(3)]);
+            world.serve_one_slot_in([2, 5, 20_000][random.index(3)]);
         }
         let mut model = Model::default();
         for _ in 0..8 {
             let (mut send, mut expect) = (String::new(), String::new());
-            for _ in 0..random.below(60) {
+            for _ in 0..random.index(60) {
                 let (command, reply) = model.command(&mut random);
                 send += &command;
                 expect += &reply;

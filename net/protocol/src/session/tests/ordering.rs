@@ -8,9 +8,9 @@ fn a_pipelined_get_sees_the_set_before_it() {
         for fragment in FRAGMENTS {
             let mut world = World::new(shards);
             let (mut send, mut expect) = (String::new(), String::new());
-            let mut random = Random::new(u64::from(shards));
+            let mut random = Random(u64::from(shards));
             for number in 0..500 {
-                let key = random.below(40);
+                let key = random.index(40);
                 send += &format!("set k{key} 0 0 4\r\n{number:04}\r\nget k{key}\r\n");
                 expect += &format!("STORED\r\nVALUE k{key} 0 4\r\n{number:04}\r\nEND\r\n");
             }

@@ -61,7 +61,7 @@ impl World {
     /// Completes a random request, as the owner of the key's shard would.
     pub fn deliver_fetched(&mut self) {
         let upstream = self.upstream.as_mut().expect("there is an upstream");
-        let mut request = upstream.requests.swap_remove(self.random.below(upstream.requests.len()));
+        let mut request = upstream.requests.swap_remove(self.random.index(upstream.requests.len()));
         let shards = self.shards.len() as u16;
         let shard = &mut self.shards[usize::from(request.hash.shard(shards).0)];
         let mut apply =
@@ -88,14 +88,14 @@ fn upstream() -> impl Iterator<Item = (String, String)> {
 /// Returns a random read, or a write whose effect does not depend on whether the node already has
 /// the record.
 fn command(random: &mut Random, number: usize) -> String {
-    let key = random.below(KEYS);
-    let other = random.below(KEYS);
-    match random.below(10) {
+    let key = random.index(KEYS);
+    let other = random.index(KEYS);
+    match random.index(10) {
         0..=2 => format!("get k{key}\r\n"),
         3 => format!("get k{key} k{other} k{key}\r\n"),
-        4 => format!("gat {} k{key} k{other}\r\n", 10 + random.below(90)),
+        4 => format!("gat {} k{key} k{other}\r\n", 10 + random.index(90)),
         5 => format!("mg k{key} v f t k s Oop{number}\r\n"),
-        6 => format!("mg k{key} T{} t v\r\n", 10 + random.below(90)),
+        6 => format!("mg k{key} T{} t v\r\n", 10 + random.index(90)),
         7 => format!("mg k{key} q v\r\nmn\r\n"),
         8 => format!("set k{key} 3 0 4\r\n{number:04}\r\n"),
         _ => format!("delete k{key} noreply\r\n"),
@@ -115,7 +115,7 @@ fn cold_and_full_nodes(shards: u16) -> (World, World) {
 fn replies_equal_those_of_a_node_with_all_records() {
     for shards in SHARDS {
         for fragment in FRAGMENTS {
-            let mut random = Random::new(u64::from(shards) ^ fragment as u64);
+            let mut random = Random(u64::from(shards) ^ fragment as u64);
             for round in 0..40 {
                 let (mut cold, mut full) = cold_and_full_nodes(shards);
                 let commands: String = (0..60).map(|number| command(&mut random, number)).collect();
