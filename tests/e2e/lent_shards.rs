@@ -4,10 +4,11 @@
 //! sometimes asleep and sometimes awake.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::time::Duration;
 
 use crate::admin::text;
-use crate::server::{Connection, Server};
+use crate::server::{Connection, Server, run};
 use crate::wait::await_that;
 
 const CLIENTS: usize = 6;
@@ -148,4 +149,24 @@ fn evictions_in_lent_shards_are_streamed() {
         let key = event.split(' ').find_map(|field| field.strip_prefix("key="));
         unreported.remove(key.unwrap_or_else(|| panic!("{event:?}; no event for {unreported:?}")));
     }
+}
+
+/// Goal: the node follows its affinity mask while it runs.
+#[test]
+fn on_one_core_one_worker_serves_all_clients_and_writes_to_all_shards() {
+    let server = Server::ringcached(&["-t", "4"]);
+    let status = std::fs::read_to_string("/proc/self/status").expect("Linux has /proc");
+    let (_, cores) = status.split_once("Cpus_allowed_list:").expect("it has the mask");
+    let core = cores.trim_start().split(['-', ',', '\n']).next().expect("it has a core");
+    let pid = server.pid().to_string();
+    assert!(run(Command::new("taskset").args(["-apc", core, &pid])).status.success());
+    await_that("all new connections go to one worker", || {
+        let mut connections: Vec<Connection> = (0..8).map(|_| server.connect()).collect();
+        connections.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
+        connections[0].send("stats conns\r\n");
+        let listed = text(&connections[0].receive_until(b"END\r\n"));
+        listed.matches(":ringcache_worker 0\r\n").count() >= 8
+    });
+    assert_exact_totals(&server);
+    assert!(server.stat_number("ringcache_borrowed_writes") > 0);
 }

@@ -5,7 +5,7 @@
 //! [`ClientInfo`].
 
 use std::os::fd::RawFd;
-use std::sync::atomic::{AtomicU8, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crossbeam_utils::CachePadded;
@@ -17,8 +17,7 @@ use crate::endpoint::Endpoint;
 /// All connections and listeners of a node.
 pub struct Clients {
     workers: Box<[CachePadded<WorkerClients>]>,
-    /// Only this many workers get connections.
-    cores: AtomicUsize,
+    has_one_core: AtomicBool,
     listeners: Mutex<Vec<RawFd>>,
     /// The worker and the descriptor of each UDP socket.
     datagram_sockets: Mutex<Vec<(u16, RawFd)>>,
@@ -98,8 +97,13 @@ impl Clients {
     /// Creates an empty list for a node with `workers` workers.
     pub fn new(workers: u16) -> Self {
         let workers = (0..workers).map(|_| CachePadded::new(WorkerClients::default())).collect();
-        let cores = AtomicUsize::new(usize::MAX);
-        Self { workers, cores, listeners: Mutex::default(), datagram_sockets: Mutex::default() }
+        let has_one_core = AtomicBool::new(false);
+        Self {
+            workers,
+            has_one_core,
+            listeners: Mutex::default(),
+            datagram_sockets: Mutex::default(),
+        }
     }
 
     /// Returns the number of connections of the whole node.
@@ -107,16 +111,17 @@ impl Clients {
         self.workers.iter().map(|worker| worker.count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sets the number of cores that the process may use; 0 if that is unknown. Further workers get
-    /// no new connections: they would only take turns on the same cores, with smaller batches.
+    /// Sets the number of cores that the process may use. With only one, the first worker gets all
+    /// new connections: several would just take turns, with smaller batches.
     pub fn set_cores(&self, cores: usize) {
-        self.cores.store(if cores == 0 { usize::MAX } else { cores }, Ordering::Relaxed);
+        self.has_one_core.store(cores == 1, Ordering::Relaxed);
     }
 
     /// Assigns a new connection to the worker with the fewest connections, and returns that worker.
     pub fn assign(&self) -> u16 {
-        let serving = self.workers.iter().take(self.cores.load(Ordering::Relaxed));
-        let counts = serving.map(|worker| worker.count.load(Ordering::Relaxed));
+        let serving = if self.has_one_core.load(Ordering::Relaxed) { 1 } else { usize::MAX };
+        let counts =
+            self.workers.iter().take(serving).map(|worker| worker.count.load(Ordering::Relaxed));
         let (worker, _) =
             counts.enumerate().min_by_key(|(_, count)| *count).expect("a node has a worker");
         self.workers[worker].count.fetch_add(1, Ordering::Relaxed);
@@ -303,11 +308,11 @@ mod tests {
     }
 
     #[test]
-    fn connections_gather_on_as_many_workers_as_there_are_cores() {
-        let clients = Clients::new(4);
+    fn connections_gather_while_there_is_one_core() {
+        let clients = Clients::new(3);
+        clients.set_cores(1);
+        assert_eq!([(); 2].map(|()| clients.assign()), [0, 0]);
         clients.set_cores(2);
-        assert_eq!([(); 4].map(|()| clients.assign()), [0, 1, 0, 1]);
-        clients.set_cores(8);
-        assert_eq!([(); 4].map(|()| clients.assign()), [2, 3, 2, 3]);
+        assert_eq!([(); 4].map(|()| clients.assign()), [1, 2, 1, 2]);
     }
 }

@@ -9,10 +9,16 @@ use ringcache_uring::sys::{self, SocketEnd};
 use super::Local;
 use crate::mesh::batch::WriteBatch;
 
+/// Makes the shard remember its evictions if a watcher wants them. Call it before writes of other
+/// workers too, because the watcher may have come while this worker slept.
+pub(super) fn follow_watchers(local: &mut Local) {
+    local.shard.remember_evicted(local.shared.sessions.observers.wants(Streams::EVICTIONS));
+}
+
 /// Passes the events of this turn to all watchers.
 pub(super) fn publish_events(local: &mut Local) {
+    follow_watchers(local);
     let observers = &local.shared.sessions.observers;
-    local.shard.remember_evicted(observers.wants(Streams::EVICTIONS));
     if observers.wanted() != Streams(0) {
         for evicted in local.shard.take_evicted() {
             observers.emit(local.number, &WatchEvent::Evict(&evicted, local.now));

@@ -9,7 +9,7 @@ use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
 
 use crate::mesh::batch::WriteBatch;
-use crate::worker::Local;
+use crate::worker::{Local, observing};
 
 /// A reply that waits for replicas.
 pub enum PendingOutcome {
@@ -85,6 +85,7 @@ pub fn execute_batch(
     worker: u16,
     mut batch: Box<WriteBatch>,
 ) -> Result<(), Box<WriteBatch>> {
+    observing::follow_watchers(local);
     if local.gate.writes.refusal().is_some() {
         local.counters().commands.writes_refused.add(batch.writes().count() as u64);
     }
