@@ -168,13 +168,10 @@ impl Reader {
     pub fn prefetch_keys(&self, hashes: impl IntoIterator<Item = KeyHash>) {
         let mut buckets = [None; Self::PREFETCH_KEYS_MAX];
         for (bucket, hash) in buckets.iter_mut().zip(hashes) {
-            let prefetched = self.prefetch_bucket(hash);
-            prefetched.home.prefetch_next();
-            *bucket = Some((prefetched, hash));
+            *bucket = Some((self.shard(hash).index.prefetch_pair(hash), hash));
         }
-        for (bucket, hash) in buckets.iter().map_while(|bucket| *bucket) {
-            let search = || if bucket.home.has_overflow() { self.search(hash) } else { None };
-            if let Some(location) = bucket.home.find(hash).or_else(search) {
+        for ([home, next], hash) in buckets.iter().map_while(|bucket| *bucket) {
+            if let Some(location) = home.find(hash).or_else(|| next.find(hash)) {
                 self.prefetch_head(location);
             }
         }

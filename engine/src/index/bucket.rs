@@ -190,6 +190,9 @@ impl Bucket<'_> {
 
     fn position_of_ghost(self, hash: KeyHash) -> Option<(u32, Queue)> {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
+        if control & !FIELD_MASK == 0 {
+            return None;
+        }
         let shifts = (1..=GHOSTS).map(|ghost| ghost * GHOST_BITS);
         let queue_at = |shift: u32| {
             let ghost = control >> shift & FIELD_MASK;

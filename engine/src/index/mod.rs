@@ -95,14 +95,14 @@ impl IndexShared {
         (self.current.load(Ordering::Relaxed) >> 32) as u32
     }
 
-    /// The home of `hash`, in the table that has its key. Growth can outdate the result at once.
+    /// The table that has the key of `hash`, and its home there. Growth can outdate both at once.
     #[inline(always)]
-    fn home(&self, hash: KeyHash) -> &CacheLine {
+    fn home(&self, hash: KeyHash) -> (&Table, u64) {
         let (_, mut table) = self.current();
         if hash.order() > Order(table.moved.load(Ordering::Relaxed)) {
             table = self.older_of_reader(table);
         }
-        table.line(hash.order().bucket(table.buckets))
+        (table, hash.order().bucket(table.buckets))
     }
 
     /// Not inlined, so that loops over keys stay short.
@@ -115,9 +115,16 @@ impl IndexShared {
     /// Prefetches the home of `hash`.
     #[inline(always)]
     pub(crate) fn prefetch_home(&self, hash: KeyHash) -> Home<'_> {
-        let line = self.home(hash);
-        prefetch(std::ptr::from_ref(line));
-        Home(Bucket(line))
+        let (table, home) = self.home(hash);
+        Home::prefetch(table.line(home))
+    }
+
+    /// Prefetches the home of `hash` and the bucket after it, which a miss or an insertion needs
+    /// about every second time.
+    #[inline(always)]
+    pub(crate) fn prefetch_pair(&self, hash: KeyHash) -> [Home<'_>; 2] {
+        let (table, home) = self.home(hash);
+        [Home::prefetch(table.line(home)), Home::prefetch(table.line(home + 1))]
     }
 
     /// Like [`IndexShared::prefetch_home`], for callers that don't need the bucket.
@@ -129,7 +136,8 @@ impl IndexShared {
     /// The queue from which a key with this hash was recently evicted. May miss a key while the
     /// index grows.
     pub(crate) fn find_ghost(&self, hash: KeyHash) -> Option<Queue> {
-        Bucket(self.home(hash)).find_ghost(hash)
+        let (table, home) = self.home(hash);
+        table.bucket(home).find_ghost(hash)
     }
 
     /// Calls `accept` for the locations whose tag matches, until it returns a result. Reads one
@@ -169,28 +177,22 @@ impl IndexShared {
     }
 }
 
-/// A key's home bucket, whose prefetch is in flight.
+/// A key's home bucket, or the next one, whose prefetch is in flight.
 #[derive(Clone, Copy)]
 pub(crate) struct Home<'s>(Bucket<'s>);
 
-impl Home<'_> {
+impl<'s> Home<'s> {
+    #[inline(always)]
+    fn prefetch(line: &'s CacheLine) -> Self {
+        prefetch(std::ptr::from_ref(line));
+        Self(Bucket(line))
+    }
+
     /// A location in this bucket whose tag matches. `None` does not mean that the key is absent: it
     /// may be in a later bucket, or the index may have grown.
     #[inline]
     pub(crate) fn find(self, hash: KeyHash) -> Option<Location> {
         self.0.any_matching(hash.tag())
-    }
-
-    /// Whether keys of this or an earlier home are in later buckets.
-    #[inline]
-    pub(crate) fn has_overflow(self) -> bool {
-        self.0.overflow_count() != 0
-    }
-
-    /// Prefetches the next bucket. A miss or an insertion needs it about every second time.
-    #[inline]
-    pub(crate) fn prefetch_next(self) {
-        prefetch(std::ptr::from_ref(self.0.0).wrapping_add(1));
     }
 }
 

@@ -9,6 +9,7 @@ mod mode;
 use std::cmp::Ordering;
 
 use crate::hash::KeyHash;
+use crate::index::Place;
 use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
@@ -127,7 +128,8 @@ impl Owner {
         if draft.version <= self.flushed(shared) {
             return InstallOutcome::Older;
         }
-        if let Some(place) = self.find(shared, hash, draft.key) {
+        let found = self.find(shared, hash, draft.key);
+        if let Some(place) = found {
             let view = RecordView::at(&shared.arena, place.location);
             let is_restored = view.token() & TOKEN_RESTORED != 0;
             // If the clock of the backed-up node was ahead, versions in the backup can be in the
@@ -157,7 +159,7 @@ impl Owner {
         if draft.expiry.is_past(now) {
             return self.install_expired(shared, hash, draft, now);
         }
-        self.replace(shared, hash, draft, now)
+        self.replace(shared, hash, draft, found, now)
     }
 
     /// Replaces the key's record with `draft`. If no memory is left, removes the old record.
@@ -166,10 +168,13 @@ impl Owner {
         shared: &Shared,
         hash: KeyHash,
         draft: &Draft<'_>,
+        found: Option<Place>,
         now: Now,
     ) -> InstallOutcome {
         let room = self.make_room(shared, draft.shape().total(), draft.expiry, now);
-        match room.and_then(|()| self.put(shared, hash, draft, now)) {
+        // Making room can move or remove the key's record, but it adds no key.
+        let present = found.and_then(|_| self.find(shared, hash, draft.key));
+        match room.and_then(|()| self.put_over(shared, hash, draft, present, now)) {
             Ok(_) => return InstallOutcome::Applied,
             Err(Shortage::Temporary) => return InstallOutcome::TryAgain,
             Err(Shortage::Permanent) => self.part(shared).counters.no_memory.add(1),
@@ -200,7 +205,7 @@ impl Owner {
             let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
             let tombstone =
                 Draft { token, mark, ..Draft::tombstone(draft.version, draft.key, now) };
-            if self.replace(shared, hash, &tombstone, now) == InstallOutcome::TryAgain {
+            if self.replace(shared, hash, &tombstone, present, now) == InstallOutcome::TryAgain {
                 return InstallOutcome::TryAgain;
             }
         } else if let Some(place) = present {

@@ -28,7 +28,7 @@ pub trait Forwarder {
     /// Whether another command may be forwarded in this turn.
     fn has_room(&self) -> bool;
 
-    /// Forwards a command. `Session::handle_forwarded` is called exactly once for it, with an error
+    /// Forwards a command. `Session::store_forwarded` is called exactly once for it, with an error
     /// if no reply arrives in time.
     fn forward(&mut self, command: &ForwardedCommand<'_>);
 }

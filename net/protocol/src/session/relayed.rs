@@ -111,16 +111,20 @@ impl Session {
         self.pending_replies.has_pending_reads(slots)
     }
 
-    /// Accepts the reply to a command that another node has executed, then resumes processing
-    /// buffered input.
+    /// Accepts the reply to a command that another node has executed. Call
+    /// [`Session::handle_forwarded`] after one or several of them.
+    #[inline]
+    pub fn store_forwarded(&mut self, number: u32, reply: Result<&[u8], ForwardError>) {
+        self.pending_replies.handle_forwarded(number, reply);
+    }
+
+    /// Sends the stored replies that no earlier one holds back, then resumes processing buffered
+    /// input.
     pub fn handle_forwarded(
         &mut self,
-        number: u32,
-        reply: Result<&[u8], ForwardError>,
         context: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> SessionProgress {
-        self.pending_replies.handle_forwarded(number, reply);
         self.encode_ready_replies(context, output);
         self.resume(context, output)
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::{KeyHash, Outcome, Reader, ShardId, SlotSpan, Version};
 use ringcache_protocol::forward::ForwardError;
+use ringcache_protocol::session::Session;
 use ringcache_protocol::session::relayed::RelayedCommand;
 use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
@@ -40,6 +41,9 @@ pub(super) struct Forwarding {
     pub cluster: LocalCluster,
     links: ForwardLinks,
     relays: Relays,
+    /// The client that has got replies but was not resumed yet. The replies to a pipeline arrive
+    /// together, and resuming once per reply would cost more than the rest of its way.
+    answered: Option<ConnectionId>,
     /// There is more work than fits into one turn.
     has_more: bool,
 }
@@ -54,7 +58,13 @@ pub(super) struct ForwardHost<'w> {
 impl Forwarding {
     pub fn new(routing: Arc<Routing>) -> Self {
         let cluster = LocalCluster::new(routing);
-        Self { cluster, links: ForwardLinks::default(), relays: Relays::default(), has_more: false }
+        Self {
+            cluster,
+            links: ForwardLinks::default(),
+            relays: Relays::default(),
+            answered: None,
+            has_more: false,
+        }
     }
 
     /// Whether there is work that does not wait for an event.
@@ -169,9 +179,7 @@ impl Forwarding {
         let mut taken = 0;
         while !link.connection.is_closing() && (taken == 0 || !host.clients.has_replied_enough()) {
             if taken % PREFETCH_FRAMES == 0 && link.end == ForwardEnd::Proxy {
-                // Commands are executed one by one, so their cache misses would not overlap.
-                let keys = link.reader.upcoming().take(PREFETCH_FRAMES).filter_map(peek::first_key);
-                host.local.reader.prefetch_keys(keys.map(KeyHash::of));
+                prefetch_commands(link.reader.upcoming(), &host.local.reader);
             }
             taken += 1;
             match self.take_frame(&mut link, connection_id, host) {
@@ -183,6 +191,7 @@ impl Forwarding {
         self.has_more |=
             !link.connection.is_closing() && !link.is_blocked() && link.reader.has_frame();
         *self.links.table.value(index) = Some(link);
+        self.resume_answered(host);
     }
 
     /// Handles one frame. Returns false if there is none, or if the other node has to wait.
@@ -266,23 +275,30 @@ impl Forwarding {
         }
     }
 
-    /// Passes a reply to the session that waits for it.
+    /// Passes a reply to the session that waits for it. Call [`Forwarding::resume_answered`] after
+    /// the last one.
     fn answer(
         &mut self,
         command: &CompleteCommand,
         reply: Result<&[u8], ForwardError>,
-        ForwardHost { local, driver, clients }: &mut ForwardHost<'_>,
+        host: &mut ForwardHost<'_>,
     ) {
+        let client = ConnectionId::from_bits(command.session_id.0);
+        if self.answered != Some(client) {
+            self.resume_answered(host);
+        }
+        let Some(session) = host.clients.session(client) else { return };
         let combined = command.reply.as_ref();
         let reply = combined.map_or(reply, |combined| combined.as_deref().map_err(|error| *error));
-        let host = &mut Host { local, driver, cluster: Some(&mut self.cluster) };
-        clients.resume(
-            ConnectionId::from_bits(command.session_id.0),
-            host,
-            |session, context, output| {
-                session.handle_forwarded(command.number, reply, context, output)
-            },
-        );
+        session.store_forwarded(command.number, reply);
+        self.answered = Some(client);
+    }
+
+    fn resume_answered(&mut self, ForwardHost { local, driver, clients }: &mut ForwardHost<'_>) {
+        if let Some(client) = self.answered.take() {
+            let host = &mut Host { local, driver, cluster: Some(&mut self.cluster) };
+            clients.resume(client, host, Session::handle_forwarded);
+        }
     }
 
     /// Reports failed commands to their sessions.
@@ -291,6 +307,7 @@ impl Forwarding {
             host.local.counters().forward_errors.add(1);
             if let Some(command) = command {
                 self.answer(&command, Err(error), host);
+                self.resume_answered(host);
                 // The session may have executed writes that the replication links must send.
                 self.has_more = true;
             }
@@ -382,6 +399,7 @@ impl Forwarding {
             None => {
                 let reply = relayed.reply.pieces().collect::<Vec<_>>().concat();
                 self.complete(origin.number, &reply, host);
+                self.resume_answered(host);
             }
             // The connection has closed in the meantime.
             Some(None) => {}
@@ -400,4 +418,16 @@ impl Forwarding {
         clients.close_unanswered(&mut Host { local, driver, cluster: Some(&mut self.cluster) });
         self.links.drop_replies("the lease of this node has expired");
     }
+}
+
+/// Prefetches the buckets and whole records of the next commands. They are executed one by one, so
+/// their cache misses would not overlap otherwise.
+fn prefetch_commands<'c>(commands: impl Iterator<Item = &'c [u8]>, reader: &Reader) {
+    let hashes = commands.take(PREFETCH_FRAMES).filter_map(peek::first_key).map(KeyHash::of);
+    let mut buckets = [None; PREFETCH_FRAMES];
+    for (bucket, hash) in buckets.iter_mut().zip(hashes) {
+        *bucket = Some((reader.prefetch_bucket(hash), hash));
+    }
+    let candidates = buckets.map(|found| found.map(|(bucket, hash)| reader.probe(bucket, hash)));
+    candidates.into_iter().flatten().for_each(|candidate| reader.prefetch_record(candidate));
 }

@@ -171,6 +171,13 @@ impl ClientServer {
         });
     }
 
+    /// The session of a connection, unless it is closing. Resume it after changing it.
+    #[inline]
+    pub fn session(&mut self, connection_id: ConnectionId) -> Option<&mut Session> {
+        let connection = self.connections.find(connection_id)?;
+        (connection.phase != Phase::Closing).then_some(&mut connection.session)
+    }
+
     /// Checks which memory limits the node exceeds, and applies backpressure or closes silent
     /// clients. Call it at the start of each turn.
     pub fn begin_turn(&mut self, host: &mut Host<'_>) {

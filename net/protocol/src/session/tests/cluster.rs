@@ -50,12 +50,13 @@ impl World {
 
     /// Executes a random forwarded command and passes its reply to the session.
     pub fn deliver_forwarded(&mut self) {
-        let at = self.random.below(self.forwards());
+        let at = self.random.index(self.forwards());
         let cluster = self.cluster.as_mut().expect("there is a command");
         let (number, command) = cluster.connection.commands.swap_remove(at);
         let reply = self.relay(&command);
         self.call(|session, context, output| {
-            session.handle_forwarded(number, Ok(&reply), context, output)
+            session.store_forwarded(number, Ok(&reply));
+            session.handle_forwarded(context, output)
         });
     }
 
@@ -100,7 +101,8 @@ fn failed(commands: &[u8], error: ForwardError) -> Vec<u8> {
         world.cluster.as_mut().and_then(|cluster| cluster.connection.commands.pop())
     {
         world.call(|session, context, output| {
-            session.handle_forwarded(number, Err(error), context, output)
+            session.store_forwarded(number, Err(error));
+            session.handle_forwarded(context, output)
         });
     }
     world.take_output();
