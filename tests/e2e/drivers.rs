@@ -10,10 +10,11 @@ use crate::certificates::Authority;
 use crate::cluster::Nodes;
 use crate::replication::{Node, await_complete_copy, await_equal, write_some};
 use crate::server::{
-    REPLY_TIMEOUT, Server, forced_io, is_root, peer_program, ringcached_path, ringctl_path, run,
-    run_ringcached,
+    Directory, REPLY_TIMEOUT, Server, forced_io, is_root, peer_program, ringcached_path,
+    ringctl_path, run, run_ringcached,
 };
 use crate::startup::machine::{WrappedNode, refusing};
+use crate::wait::await_that;
 
 const INTERFACES: [&str; 2] = ["uring", "epoll"];
 
@@ -108,6 +109,29 @@ fn epoll_makes_no_system_call_of_io_uring() {
     assert!(bytes > 8_000_000, "the backup has {bytes} bytes");
     let log = node.file("log");
     assert!(log.contains("epoll_create1(") && !log.contains("io_uring"), "{log}");
+}
+
+/// Goal: daily backups do not use up the descriptors. Direct I/O needs some, but only once.
+#[test]
+fn large_backups_keep_no_further_descriptor() {
+    let directory = Directory::create();
+    let (socket, file) = (directory.path().join("admin"), directory.path().join("backup"));
+    let server = Server::ringcached(&["--admin-socket", socket.to_str().expect("it is text")]);
+    let (mut connection, value) = (server.connect(), "x".repeat(500_000));
+    for key in 0..6 {
+        assert_eq!(connection.ask(&format!("set key{key} 0 0 500000\r\n{value}")), "STORED");
+    }
+    let back_up = || {
+        let output =
+            run(Command::new(ringctl_path()).arg("--socket").arg(&socket).arg("backup").arg(&file));
+        assert!(output.status.success(), "{output:?}");
+    };
+    let count =
+        || std::fs::read_dir(format!("/proc/{}/fd", server.pid())).expect("it runs").count();
+    back_up();
+    let first = count();
+    (0..8).for_each(|_| back_up());
+    await_that("the descriptors are closed", || count() <= first);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use ringcache_node::backup::file::CheckMode;
 use ringcache_node::backup::format::{BackupFileKind, BackupHeader, BlockHead, HEAD_BYTES};
 use ringcache_node::backup::restore::{check_all, into_shards};
 use ringcache_node::backup::writer::BackupWriter;
+use ringcache_uring::driver::IoInterface;
 use ringcache_worker::clock::Clock;
 
 /// Earlier than any real clock, because versions from the future are refused.
@@ -76,7 +77,8 @@ fn backup(compresses: bool) -> Vec<u8> {
         since: vec![Version::ZERO; 2],
     };
     let path = fresh_path();
-    let mut writer = BackupWriter::create(&path, header, compresses).expect("writable");
+    let mut writer =
+        BackupWriter::create(&path, header, compresses, IoInterface::Epoll).expect("writable");
     for (number, shard) in (0..).zip(&node.shards) {
         let mut cursor = SlotCursor::new(Slot(0), last);
         while !cursor.is_done() {

@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::sync::mpsc::{self, Receiver, Sender};
 
+use glommio::Placement;
 use glommio::io::{DmaFile, OpenOptions};
-use glommio::{ExecutorJoinHandle, Placement};
 
 use crate::threads;
 
@@ -25,59 +26,89 @@ const DISK_FILES: [&str; 9] = [
     "slaves",
 ];
 
+/// Free descriptors that glommio needs to start an executor and to open a file. It panics if they
+/// run out while it examines the disk.
+const DESCRIPTORS_MIN: usize = 8;
+
+/// The queue of the one executor, which the first large backup starts. It never ends, because
+/// glommio leaks a descriptor with each executor.
+static JOBS: LazyLock<Sender<Job>> = LazyLock::new(|| {
+    let (jobs, queued) = mpsc::channel::<Job>();
+    // The executor has no other task, so it may block while it waits for work.
+    let serve = async move || {
+        for job in queued {
+            job.run().await;
+        }
+    };
+    // If it does not start, the queue is closed, and backups go through the page cache.
+    if threads::check_room(2).is_ok() {
+        let _ = threads::executor("backup", Placement::Unbound).spawn(serve);
+    }
+    jobs
+});
+
 /// A part of a file. Its offset and length are multiples of every block size.
 pub struct Extent {
     pub offset: u64,
     pub bytes: Vec<u8>,
 }
 
-/// A thread that writes one extent at a time. Dropping this waits until it has closed the file.
+/// Writes one extent at a time. Dropping it waits until the executor has closed the file.
 pub struct DirectWriter {
     extents: Option<Sender<Extent>>,
     results: Receiver<Result<Extent, Extent>>,
-    thread: Option<ExecutorJoinHandle<()>>,
+}
+
+/// The executor's end of a [`DirectWriter`].
+struct Job {
+    path: PathBuf,
+    opened: Sender<()>,
+    extents: Receiver<Extent>,
+    results: Sender<Result<Extent, Extent>>,
+}
+
+impl Job {
+    async fn run(self) {
+        let Ok(file) = OpenOptions::new().write(true).dma_open(&self.path).await else { return };
+        let _ = self.opened.send(());
+        for extent in &self.extents {
+            let _ = self.results.send(write_extent(&file, extent).await);
+        }
+        let _ = file.close().await;
+    }
 }
 
 impl DirectWriter {
-    /// Starts the thread. Returns `None` if the file is not on a local disk, or if the system
-    /// refuses the thread, its rings or direct I/O.
+    /// Returns `None` if the file is not on a local disk, or if the system refuses the executor or
+    /// direct I/O.
     pub fn start(file: &File) -> Option<Self> {
-        if !is_on_disk(file) || threads::check_room(2).is_err() {
+        let spare: Result<Vec<_>, _> = (0..DESCRIPTORS_MIN).map(|_| file.try_clone()).collect();
+        if spare.map(drop).is_err() || !is_on_disk(file) {
             return None;
         }
         let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
         let ((extents, queued), (done, results)) = (mpsc::channel(), mpsc::channel());
         let (opened, is_open) = mpsc::channel();
-        let write = async move || {
-            let Ok(file) = OpenOptions::new().write(true).dma_open(path).await else { return };
-            let _ = opened.send(());
-            // The executor has no other task, so it may block between two writes.
-            for extent in queued {
-                let _ = done.send(write_extent(&file, extent).await);
-            }
-            let _ = file.close().await;
-        };
-        let thread = threads::executor("backup", Placement::Unbound).spawn(write).ok()?;
-        let writer = Self { extents: Some(extents), results, thread: Some(thread) };
-        is_open.recv().is_ok().then_some(writer)
+        JOBS.send(Job { path, opened, extents: queued, results: done }).ok()?;
+        is_open.recv().ok().map(|()| Self { extents: Some(extents), results })
     }
 
     /// Starts to write an extent. Call [`DirectWriter::wait`] before the next one.
     pub fn write(&self, extent: Extent) {
         let sent = self.extents.as_ref().is_some_and(|extents| extents.send(extent).is_ok());
-        assert!(sent, "the thread runs until this is dropped");
+        assert!(sent, "the job runs until this is dropped");
     }
 
     /// Waits for the extent, and returns it as an error unless all of it was written.
     pub fn wait(&self) -> Result<Extent, Extent> {
-        self.results.recv().expect("the thread returns every extent")
+        self.results.recv().expect("the job returns every extent")
     }
 }
 
 impl Drop for DirectWriter {
     fn drop(&mut self) {
         self.extents = None;
-        self.thread.take().map(ExecutorJoinHandle::join);
+        self.results.iter().for_each(drop);
     }
 }
 

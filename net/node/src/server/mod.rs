@@ -59,6 +59,7 @@ use crate::http::{HttpAccess, NodeSite};
 use crate::machine::Capacity;
 use crate::node::{Node, NodeParts};
 use crate::peer::credentials::Credentials;
+use crate::retry;
 use crate::socket_file::SocketFile;
 use admin_socket::AdminListener;
 pub use error::ServeError;
@@ -290,6 +291,8 @@ fn run(
     for worker in workers {
         shards.extend(worker.join()?);
     }
+    // A running backup fails without workers. It needs a moment to remove its temporary file.
+    let _ = retry::until_released(|| shared.backups.begin().ok_or(()), |()| true);
     drop(admin_socket_file);
     drop(socket_file);
     if let Some(memory_file) = &memory_file
