@@ -50,7 +50,8 @@ fn inner_pages(offset: u64, bytes: u64) -> Range<u64> {
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Tables of at least this size have huge pages, because random accesses to small pages would
-/// nearly always miss the TLB. While such a table is filled, one huge page may not be charged yet.
+/// nearly always miss the TLB. While such a table is filled, it can use one huge page more than the
+/// memory limit accounts for.
 const HUGE_TABLE_BYTES_MIN: usize = 8 << 20;
 
 /// Whether the kernel gives huge pages to mappings that do not ask for them. Found out once, by

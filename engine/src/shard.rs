@@ -1,7 +1,7 @@
 //! The single writer of one part of the data.
 //!
 //! [`Shard`] consists of the shared state, which readers also use, and the [`Owner`], whose state
-//! only this thread accesses. Methods of the owner receive the shared state as an argument.
+//! only the writer accesses. Methods of the owner receive the shared state as an argument.
 //!
 //! ```text
 //! apply -> store | delete | arithmetic | touch | flush   one operation per write
@@ -70,8 +70,8 @@ const GROW_HOMES_PER_TURN: u64 = 64;
 /// present one.
 const GROW_HOMES_WHILE_SHRINKING: u64 = 512;
 
-/// The single writer of one part of the data. It can be moved to its worker's thread, and must be
-/// used only there.
+/// The single writer of one part of the data. One thread uses it at a time, and it can change
+/// threads. The time of a call may be slightly earlier than that of the previous one.
 ///
 /// Call [`Shard::apply`] for each write and [`Shard::maintain`] once per turn.
 ///

@@ -95,7 +95,7 @@ impl IndexShared {
         (self.current.load(Ordering::Relaxed) >> 32) as u32
     }
 
-    /// The table that has the key of `hash`, and its home there. Growth can outdate both at once.
+    /// The table and home of `hash`. Only a hint, because growth may move the key at any time.
     #[inline(always)]
     fn home(&self, hash: KeyHash) -> (&Table, u64) {
         let (_, mut table) = self.current();

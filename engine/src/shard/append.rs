@@ -1,6 +1,6 @@
 //! Appending records (reserve memory, fill it, publish its location) and removing them.
 //!
-//! Only the thread that owns the shard runs this code. It changes the shard's slabs, index and
+//! Only the thread that holds the shard runs this code. It changes the shard's slabs, index and
 //! counters, and takes memory from the pool that all shards share. Other threads read without a
 //! lock meanwhile, so a record is complete before the index points to it, and an empty slab is
 //! retired instead of being reused at once.

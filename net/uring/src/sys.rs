@@ -1,5 +1,5 @@
 //! Safe wrappers for system calls that the standard library does not offer. They use rustix, except
-//! for the few calls that it lacks.
+//! for the clocks and for the calls that rustix lacks.
 
 use std::io;
 

@@ -282,7 +282,7 @@ fn udp_line(worker: u16, socket: RawFd) -> ClientLine {
 fn address(socket: RawFd, end: SocketEnd) -> String {
     match sys::socket_address(socket, end) {
         Some(v4) if v4.is_ipv4() => format!("tcp:{v4}"),
-        Some(v6) => format!("tcp6:{v6}"),
+        Some(v6) => format!("tcp6:[{}]:{}", v6.ip(), v6.port()),
         None => match sys::socket_path(socket) {
             Some(path) => format!("unix:{}", path.display()),
             None => "unix".to_owned(),

@@ -275,11 +275,6 @@ impl<M> Inbox<M> {
         assert!(before.is_none(), "messages are taken one at a time");
     }
 
-    /// Whether a message of `worker` was put back.
-    pub fn has_deferred(&self, worker: u16) -> bool {
-        self.deferred[usize::from(worker)].is_some()
-    }
-
     /// Whether there is no message. The worker checks this last before it sleeps.
     pub fn is_empty(&mut self) -> bool {
         self.deferred.iter().all(Option::is_none)

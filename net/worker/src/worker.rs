@@ -304,6 +304,7 @@ impl Worker {
         let Self { local, driver, links, upstream, .. } = self;
         match message {
             WorkerMessage::Dump(id, mut step) => {
+                local.outbox.borrowed.return_all();
                 step.run(&local.shard, local.now);
                 local.outbox.send(worker, WorkerMessage::Dumped(id, step));
             }

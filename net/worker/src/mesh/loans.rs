@@ -63,11 +63,18 @@ impl BorrowedShards {
     /// is left for the next turn. A shard that is not available needs nothing: its owner or another
     /// borrower has taken it since the last write, and maintains it.
     #[inline]
-    pub fn end_turn(&mut self, now: Now) -> bool {
+    pub fn end_turn(&mut self, now: Now, remembers_evicted: bool) -> bool {
+        // Maintenance can take long, so only one shard is held at a time.
+        if self.in_care.len() > 1 {
+            self.return_all();
+        }
         self.in_care.retain(|shard| {
             let borrower = &mut self.borrowers[usize::from(*shard)];
-            let has_work =
-                !borrower.is_wanted() && borrower.borrow().is_some_and(|shard| shard.maintain(now));
+            let has_work = !borrower.is_wanted()
+                && borrower.borrow().is_some_and(|shard| {
+                    shard.remember_evicted(remembers_evicted);
+                    shard.maintain(now)
+                });
             borrower.give_back();
             has_work
         });

@@ -128,7 +128,7 @@ fn a_shard_is_borrowed_only_while_it_is_lent_and_no_write_is_on_its_way() {
         outbox.recycle(1, batch);
         let outcome = outbox.write_if_lent(ShardId(1), &write, now).expect("nothing is earlier");
         assert_eq!(outcome.status, Status::NotFound);
-        assert!(!outbox.borrowed.end_turn(now), "an empty shard needs no maintenance");
+        assert!(!outbox.borrowed.end_turn(now, false), "an empty shard needs no maintenance");
     });
     assert_eq!(outbox.borrowed.take_count(), 1);
 }

@@ -41,8 +41,8 @@ pub(super) struct Forwarding {
     pub cluster: LocalCluster,
     links: ForwardLinks,
     relays: Relays,
-    /// The client that has got replies but was not resumed yet. The replies to a pipeline arrive
-    /// together, and resuming once per reply would cost more than the rest of its way.
+    /// The client whose replies are stored but whose session has not resumed yet. Replies to a
+    /// pipeline arrive together, so the session resumes once for all of them.
     answered: Option<ConnectionId>,
     /// There is more work than fits into one turn.
     has_more: bool,

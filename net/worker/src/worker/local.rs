@@ -8,6 +8,7 @@ use ringcache_engine::{Now, Reader, Shard};
 use ringcache_protocol::context::SessionContext;
 use ringcache_protocol::fetch::Upstream;
 use ringcache_protocol::node_control::{NodeControl, SessionId};
+use ringcache_protocol::observe::Streams;
 use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
 
@@ -131,7 +132,8 @@ impl Local {
     /// Does the background work of the worker's shard, and of those that it has borrowed, which it
     /// gives back. Returns whether work is left.
     pub fn maintain(&mut self) -> bool {
-        let borrowed_have_work = self.outbox.borrowed.end_turn(self.now);
+        let is_watched = self.shared.sessions.observers.wants(Streams::EVICTIONS);
+        let borrowed_have_work = self.outbox.borrowed.end_turn(self.now, is_watched);
         let writes = self.outbox.borrowed.take_count();
         self.counters().borrowed_writes.add(writes);
         self.shard.maintain(self.now) || borrowed_have_work

@@ -259,7 +259,8 @@ impl ClientServer {
             let Some(connection) = self.connections.find(connection_id) else { continue };
             self.service.send(connection, host);
             if connection.tls.is_some() {
-                // Encryption can end the connection.
+                // Encryption takes time, and can end the connection.
+                host.local.outbox.borrowed.return_wanted();
                 self.serve(connection_id, host, |_, _, _| {});
             }
         }

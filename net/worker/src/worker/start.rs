@@ -1,4 +1,4 @@
-//! What a worker is made from.
+//! The arguments of [`Worker::new`](super::Worker::new).
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -86,6 +86,7 @@ pub fn execute_batch(
     mut batch: Box<WriteBatch>,
 ) -> Result<(), Box<WriteBatch>> {
     observing::follow_watchers(local);
+    local.outbox.borrowed.return_wanted();
     if local.gate.writes.refusal().is_some() {
         local.counters().commands.writes_refused.add(batch.writes().count() as u64);
     }
