@@ -3,8 +3,8 @@
 //! The engine uses no sockets or clocks, and does not know the memcached protocol. It starts
 //! threads only to save or load a memory file. Every call takes bytes and the current time and
 //! returns plain values. A [`Shard`] is the single writer of its part of the data; a [`Reader`]
-//! reads all shards without locks. `docs/ARCHITECTURE.md` gives the overview, and `docs/memory.md`
-//! describes the memory layout.
+//! reads all shards without locks. `docs/internals/architecture.md` gives the overview, and
+//! `docs/internals/engine.md` describes the memory layout.
 //!
 //! Start with [`Engine::open`]; `examples/embedded.rs` is a complete program. In this crate, a
 //! *follower* is any consumer of a shard's log, such as a replica or a backup, and the *owner* of a
@@ -14,7 +14,8 @@
 //! process share it. Anyone who knows it can choose keys that collide and evict each other, so call
 //! [`HashSeed::set_own`] with a random value before the first key is hashed.
 //!
-//! Public items stay available in later releases; `docs/compatibility.md` has the details.
+//! Public items stay available in later releases; `docs/reference/compatibility.md` has the
+//! details.
 //!
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!

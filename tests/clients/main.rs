@@ -2,7 +2,7 @@
 //!
 //! Rust clients are dev-dependencies. `.ci/run peers` installs the others; those for Python and
 //! Node go to the folder in `RINGCACHE_PEERS`, by default `target/peers`. A missing client is
-//! reported, and is an error in CI. `docs/clients.md` lists the tested versions.
+//! reported, and is an error in CI. `docs/reference/clients.md` lists the tested versions.
 
 /// Runs a test against a cluster of three nodes.
 mod cluster;

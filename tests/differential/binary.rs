@@ -9,7 +9,7 @@
 //! - Text without a space after a number that is read: the spaces decide whether it is still a
 //!   number. Such text is appended only to counters that are never read, whose values appear in the
 //!   replies to arithmetic commands.
-//! - A delayed flush, and unknown commands with a key or extras: see `docs/protocol.md`.
+//! - A delayed flush, and unknown commands with a key or extras: see `docs/reference/protocol.md`.
 //! - A malformed frame with a value: memcached closes the connection with unread input, so the
 //!   client may not receive the reply.
 //! - A wrong first byte after other requests: memcached closes the connection without sending the

@@ -1,7 +1,7 @@
 //! The known differences to a stock memcached, each with its name and its exact form.
 //!
 //! They are changes of memcached itself up to 1.6.40, which appear with an older memcached, and the
-//! deviations in docs/protocol.md, which appear with a newer one.
+//! deviations in docs/reference/protocol.md, which appear with a newer one.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! If a memcached of that version is installed, its replies are checked again. Intended differences
-//! are listed by name here, and explained in `docs/protocol.md`.
+//! are listed by name here, and explained in `docs/reference/protocol.md`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -96,7 +96,8 @@ const TAILS: [&str; 8] = [
     " k k k k k k k k k k k k k k k k k k k k k",
 ];
 
-/// The name of an intended difference to memcached's reply. `docs/protocol.md` has the reasons.
+/// The name of an intended difference to memcached's reply. `docs/reference/protocol.md` has the
+/// reasons.
 fn deviation(request: &[u8]) -> Option<&'static str> {
     let text = String::from_utf8_lossy(request);
     let line = text.split(['\r', '\n']).next().unwrap_or_default();
@@ -256,7 +257,7 @@ fn changed_lines(line: &str, data: &str) -> Vec<Vec<u8>> {
 fn frames() -> Vec<Vec<u8>> {
     let mut requests = Vec::new();
     // Unknown commands with a body, and frames after an invalid one, differ: see
-    // `docs/protocol.md`.
+    // `docs/reference/protocol.md`.
     let known = (0..=code::PREPENDQ).chain([
         code::TOUCH,
         code::GAT,

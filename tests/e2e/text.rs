@@ -218,7 +218,7 @@ fn deleting() -> Transcript {
 }
 
 /// memcached 1.6.40 and later ignore what follows the key; a typing mistake should not delete
-/// (docs/protocol.md).
+/// (docs/reference/protocol.md).
 fn deleting_with_more_words() -> Transcript {
     let usage = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]\r\n";
     Transcript::new("delete with more words").step(

@@ -1,4 +1,4 @@
-//! Rules for what the project promises to its users (docs/compatibility.md).
+//! Rules for what the project promises to its users (docs/reference/compatibility.md).
 
 use std::fs;
 use std::io::Write;

@@ -1,5 +1,6 @@
 //! Which addresses answer this node, and at which of them each voter is (section 5 of
-//! docs/cluster.md). The topology has the address that a voter had when it was last changed.
+//! docs/internals/cluster.md). The topology has the address that a voter had when it was last
+//! changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

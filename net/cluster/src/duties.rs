@@ -1,5 +1,5 @@
 //! What a node does with its records because of the topology (sections 4 and 7 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 //!
 //! Each duty is a state machine that returns one step at a time. The caller executes the step,
 //! which may wait for workers or for another node, and asks for the next one.

@@ -1,5 +1,5 @@
-//! The optional fields of format 3 that this version knows (section 15 of docs/cluster.md). A value
-//! that is not valid counts as absent.
+//! The optional fields of format 3 that this version knows (section 15 of
+//! docs/internals/cluster.md). A value that is not valid counts as absent.
 //!
 //! | tag | in | value |
 //! |---|---|---|

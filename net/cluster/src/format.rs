@@ -1,4 +1,4 @@
-//! The formats of topologies and messages (section 15 of docs/cluster.md).
+//! The formats of topologies and messages (section 15 of docs/internals/cluster.md).
 //!
 //! A node reads a range of formats, and writes the one that its topology names.
 //!

@@ -1,5 +1,5 @@
 //! The heartbeat that each node sends to the voters every 100 ms, and at once when its report
-//! changes (sections 4 and 5 of docs/cluster.md).
+//! changes (sections 4 and 5 of docs/internals/cluster.md).
 
 use std::collections::BTreeSet;
 

@@ -32,7 +32,7 @@
 //! settings status move_plan       text and JSON for operators
 //! ```
 //!
-//! `docs/cluster.md` explains the protocol. "Section N" in a comment refers to that page.
+//! `docs/internals/cluster.md` explains the protocol. "Section N" in a comment refers to that page.
 #![forbid(unsafe_code)]
 
 mod command;

@@ -1,5 +1,5 @@
 //! Computes the next topology from the current one and from the leader's observations (section 4 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 //!
 //! A plan changes one kind of thing. Its preconditions hold for the current topology, and the
 //! register commits it only if this is still the newest one, so they also hold at that moment.

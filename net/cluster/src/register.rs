@@ -1,5 +1,5 @@
-//! The Paxos register that stores the topology (section 11 of docs/cluster.md), in the manner of
-//! CASPaxos (Rystsov, arXiv 1802.07000).
+//! The Paxos register that stores the topology (section 11 of docs/internals/cluster.md), in the
+//! manner of CASPaxos (Rystsov, arXiv 1802.07000).
 //!
 //! There is no log: a change replaces the whole topology. Each epoch is one instance of
 //! single-decree Paxos, among the voters of the previous epoch's topology. In a prepare phase, a

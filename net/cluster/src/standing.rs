@@ -1,5 +1,5 @@
 //! Tells a voter that has moved to another address from a node with a copy of its file (section 10
-//! of docs/cluster.md). Two voters with one id could decide differently.
+//! of docs/internals/cluster.md). Two voters with one id could decide differently.
 
 use crate::ids::{Address, Time};
 use crate::timing;

@@ -1,4 +1,4 @@
-//! The topology in an external store, such as etcd (section 11 of docs/cluster.md).
+//! The topology in an external store, such as etcd (section 11 of docs/internals/cluster.md).
 //!
 //! The topology is the value of one key. The store replaces both functions of the Paxos register: a
 //! compare-and-set changes the topology, and a linearizable read that shows a node as up renews its

@@ -1,5 +1,5 @@
-//! The fixed intervals and timeouts of a cluster (section 12 of docs/cluster.md). Those that
-//! operators can change are in [`Settings`](crate::Settings).
+//! The fixed intervals and timeouts of a cluster (section 12 of docs/internals/cluster.md). Those
+//! that operators can change are in [`Settings`](crate::Settings).
 
 use std::time::Duration;
 

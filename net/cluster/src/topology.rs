@@ -1,5 +1,5 @@
-//! The topology record: which node serves which slots (section 4 of docs/cluster.md). It changes
-//! only as a whole, by compare-and-set.
+//! The topology record: which node serves which slots (section 4 of docs/internals/cluster.md). It
+//! changes only as a whole, by compare-and-set.
 
 mod placement;
 mod slots;

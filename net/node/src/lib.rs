@@ -1,5 +1,5 @@
 //! The server of a Ringcache node: it starts the workers of `net/worker`, and runs all other
-//! threads. `docs/ARCHITECTURE.md` says where to start reading.
+//! threads. `docs/internals/architecture.md` says where to start reading.
 //!
 //! This crate is optimised for size. Code that runs for each request or record belongs elsewhere.
 //!

@@ -7,7 +7,7 @@ macro_rules! command_counters {
     ($($name:ident,)*) => {
         /// Counts the commands of one worker's sessions, named as in memcached.
         #[derive(Debug, Default)]
-        #[expect(missing_docs, reason = "docs/monitoring.md explains memcached's stats names")]
+        #[expect(missing_docs, reason = "docs/reference/stats.md explains memcached's stats names")]
         pub struct CommandCounters {
             $(pub $name: Counter,)*
         }

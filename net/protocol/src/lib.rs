@@ -3,8 +3,8 @@
 //! A [`session`] executes the commands of one connection against the shards of an engine. It has no
 //! socket, thread or clock, and contains no code for replication or the upstream. It reaches the
 //! rest of the node only through the traits in [`context`], [`fetch`], [`forward`] and
-//! [`node_control`]. Behaviour and texts follow memcached 1.6.45; `docs/protocol.md` lists the
-//! differences.
+//! [`node_control`]. Behaviour and texts follow memcached 1.6.45; `docs/reference/protocol.md`
+//! lists the differences.
 //!
 //! The modules are layers. Each one may use only those before it:
 //!

@@ -15,7 +15,7 @@ macro_rules! counters {
     ($($(#[$attribute:meta])* $name:ident,)*) => {
         /// Counters of one worker, named as memcached names them.
         #[derive(Debug, Default)]
-        #[expect(missing_docs, reason = "docs/monitoring.md explains these `stats` names")]
+        #[expect(missing_docs, reason = "docs/reference/stats.md explains these `stats` names")]
         pub struct Counters {
             /// Counters of the worker's sessions.
             pub commands: CommandCounters,

@@ -1,5 +1,5 @@
-//! Explores every schedule of two small models of docs/cluster.md, and then finds each of the
-//! seeded mistakes. It takes about a minute:
+//! Explores every schedule of two small models of docs/internals/cluster.md, and then finds each of
+//! the seeded mistakes. It takes about a minute:
 //!
 //! ```text
 //! cargo run --release --manifest-path tests/model/Cargo.toml

@@ -1,5 +1,5 @@
 //! Selects how this node takes part in changes of the topology: through the Paxos register or
-//! through an external store (section 11 of docs/cluster.md).
+//! through an external store (section 11 of docs/internals/cluster.md).
 //!
 //! It does no I/O: writes to the voter file are returned to the caller.
 

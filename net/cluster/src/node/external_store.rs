@@ -1,5 +1,5 @@
 //! How a node reads the topology, renews its lease and forms a cluster with an external store
-//! (sections 10 and 11 of docs/cluster.md).
+//! (sections 10 and 11 of docs/internals/cluster.md).
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! The format in which a node writes, and the one that it announces (section 15 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 
 use super::ClusterNode;
 use crate::ids::Time;

@@ -1,4 +1,5 @@
-//! The heartbeats that a node sends, answers and passes on (section 5 of docs/cluster.md).
+//! The heartbeats that a node sends, answers and passes on (section 5 of
+//! docs/internals/cluster.md).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

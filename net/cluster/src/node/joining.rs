@@ -1,4 +1,4 @@
-//! How a node without a cluster finds one, or forms it (section 10 of docs/cluster.md).
+//! How a node without a cluster finds one, or forms it (section 10 of docs/internals/cluster.md).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! The leader plans changes and proposes them. If it is silent, another voter takes its place
-//! (section 6 of docs/cluster.md).
+//! (section 6 of docs/internals/cluster.md).
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! Recovers a cluster that has permanently lost a majority of its voters, at an operator's request
-//! (section 10 of docs/cluster.md).
+//! (section 10 of docs/internals/cluster.md).
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! Planning rules for nodes that fail and return, and for failover (section 6 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 
 use super::{View, set_state};
 use crate::heartbeat::Intent;

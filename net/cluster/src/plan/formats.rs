@@ -1,5 +1,5 @@
 //! Decides when the format of a cluster rises, and names the nodes that hold it back (section 15
-//! of docs/cluster.md).
+//! of docs/internals/cluster.md).
 
 use std::collections::BTreeMap;
 use std::fmt;

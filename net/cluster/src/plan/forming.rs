@@ -1,5 +1,5 @@
 //! Places roles in zones and on machines, and forms the first topology of a cluster (section 10 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Planned transfers of slots and of the primary's role (section 7 of docs/cluster.md).
+//! Planned transfers of slots and of the primary's role (section 7 of docs/internals/cluster.md).
 
 use super::failures::change_primary;
 use super::{View, groups, shares};

@@ -1,5 +1,5 @@
 //! Planning rules that spread the nodes of a group over zones and machines (section 4 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 //!
 //! A repair begins by giving a group one replica too many. When that one is in sync, the group
 //! releases the replica that fits worst, which then improves another group, or is a spare.

@@ -1,5 +1,5 @@
-//! Replaces voters, and follows them to new addresses (section 10 of docs/cluster.md). The voters
-//! of the current topology decide on the change.
+//! Replaces voters, and follows them to new addresses (section 10 of docs/internals/cluster.md).
+//! The voters of the current topology decide on the change.
 
 use std::collections::BTreeSet;
 

@@ -110,7 +110,7 @@ spec:
             - { name: memcached, containerPort: 11211 }
             - { name: replication, containerPort: 12211 }
             - { name: http, containerPort: 9150 }
-          # --memory-limit and what comes on top of it (docs/memory.md). A CPU limit would add tail latency.
+          # --memory-limit and what comes on top of it (docs/operating.md). A CPU limit would add tail latency.
           resources:
             requests: { cpu: "2", memory: 1280Mi }
             limits: { memory: 1280Mi }

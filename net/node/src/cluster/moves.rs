@@ -1,5 +1,5 @@
 //! Moves slots with their records between the primaries of two groups (section 7 of
-//! docs/cluster.md).
+//! docs/internals/cluster.md).
 //!
 //! [`ringcache_cluster::duties`] decides; these modules execute its steps.
 //!

@@ -22,7 +22,7 @@ pub const HEADER_BYTES: usize = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(
     missing_docs,
-    reason = "the names are those of the protocol; docs/protocol.md explains them"
+    reason = "the names are those of the protocol; docs/reference/protocol.md explains them"
 )]
 pub enum Opcode {
     Get,
