@@ -55,7 +55,7 @@ fn quoted_source_files_exist() {
 /// These pages name a test for each of their claims, as `file::function`.
 #[test]
 fn quoted_tests_exist() {
-    let pages = ["protocol", "clients", "security"];
+    let pages = ["reference/protocol", "reference/clients", "security"];
     let text = pages.map(|name| read(&root().join(format!("docs/{name}.md"))).text).join("\n");
     let declared: Vec<String> = sources().map(|source| source.text).collect();
     let named: Vec<&str> = quoted(&text)
