@@ -27,7 +27,7 @@ pub mod metrics;
 pub mod overview;
 pub mod report;
 pub mod terminal;
-mod units;
+pub mod units;
 
 /// The content type and the text of the live page's file with this URL path.
 pub fn page_file(path: &str) -> Option<(&'static str, &'static str)> {

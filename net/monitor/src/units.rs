@@ -5,14 +5,17 @@ pub fn count(value: f64) -> String {
     scaled(value, 1000.0, &["", " k", " M", " G"])
 }
 
+/// A size in binary units, such as `1.5 MiB`.
 pub fn bytes(value: f64) -> String {
     scaled(value, 1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"])
 }
 
+/// A duration that is given in microseconds, such as `1.2 ms`.
 pub fn micros(value: f64) -> String {
     scaled(value, 1000.0, &[" µs", " ms", " s"])
 }
 
+/// A ratio of 0 to 1, such as `12.5 %`.
 pub fn percent(ratio: f64) -> String {
     format!("{:.1} %", ratio * 100.0)
 }
