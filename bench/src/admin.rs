@@ -27,6 +27,11 @@ impl Admin {
         self.call(&json!({ "command": "status" }))
     }
 
+    /// What fills the memory, as `ringctl --json memory` prints it.
+    pub fn memory(&self) -> Result<Value, BenchError> {
+        self.call(&json!({ "command": "memory" }))
+    }
+
     /// Tells the node to replicate the primary at `address`.
     pub fn replicate(&self, address: &str) -> Result<(), BenchError> {
         self.call(&json!({ "command": "replicate", "of": address })).map(drop)

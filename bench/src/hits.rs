@@ -4,12 +4,14 @@
 //! ```text
 //! server        replays a list of requests against ringcached and memcached
 //! in_process    replays it against the engine in this process, and against ideal caches
+//! sizing        compares the estimates of `ringctl memory` with real runs
 //! ideal         simulated LRU and S3-FIFO caches
 //! ```
 
 mod ideal;
 mod in_process;
 pub mod server;
+mod sizing;
 
 use std::path::PathBuf;
 
@@ -68,6 +70,9 @@ pub struct HitsArgs {
     /// with an overhead of 44 bytes per record
     #[arg(long)]
     inside: bool,
+    /// Compare the hit ratios that `ringctl memory` estimates for other sizes with real runs
+    #[arg(long, conflicts_with_all = ["inside", "patterns"])]
+    sizing: bool,
     #[command(flatten)]
     servers: ServersArgs,
     /// CPU of the client
@@ -117,6 +122,9 @@ pub fn run(args: &HitsArgs) -> Result<(), BenchError> {
     }
     let mut rows = Vec::new();
     let replays = load_all(args)?;
+    if args.sizing {
+        return sizing::run(args, &replays);
+    }
     let patterns = find_patterns(&args.patterns)?;
     let pattern_rows = measure_patterns(args, &patterns)?;
     for replay in replays {

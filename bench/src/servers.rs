@@ -1,6 +1,6 @@
 //! Starts ringcached or memcached with equal settings, for the commands `fill` and `hits`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 
@@ -52,6 +52,31 @@ impl ServersArgs {
         threads: u16,
         megabytes: u64,
     ) -> Result<ServerProcess, BenchError> {
+        let flags: &[&str] = match kind {
+            ServerKind::Ringcached => &[],
+            ServerKind::Memcached => &["-U", "0", "-u", "root"],
+        };
+        self.start_with(kind, threads, megabytes, flags)
+    }
+
+    /// Like [`ServersArgs::start`], for a ringcached that takes commands at `socket`.
+    pub fn start_with_admin(
+        &self,
+        threads: u16,
+        megabytes: u64,
+        socket: &Path,
+    ) -> Result<ServerProcess, BenchError> {
+        let flags = ["--admin-socket", &socket.to_string_lossy()];
+        self.start_with(ServerKind::Ringcached, threads, megabytes, &flags)
+    }
+
+    fn start_with(
+        &self,
+        kind: ServerKind,
+        threads: u16,
+        megabytes: u64,
+        flags: &[&str],
+    ) -> Result<ServerProcess, BenchError> {
         let own =
             std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
         let path = match kind {
@@ -62,9 +87,7 @@ impl ServersArgs {
         };
         let (threads, memory) = (threads.to_string(), megabytes.to_string());
         let mut arguments = vec!["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &memory];
-        if kind == ServerKind::Memcached {
-            arguments.extend(["-U", "0", "-u", "root"]);
-        }
+        arguments.extend(flags);
         ServerProcess::start(&path, &arguments, &[self.server_cpu])
     }
 }

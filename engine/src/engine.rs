@@ -20,6 +20,7 @@ use crate::shared::{
 };
 use crate::stats::{EvictionAges, ShardCounters, ShardStats};
 use crate::turn::Turns;
+use crate::version::Version;
 
 /// Why an engine could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -118,6 +119,23 @@ impl Engine {
     /// Memory limit in bytes, including the index (`limit_maxbytes`).
     pub fn memory_limit(&self) -> u64 {
         self.shared.pool.configured()
+    }
+
+    /// The part of the memory limit that a full cache has for records and their index. The rest is
+    /// kept free, or is the unwritten half of the slabs that are being filled.
+    pub fn usable_memory(&self) -> u64 {
+        let open_bytes = u64::from(self.shards()) * self.slab_bytes();
+        self.memory_limit().saturating_sub(self.shared.low_bytes + open_bytes)
+    }
+
+    /// Number of shards.
+    pub fn shards(&self) -> u16 {
+        self.shared.options.shards
+    }
+
+    /// The version up to which all records are flushed. It grows with every flush.
+    pub fn flushed(&self) -> Version {
+        Version(self.shared.shards[0].flushed.load(Ordering::Acquire))
     }
 
     /// Bytes in use by slabs, runs and index tables.

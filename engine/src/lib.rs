@@ -29,6 +29,7 @@
 //! write marks                                      write operations, and marks of full copies
 //! shard                                            the only writer of a part of the data
 //! log slot_cursor digest repeat copy clear         records for other nodes and for files
+//! large_cursor sizing                              samples that show how the memory is used
 //! engine warm                                      opening a node's memory, and warm restarts
 //! deprecated                                       the names of earlier releases
 //! ```
@@ -52,6 +53,7 @@ mod incoming;
 mod index;
 #[cfg(test)]
 mod index_tests;
+mod large_cursor;
 mod log;
 mod marks;
 mod memory;
@@ -62,6 +64,7 @@ mod record;
 mod repeat;
 mod shard;
 mod shared;
+mod sizing;
 mod slab;
 mod slot_cursor;
 mod stats;
@@ -76,6 +79,7 @@ pub use digest::{Cut, RecordDigest, SlotDigest, SlotDigests, SlotSet};
 pub use engine::{Engine, OpenError};
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;
+pub use large_cursor::LargeRecordCursor;
 pub use log::{LargeRecord, LogCursor, LogStep};
 pub use marks::{CopyMark, SourceShard};
 pub use metadata::{LoadRefusal, LoadSummary, UnsupportedFormat};
@@ -93,6 +97,7 @@ pub use shard::{
     Shard, SlotClear,
 };
 pub use shared::EngineOptions;
+pub use sizing::{KeyAccess, KeySample, SizingModel};
 pub use slot_cursor::SlotCursor;
 pub use stats::{Counter, EvictionAges, ShardStats};
 pub use time::{Expiry, Now, OncePerSecond, STEADY_EPOCH_SECONDS, Seconds, WALL_SECONDS_MIN};

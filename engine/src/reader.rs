@@ -377,6 +377,11 @@ impl<'r> RecordRef<'r> {
         self.view.total()
     }
 
+    /// Whether the record has a run of its own instead of a place in a slab.
+    pub fn is_large(&self) -> bool {
+        self.view.total() as u64 > self.shared.run_bytes_min
+    }
+
     /// Whether the record matches its CRC32C. Cost: one pass over the value.
     pub fn is_intact(&self) -> bool {
         self.view.is_intact()

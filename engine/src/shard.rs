@@ -37,10 +37,12 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+pub(crate) use balance::QueueBalance;
 pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
+pub(crate) use price::Prices;
 pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};

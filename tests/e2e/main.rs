@@ -53,6 +53,7 @@ mod limits;
 mod malformed;
 /// Eviction, the memory limit, and the reclaiming of expired records.
 mod memory;
+mod memory_report;
 /// The meta commands and their flags.
 mod meta;
 /// `/metrics`, with a real Prometheus.

@@ -48,6 +48,11 @@ impl Prices {
         Self { mean, pressure: pressure.min(u64::from(PRESSURE_MAX)) as u32, dither: dither % ONE }
     }
 
+    /// Creates prices for records of this mean size.
+    pub(crate) fn with_mean(bytes: u64) -> Self {
+        Self { mean: bytes * MEAN_SCALE, ..Self::default() }
+    }
+
     /// Returns the price of a record of `bytes`, and includes it in the mean.
     pub(crate) fn price(&mut self, bytes: u64) -> u64 {
         let scaled = bytes * MEAN_SCALE;
@@ -60,9 +65,11 @@ impl Prices {
         price.clamp(1, u64::from(CREDIT_MAX) * ONE) << self.pressure
     }
 
-    /// Whether `credit` covers `factor` times the price. Full credit always does.
-    pub(crate) fn is_covered(&self, credit: u32, price: u64, factor: f64) -> bool {
-        credit == CREDIT_MAX || f64::from(credit) * ONE as f64 >= price as f64 * factor
+    /// Like [`Prices::pay`], if `credit` covers `factor` times the price. Full credit always does.
+    pub(crate) fn pay_if_covered(&mut self, credit: u32, price: u64, factor: f64) -> Option<u32> {
+        let is_covered =
+            credit == CREDIT_MAX || f64::from(credit) * ONE as f64 >= price as f64 * factor;
+        if is_covered { self.pay(credit, price) } else { None }
     }
 
     /// Returns the credit that is left after paying, or `None` if it is insufficient.

@@ -348,11 +348,10 @@ impl Owner {
         let kept_access = match force {
             true => None,
             false if self.is_tombstone_needed(shared, view) => Some(view.access()),
-            false if !self.reclaimer.prices.is_covered(view.credit(), price, factor) => None,
             false => self
                 .reclaimer
                 .prices
-                .pay(view.credit(), price)
+                .pay_if_covered(view.credit(), price, factor)
                 .map(|left| with_credit(view.access(), left)),
         };
         if let Some(access) = kept_access {

@@ -67,9 +67,13 @@ impl HttpResponse {
 
     /// A response with one line of plain text.
     pub fn text(status: StatusCode, line: &str) -> Self {
-        let mut response = Self::ok("text/plain; charset=utf-8", format!("{line}\n"));
-        *response.0.status_mut() = status;
-        response
+        Self::ok("text/plain; charset=utf-8", format!("{line}\n")).with_status(status)
+    }
+
+    /// Sets the status.
+    pub fn with_status(mut self, status: StatusCode) -> Self {
+        *self.0.status_mut() = status;
+        self
     }
 
     /// Sets a header, unless the value contains characters that HTTP forbids.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::memory::MemoryQuery;
 use crate::overview::ChartQuery;
 pub use results::{
     HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
@@ -106,6 +107,12 @@ pub enum AdminRequest {
         /// The key, [escaped](crate::key_text).
         key: String,
     },
+    /// Returns a [`MemoryReport`](crate::memory::MemoryReport).
+    Memory {
+        /// The records to count, and how to group their keys.
+        #[serde(default)]
+        query: MemoryQuery,
+    },
     /// Returns the topology of the cluster as the node sees it.
     ClusterStatus {},
     /// Returns which node serves a key.
@@ -179,6 +186,7 @@ impl AdminRequest {
                 | Self::Report { .. }
                 | Self::Hot { .. }
                 | Self::Keys { .. }
+                | Self::Memory { .. }
                 | Self::ExplainMiss { .. }
         )
     }

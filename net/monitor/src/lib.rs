@@ -4,6 +4,7 @@
 //! ```text
 //! units latency      numbers as text; histograms of latencies
 //! key_text           any key as printable text
+//! memory             what fills the memory, and whether more would help
 //! metrics            the text of `/metrics`
 //! history layout     the last hour of a node; the nodes, groups and slots of a cluster
 //! events             changes of a cluster, as sentences
@@ -23,6 +24,7 @@ pub mod history;
 pub mod key_text;
 pub mod latency;
 pub mod layout;
+pub mod memory;
 pub mod metrics;
 pub mod overview;
 pub mod report;

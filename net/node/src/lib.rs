@@ -1,8 +1,6 @@
 //! The server of a Ringcache node: it starts the workers of `net/worker`, and runs all other
 //! threads. `docs/internals/architecture.md` says where to start reading.
 //!
-//! This crate is optimised for size. Code that runs for each request or record belongs elsewhere.
-//!
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!
 //! ```text

@@ -18,6 +18,14 @@ use ringcache_worker::shared::WorkerShared;
 use crate::cluster::Cluster;
 use crate::stats;
 
+/// Brings the estimates for other amounts of memory up to date.
+pub fn update_sizing(shared: &WorkerShared) {
+    shared.traffic.sizing.update(&shared.engine, shared.clock.now(), || {
+        let NodeReading { hits, misses, .. } = read_node(shared);
+        (hits, misses)
+    });
+}
+
 /// Reads the counters. `stats reset` does not affect them. Readiness is left to the caller, because
 /// its check needs the cluster thread.
 pub fn read_node(shared: &WorkerShared) -> NodeReading {

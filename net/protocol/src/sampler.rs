@@ -4,6 +4,10 @@
 //! sampled. Countdowns are exponentially distributed. Every request is therefore sampled
 //! independently with a known probability `p`, and counts as `1 / p` requests. Neither a periodic
 //! pattern of requests nor a change of the sampling interval biases the estimates.
+//!
+//! In addition, every access to a fixed sample of keys goes to an [`AccessFeed`].
+
+mod accesses;
 
 use std::cell::{Cell, RefCell};
 use std::ops::AddAssign;
@@ -11,7 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringcache_engine::limits::SLOTS;
-use ringcache_engine::{KeyHash, Slot};
+use ringcache_engine::{KeyAccess, KeyHash, KeySample, Lookup, Slot, Write};
+
+pub use accesses::AccessFeed;
 
 /// The cost of a request in addition to the length of its value. Larger values are sampled more
 /// often, because a few of them can account for most of the bytes.
@@ -102,6 +108,9 @@ pub struct RequestSampler {
     /// The cost that remains until the next sample.
     countdown: Cell<i64>,
     state: RefCell<State>,
+    /// The keys whose accesses go to `feed`.
+    keys: KeySample,
+    feed: Arc<AccessFeed>,
 }
 
 struct State {
@@ -117,12 +126,31 @@ struct State {
 }
 
 impl RequestSampler {
-    /// Creates a sampler that adds to `slots`.
-    pub fn new(slots: Arc<SlotVolumes>, quota: usize, seed: u64) -> Self {
+    /// Creates a sampler that adds to `slots`, and sends to `feed`.
+    pub fn new(slots: Arc<SlotVolumes>, feed: Arc<AccessFeed>, quota: usize, seed: u64) -> Self {
         let period = RequestSamples::default();
         let state =
             State { quota, interval: 0.0, requests: 0, cost: 0, random: seed, period, slots };
-        Self { countdown: Cell::new(0), state: RefCell::new(state) }
+        Self { countdown: Cell::new(0), state: RefCell::new(state), keys: feed.sample(), feed }
+    }
+
+    /// Counts a read with its result.
+    #[inline]
+    pub fn count_read(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {
+        let value_bytes = if let Lookup::Hit(record) = found { record.value().len() } else { 0 };
+        self.count(key, value_bytes, false);
+        if self.keys.has(hash) {
+            self.send_read(hash, found);
+        }
+    }
+
+    /// Counts a write.
+    #[inline]
+    pub fn count_write(&self, write: &Write<'_>) {
+        self.count(write.key, write.value_bytes(), true);
+        if self.keys.has(write.hash) {
+            self.send_write(write);
+        }
     }
 
     /// Counts a request. Unless it is sampled, this costs a subtraction and a branch.
@@ -136,6 +164,7 @@ impl RequestSampler {
 
     /// Returns the samples since the last call, and adapts the interval to their traffic.
     pub fn end_period(&mut self) -> RequestSamples {
+        self.keys = self.feed.sample();
         let state = self.state.get_mut();
         let is_quiet = state.requests <= state.quota as u64;
         state.interval = if is_quiet { 0.0 } else { state.cost as f64 / state.quota as f64 };
@@ -145,6 +174,18 @@ impl RequestSampler {
         state.period.keys.clear();
         (state.requests, state.cost) = (0, 0);
         period
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn send_read(&self, hash: KeyHash, found: &Lookup<'_>) {
+        self.feed.send(KeyAccess::read(hash, found));
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn send_write(&self, write: &Write<'_>) {
+        KeyAccess::write(write).into_iter().for_each(|access| self.feed.send(access));
     }
 
     #[cold]
@@ -202,7 +243,8 @@ mod tests {
     /// value. Returns the estimate for the key `hot`, and the most samples of a period.
     fn run(periods: &[u64], request: impl Fn(u64) -> (&'static str, usize)) -> (Volume, usize) {
         let slots = Arc::<SlotVolumes>::default();
-        let mut sampler = RequestSampler::new(Arc::clone(&slots), QUOTA, 7);
+        let feed = Arc::new(AccessFeed::new(1).0);
+        let mut sampler = RequestSampler::new(Arc::clone(&slots), feed, QUOTA, 7);
         let (mut hot, mut samples_max) = (Volume::default(), 0);
         for requests in periods {
             for (key, value_bytes) in (0..*requests).map(&request) {

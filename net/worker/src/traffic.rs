@@ -1,10 +1,12 @@
-//! The sampled traffic of a node: totals per slot, and the hottest keys of the last seconds.
+//! The sampled traffic of a node: totals per slot, the hottest keys of the last seconds, and the
+//! hit ratio with other amounts of memory.
 //!
 //! A request counts at the node that executes it, not at one that forwards it. Records that are
 //! replicated or moved do not count. Workers only take samples; the thread that wants a report does
 //! the rest of the work.
 
 mod report;
+mod sizing;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -15,6 +17,7 @@ use ringcache_protocol::sampler::{RequestSampler, RequestSamples, SlotVolumes};
 
 use crate::identity::random_word;
 use crate::limits::{HOT_WINDOW_SECONDS, NODE_SAMPLES_PER_SECOND, WORKER_SAMPLES_PER_SECOND};
+pub use sizing::Sizing;
 
 /// The sampled traffic of a node. Any thread may read it.
 pub struct Traffic {
@@ -22,7 +25,10 @@ pub struct Traffic {
     pub slots: Arc<SlotVolumes>,
     /// The latest window of each worker.
     windows: Box<[Mutex<Window>]>,
-    prefix_delimiter: u8,
+    /// The byte that ends the prefix of a key.
+    pub prefix_delimiter: u8,
+    /// Estimates the hit ratio with less or more memory.
+    pub sizing: Sizing,
 }
 
 /// The last [`HOT_WINDOW_SECONDS`] periods of a worker, the newest first.
@@ -38,14 +44,14 @@ impl Traffic {
     /// Creates the state of a node. The prefix of a key ends with its first `prefix_delimiter`.
     pub fn new(workers: u16, prefix_delimiter: u8) -> Self {
         let windows = (0..workers).map(|_| Mutex::default()).collect();
-        Self { slots: Arc::default(), windows, prefix_delimiter }
+        Self { slots: Arc::default(), windows, prefix_delimiter, sizing: Sizing::default() }
     }
 
     /// Creates the sampler of one worker.
     pub fn sampler(&self, seed: u64) -> RequestSampler {
         let (least, most) = WORKER_SAMPLES_PER_SECOND.into_inner();
         let quota = (NODE_SAMPLES_PER_SECOND / self.windows.len()).clamp(least, most);
-        RequestSampler::new(Arc::clone(&self.slots), quota, seed)
+        RequestSampler::new(Arc::clone(&self.slots), Arc::clone(&self.sizing.feed), quota, seed)
     }
 
     /// The hottest keys, prefixes and slots of the last [`HOT_WINDOW_SECONDS`], at most `limit` in

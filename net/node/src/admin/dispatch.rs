@@ -5,11 +5,13 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest};
+use ringcache_monitor::memory::MemoryScope;
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use serde_json::{Value, json};
 
 use super::cluster::{self, ClusterContext};
+use super::memory::MemorySurvey;
 use super::replication::ReplicationCommands;
 use super::{
     AdminContext, AdminError, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, status,
@@ -90,6 +92,12 @@ pub(super) fn execute(
         AdminRequest::ExplainMiss { key } => {
             Ok(miss::explain(context.keys(), shared.started, &key, asks_others)?.to_json())
         }
+        AdminRequest::Memory { mut query } => {
+            if !asks_others && query.scope == MemoryScope::Cluster {
+                query.scope = MemoryScope::Served;
+            }
+            Ok(json!(context.memory_survey().report(query)?))
+        }
         AdminRequest::ClusterStatus {} => cluster::show(context.cluster()?),
         AdminRequest::ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
         AdminRequest::ClusterSet { name, value } => {
@@ -137,6 +145,11 @@ impl AdminContext {
 
     fn keys(&self) -> KeyContext<'_> {
         KeyContext { tasks: &self.tasks, cluster: self.cluster.as_deref(), members: &self.members }
+    }
+
+    pub(super) fn memory_survey(&self) -> MemorySurvey {
+        let Self { shared, tasks, members, .. } = self.clone();
+        MemorySurvey { shared, tasks, members }
     }
 
     fn backup_source(&self) -> BackupSource<'_> {

@@ -16,6 +16,7 @@
 //! - `monitor`: the history of this node, and the overview of its cluster.
 //! - `status`: the result of `status`.
 //! - `keys`, `miss`: the commands `keys` and `explain-miss`.
+//! - `memory`: the command `memory`.
 //! - `cluster`: the commands of `ringctl cluster`.
 //! - `replication`: the replication commands; `local_node` is this node's side of a comparison.
 //!
@@ -29,6 +30,7 @@ mod hot;
 mod keys;
 pub mod local_node;
 pub mod members;
+pub mod memory;
 mod miss;
 pub mod monitor;
 pub mod remote;

@@ -122,6 +122,11 @@ impl Monitor {
         }
     }
 
+    /// Whether the page may name keys and their prefixes.
+    pub(super) fn shows_keys(&self) -> bool {
+        self.options.shows_keys
+    }
+
     fn millis(&self) -> u64 {
         (self.epoch.0.elapsed() + self.epoch.1).as_millis() as u64
     }
@@ -170,6 +175,7 @@ impl Monitor {
                     .err()
                     .map(|reason| reason.to_string());
                 self.lock().recorder.record(reading, millis);
+                readings::update_sizing(&self.shared);
             }
             self.start_collectors();
         }

@@ -12,12 +12,14 @@ use std::sync::Arc;
 
 use ringcache_http::{HttpRequest, HttpResponse, Site, StatusCode, header};
 use ringcache_monitor::history::ChartPeriod;
+use ringcache_monitor::memory::MemoryScope;
 use ringcache_monitor::metrics::MetricsFormat;
 use ringcache_monitor::overview::ChartQuery;
 use ringcache_worker::shared::WorkerShared;
 
+use crate::admin::AdminContext;
+use crate::admin::memory::LatestMemoryReports;
 use crate::admin::monitor::Monitor;
-use crate::cluster::Cluster;
 use crate::health::{NodeHealth, ReadinessScope, Unready};
 use crate::stats::NodeStats;
 use access::Content;
@@ -29,6 +31,7 @@ pub struct NodeSite {
     shared: Arc<WorkerShared>,
     health: Arc<NodeHealth>,
     monitor: Arc<Monitor>,
+    memory: LatestMemoryReports,
     access: HttpAccess,
     exporter: Exporter,
 }
@@ -37,17 +40,16 @@ impl NodeSite {
     /// Creates the site of a running node.
     pub fn new(
         mut access: HttpAccess,
-        shared: Arc<WorkerShared>,
-        cluster: Option<Arc<Cluster>>,
+        admin: &AdminContext,
         stats: Arc<NodeStats>,
         health: Arc<NodeHealth>,
-        monitor: Arc<Monitor>,
     ) -> Self {
+        let AdminContext { shared, cluster, monitor, .. } = admin.clone();
         if let Some(cluster) = &cluster {
             access.allow_name(ringcache_cluster::host(&cluster.address()));
         }
         let exporter = Exporter::new(Arc::clone(&shared), cluster, stats, Arc::clone(&health));
-        Self { shared, health, monitor, access, exporter }
+        Self { shared, health, monitor, memory: LatestMemoryReports::new(admin), access, exporter }
     }
 
     fn readiness(&self, request: &HttpRequest) -> HttpResponse {
@@ -67,14 +69,31 @@ impl NodeSite {
 
     fn page(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {
         self.access.check(&self.shared.clock, request, Content::Page)?;
-        if request.path() == "/api/overview" {
-            return self.overview(request);
+        match request.path() {
+            "/api/overview" => return self.overview(request),
+            "/api/memory" => return Ok(self.memory(request)),
+            _ => {}
         }
         let (content_type, text) =
             ringcache_monitor::page_file(request.path()).ok_or_else(|| {
                 HttpResponse::text(StatusCode::NOT_FOUND, "try /, /metrics, /healthz or /readyz")
             })?;
         Ok(HttpResponse::ok(content_type, text.to_owned()))
+    }
+
+    fn memory(&self, request: &HttpRequest) -> HttpResponse {
+        let scope = match request.parameter("scope") {
+            None | Some("cluster") => MemoryScope::Cluster,
+            Some("node") => MemoryScope::Node,
+            Some(_) => {
+                return HttpResponse::text(StatusCode::BAD_REQUEST, "scope takes cluster or node");
+            }
+        };
+        match self.memory.get(scope) {
+            Some(report) => HttpResponse::ok("application/json", report),
+            None => HttpResponse::ok("application/json", "null".to_owned())
+                .with_status(StatusCode::ACCEPTED),
+        }
     }
 
     fn overview(&self, request: &HttpRequest) -> Result<HttpResponse, HttpResponse> {

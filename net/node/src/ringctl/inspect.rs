@@ -1,4 +1,5 @@
 //! The commands that inspect keys, and their results as text: `hot`, `keys` and `explain-miss`.
+//! `memory` has its own module.
 
 use std::num::NonZeroUsize;
 
@@ -6,8 +7,11 @@ use clap::{Subcommand, ValueEnum};
 use ringcache_monitor::admin::{
     AdminRequest, HotEntry, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
+use ringcache_monitor::memory::MemoryReport;
 use serde::Deserialize;
 use serde_json::Value;
+
+use crate::memory::{self, MemoryArgs};
 
 /// The first line of a list of keys. The key comes last, because its width is unknown.
 pub const KEYS_HEADER: &str = "     BYTES       TTL      IDLE  KEY\n";
@@ -38,6 +42,8 @@ pub enum InspectCommand {
         /// The key; \xNN is any byte
         key: String,
     },
+    /// Show what fills the memory of the node or its cluster, and whether more would help
+    Memory(MemoryArgs),
 }
 
 /// The measure by which hot keys are ranked.
@@ -57,6 +63,7 @@ impl InspectCommand {
                 limit: if *limit == 0 { u64::MAX } else { *limit },
             },
             Self::ExplainMiss { key } => AdminRequest::ExplainMiss { key: key.clone() },
+            Self::Memory(args) => args.request(),
         }
     }
 
@@ -70,6 +77,7 @@ impl InspectCommand {
                 ListingEnd { .. } => String::new(),
             },
             Self::ExplainMiss { .. } => explanation(&MissExplanation::deserialize(result).ok()?),
+            Self::Memory(_) => memory::describe(&MemoryReport::deserialize(result).ok()?),
         })
     }
 }

@@ -7,6 +7,7 @@ mod connection;
 mod inspect;
 #[cfg(test)]
 mod manual_tests;
+mod memory;
 mod printer;
 mod remote;
 mod search;
@@ -248,6 +249,9 @@ fn exit_code(command: &Command, result: &Value) -> ExitCode {
             // An older node has no verdict.
             _ => ExitCode::SUCCESS,
         },
+        Command::Inspect(InspectCommand::Memory(_)) if result["errors"][0].is_string() => {
+            ExitCode::from(EXIT_FAILED)
+        }
         _ if result["equal"] == false => ExitCode::from(EXIT_DIFFERS),
         _ => ExitCode::SUCCESS,
     }

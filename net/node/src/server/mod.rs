@@ -282,7 +282,7 @@ fn run(
         .start()
         .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
     if let Some((sockets, access)) = http {
-        http::start(sockets, http_site(node, access, Arc::clone(&admin.monitor)))?;
+        http::start(sockets, http_site(node, access, &admin))?;
     }
     let admin_socket_file = admin_listener.map(|listener| listener.start(admin)).transpose()?;
     let pid_file = start_report.publish(&config.process)?;
@@ -344,9 +344,9 @@ fn admin_context(
     }
 }
 
-fn http_site(node: &Node, access: HttpAccess, monitor: Arc<Monitor>) -> NodeSite {
+fn http_site(node: &Node, access: HttpAccess, admin: &AdminContext) -> NodeSite {
     let (stats, health) = (Arc::clone(&node.stats), Arc::clone(&node.health));
-    NodeSite::new(access, Arc::clone(&node.shared), node.cluster.clone(), stats, health, monitor)
+    NodeSite::new(access, admin, stats, health)
 }
 
 /// Everything that workers need to start, except their shards.

@@ -339,7 +339,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     fn sample(&self, write: &Write<'_>, is_observed: bool) {
         if is_observed && !matches!(write.op, Op::Touch { fetches: false, .. } | Op::Vivify { .. })
         {
-            self.session.sampler.count(write.key, write.value_bytes(), true);
+            self.session.sampler.count_write(write);
         }
     }
 

@@ -226,7 +226,7 @@ fn encode_read(
     read_context: &ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    read_context.report_read(read.key, &found);
+    read_context.report_read(read.hash, read.key, &found);
     match &read.reply {
         &ReadReply::Value { cas, last } => {
             reply::text::encode_reply(found, cas, *read_context, output);

@@ -72,7 +72,7 @@ impl<'r> CommandContext<'_, '_, 'r> {
         match self.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[]) {
             WriteProgress::Wait => TouchProgress::Wait,
             WriteProgress::Pending | WriteProgress::Done(_) => {
-                read_context.report_read(key, &record);
+                read_context.report_read(hash, key, &record);
                 TouchProgress::Found(record)
             }
         }
@@ -85,10 +85,11 @@ pub fn read_after_touch<'r>(
     outcome: &Outcome,
     read_context: ReadContext<'r>,
 ) -> Lookup<'r> {
+    let hash = KeyHash::of(key);
     let found = match outcome.status {
-        Status::Touched => read_context.reader.get(KeyHash::of(key), key, read_context.now),
+        Status::Touched => read_context.reader.get(hash, key, read_context.now),
         _ => Lookup::Miss(Miss::Absent),
     };
-    read_context.sample(key, &found);
+    read_context.sample(hash, key, &found);
     found
 }

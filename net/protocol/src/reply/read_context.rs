@@ -36,8 +36,8 @@ pub struct ReadContext<'r> {
 impl ReadContext<'_> {
     /// Reports a read to the sampler and to watchers.
     #[inline]
-    pub fn report_read(&self, key: &[u8], found: &Lookup<'_>) {
-        self.sample(key, found);
+    pub fn report_read(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {
+        self.sample(hash, key, found);
         if let Some(observer) = self.observer {
             observer.observe_read(key, FetchResult::found(found), true);
         }
@@ -45,9 +45,8 @@ impl ReadContext<'_> {
 
     /// Reports a read to the sampler only.
     #[inline]
-    pub fn sample(&self, key: &[u8], found: &Lookup<'_>) {
-        let value_bytes = if let Lookup::Hit(record) = found { record.value().len() } else { 0 };
-        self.sampler.count(key, value_bytes, false);
+    pub fn sample(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {
+        self.sampler.count_read(hash, key, found);
     }
 
     /// Whether a missing key should be fetched from the upstream.

@@ -29,7 +29,8 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, request: &BinaryRequest
 /// followed by the key.
 pub fn encode_deferred_read(stored: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
     let (tag, key) = RequestTag::from_bytes(stored);
-    let found = read_context.reader.get(KeyHash::of(key), key, read_context.now);
-    read_context.report_read(key, &found);
+    let hash = KeyHash::of(key);
+    let found = read_context.reader.get(hash, key, read_context.now);
+    read_context.report_read(hash, key, &found);
     reply::binary::encode_reply(found, key, tag, read_context, output);
 }

@@ -55,8 +55,9 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
 pub fn encode_deferred_read(text: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
     let mut key_buffer = [0; KEY_BYTES_MAX];
     let (key, flags) = Flags::parse_again(text, &mut key_buffer);
-    let found = read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now);
-    read_context.report_read(key.bytes, &found);
+    let hash = KeyHash::of(key.bytes);
+    let found = read_context.reader.get(hash, key.bytes, read_context.now);
+    read_context.report_read(hash, key.bytes, &found);
     encode_plain_get(found, &PlainGet::of(&flags, read_context), &key, read_context, output);
 }
 
@@ -117,12 +118,12 @@ fn get_with_write(
                     }
                 }
                 (miss @ Lookup::Miss(_), Some(_), None) => {
-                    read_context.sample(key.bytes, &miss);
+                    read_context.sample(hash, key.bytes, &miss);
                     encode_missed_touch(key, flags, read_context, context.sink());
                     return Flow::Consumed(command.line_bytes);
                 }
                 (found, None, _) => {
-                    read_context.report_read(key.bytes, &found);
+                    read_context.report_read(hash, key.bytes, &found);
                     encode_plain_get(
                         found,
                         &PlainGet::of(flags, read_context),
@@ -164,7 +165,7 @@ fn touch_into_past(
         return Flow::Wait;
     }
     let read_context = context.read_context();
-    read_context.report_read(key.bytes, &Lookup::Hit(*record));
+    read_context.report_read(write.hash, key.bytes, &Lookup::Hit(*record));
     count_hit(flags, read_context);
     // The touch may not have reached the key's owner yet; then the record still has its old expiry.
     push_record(
@@ -186,7 +187,7 @@ fn encode_after_write(
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let plain = PlainGet::of(flags, read_context);
+    let (plain, hash) = (PlainGet::of(flags, read_context), KeyHash::of(key.bytes));
     if outcome.status == Status::Created {
         count_hit(flags, read_context);
         let at = |exptime: Option<i64>| exptime.map(|exptime| expiry(exptime, read_context.now));
@@ -200,8 +201,8 @@ fn encode_after_write(
         push_shown(&shown, &plain, key, read_context, output);
         // The reply counts as a fetch of the new record, unless a later write has already replaced
         // it.
-        let created = read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now);
-        read_context.sample(key.bytes, &created);
+        let created = read_context.reader.get(hash, key.bytes, read_context.now);
+        read_context.sample(hash, key.bytes, &created);
         if let Lookup::Hit(record) = created
             && !plain.keeps_access
             && record.cas() == outcome.cas
@@ -212,12 +213,12 @@ fn encode_after_write(
     }
     let found = match outcome.status {
         Status::Touched | Status::Exists => {
-            read_context.reader.get(KeyHash::of(key.bytes), key.bytes, read_context.now)
+            read_context.reader.get(hash, key.bytes, read_context.now)
         }
         // Removed since it was read, or no memory to create it.
         _ => Lookup::Miss(Miss::Absent),
     };
-    read_context.sample(key.bytes, &found);
+    read_context.sample(hash, key.bytes, &found);
     match found {
         Lookup::Hit(record) => {
             count_hit(flags, read_context);

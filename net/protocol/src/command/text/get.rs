@@ -104,8 +104,9 @@ pub fn encode_deferred_read(
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let found = read_context.reader.get(KeyHash::of(key), key, read_context.now);
-    read_context.report_read(key, &found);
+    let hash = KeyHash::of(key);
+    let found = read_context.reader.get(hash, key, read_context.now);
+    read_context.report_read(hash, key, &found);
     text::encode_reply(found, cas, read_context, output);
     if last {
         output.push(text::END);

@@ -31,7 +31,12 @@ impl TestNode {
         Self {
             shared: SharedState::new(options, shards, Tuning::default()),
             counters: CommandCounters::default(),
-            sampler: RequestSampler::new(Default::default(), 1024, 0),
+            sampler: RequestSampler::new(
+                Default::default(),
+                crate::sampler::AccessFeed::new(1).0.into(),
+                1024,
+                0,
+            ),
             stopping: Cell::default(),
             verbosity: Cell::default(),
             users: RefCell::default(),

@@ -1,0 +1,63 @@
+//! A cursor that samples the records that have a run of their own.
+//!
+//! A few of them can take most of the memory, so a sample of keys would often miss them.
+
+use crate::reader::{RecordRef, RecordState, state};
+use crate::record::{Location, RecordView};
+use crate::shard::Shard;
+use crate::slab::SlabState;
+use crate::time::Now;
+
+/// A run is always visited if it has at least `1 / SAMPLES` of the memory of its shard.
+const SAMPLES: u64 = 16_384;
+/// Limits of one step.
+const SLABS_PER_STEP: usize = 1024;
+const RECORDS_PER_STEP: usize = 64;
+/// 2^64 over the golden ratio. Its multiples are spread evenly, whatever the order of the writes.
+const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// Visits a sample of a shard's [large](RecordRef::is_large) live records, in bounded steps. A
+/// record's chance is proportional to its size, and the sample has at most about 32,000 records.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LargeRecordCursor {
+    /// The next entry of the slab table.
+    position: usize,
+}
+
+impl LargeRecordCursor {
+    /// Passes the next records to `visit`, each with the number of records that it represents.
+    /// Returns false after the last one.
+    pub fn visit(
+        &mut self,
+        shard: &Shard,
+        now: Now,
+        mut visit: impl FnMut(RecordRef<'_>, u64),
+    ) -> bool {
+        let (slabs, shared) = (&shard.owner.slabs, &shard.shared);
+        let (flushed, certain_bytes) = (shard.owner.flushed(shared), slabs.committed() / SAMPLES);
+        let (end, mut visited) = (slabs.len().min(self.position + SLABS_PER_STEP), 0);
+        while self.position < end && visited < RECORDS_PER_STEP {
+            self.position += 1;
+            let Some((_, slab)) = slabs.at(self.position - 1) else { continue };
+            let is_intact = matches!(slab.state, SlabState::Open | SlabState::Sealed);
+            if !slab.is_run() || !is_intact || slab.records == 0 {
+                continue;
+            }
+            let weight = (certain_bytes / slab.run_bytes).max(1);
+            if slab.sequence.wrapping_mul(GOLDEN) > u64::MAX / weight {
+                continue;
+            }
+            let location = Location::from_offset(slab.start(shared.slab_bytes));
+            let view = RecordView::at(&shared.arena, location);
+            let record = RecordRef::new(shared, view);
+            if state(view, flushed, now) == RecordState::Alive
+                && shared.has_plausible_length(view)
+                && record.is_large()
+            {
+                visit(record, weight);
+            }
+            visited += 1;
+        }
+        self.position < slabs.len()
+    }
+}

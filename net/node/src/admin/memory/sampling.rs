@@ -1,0 +1,117 @@
+//! Samples the records of this node, in short steps on its workers.
+//!
+//! Small records are taken in the order of their hashes, until the shares are precise enough. Large
+//! ones are sampled by their size, because a few of them can take most of the memory.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ringcache_engine::{Engine, HashRange, LargeRecordCursor, Now, RecordRef, ShardId, SlotCursor};
+use ringcache_monitor::memory::{Census, MemoryQuery, MemoryReport, SampledRecord};
+use ringcache_worker::routes::Routes;
+use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
+
+/// Records of one step, which the clients of a worker wait for.
+const STEP_RECORDS: u32 = 96;
+/// Records between two checks whether the sample is large enough.
+const ROUND_RECORDS: u64 = 10_000;
+/// Bounds of the small records to visit. A node with fewer than the minimum is counted exactly.
+const RECORDS_MIN: u64 = 100_000;
+const RECORDS_MAX: u64 = 2_000_000;
+/// The standard error of a share at which the sample is large enough.
+const SHARE_ERROR_MAX: f64 = 0.004;
+/// No round begins after this time.
+const TIME_MAX: Duration = Duration::from_millis(1200);
+
+/// Samples all live records, or with `routes` those that this node serves.
+pub(super) fn sample(
+    engine: &Engine,
+    tasks: &TaskSender,
+    query: MemoryQuery,
+    routes: Option<Arc<Routes>>,
+) -> Result<MemoryReport, Stopped> {
+    let began = Instant::now();
+    let new_tally = || {
+        let census = Census::new(query.delimiter.unwrap_or_default(), query.depth);
+        Box::new(Tally { census, routes: routes.clone() })
+    };
+    let (mut large, mut small) = (new_tally(), new_tally());
+    for worker in 0..tasks.workers() {
+        large = large.scan(tasks, worker, LargeRecordCursor::default(), Tally::step_large)?;
+    }
+    let records: u64 = (0..engine.shards()).map(|shard| engine.stats(ShardId(shard)).items).sum();
+    let (rounds, mut fraction) = (records.div_ceil(ROUND_RECORDS).max(1) as u32, 0.0);
+    for (round, range) in (1_u32..).zip(HashRange::parts(rounds)) {
+        for worker in 0..tasks.workers() {
+            small = small.scan(tasks, worker, SlotCursor::within(range), Tally::step_small)?;
+        }
+        fraction = f64::from(round) / f64::from(rounds);
+        let visited = u64::from(round) * ROUND_RECORDS;
+        let is_precise = small.census.share_error(fraction) <= SHARE_ERROR_MAX;
+        if visited >= RECORDS_MIN && is_precise
+            || visited >= RECORDS_MAX
+            || began.elapsed() > TIME_MAX
+        {
+            break;
+        }
+    }
+    let mut report = small.census.into_report(fraction);
+    report.add(large.census.into_report(1.0));
+    Ok(report)
+}
+
+/// A census that travels between this thread and the workers.
+struct Tally {
+    census: Census,
+    routes: Option<Arc<Routes>>,
+}
+
+impl Tally {
+    /// Runs `step` on a worker until it returns false.
+    fn scan<C: Send + 'static>(
+        mut self: Box<Self>,
+        tasks: &TaskSender,
+        worker: u16,
+        mut cursor: C,
+        step: fn(&mut Self, &mut C, &ShardContext<'_>) -> bool,
+    ) -> Result<Box<Self>, Stopped> {
+        let mut has_more = true;
+        while has_more {
+            (has_more, self, cursor) = tasks.run_on(worker, move |context| {
+                (step(&mut self, &mut cursor, context), self, cursor)
+            })?;
+        }
+        Ok(self)
+    }
+
+    fn step_large(&mut self, cursor: &mut LargeRecordCursor, worker: &ShardContext<'_>) -> bool {
+        let now = worker.now;
+        cursor.visit(worker.shard, now, |record, weight| self.add(&record, now, weight))
+    }
+
+    fn step_small(&mut self, cursor: &mut SlotCursor, worker: &ShardContext<'_>) -> bool {
+        let mut visited = 0;
+        cursor.visit(worker.shard, worker.now, |record| {
+            if !record.is_large() {
+                self.add(&record, worker.now, 1);
+            }
+            visited += 1;
+            visited < STEP_RECORDS
+        });
+        !cursor.is_done()
+    }
+
+    fn add(&mut self, record: &RecordRef<'_>, now: Now, weight: u64) {
+        if self.routes.as_ref().is_some_and(|routes| !routes.served.has(record.slot())) {
+            return;
+        }
+        let sampled = SampledRecord {
+            key: record.key(),
+            value_bytes: record.value().len(),
+            bytes: record.footprint(),
+            ttl_seconds: record.expiry().left(now),
+            is_read: record.fetched(),
+        };
+        self.census.add(sampled, weight);
+    }
+}

@@ -1,0 +1,135 @@
+//! `ringctl memory` and `/api/memory`, for one node and in a cluster.
+
+use serde_json::{Value, json};
+
+use crate::admin::{ServerWithAdmin, text};
+use crate::cluster::Nodes;
+use crate::http::get;
+use crate::server::Server;
+use crate::wait::await_value;
+
+fn report(node: &ServerWithAdmin, flags: &[&str]) -> Value {
+    let output = node.ringctl(&[&["--json", "memory"], flags].concat());
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice(&output.stdout).expect("JSON")
+}
+
+/// The names and records of the groups that have any.
+fn records(groups: &Value) -> Value {
+    let used = groups.as_array().expect("a list").iter().filter(|group| group["records"] != 0);
+    used.map(|group| json!([group["name"], group["records"]])).collect()
+}
+
+fn store(server: &Server, count: usize, key: impl Fn(usize) -> String, bytes: usize, flags: &str) {
+    let (mut client, value) = (server.connect(), "v".repeat(bytes));
+    let set = |number| format!("ms {} {bytes} q{flags}\r\n{value}\r\n", key(number));
+    client.send((0..count).map(set).collect::<String>());
+    assert_eq!(client.ask("mn"), "MN");
+}
+
+#[test]
+fn a_small_node_is_counted_exactly() {
+    let node = ServerWithAdmin::start(&["-t", "2"]);
+    assert!(text(&node.ringctl(&["memory"]).stdout).starts_with("There are no records in 64.0"));
+    store(&node.server, 2, |number| format!("app:video:{number}"), 200_000, "");
+    store(&node.server, 300, |number| format!("app:user:{number}"), 100, " T300");
+    store(&node.server, 20, |number| format!("plain-{number}"), 1, "");
+    // The base64 of an escape sequence, a byte that is no UTF-8, and `<b>:1`.
+    store(&node.server, 1, |_| "G1sySv88Yj46MQ==".to_owned(), 1, " b");
+    assert_eq!(node.server.connect().ask("mg app:video:0"), "HD");
+
+    let all = report(&node, &[]);
+    assert_eq!(
+        records(&all["prefixes"]),
+        json!([["app:", 302], ["", 20], [r"\x1b[2J\xff<b>:", 1]])
+    );
+    let sizes = json!([["up to 64 B", 21], ["up to 256 B", 300], ["up to 1 MiB", 2]]);
+    assert_eq!(records(&all["value_sizes"]), sizes);
+    assert_eq!(records(&all["times_to_live"]), json!([["up to 10 min", 300], ["no expiry", 23]]));
+    assert_eq!(all["total"]["bytes"], node.server.stat_number("bytes"));
+    assert_eq!(all["total"]["never_read_records"], 322);
+    assert_eq!((&all["is_exact"], &all["sizing"]), (&json!(true), &Value::Null));
+    let deep = report(&node, &["--depth", "2", "--limit", "2"]);
+    assert_eq!(records(&deep["prefixes"]), json!([["app:video:", 2], ["app:user:", 300]]));
+    assert_eq!(deep["other_prefixes"]["records"], 21);
+    let dashed = report(&node, &["--delimiter", "-"]);
+    assert_eq!(records(&dashed["prefixes"]), json!([["", 303], ["plain-", 20]]));
+
+    let shown = text(&node.ringctl(&["memory"]).stdout);
+    assert!(shown.starts_with("323 records take 4"), "{shown}");
+    assert!(shown.contains("(no delimiter)\n") && shown.contains("All records were counted"));
+    assert!(shown.contains(r"\x1b[2J\xff<b>:") && !shown.contains('\x1b'), "{shown}");
+    assert_eq!(node.ringctl(&["memory", "--delimiter", "::"]).status.code(), Some(2));
+}
+
+#[test]
+fn a_sample_finds_a_few_large_values_among_countless_prefixes() {
+    let node = ServerWithAdmin::start(&["-t", "2"]);
+    let key = |number| format!("{}:{number:06}", if number % 2 == 0 { 100_001 } else { number });
+    store(&node.server, 130_000, key, 1, "");
+    store(&node.server, 3, |number| format!("video:{number}"), 900_000, "");
+    let all = report(&node, &[]);
+    let bytes = node.server.stat_number("bytes") as f64;
+    let share = |at: usize| all["prefixes"][at]["share"].as_f64().expect("a number");
+    assert_eq!(records(&all["prefixes"])[1], json!(["video:", 3]), "{all}");
+    assert!((share(0) - 65_000.0 * 44.0 / bytes).abs() < 0.02, "{all}");
+    assert!((share(1) - 2_700_000.0 / bytes).abs() < 0.02, "{all}");
+    assert!(all["is_exact"] == false && all["sampled_records"].as_u64() < Some(120_000), "{all}");
+    assert!(text(&node.ringctl(&["memory"]).stdout).contains("Estimated from a sample of"));
+}
+
+#[test]
+fn keys_that_fit_into_twice_the_memory_would_all_be_hits() {
+    const KEYS: usize = 40_000;
+    let node = ServerWithAdmin::start(&["-t", "1", "-m", "4"]);
+    store(&node.server, KEYS, |number| format!("key:{number}"), 100, "");
+    let mut client = node.server.connect();
+    for first in (0..KEYS).step_by(1000) {
+        client.send((first..first + 1000).map(|at| format!("mg key:{at}\r\n")).collect::<String>());
+        client.receive(1000 * "HD\r\n".len());
+    }
+    let sizes = report(&node, &[])["sizing"]["sizes"].take();
+    let ratio = |at: usize| sizes[at]["hit_ratio"].as_f64().expect("a number");
+    let measured = node.server.stat_number("get_hits") as f64 / KEYS as f64;
+    assert!((ratio(2) - measured).abs() < 0.01 && measured < 0.8, "{measured}: {sizes}");
+    assert!((ratio(1) - measured / 2.0).abs() < 0.1 && ratio(3) > 0.9, "{sizes}");
+    assert!(text(&node.ringctl(&["memory"]).stdout).contains("Twice the memory would raise"));
+}
+
+#[test]
+fn a_cluster_counts_each_record_once_and_names_a_silent_node() {
+    let nodes = Nodes::formed(4, &["-t", "1", "--replicas", "1", "--replication-mode", "all"]);
+    nodes.await_groups("the replicas are in sync", None, true);
+    store(&nodes.node(0).server, 1000, |number| format!("user:{number}"), 10, "");
+    let own = |node| report(node, &["--node"])["total"]["records"].as_u64().expect("a number");
+    assert_eq!(nodes.running().map(own).sum::<u64>(), 2000);
+    for node in nodes.running() {
+        let all = report(node, &[]);
+        assert_eq!(
+            (records(&all["prefixes"]), &all["nodes"]),
+            (json!([["user:", 1000]]), &json!(2))
+        );
+    }
+
+    let mut nodes = Nodes::formed(2, &["-t", "1"]);
+    nodes.kill(1);
+    let output = nodes.node(0).ringctl(&["memory"]);
+    assert!(text(&output.stdout).starts_with("Incomplete: "), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
+}
+
+#[test]
+fn the_page_gets_a_report_without_waiting_and_no_keys_that_are_hidden() {
+    for (flags, prefixes) in [(&[][..], json!([["user:", 5]])), (&["-X"], json!([]))] {
+        let server = Server::ringcached(&[&["--http", "-1"], flags].concat());
+        store(&server, 5, |number| format!("user:{number}"), 10, "");
+        assert_eq!(get(&server, "/api/memory", &[]), (202, "null".to_owned()));
+        let (_, body) = await_value(|| get(&server, "/api/memory", &[]), |(code, _)| *code == 200);
+        let report: Value = serde_json::from_str(&body).expect("JSON");
+        assert_eq!(
+            (records(&report["prefixes"]), &report["total"]["records"]),
+            (prefixes, &json!(5))
+        );
+        assert_eq!(get(&server, "/api/memory?scope=zone", &[]).0, 400);
+    }
+}
