@@ -16,6 +16,12 @@ use ringcache_protocol::MEMCACHED_VERSION;
 use super::{ConfigError, EXIT_FAILURE, EXIT_USAGE, options};
 use distribution::{cluster_flags, link_flags, location_flags, replication_flags};
 
+const NUMBERS_HELP: &str = "\
+The numbers of memcached's flags and of -o may have a suffix, in any letter case. Sizes take b, k,
+m, g or t (also kb, ki, kib), in powers of 1024. Times take us, ms, s, m, min, h or d. A port may be
+written as 11211:11211 or 11211/tcp. Fractions are rounded down, and a comma, a semicolon or a
+comment after the number is ignored. Ambiguous values, such as -c 10k or -m 1,024, are refused.";
+
 /// The parsed flags with unchecked values.
 pub(super) struct Flags(ArgMatches);
 
@@ -85,26 +91,34 @@ fn help() -> String {
     )
 }
 
-/// The definition of all flags, from which completions and the manual page are generated.
+/// The definition of all flags, the source of completions, the manual page and the reference.
 pub fn command() -> Command {
     Command::new("ringcached")
         .disable_help_flag(true)
         .disable_version_flag(true)
         .args_override_self(true)
         .infer_long_args(true)
-        .help_template("{options}")
+        .help_template("{all-args}{after-help}")
+        .after_help(NUMBERS_HELP)
+        .next_help_heading("Addresses")
         .args(address_flags())
+        .next_help_heading("Process")
         .args(process_flags())
+        .arg(repeated("extended", 'o', "list", "comma separated extended options, listed below"))
+        .next_help_heading("Memory and workers")
         .args(memory_flags())
+        .next_help_heading("Clients")
         .args(protocol_flags())
+        .next_help_heading("Operation")
         .args(operator_flags())
         .args(http_flags())
+        .args(upstream_flags())
+        .next_help_heading("Replication")
         .args(replication_flags())
         .args(link_flags())
+        .next_help_heading("Cluster")
         .args(cluster_flags())
         .args(location_flags())
-        .args(upstream_flags())
-        .arg(repeated("extended", 'o', "list", "comma separated extended options, listed below"))
         .arg(Arg::new("rest").num_args(0..).hide(true))
 }
 
@@ -120,7 +134,8 @@ fn address_flags() -> [Arg; 7] {
             "udp-port",
             'U',
             "num",
-            "UDP port; -1 lets the kernel choose; without -p, also the TCP port (default: 0, off)",
+            "UDP port; -1 lets the kernel choose; without -p, also the TCP port; not with logins or \
+             required client certificates; with -Z only on notls: addresses (default: 0, off)",
         ),
         long_only(
             "udp-limit",
@@ -139,13 +154,15 @@ fn address_flags() -> [Arg; 7] {
             "listen",
             'l',
             "addr",
-            "addresses to listen on, host, host:port or [v6]:port (default: all)",
+            "list of host, host:port, [v6]:port or `*`; can be repeated. A prefix sets the protocol \
+             (proto[ascii]:, proto[binary]:, proto[negotiating]:) or, with -Z, the encryption \
+             (notls:, btls:, mtls:) of one address; tag[..]: is ignored (default: all)",
         ),
         with_value(
             "listen-backlog",
             'b',
             "num",
-            "maximum number of pending connections (default: 1024)",
+            "maximum number of pending connections; -1 is the kernel's maximum (default: 1024)",
         ),
     ]
 }
@@ -153,11 +170,11 @@ fn address_flags() -> [Arg; 7] {
 fn process_flags() -> [Arg; 14] {
     [
         switch("enable-shutdown", 'A', "allow the shutdown command"),
-        switch("daemon", 'd', "run as a daemon"),
+        switch("daemon", 'd', "run as a daemon; returns when the node serves or has failed"),
         switch("enable-coredumps", 'r', "raise the core file limit"),
         with_value("user", 'u', "user", "run as this user (only when started by root)"),
         path("pidfile", 'P', "write the process id into this file"),
-        switch("lock-memory", 'k', "lock all memory"),
+        switch("lock-memory", 'k', "lock the memory in use; a failure is only a warning"),
         counted(
             "verbose",
             'v',
@@ -165,7 +182,7 @@ fn process_flags() -> [Arg; 14] {
         ),
         switch("help", 'h', "print this help and exit"),
         switch("license", 'i', "print the license and exit"),
-        switch("version", 'V', "print the version and exit"),
+        switch("version", 'V', "print the version of memcached that is emulated, and exit"),
         with_value("napi-ids", 'N', "num", "accepted for compatibility, has no effect")
             .alias("napi_ids"),
         Arg::new("pin-workers")
@@ -191,8 +208,8 @@ fn memory_flags() -> [Arg; 9] {
             "memory-limit",
             'm',
             "size",
-            "memory for records and their index, in megabytes or with a suffix: 512m, 2g \
-             (default: 64)",
+            "memory for records and their index, in megabytes or with a suffix: 512m, 2g; at \
+             least 256 KiB per worker (default: 64)",
         ),
         switch("disable-evictions", 'M', "return an error when memory is full instead of evicting"),
         with_value("conn-limit", 'c', "num", "maximum number of connections (default: 1024)"),
@@ -200,13 +217,13 @@ fn memory_flags() -> [Arg; 9] {
             "threads",
             't',
             "num",
-            "workers (default: 4, or the number of cores if that is less)",
+            "workers, at most 256 (default: 4, or the number of cores if that is less)",
         ),
         with_value(
             "max-item-size",
             'I',
             "size",
-            "largest item, in bytes or with a suffix (default: 1m, 1k to 1g)",
+            "largest item, in bytes or with a suffix: 1k to 1g, at most half of -m (default: 1m)",
         ),
         path(
             "memory-file",
@@ -214,7 +231,7 @@ fn memory_flags() -> [Arg; 9] {
             "keep the records in this file, on tmpfs; after a stop by SIGUSR1 the next start loads \
              them",
         ),
-        switch("enable-largepages", 'L', "use huge memory pages"),
+        switch("enable-largepages", 'L', "use huge memory pages for all records"),
         with_value(
             "slab-growth-factor",
             'f',
@@ -249,7 +266,7 @@ fn protocol_flags() -> [Arg; 11] {
         switch(
             "enable-sasl",
             'S',
-            "SASL PLAIN with the users of MEMCACHED_SASL_PWDB; binary protocol only",
+            "SASL PLAIN with the users in the file $MEMCACHED_SASL_PWDB; binary protocol only",
         ),
         path(
             "auth-file",
@@ -276,8 +293,7 @@ fn protocol_flags() -> [Arg; 11] {
             .short('D')
             .value_name("char")
             .help(
-                "count commands per key prefix that ends with this character; see `stats detail` \
-                (default: :)",
+                "the character that ends a key's prefix; also turns `stats detail` on (default: :)",
             )
             .allow_hyphen_values(true),
     ]

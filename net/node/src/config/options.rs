@@ -120,7 +120,7 @@ pub fn help() -> String {
   idle_timeout=<secs>   close connections that are idle for longer (default: 0, never)
   track_sizes           let `stats sizes` count records by size, when asked
   watcher_logbuf_size=<KiB>, worker_logbuf_size=<KiB>
-                        buffer for each watcher, and for each worker's events in a turn
+                        buffer for each watcher (256), and for each worker's events in a turn (64)
   relaxed_privileges    for tests: the debugtime command sets the clock
   ssl_chain_cert=<file>, ssl_key=<file>, ssl_keyformat=PEM|DER
                         the server's certificate chain (PEM), and its key if that is in a \
@@ -130,7 +130,7 @@ pub fn help() -> String {
   ssl_ciphers=<list>    cipher suites, in OpenSSL's syntax (default: all supported ones)
   ssl_min_version=<n>   2: TLS 1.2 (default), 3: TLS 1.3
   ssl_session_cache     let clients resume sessions
-  ssl_wbuf_size=<KiB>   data encrypted for one send (default: 16)
+  ssl_wbuf_size=<KiB>   data encrypted for one send (default: 16, at most 16384)
   no_lru_crawler        refuse dumps by lru_crawler until it is enabled
 Accepted for compatibility, without effect; -v lists those that were given:",
     );

@@ -11,7 +11,8 @@ pub(super) fn replication_flags() -> [Arg; 7] {
         long_only(
             "replication-port",
             "num",
-            "port that replicas connect to; -1 lets the kernel choose (default: none)",
+            "port for other nodes, on the hosts of -l; only loopback without a secret or \
+             certificates; -1 lets the kernel choose (default: none)",
         ),
         long_only(
             "replica-of",
@@ -28,16 +29,20 @@ pub(super) fn replication_flags() -> [Arg; 7] {
         long_only(
             "replication-mode",
             "mode",
-            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all \
-             (default: async)",
+            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all; a \
+             cluster has async and semi-sync (default: async)",
         ),
         long_only("sync-timeout-ms", "num", "how long a write waits for replicas (default: 1000)"),
         long_only(
             "min-replicas",
             "num",
-            "refuse writes with fewer connected replicas (default: 0)",
+            "refuse writes with fewer connected replicas; in a cluster, in-sync ones (default: 0)",
         ),
-        long_only("max-lag-ms", "num", "replicas with a larger lag do not count (default: any)"),
+        long_only(
+            "max-lag-ms",
+            "num",
+            "replicas with a larger lag do not count; alone, it requires one replica (default: any)",
+        ),
     ]
 }
 
@@ -59,9 +64,9 @@ pub(super) fn link_flags() -> [Arg; 11] {
         .action(ArgAction::Append),
         Arg::new("replication-compress")
             .long("replication-compress")
-            .help("compress the data on links if that makes it smaller")
+            .help("compress the data on links with LZ4 if that saves a tenth")
             .action(ArgAction::SetTrue),
-        file("replication-secret", "file with the secret that all nodes share"),
+        file("replication-secret", "file with the secret that all nodes share, 1 to 4096 bytes"),
         file(
             "replication-tls-cert",
             "encrypt links (TLS 1.3) and present this certificate to other nodes (PEM)",
@@ -77,7 +82,7 @@ pub(super) fn link_flags() -> [Arg; 11] {
             "if the primary has restarted empty: keep this node's records, or copy it \
              (default: keep)",
         ),
-        file("node-file", "stores the node's ID between starts"),
+        file("node-file", "stores the node's ID; without it, each start has a new one"),
         long_only(
             "node-number",
             "num",
@@ -114,7 +119,11 @@ pub(super) fn cluster_flags() -> [Arg; 9] {
             .long("witness")
             .help("vote, but hold no data")
             .action(ArgAction::SetTrue),
-        long_only("cluster-dir", "dir", "state of this voter (default: /var/lib/ringcache/PORT)"),
+        long_only(
+            "cluster-dir",
+            "dir",
+            "state of this voter, about 4 MiB; not with etcd (default: /var/lib/ringcache/PORT)",
+        ),
         long_only(
             "cluster-format",
             "num",
@@ -123,7 +132,8 @@ pub(super) fn cluster_flags() -> [Arg; 9] {
         long_only(
             "advertise",
             "addr",
-            "HOST:PORT of this node for other nodes (default: a local address)",
+            "HOST:PORT of this node for other nodes (default: its entry in --cluster, or the \
+             address from which it reaches the others)",
         ),
     ]
 }
