@@ -53,7 +53,7 @@ const LONG_FUNCTIONS: [(&str, &str, usize, &str); 2] = [
 /// Words for which the project has more precise ones.
 const FORBIDDEN_NAMES: [&str; 5] = ["partition", "vnode", "utils", "common", "helpers"];
 
-/// Phrases for which docs/STYLE.md has plainer ones.
+/// Phrases for which there are plainer ones: see "Writing" in CONTRIBUTING.md.
 const STILTED_PHRASES: [&str; 22] = [
     "goes on",
     "go on with",
@@ -192,9 +192,7 @@ fn names_keep_to_the_vocabulary() {
 #[test]
 fn no_phrase_is_stilted() {
     let comments_and_messages = sources().filter(|source| source.name != "tests/tidy/main.rs");
-    // That page quotes what it advises against.
-    let pages = pages::pages().filter(|page| page.name != "docs/STYLE.md");
-    let texts = pages.chain(comments_and_messages);
+    let texts = pages::pages().chain(comments_and_messages);
     let offenders = texts.flat_map(|source| {
         let lines = source.text.lines().enumerate().filter(|(_, line)| {
             source.name.ends_with(".md") || line.contains("//") || line.contains('"')

@@ -1,10 +1,16 @@
-//! Rules for README.md and the other Markdown pages: what they name exists, and their lines fit.
+//! Rules for README.md and the other Markdown pages: what they name exists, and they stay short.
 
 use std::path::Path;
 
 use crate::{COLUMNS_MAX, Source, files, read, report, root, sources};
 
 const README_LINES_MAX: usize = 80;
+const PAGE_BYTES_MAX: usize = 25_000;
+const MANUAL_BYTES_MAX: usize = 300_000;
+
+/// The pages and folders that may name tests.
+const FOR_DEVELOPERS: [&str; 4] =
+    ["CONTRIBUTING.md", "docs/benchmarks.md", "docs/decisions/", "docs/internals/"];
 
 /// All pages of the repository.
 pub fn pages() -> impl Iterator<Item = Source> {
@@ -52,21 +58,67 @@ fn quoted_source_files_exist() {
     }));
 }
 
-/// These pages name a test for each of their claims, as `file::function`.
+/// `tests/claims.tsv` names the tests of each claim of the pages for users, as `file::function`.
 #[test]
 fn quoted_tests_exist() {
-    let pages = ["reference/protocol", "reference/clients", "security"];
-    let text = pages.map(|name| read(&root().join(format!("docs/{name}.md"))).text).join("\n");
+    let claims = read(&root().join("tests/claims.tsv")).text;
     let declared: Vec<String> = sources().map(|source| source.text).collect();
-    let named: Vec<&str> = quoted(&text)
-        .filter_map(|code| code.rsplit_once("::"))
-        .map(|(_, name)| name)
-        .filter(|name| name.starts_with(char::is_alphabetic))
-        .collect();
+    let mut named = Vec::new();
+    for line in claims.lines().skip(1) {
+        let [page, _claim, tests] = line.split('\t').collect::<Vec<_>>()[..] else {
+            panic!("not a page, a claim and its tests: {line}");
+        };
+        assert!(root().join(page).exists(), "no such page: {line}");
+        named.extend(tests.split(' ').filter_map(|test| test.rsplit("::").next()));
+    }
     assert!(named.len() > 90, "only {} tests are named", named.len());
     let is_missing =
         |name: &&&str| !declared.iter().any(|text| text.contains(&format!("fn {name}(")));
-    report(named.iter().filter(is_missing).map(|name| format!("docs: {name}")));
+    report(named.iter().filter(is_missing).map(|name| format!("tests/claims.tsv: {name}")));
+}
+
+#[test]
+fn pages_for_users_name_no_tests() {
+    let tests = sources().filter(|source| source.text.contains("#[test]"));
+    let tests: Vec<String> = tests.map(|source| source.text).collect();
+    let is_test = |code: &str| {
+        let declaration = format!("#[test]\nfn {}(", code.rsplit("::").next().unwrap_or(code));
+        let indented = declaration.replace('\n', "\n    ");
+        code.contains(['_', ':'])
+            && tests.iter().any(|text| text.contains(&declaration) || text.contains(&indented))
+    };
+    let is_for_users = |page: &Source| !FOR_DEVELOPERS.iter().any(|at| page.name.starts_with(at));
+    report(pages().filter(is_for_users).flat_map(|page| {
+        let named = quoted(&page.text).filter(|code| is_test(code));
+        named.map(|name| format!("{}: {name}", page.name)).collect::<Vec<_>>()
+    }));
+}
+
+/// Pages describe the present. Commits have the history.
+#[test]
+fn pages_have_no_dates() {
+    report(pages().flat_map(|page| {
+        let dated = prose(&page.text).filter(|(_, line)| has_date(line));
+        dated.map(|(number, _)| format!("{}:{number}", page.name)).collect::<Vec<_>>()
+    }));
+}
+
+#[test]
+fn no_page_is_long() {
+    let long = pages().filter(|page| page.text.len() > PAGE_BYTES_MAX);
+    report(long.map(|page| format!("{}: {} bytes", page.name, page.text.len())));
+}
+
+#[test]
+fn the_manual_is_short() {
+    let bytes: usize = pages().map(|page| page.text.len()).sum();
+    assert!(bytes <= MANUAL_BYTES_MAX, "the pages have {bytes} bytes");
+}
+
+/// Whether the line contains a date of the form 2000-12-31.
+fn has_date(line: &str) -> bool {
+    let shape = line.replace(|letter: char| letter.is_ascii_digit(), "0");
+    shape.match_indices("0000-00-00").any(|(at, _)| line[at..].starts_with("20"))
 }
 
 /// The texts between backticks.
