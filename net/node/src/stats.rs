@@ -1,7 +1,7 @@
 //! The replies of the `stats` commands.
 //!
-//! Names and order are memcached's; `docs/monitoring.md` says which of them have another meaning
-//! here.
+//! Names and order are memcached's; `docs/reference/stats.md` says which of them have another
+//! meaning here.
 
 mod classes;
 mod conns;
