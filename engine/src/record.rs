@@ -12,7 +12,7 @@
 //! through atomics; all other fields never change after publication and are covered by the CRC32C.
 //! (o): present only if its bit in `kind` is set.
 //!
-//! docs/internals/engine.md describes the bits of `access`, `token` and `kind`. `mark` and the
+//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and the
 //! higher bits of `token` are local metadata, zero on the wire: how the record was installed, and
 //! why it was removed.
 #![allow(unsafe_code)]

@@ -21,7 +21,7 @@ const LABEL_MAGIC: [u8; 8] = *b"RINGMEMO";
 /// Version of the memory file's format.
 const FILE_FORMAT: u32 = 2;
 const FIRST_FILE_FORMAT: u32 = 1;
-/// Version of the record's format (docs/internals/engine.md).
+/// Version of the record's format (docs/internals/formats.md).
 pub(super) const RECORD_FORMAT: u32 = 1;
 /// Format 1 lists warm slabs, cold slabs, and 24 classes of runs.
 const FIRST_FREE_LISTS: usize = 26;
