@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use ringcache_monitor::{key_text, units};
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use serde_json::{Value, json};
 
 use crate::admin::{ServerWithAdmin, text};
 use crate::cluster::Nodes;
@@ -32,8 +34,30 @@ fn a_browser_shows_a_move_and_a_failover() {
     let mut command = Command::new(node);
     command.arg(root.join("tests/page/page.js")).env("NODE_PATH", peers.join("node_modules"));
     command.arg("--ringcached").arg(ringcached_path()).arg("--chromium").arg(chromium);
+    command.arg("--texts").arg(texts_of_ringctl().to_string());
     let output = run_within(Duration::from_secs(600), &mut command);
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+}
+
+/// Numbers and keys that the page must write like `ringctl`: a function, its argument and its text.
+fn texts_of_ringctl() -> Value {
+    let mut texts = Vec::new();
+    for value in [0.0, 0.4, 0.0625, 2.5, 12.0, 999.4, 999.5, 1250.0, 1280.0, 99_950.0, 6.4e7, 5e15]
+    {
+        texts.push(json!(["count", value, units::count(value)]));
+        texts.push(json!(["bytes", value, units::bytes(value)]));
+        texts.push(json!(["micros", value, units::micros(value)]));
+        texts.push(json!(["percent", value % 2.0, units::percent(value % 2.0)]));
+    }
+    for value in [0, 119, 120, 7199, 7200, 172_799, 172_800] {
+        texts.push(json!(["seconds", value, units::seconds(value)]));
+    }
+    let valid = "größe 用户 हिन्दी 🙂 \\x41%41 \u{301}e\u{301}\u{9b}\u{a0}\u{202e}\u{3164}\u{feff}";
+    for key in [valid.as_bytes(), b"\xff\xc3\xc3\xa9\xe2\x80a\xc0\x80\xed\xa0\x80\x1b\x7f"] {
+        let escaped = key_text::escape(key);
+        texts.push(json!(["readable", escaped, key_text::readable(&escaped)]));
+    }
+    texts.into()
 }
 
 #[test]
@@ -47,6 +71,7 @@ fn keys_are_hidden_if_clients_may_not_list_them() {
         };
         let overview = await_value(overview, |overview| overview.contains(r#""hot_slots":[{"#));
         assert_eq!(overview.contains("session:4711"), shows_keys, "{flag}");
+        assert_eq!(overview.contains(r#""session:""#), shows_keys, "{flag}");
     }
 }
 

@@ -63,6 +63,16 @@ class Cluster {
     for (const at of numbers) await until(`node ${at} is ready`, async () => (await fetch(`${this.url(at)}readyz`)).ok);
   }
 
+  /** Starts a node that is not part of the cluster, and waits until it is ready. */
+  async startSingle(at, more) {
+    const flags = ["-l", host(at), "-p", CLIENT_PORT, "-t", 1, "-m", 64, "--http", `${host(at)}:${HTTP_PORT}`];
+    if (process.env.RINGCACHE_TEST_IO) flags.push("--io", process.env.RINGCACHE_TEST_IO);
+    flags.push("--admin-socket", `${this.folder}/${at}.socket`, ...more);
+    this.processes[at] = spawn(this.ringcached, flags, { stdio: ["ignore", "ignore", "inherit"] });
+    await until(`node ${at} is ready`, async () => (await fetch(`${this.url(at)}readyz`)).ok);
+    return { host: host(at), port: CLIENT_PORT, url: this.url(at) };
+  }
+
   /** Kills a node, and waits until it has exited: on a busy machine it keeps its ports for seconds. */
   async kill(at) {
     this.processes[at].kill("SIGKILL");
@@ -104,4 +114,4 @@ class Cluster {
   }
 }
 
-module.exports = { Cluster, SECRET, until };
+module.exports = { Cluster, KEYS, SECRET, until };

@@ -1,7 +1,8 @@
 // Tests the live page in Chromium, with a cluster under load. `cargo test` runs this file.
 //
 // It prints how long the page took, but asserts no time. For the figures in docs/benchmarks.md add
-// `--nodes 12`, and for the pictures `--nodes 6 --history 40 --screenshots docs/monitoring`:
+// `--nodes 12`, and for pictures such as docs/monitoring/page.png
+// `--nodes 6 --history 40 --screenshots FOLDER`:
 //
 //   NODE_PATH=target/peers/node_modules node tests/page/page.js \
 //       --ringcached target/release/ringcached --chromium "$(command -v chromium)"
@@ -11,9 +12,10 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { parseArgs } = require("node:util");
 const axe = require("axe-core");
 const { chromium } = require("playwright-core");
-const { Cluster, SECRET, until } = require("./cluster.js");
+const { Cluster, KEYS, SECRET, until } = require("./cluster.js");
+const { showsASingleNode } = require("./single.js");
 
-const names = ["ringcached", "chromium", "nodes", "screenshots", "history"];
+const names = ["ringcached", "chromium", "nodes", "screenshots", "history", "texts"];
 const options = parseArgs({ options: Object.fromEntries(names.map((name) => [name, { type: "string" }])) }).values;
 const founders = Number(options.nodes ?? 4);
 const DESKTOP = { width: 1360, height: 948 };
@@ -43,9 +45,14 @@ async function opensQuicklyAndAlone(page) {
   console.log(`first paint: ${paint.startTime.toFixed()} ms, data: ${data.responseEnd.toFixed()} ms, ${bytes} bytes`);
   assert(bytes < 200000 && files.every((file) => file.name.startsWith(cluster.url(0))));
   await see(page, "#health", "Healthy");
-  await until("all nodes have reported", async () => await page.locator("#nodes tr", { hasText: "of 64 MiB" }).count() === founders);
+  await until("all nodes have reported", async () => await page.locator("#nodes tr", { hasText: "of 64.0 MiB" }).count() === founders);
   await see(page, "#nodes", "zone-1");
   await see(page, "#hot-keys", cluster.hotKey);
+  await see(page, "#hot-prefixes", "product:");
+  await see(page, "#memory", /records take .* of the .* of \d+ primaries.*session:/);
+  await page.selectOption("#scope", "node");
+  await see(page, "#memory", /(records take .* of|no records in) 64\.0 MiB/);
+  await page.selectOption("#scope", "cluster");
 }
 
 async function showsAFailover(page) {
@@ -57,6 +64,7 @@ async function showsAFailover(page) {
   console.log(`failover: visible ${await timeOf(page, "events", `took over group ${group} from ${primary}`) - killedAt} ms after the kill`);
   await see(page, "#problems", `do not answer: ${primary}`);
   await see(page, "#health", "Degraded");
+  assert.deepEqual(await page.locator("#problems li:not(:has(code))").allInnerTexts(), [], "each problem names a command");
   await see(page, "#verdict", "All keys are served. If node");
   await see(page, "#groups .critical", "down");
   await see(page, "[aria-live]", /\w/);
@@ -77,7 +85,20 @@ async function repeatMoves(signal) {
   }
 }
 
+/** Returns a function for the highest number of records that the page has shown since this call. */
+async function watchRecords(page) {
+  const watched = await page.evaluateHandle(() => {
+    const [seen, summary] = [{ most: 0 }, document.getElementById("summary")];
+    const read = () => (seen.most = Math.max(seen.most, 1000 * (/([\d.]+) k records/.exec(summary.textContent)?.[1] ?? 0)));
+    new MutationObserver(read).observe(summary, { subtree: true, characterData: true, childList: true });
+    read();
+    return seen;
+  });
+  return async () => (await watched.jsonValue()).most;
+}
+
 async function showsAMove(page) {
+  const mostRecords = await watchRecords(page);
   await cluster.ringctl("set", "move-rate", "1");
   await cluster.start([founders, founders + 1]);
   const repeating = new AbortController();
@@ -88,10 +109,14 @@ async function showsAMove(page) {
   await page.emulateMedia({ colorScheme: "light" });
   await see(page, "#moves", /iB\/s · \d+ s left/);
   repeating.abort();
-  await screenshot(page, "page");
+  await screenshot(page, "page", { fullPage: true });
   await isAccessible(page, "light");
   await cluster.ringctl("set", "move-rate", "0");
   await see(page, "#events", "slots moved from");
+  // During a move the number is an estimate.
+  const most = await mostRecords();
+  console.log(`records: at most ${most} of ${KEYS}`);
+  assert(most > 0.95 * KEYS && most < 1.05 * KEYS, `${most} records`);
 }
 
 async function isAccessible(page, colorScheme) {
@@ -114,13 +139,22 @@ async function worksWithTheKeyboard(page) {
   await page.keyboard.press("ArrowUp");
 }
 
+/** Each figure must be on the screen without scrolling sideways. */
+async function fitsAPhone(page, name) {
+  await page.setViewportSize(PHONE);
+  const isCutOff = (cell) => cell.getBoundingClientRect().right > innerWidth || cell.scrollWidth > cell.clientWidth + 1;
+  const cutOff = `[...document.querySelectorAll("td, dd")].filter(${isCutOff}).map((cell) => cell.outerHTML)`;
+  assert.deepEqual(await page.evaluate(cutOff), []);
+  await page.evaluate(() => scrollTo(0, 0));
+  await screenshot(page, name, { fullPage: true });
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
+}
+
 async function fitsAPhoneWhateverTheKeys(page) {
   await page.setViewportSize(PHONE);
-  await page.evaluate(() => scrollTo(0, 0));
-  await screenshot(page, "phone");
   cluster.hotKey = `<img/src=x/onerror=alert(1)>${"w".repeat(200)}`;
   await see(page, "#hot-keys", "<img/src=x");
-  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
+  await fitsAPhone(page, "phone");
 }
 
 /** Twenty more browsers send what the page sends, while the page continues to update. */
@@ -148,8 +182,12 @@ async function main() {
   const errors = [];
   page.on("pageerror", (error) => errors.push(error.message));
   page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
-  await cluster.start([...cluster.list.keys()]);
-  await cluster.startLoad(options.history ?? 0);
+  const checks = { see, isAccessible, fitsAPhone, screenshot };
+  await Promise.all([
+    showsASingleNode(page, cluster, JSON.parse(options.texts ?? "[]"), checks),
+    cluster.start([...cluster.list.keys()]).then(() => cluster.startLoad(options.history ?? 0)),
+  ]);
+  await page.setViewportSize(DESKTOP);
   await opensQuicklyAndAlone(page);
   await showsAFailover(page);
   await showsAMove(page);

@@ -1,6 +1,8 @@
 // The charts. They share one cursor, which follows the pointer or the arrow keys.
 
-import { bytes, clock, count, element, micros, muted, percent, show } from "./render.js";
+import { hasReplication } from "./cluster.js";
+import { clock, element, muted, show } from "./render.js";
+import { bytes, count, micros, percent } from "./units.js";
 
 /** `lines` maps figures to their labels. The y axis extends at least to `least`. */
 const CHARTS = [
@@ -16,7 +18,7 @@ const CHARTS = [
 ];
 const SPECIAL_STYLES = { limit_bytes: "neutral dashed", errors: "critical dashed" };
 /** In pixels: the space for the labels of the axes, and the height of the curves. */
-const [LEFT, BELOW, HEIGHT] = [52, 18, 84];
+const [LEFT, BELOW, HEIGHT] = [58, 18, 84];
 /** The x axis spans at least this many steps, so a shorter history leaves part of it empty. */
 const STEPS_MIN = 30;
 const KEY_STEPS = {
@@ -27,6 +29,7 @@ const container = document.getElementById("charts");
 /** Objects with a time and all figures, oldest first. */
 let samples = [];
 let step = 1;
+let shownCharts = CHARTS;
 let warnings = [];
 let width = 0;
 /** The time of the cursor. null: the charts show the latest values. */
@@ -36,7 +39,8 @@ let cursor = null;
 export const latestTime = () => samples.at(-1)?.time ?? 0;
 
 /** Adds the samples of an overview, which replace those after the time `after`. */
-export function showCharts({ charts, events }, after) {
+export function showCharts(overview, after) {
+  const { charts, events } = overview;
   if (after > 0 && charts.times.length === 0) return;
   const figures = Object.entries(charts.values);
   const added = charts.times.map((time, at) =>
@@ -44,16 +48,17 @@ export function showCharts({ charts, events }, after) {
   const oldest = charts.times.at(-1) - charts.seconds;
   samples = [...samples.filter(({ time }) => time > oldest && time <= after), ...added];
   step = charts.step;
+  shownCharts = CHARTS.filter(({ lines }) => !lines.lag_us || hasReplication(overview));
   warnings = events.filter((event) => event.notice.severity !== "normal");
   draw();
 }
 
 function draw() {
-  show("charts", CHARTS.map(card));
+  show("charts", shownCharts.map(card));
   const available = container.querySelector(".plot").clientWidth;
   if (available !== width) {
     width = available;
-    show("charts", CHARTS.map(card));
+    show("charts", shownCharts.map(card));
   }
 }
 

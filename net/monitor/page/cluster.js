@@ -1,9 +1,9 @@
-// Renders the current state of the cluster: the ring of slots, groups, moves, nodes, and hot keys
-// and slots.
+// Renders the current state of the cluster or the single node: the main figures, the ring of slots,
+// groups, moves, nodes, and hot keys, prefixes and slots.
 
-import {
-  UNKNOWN, bar, bytes, count, duration, element, micros, muted, percent, plural, show, sum, table,
-} from "./render.js";
+import { keyElement } from "./keys.js";
+import { bar, element, muted, show, sum, table } from "./render.js";
+import { UNKNOWN, bytes, count, micros, percent, plural, seconds } from "./units.js";
 
 const SLOTS = 16384;
 const COLORS = 8;
@@ -16,19 +16,49 @@ const color = (group) => (group == null ? "neutral" : `color-${group % COLORS}`)
 const requests = (figures) => sum([figures.reads, figures.writes]);
 const state = (node) => element("span", { class: `state ${node.state.severity}` }, node.state.text);
 
+const memory = (figures) => [bytes(figures.memory_bytes), figures.limit_bytes && muted(` of ${bytes(figures.limit_bytes)}`)];
+
+export const hasReplication = ({ cluster, nodes }) =>
+  cluster ? cluster.replicas > 0 : ["primary", "replica", "peer"].includes(nodes[0].role);
+
 export function showCluster(overview) {
   const { cluster, nodes } = overview;
-  const originals = nodes.filter((node) => !cluster || node.role === "primary");
-  const records = count(sum(originals.map((node) => node.facts?.records)));
-  const clients = plural(sum(nodes.map((node) => node.facts?.connections)), "client");
+  const records = plural(overview.records, "record", count);
+  const clients = plural(sum(nodes.map((node) => node.facts?.connections)), "client", count);
   show("cluster-title", cluster ? "Cluster" : "Node");
-  show("summary", cluster && `${plural(nodes.length, "node")} · `, `${records} records · ${clients}`);
-  show("ring", ring(overview));
-  show("groups", [...new Set(nodes.map((node) => node.group))].map((group) => groupCard(group, overview)));
+  show("summary", cluster ? `${plural(nodes.length, "node")} · ${records} · ${clients}` : describeNode(nodes[0]));
+  show("figures", mainFigures(overview));
+  show("ring", cluster && ring(overview));
+  show("groups", cluster && [...new Set(nodes.map((node) => node.group))].map((group) => groupCard(group, overview)));
   show("moves", cluster?.moves.map(move));
-  show("nodes", nodeTable(nodes));
-  show("hot-keys", hotTable("Key", overview.hot_keys, nodes));
-  show("hot-slots", hotTable("Slot", overview.hot_slots, nodes));
+  show("nodes", cluster && nodeTable(overview));
+  show("hot-keys", hotTable("Key", overview.hot_keys, overview));
+  show("hot-prefixes", hotTable("Prefix", overview.hot_prefixes, overview));
+  show("hot-slots", cluster && hotTable("Slot", overview.hot_slots, overview));
+}
+
+const describeNode = (node) => [
+  state(node), node.role !== "standalone" && ` · ${node.role}`,
+  node.facts && ` · up for ${seconds(node.facts.uptime_seconds)} · version ${node.facts.version}`,
+];
+
+/** A single node has no table of nodes, so all of its figures are here. */
+function mainFigures(overview) {
+  const { cluster, nodes, totals } = overview;
+  const figures = {
+    "Requests/s": count(requests(totals)),
+    "Hit ratio": percent(totals.hit_ratio),
+    "Latency, p99": micros(totals.p99_us),
+    [cluster?.replicas > 0 ? "Memory, with replicas" : "Memory"]: memory(totals),
+    ...(!cluster && {
+      "Records": count(overview.records),
+      "Clients": count(nodes[0].facts?.connections),
+      "CPU": percent(totals.cores),
+      "Evictions/s": count(totals.evictions),
+    }),
+  };
+  return Object.entries(figures).map(([title, value]) =>
+    element("div", {}, element("dt", { class: "muted" }, title), element("dd", {}, value)));
 }
 
 /** The coordinates of a slot on a circle. Slot 0 is at the top. */
@@ -55,15 +85,13 @@ function ownedArc(range, nodes) {
   ];
 }
 
-function ring({ cluster, nodes, totals }) {
-  const total = count(requests(totals));
-  const label = `The ring of all ${SLOTS} slots, with ${total} requests per second`;
+function ring({ cluster, nodes }) {
+  const label = `The ring of all ${SLOTS} slots`;
   return element("svg", { viewBox: "-122 -122 244 244", role: "img", "aria-label": label },
-    cluster?.ranges.map((range) => ownedArc(range, nodes)) ??
-      arc({ first: 0, count: SLOTS }, RADIUS, color(0), "this node"),
-    cluster?.moves.map((move) => arc(move, RADIUS + 19, `moving ${color(move.to)}`, `moving to group ${move.to}`)),
-    element("text", { y: -8, class: "total" }, total),
-    element("text", { y: 21 }, "requests/s"));
+    cluster.ranges.map((range) => ownedArc(range, nodes)),
+    cluster.moves.map((move) => arc(move, RADIUS + 19, `moving ${color(move.to)}`, `moving to group ${move.to}`)),
+    element("text", { y: -8, class: "total" }, SLOTS),
+    element("text", { y: 21 }, "slots"));
 }
 
 function groupCard(group, { cluster, nodes }) {
@@ -71,12 +99,12 @@ function groupCard(group, { cluster, nodes }) {
   const rate = sum(members.map((node) => requests(node.figures)));
   const busiest = Math.max(rate, ...nodes.map((node) => requests(node.figures)));
   const slots = () => sum(cluster.ranges.filter((range) => range.group === group).map((range) => range.count));
-  const title = group != null ? `Group ${group}` : cluster ? "Without a group" : "This node";
+  const title = group != null ? `Group ${group}` : "Without a group";
   // A healthy node shows its role instead of its state.
   const member = (node) => element("li", { class: "spread" },
     element("span", {}, node.address, node.zone && muted(` ${node.zone}`)),
     node.state.severity === "normal" ? muted(node.role) : state(node));
-  return element("li", { class: color(cluster ? group : 0) },
+  return element("li", { class: color(group) },
     element("div", { class: "spread" },
       element("h3", { class: "swatch" }, title), group != null && muted(plural(slots(), "slot"))),
     group != null && [bar(rate / busiest), muted(`${count(rate)} requests/s`)],
@@ -90,13 +118,14 @@ function move({ count: slots, from, to, progress }) {
     `${bytes(progress.received_bytes)} of ${bytes(progress.expected_bytes)}`,
     `${bytes(progress.bytes_per_second)}/s`,
   ];
-  if (progress?.seconds_left) details.push(`${duration(progress.seconds_left)} left`);
+  if (progress?.seconds_left) details.push(`${seconds(progress.seconds_left)} left`);
   return element("li", { class: color(to) },
     element("p", { class: "spread" }, element("strong", {}, title), muted(details.join(" · "))),
     element("div", { role: "progressbar", "aria-label": title, "aria-valuenow": Math.round(share * 100) }, bar(share)));
 }
 
-function nodeTable(nodes) {
+function nodeTable(overview) {
+  const { nodes } = overview;
   const figure = (name, format) => (node) => format(node.figures[name]);
   return table(nodes, {
     "Node": (node) => node.address,
@@ -110,22 +139,21 @@ function nodeTable(nodes) {
     "Hit ratio": figure("hit_ratio", percent),
     "p99": figure("p99_us", micros),
     "CPU": figure("cores", percent),
-    "Memory": ({ figures }) =>
-      [bytes(figures.memory_bytes), figures.limit_bytes && muted(` of ${bytes(figures.limit_bytes)}`)],
+    "Memory": (node) => memory(node.figures),
     "Records": (node) => count(node.facts?.records),
     "Clients": (node) => count(node.facts?.connections),
-    "Lag": figure("lag_us", micros),
-    "Uptime": (node) => duration(node.facts?.uptime_seconds),
+    ...(hasReplication(overview) && { "Lag": figure("lag_us", micros) }),
+    "Uptime": (node) => seconds(node.facts?.uptime_seconds),
     "Version": (node) => node.facts?.version ?? UNKNOWN,
   });
 }
 
-function hotTable(title, rows, nodes) {
+function hotTable(title, rows, { cluster, nodes }) {
   if (!rows) return muted("Hidden, because clients may not list keys (-X, -W or --disable-admin).");
   if (rows.length === 0) return muted("None stands out.");
   const group = (row) => nodes.find((node) => node.address === row.node)?.group ?? 0;
   return table(rows, {
-    [title]: (row) => [row.name, bar(row.requests_per_second / rows[0].requests_per_second, color(group(row)))],
-    "Node": (row) => row.node,
+    [title]: (row) => [keyElement(row.name), bar(row.requests_per_second / rows[0].requests_per_second, color(group(row)))],
+    ...(cluster && rows[0].node && { "Node": (row) => row.node }),
   }, { "Requests/s": (row) => count(row.requests_per_second) });
 }

@@ -2,11 +2,12 @@
 
 import { latestTime, showCharts } from "./charts.js";
 import { showCluster } from "./cluster.js";
-import { clock, element, plural, show } from "./render.js";
+import { refreshMemory } from "./memory.js";
+import { clock, element, get, show, withCommands } from "./render.js";
+import { plural } from "./units.js";
 
 /** Pauses between two requests, in milliseconds. Most responses are 304 Not Modified. */
 const [PAUSE, PAUSE_WHILE_HIDDEN, PAUSE_AFTER_ERROR] = [200, 3000, 1000];
-const TIMEOUT = 4000;
 /** The charts are reloaded this often, because a node may report its history late. */
 const RELOAD_CHARTS_EVERY = 30000;
 /** With fewer samples than this, the page opens with the last 5 minutes. */
@@ -26,12 +27,8 @@ async function refresh() {
   const wanted = selection();
   const reloads = wanted !== loaded.selection || Date.now() - loaded.at > RELOAD_CHARTS_EVERY;
   const after = reloads ? 0 : latestTime();
-  // fetch refuses a relative URL if the address of the page contains a password.
-  const url = new URL(`api/overview?${wanted}&after=${after}`, location.origin + location.pathname);
-  const headers = reloads ? {} : { "If-None-Match": tag };
-  const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT) });
+  const response = await get(`api/overview?${wanted}&after=${after}`, reloads ? {} : { "If-None-Match": tag });
   if (response.status === 304) return;
-  if (!response.ok) throw new Error((await response.text()).trim());
   const overview = await response.json();
   const isNewCluster = !shown && overview.charts.times.length < HOUR_SAMPLES_MIN;
   if (isNewCluster && !location.hash.includes("period=")) period.value = "minutes";
@@ -50,7 +47,7 @@ function showOverview(overview, after) {
   const news = events.filter((event) => event.millis > shown?.events[0]?.millis);
   if (news.length > 0) show("announcement", news.reverse().map((event) => event.notice.text).join(" "));
   shown = overview;
-  document.body.className = "";
+  document.body.className = cluster ? "" : "single";
   show("source", cluster && `Cluster ${cluster.id} · epoch ${cluster.epoch} · seen from `, this_node);
   showHealth(headline(verdict, problems), problems, verdict);
   show("events", events.map((event) => eventLine(event, overview.time)));
@@ -71,7 +68,7 @@ function showHealth(summary, problems, verdict) {
   show("verdict", verdict && [element("strong", {}, verdict.summary), ` ${verdict.risk}`]);
   document.title = `${summary} · Ringcache`;
   show("health", element("span", { class: `badge ${severity}` }, summary));
-  show("problems", problems.map(({ severity, text }) => element("li", { class: severity }, text)));
+  show("problems", problems.map(({ severity, text }) => element("li", { class: `notice ${severity}` }, withCommands(text))));
 }
 
 function eventLine({ millis, notice }, now) {
@@ -94,7 +91,7 @@ function showNodeChoices(nodes) {
 function showFailure(error) {
   const age = shown ? ` The page shows the state of ${clock(shown.time)}.` : "";
   const advice = shown?.cluster ? " Any other node with --http shows the same cluster." : "";
-  const text = `This node does not answer (${error.message}).${age}${advice}`;
+  const text = `This node does not answer (${error.message}).${age} Run \`ringctl status\` on its machine.${advice}`;
   showHealth("No connection", [{ severity: "critical", text }]);
   document.body.classList.add("stale");
   loaded.at = 0;
@@ -104,6 +101,7 @@ async function poll() {
   try {
     if (!isPaused()) await refresh();
     if (selection() !== loaded.selection) await refresh();
+    if (!isPaused()) refreshMemory();
     setTimeout(poll, document.hidden ? PAUSE_WHILE_HIDDEN : PAUSE);
   } catch (error) {
     showFailure(error);

@@ -1,7 +1,18 @@
-// Creates and updates elements, and formats numbers. Keys come from clients, so no text is ever
+// Requests data, and creates and updates elements. Keys come from clients, so no text is ever
 // parsed as HTML.
+// @ts-nocheck: this file has no types, but files that have them import it.
 
 const SVG_TAGS = new Set(["svg", "g", "path", "line", "rect", "text", "title"]);
+const TIMEOUT = 4000;
+
+/** Requests a path of the node. Throws unless the response is a success or 304 Not Modified. */
+export async function get(path, headers = {}) {
+  // fetch refuses a relative URL if the address of the page contains a password.
+  const url = new URL(path, location.origin + location.pathname);
+  const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT) });
+  if (!response.ok && response.status !== 304) throw new Error((await response.text()).trim());
+  return response;
+}
 
 /** Creates an element. Children may be nested in arrays; null and false are left out. */
 export function element(tag, attributes, ...children) {
@@ -48,6 +59,9 @@ function update(old, wanted) {
 
 export const muted = (...children) => element("span", { class: "muted" }, children);
 
+/** Marks up the parts of a sentence that are in backticks. */
+export const withCommands = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? element("code", {}, part) : part));
+
 /** A decorative horizontal bar for a number that is also shown as text. `share` is 0 to 1. */
 export function bar(share, color = "") {
   const filled = element("rect", { width: `${Math.round((share || 0) * 100)}%`, height: "100%" });
@@ -60,33 +74,15 @@ export function table(rows, texts, numbers) {
   const align = (title) => (title in numbers ? "numeric" : "");
   const head = columns.map(([title]) => element("th", { scope: "col", class: `muted ${align(title)}` }, title));
   const cells = (row) => columns.map(([title, cell], at) =>
-    at === 0 ? element("th", { scope: "row" }, cell(row)) : element("td", { class: align(title) }, cell(row)));
+    at === 0
+      ? element("th", { scope: "row" }, cell(row))
+      : element("td", { "class": align(title), "data-title": title }, cell(row)));
   return element("table", {},
     element("thead", {}, element("tr", {}, head)),
     element("tbody", {}, rows.map((row) => element("tr", {}, cells(row)))));
 }
 
-export const UNKNOWN = "–";
-
-const scaled = (factor, units) => (value) => {
-  if (value == null) return UNKNOWN;
-  let unit = 0;
-  for (; value >= 999.5 && unit + 1 < units.length; unit++) value /= factor;
-  return value === 0 ? "0" : `${Number(value.toFixed(value < 100 ? 1 : 0))}${units[unit]}`;
-};
-
-export const count = scaled(1000, ["", " k", " M", " G"]);
-export const bytes = scaled(1024, [" B", " KiB", " MiB", " GiB", " TiB"]);
-export const micros = scaled(1000, [" µs", " ms", " s"]);
-export const percent = (ratio) => (ratio == null ? UNKNOWN : `${Number((ratio * 100).toFixed(1))} %`);
-export const plural = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 export const sum = (numbers) => numbers.reduce((total, number) => total + (number ?? 0), 0);
 
 /** The local time of day of a Unix time in seconds. */
 export const clock = (time) => new Date(time * 1000).toTimeString().slice(0, 8);
-
-export function duration(seconds) {
-  if (seconds == null) return UNKNOWN;
-  const [size, unit] = [[86400, "days"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
-  return `${Math.floor(seconds / size)} ${unit}`;
-}

@@ -41,6 +41,9 @@ pub fn page_file(path: &str) -> Option<(&'static str, &'static str)> {
         "/main.js" => (SCRIPT, include_str!("../page/main.js")),
         "/cluster.js" => (SCRIPT, include_str!("../page/cluster.js")),
         "/charts.js" => (SCRIPT, include_str!("../page/charts.js")),
+        "/memory.js" => (SCRIPT, include_str!("../page/memory.js")),
+        "/keys.js" => (SCRIPT, include_str!("../page/keys.js")),
+        "/units.js" => (SCRIPT, include_str!("../page/units.js")),
         "/render.js" => (SCRIPT, include_str!("../page/render.js")),
         _ => return None,
     })

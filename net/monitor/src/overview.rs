@@ -1,6 +1,7 @@
 //! The state of a whole cluster at one moment: everything that the page and `ringctl top` show.
 
 mod charts;
+mod hot;
 mod reports;
 #[cfg(test)]
 mod tests;
@@ -14,13 +15,14 @@ use serde_json::Value;
 use crate::events::{Event, Notice, Severity};
 use crate::history::Sample;
 use crate::layout::{ClusterLayout, MemberCondition, MemberLayout, ShownRole};
-use crate::report::{EVENTS_MAX, MonitorReport, NodeSummary, second};
+use crate::report::{EVENTS_MAX, MonitorReport, NodeSummary, advice_for, second};
 pub use charts::ChartQuery;
 pub(crate) use charts::Charts;
+use hot::HotPrefix;
+pub(crate) use hot::HotRow;
+pub use hot::{HOT_ROWS, REPORTED_PREFIXES};
 pub use reports::CollectedReports;
 
-/// Rows in the lists of hot keys and slots.
-pub const HOT_ROWS: usize = 8;
 /// Nodes learn of a change of the topology within this time of each other.
 const SAME_EVENT_MILLIS: u64 = 5000;
 
@@ -37,10 +39,15 @@ pub struct Overview {
     pub(crate) problems: Vec<Notice>,
     /// The last second of all nodes together.
     pub(crate) totals: BTreeMap<String, f64>,
+    /// The records of the answering nodes, without replicas and copies that a move has made.
+    #[serde(default)]
+    pub(crate) records: u64,
     /// By group, primaries first.
     pub(crate) nodes: Vec<NodeRow>,
     /// `None` if this node does not reveal keys.
     pub(crate) hot_keys: Option<Vec<HotRow>>,
+    /// `None` like `hot_keys`, and from older nodes.
+    pub(crate) hot_prefixes: Option<Vec<HotPrefix>>,
     pub(crate) hot_slots: Vec<HotRow>,
     /// The newest first.
     pub(crate) events: Vec<Event>,
@@ -74,13 +81,6 @@ pub(crate) struct NodeRow {
     /// `None` if the node does not answer. `figures` is then empty.
     pub facts: Option<NodeSummary>,
     pub figures: BTreeMap<String, f64>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct HotRow {
-    pub name: String,
-    pub node: String,
-    pub requests_per_second: u64,
 }
 
 impl Overview {
@@ -125,8 +125,10 @@ impl CollectedReports {
             this_node: this_node.to_owned(),
             problems: self.problems(verdict.as_ref(), &nodes),
             totals: charts::figures(&totals),
+            records: self.records(cluster.as_ref(), &nodes),
             hot_keys: shows_keys
                 .then(|| self.hottest(|report| report.hot.keys.clone().unwrap_or_default())),
+            hot_prefixes: shows_keys.then(|| self.hottest_prefixes()),
             hot_slots: self.hottest(|report| report.hot.slots.clone()),
             events: self.events(own),
             charts: self.charts(query),
@@ -200,7 +202,9 @@ impl CollectedReports {
                 (_, Some(reason)) => format!("is not ready: {reason}"),
                 _ => continue,
             };
-            problems.push(Severity::Warning.notice(format!("{} {what}.", row.address)));
+            let text =
+                format!("{} {what}. Advice: run `ringctl status` on that node.", row.address);
+            problems.push(Severity::Warning.notice(text));
         }
         // A failure often has the same effect on all nodes.
         let mut affected = BTreeMap::<(&str, Severity), Vec<&str>>::new();
@@ -209,27 +213,28 @@ impl CollectedReports {
                 affected.entry((&problem.text, problem.severity)).or_default().push(address);
             }
         }
-        problems.extend(affected.iter().map(|((text, severity), nodes)| match nodes[..] {
-            [node] => severity.notice(format!("{node} {text}")),
-            _ => severity.notice(format!("Each of {} nodes {text}", nodes.len())),
+        problems.extend(affected.iter().map(|((text, severity), nodes)| {
+            let subject = match nodes[..] {
+                [node] => node.to_owned(),
+                _ => format!("Each of {} nodes", nodes.len()),
+            };
+            severity.notice(format!("{subject} {text} Advice: {}.", advice_for(text)))
         }));
         problems.sort_by_key(|problem| Reverse(problem.severity));
         problems
     }
 
-    fn hottest(&self, of: fn(&MonitorReport) -> Vec<(String, u64)>) -> Vec<HotRow> {
-        let rows = self.answering().flat_map(|(node, report)| {
-            let row = |(name, requests_per_second)| HotRow {
-                name,
-                node: node.clone(),
-                requests_per_second,
-            };
-            of(report).into_iter().map(row)
+    fn records(&self, cluster: Option<&ClusterLayout>, nodes: &[NodeRow]) -> u64 {
+        let originals = nodes.iter().filter_map(|row| {
+            let all = row.facts.as_ref()?.records;
+            let Some(cluster) = cluster else { return Some(all as f64) };
+            let slots = cluster.slots_of(row.group);
+            // The reports differ in age, so all slots are counted by this node's topology.
+            let per_slot = self.0.get(&row.address)?.report.records_per_slot;
+            let owned = per_slot.map_or(all as f64, |records| records * f64::from(slots));
+            (row.role == ShownRole::Primary && slots > 0).then_some(owned.min(all as f64))
         });
-        let mut rows: Vec<HotRow> = rows.collect();
-        rows.sort_by_key(|row| Reverse(row.requests_per_second));
-        rows.truncate(HOT_ROWS);
-        rows
+        originals.sum::<f64>().round() as u64
     }
 
     fn events(&self, own: Option<&MonitorReport>) -> Vec<Event> {

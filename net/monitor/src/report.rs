@@ -56,12 +56,14 @@ pub struct NodeSummary {
     pub unready: Option<String>,
 }
 
-/// The keys and slots with the most requests, each with its requests per second.
+/// The keys, prefixes and slots with the most requests, each with its requests per second.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HotSpots {
     /// Keys as printable text. `None` if the node does not reveal keys.
     pub keys: Option<Vec<(String, u64)>>,
+    /// Prefixes as printable text. Empty if the node does not reveal keys.
+    pub prefixes: Vec<(String, u64)>,
     /// The numbers of slots.
     pub slots: Vec<(String, u64)>,
 }
@@ -81,9 +83,12 @@ pub struct MonitorReport {
     pub(crate) cluster_events: VecDeque<Event>,
     /// Current problems. Their texts have the same form as those of `own_events`.
     pub(crate) problems: Vec<Notice>,
+    /// The average of the slots that the node serves. `None` if it serves none, and from older
+    /// nodes.
+    pub(crate) records_per_slot: Option<f64>,
     /// The moves in the cluster, for nodes that do not know their progress.
     pub moves: Vec<SlotMove>,
-    /// Its hottest keys and slots.
+    /// Its hottest keys, prefixes and slots.
     pub hot: HotSpots,
 }
 
@@ -106,39 +111,61 @@ struct Symptom {
     /// An episode ends when the counter has not grown for this number of seconds.
     quiet_seconds: u32,
     text: &'static str,
+    /// What an operator can do about a problem. It names a command.
+    advice: &'static str,
 }
 
 impl Symptom {
-    const fn problem(count: fn(&NodeReading) -> u64, text: &'static str) -> Self {
-        Self { count, severity: Severity::Warning, quiet_seconds: 10, text }
+    const fn problem(
+        count: fn(&NodeReading) -> u64,
+        text: &'static str,
+        advice: &'static str,
+    ) -> Self {
+        Self { count, severity: Severity::Warning, quiet_seconds: 10, text, advice }
     }
 
     const fn news(count: fn(&NodeReading) -> u64, quiet_seconds: u32, text: &'static str) -> Self {
-        Self { count, severity: Severity::Normal, quiet_seconds, text }
+        Self { count, severity: Severity::Normal, quiet_seconds, text, advice: "" }
     }
+}
+
+/// The advice for a problem in a report. It is not part of the report, so that the problems of
+/// older nodes get it too.
+pub(crate) fn advice_for(problem: &str) -> &'static str {
+    let known = SYMPTOMS.iter().find(|symptom| symptom.text == problem);
+    known.map_or("run `ringctl status` on that node", |symptom| symptom.advice)
 }
 
 const SYMPTOMS: [Symptom; 8] = [
     Symptom::problem(
         |node| node.writes_refused,
         "refused writes, because it lacks replicas or is not the primary.",
+        "`ringctl status` on that node shows its role and its replicas",
     ),
-    Symptom::problem(|node| node.store_no_memory, "refused writes, because its memory is full."),
+    Symptom::problem(
+        |node| node.store_no_memory,
+        "refused writes, because its memory is full.",
+        "`ringctl memory` shows what fills it, and whether a larger -m would help",
+    ),
     Symptom::problem(
         |node| node.writes_in_doubt,
         "had writes that its replicas did not confirm in time.",
+        "`ringctl status` on that node shows the lag of each replica",
     ),
     Symptom::problem(
         |node| node.forward_errors,
         "returned errors, because the node with the key did not answer.",
+        "`ringctl cluster status` shows the nodes that do not answer",
     ),
     Symptom::problem(
         |node| node.rejected_connections,
         "refused clients, because it has reached the limit of -c.",
+        "close idle clients, or restart it with a larger `ringcached -c`",
     ),
     Symptom::problem(
         |node| node.damaged_records,
         "found corrupted records. Its memory may be faulty.",
+        "look for memory errors with `journalctl -k` on its machine",
     ),
     Symptom::news(|node| node.evictions, 600, "is full and began to evict records."),
     Symptom::news(|node| node.flushes, 10, "received flush_all, which deletes all records."),
@@ -226,6 +253,11 @@ impl NodeRecorder {
         self.layout = Some(layout);
     }
 
+    /// Records the average number of records in the slots that the node serves.
+    pub fn record_density(&mut self, records_per_slot: Option<f64>) {
+        self.recorded.records_per_slot = records_per_slot;
+    }
+
     /// Reports the present state, and the samples and events of the last `seconds`.
     pub fn report(&self, seconds: u32, millis: u64) -> MonitorReport {
         // Counted from the last reading, so that late samples are not skipped.
@@ -240,6 +272,7 @@ impl NodeRecorder {
         MonitorReport {
             millis,
             facts: self.last.facts.clone(),
+            records_per_slot: self.recorded.records_per_slot,
             history: self.recorded.history.after(since),
             own_events: recent(&self.recorded.own_events),
             cluster_events: recent(&self.recorded.cluster_events),

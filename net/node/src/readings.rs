@@ -1,7 +1,7 @@
 //! Reads the counters of a node and the topology of its cluster, for `net/monitor`. No worker is
 //! involved.
 
-use ringcache_cluster::verdict::{ClusterHealth, ClusterVerdict};
+use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ClusterVerdict};
 use ringcache_cluster::{ClusterNode, GroupId, Handover, Member, Time, Topology, Transfer};
 use ringcache_monitor::events::Severity;
 use ringcache_monitor::latency::LatencySums;
@@ -119,7 +119,7 @@ pub fn show_verdict(verdict: &ClusterVerdict) -> ShownVerdict {
     // The main problem stays first when they are sorted by severity.
     let problems = verdict.problems.iter().map(|problem| {
         let is_main = verdict.main_problem() == Some(problem);
-        (severity(if is_main { verdict.health } else { problem.health }), problem.sentences())
+        (severity(if is_main { verdict.health } else { problem.health }), with_command(problem))
     });
     ShownVerdict {
         health: verdict.health.name().to_owned(),
@@ -128,6 +128,20 @@ pub fn show_verdict(verdict: &ClusterVerdict) -> ShownVerdict {
         risk: verdict.risk(),
         problems: problems.collect(),
     }
+}
+
+/// The sentences of a problem. If its advice names no command, a third sentence does.
+fn with_command(problem: &ClusterProblem) -> String {
+    let command = match problem.health {
+        _ if problem.advice.contains('`') => return problem.sentences(),
+        ClusterHealth::Healthy | ClusterHealth::Exposed => {
+            "Check the result with `ringctl cluster status`."
+        }
+        ClusterHealth::Degraded | ClusterHealth::Failing => {
+            "`ringctl cluster wait` returns when the cluster has recovered."
+        }
+    };
+    format!("{} {command}", problem.sentences())
 }
 
 fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {

@@ -104,7 +104,10 @@ fn charts_survive_wrong_clocks_late_reports_and_failures() {
     reports.add("b", Err("timeout".to_owned()), START + 3000);
     assert_eq!(reads(&reports), [200.0, 200.0, 100.0].map(Some));
     let overview = reports.overview("a", Some(cluster()), None, &ChartQuery::default());
-    assert_eq!(texts(&overview.problems), ["b sends no figures: timeout."]);
+    assert_eq!(
+        texts(&overview.problems),
+        ["b sends no figures: timeout. Advice: run `ringctl status` on that node."]
+    );
     assert_eq!(overview.events.len(), 2, "each node has started once");
 }
 
@@ -124,6 +127,63 @@ fn a_new_node_shows_what_only_others_know() {
         .lines(100)
         .join("\n");
     assert!(text.contains("Failover: b") && text.contains("10 %, 50 B/s, 18 s left"), "{text}");
+}
+
+#[test]
+fn records_count_once_during_a_move() {
+    let records = |layout, [source, target]: [(u64, Option<f64>); 2]| {
+        let mut reports = CollectedReports::default();
+        for (address, (records, records_per_slot)) in [("a", source), ("b", source), ("c", target)]
+        {
+            let facts = NodeSummary { records, ..NodeSummary::default() };
+            let report = MonitorReport { facts, records_per_slot, ..MonitorReport::default() };
+            reports.add(address, Ok(report), START);
+        }
+        reports.overview("a", Some(layout), None, &ChartQuery::default()).records
+    };
+    let mut moved = cluster();
+    moved.ranges[0].group = Some(1);
+    for layout in [moving(None), moved] {
+        assert_eq!(records(layout, [(81_920, Some(10.0)), (82_920, Some(10.0))]), 163_840);
+    }
+    assert_eq!(records(cluster(), [(5, None), (7, None)]), 12, "older nodes");
+}
+
+#[test]
+fn prefixes_are_summed_over_the_nodes_unless_keys_are_hidden() {
+    let mut reports = CollectedReports::default();
+    for (address, keys, own) in [("a", Some(vec![]), "x:"), ("c", None, "y:")] {
+        let mut report = MonitorReport::default();
+        report.hot.keys = keys;
+        report.hot.prefixes = vec![(own.to_owned(), 5), ("user:".to_owned(), 3)];
+        reports.add(address, Ok(report), START);
+    }
+    let seen_by = |node| reports.overview(node, None, None, &ChartQuery::default()).hot_prefixes;
+    let rows = seen_by("a").expect("it shows keys");
+    let rows: Vec<_> = rows.iter().map(|row| (&*row.name, row.requests_per_second)).collect();
+    assert_eq!(rows, [("user:", 6), ("x:", 5), ("y:", 5)]);
+    assert!(seen_by("c").is_none());
+}
+
+#[test]
+fn each_problem_of_a_node_names_a_command() {
+    let mut recorder = NodeRecorder::new(NodeReading::default(), START);
+    let reading = NodeReading {
+        writes_refused: 1,
+        writes_in_doubt: 1,
+        store_no_memory: 1,
+        forward_errors: 1,
+        rejected_connections: 1,
+        damaged_records: 1,
+        facts: NodeSummary { unready: Some("it stops".to_owned()), ..NodeSummary::default() },
+        ..NodeReading::default()
+    };
+    recorder.record(reading, START + 1000);
+    let mut reports = CollectedReports::default();
+    reports.add("a", Ok(recorder.report(9, START + 1000)), START + 1000);
+    let problems = reports.overview("a", None, None, &ChartQuery::default()).problems;
+    let commands = texts(&problems).into_iter().filter(|text| text.matches('`').count() == 2);
+    assert_eq!((commands.count(), problems.len()), (7, 7), "{problems:?}");
 }
 
 #[test]

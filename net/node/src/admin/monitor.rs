@@ -10,6 +10,8 @@
 //! somebody watches. With `--http` it otherwise does so every 3 seconds, so that it has the
 //! history of a node that fails. Workers use none of these locks.
 
+mod density;
+
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::Ordering;
@@ -19,16 +21,20 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ringcache_monitor::admin::{AdminRequest, HotRanking};
 use ringcache_monitor::layout::ClusterLayout;
-use ringcache_monitor::overview::{ChartQuery, CollectedReports, HOT_ROWS, Overview};
+use ringcache_monitor::overview::{
+    ChartQuery, CollectedReports, HOT_ROWS, Overview, REPORTED_PREFIXES,
+};
 use ringcache_monitor::report::{HotSpots, MonitorReport, NodeRecorder};
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
+use ringcache_worker::tasks::TaskSender;
 
 use super::NICE;
 use super::members::{MemberConnection, MemberDialler};
 use crate::cluster::Cluster;
 use crate::health::{NodeHealth, ReadinessScope};
 use crate::{machine, readings, threads};
+use density::RecordDensity;
 
 /// How often a node of a cluster checks for a new topology.
 const TOPOLOGY_EVERY_MILLIS: u64 = 100;
@@ -148,14 +154,15 @@ impl Monitor {
     }
 
     /// Starts the thread that records the history. It ends when the node stops.
-    pub fn start(self: Arc<Self>) -> io::Result<()> {
-        threads::spawn("monitor", move || self.record()).map(drop)
+    pub fn start(self: Arc<Self>, tasks: TaskSender) -> io::Result<()> {
+        threads::spawn("monitor", move || self.record(&tasks)).map(drop)
     }
 
-    fn record(self: &Arc<Self>) {
+    fn record(self: &Arc<Self>, tasks: &TaskSender) {
         sys::set_nice(NICE);
         let every = if self.cluster.is_some() { TOPOLOGY_EVERY_MILLIS } else { 1000 };
         let (mut second, mut routes_version) = (self.millis() / 1000, 0);
+        let (mut density, mut has_moves) = (RecordDensity::default(), false);
         while !self.shared.stopping.load(Ordering::Relaxed) {
             thread::sleep(self.until_multiple_of(every));
             if let Some((version, _)) = self
@@ -164,7 +171,14 @@ impl Monitor {
                 .and_then(|cluster| cluster.routing.newer_routes(routes_version))
             {
                 routes_version = version;
-                self.record_topology();
+                if let Some(layout) = self.layout() {
+                    has_moves = !layout.moves.is_empty();
+                    self.record_topology(layout);
+                }
+            }
+            if let Some(routes) = self.shared.routing.as_ref().map(|routing| routing.routes()) {
+                let per_slot = density.update(&self.shared.engine, tasks, routes, has_moves);
+                self.lock().recorder.record_density(per_slot);
             }
             let millis = self.millis();
             if std::mem::replace(&mut second, millis / 1000) != second {
@@ -181,8 +195,7 @@ impl Monitor {
         }
     }
 
-    fn record_topology(&self) {
-        let Some(layout) = self.layout() else { return };
+    fn record_topology(&self, layout: ClusterLayout) {
         let others =
             layout.members.iter().filter(|member| member.is_up && member.address != self.name());
         let mut state = self.lock();
@@ -246,7 +259,7 @@ impl Monitor {
     }
 
     /// Returns this node's report about the last `seconds`. With `hot`, it includes the hottest
-    /// keys and slots.
+    /// keys, prefixes and slots.
     pub(super) fn report(&self, seconds: u32, hot: bool) -> MonitorReport {
         let mut report = self.lock().recorder.report(seconds, self.millis());
         report.moves = self.layout().map(|layout| layout.moves).unwrap_or_default();
@@ -260,15 +273,16 @@ impl Monitor {
         let (ranked_in, spots) = &mut *self.hot.lock().unwrap_or_else(PoisonError::into_inner);
         let period = self.millis() / HOT_EVERY_MILLIS;
         if std::mem::replace(ranked_in, period) != period {
-            let hottest = self.shared.traffic.hottest(HOT_ROWS);
-            let rates = |ranking: HotRanking| {
-                let entries = ranking.by_requests.into_iter();
+            let hottest = self.shared.traffic.hottest(REPORTED_PREFIXES);
+            let rates = |ranking: HotRanking, rows| {
+                let entries = ranking.by_requests.into_iter().take(rows);
                 entries.map(|entry| (entry.name, entry.requests_per_second.ceil() as u64)).collect()
             };
             let shows_keys = self.options.shows_keys;
             *spots = HotSpots {
-                keys: shows_keys.then(|| rates(hottest.keys)),
-                slots: rates(hottest.slots),
+                keys: shows_keys.then(|| rates(hottest.keys, HOT_ROWS)),
+                prefixes: rates(hottest.prefixes, if shows_keys { REPORTED_PREFIXES } else { 0 }),
+                slots: rates(hottest.slots, HOT_ROWS),
             };
         }
         spots.clone()

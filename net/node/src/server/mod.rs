@@ -279,7 +279,7 @@ fn run(
     scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
     watchdog::start(node, wakers)?;
     Arc::clone(&admin.monitor)
-        .start()
+        .start(admin.tasks.clone())
         .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
     if let Some((sockets, access)) = http {
         http::start(sockets, http_site(node, access, &admin))?;
