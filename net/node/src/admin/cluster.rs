@@ -13,6 +13,7 @@ use ringcache_cluster::{
     NodeId, Observations, SettingsRequest, Topology, settings, status, timing,
 };
 use ringcache_engine::KeyHash;
+use ringcache_monitor::key_text::unescape;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::{LinkInfo, Replication};
 use serde_json::{Value, json};
@@ -72,9 +73,9 @@ fn lags(context: ClusterContext<'_>) -> (BTreeMap<NodeId, u64>, Option<u64>) {
     (replicas, is_replica.then(|| replication.sources.lag().as_millis() as u64))
 }
 
-/// Describes which node serves a key.
+/// Describes which node serves a key, which may be escaped.
 pub(super) fn explain(context: ClusterContext<'_>, key: &str) -> Result<Value, AdminError> {
-    let slot = KeyHash::of(key.as_bytes()).slot().0;
+    let slot = KeyHash::of(&unescape(key)).slot().0;
     let mut result = context.cluster.call(move |node, now| status::explain(node, slot, now))?;
     result["key"] = key.into();
     Ok(result)

@@ -17,6 +17,7 @@
 //! - `status`: the result of `status`.
 //! - `keys`, `miss`: the commands `keys` and `explain-miss`.
 //! - `memory`: the command `memory`.
+//! - `node_names`: which node an operator means by a name.
 //! - `cluster`: the commands of `ringctl cluster`.
 //! - `replication`: the replication commands; `local_node` is this node's side of a comparison.
 //!
@@ -33,6 +34,7 @@ pub mod members;
 pub mod memory;
 mod miss;
 pub mod monitor;
+mod node_names;
 pub mod remote;
 pub mod replication;
 pub mod socket_path;

@@ -24,6 +24,7 @@ use ringcache_worker::tasks::Stopped;
 use serde_json::{Value, json};
 
 use super::local_node::LocalNode;
+use super::node_names::{self, NamedNode};
 use super::{AdminError, ProgressSink};
 use crate::config::replication::is_address;
 use crate::peer::PeerStream;
@@ -81,6 +82,19 @@ impl ReplicationCommands {
             }
         }
         state
+    }
+
+    /// The address of the one node that this node follows and that has this name. That address is
+    /// the one that its certificate and `--link-via` know.
+    fn followed_address(&self, name: &str) -> Option<String> {
+        let sources = self.local.replication.sources.all();
+        let addresses = sources.iter().map(|source| &*source.state.address);
+        let nodes: Vec<_> =
+            addresses.map(|address| NamedNode { address, client_port: None }).collect();
+        match node_names::matches(name, &nodes)[..] {
+            [address] => Some(address.to_owned()),
+            _ => None,
+        }
     }
 
     /// Checks whether this node can follow the one at `address`, before anything changes.
@@ -225,6 +239,9 @@ impl ReplicationCommands {
     /// Errors: the address is invalid; no node answers there, or it cannot be replicated; this
     /// node's records would be lost without a replacement.
     pub fn replicate(&self, of: &str) -> Result<Value, AdminError> {
+        // A complete address is kept as it is, because it is looked up again for each link.
+        let completed = if is_address(of) { None } else { self.followed_address(of) };
+        let of = completed.as_deref().unwrap_or(of);
         self.check_primary(of)?;
         let replication = &self.local.replication;
         let former = replication.role();
@@ -257,6 +274,8 @@ impl ReplicationCommands {
                 --with HOST:PORT";
             AdminError(reason.to_owned())
         };
+        let followed = with.and_then(|name| self.followed_address(name));
+        let with = followed.as_deref().or(with);
         with.map_or(Ok(()), check_address)?;
         let address = with
             .map(str::to_owned)

@@ -9,13 +9,14 @@ use ringcache_cluster::limits::SLOTS;
 use ringcache_cluster::move_plan::{MovePlan, bytes_of};
 use ringcache_cluster::verdict::ClusterVerdict;
 use ringcache_cluster::{
-    GroupId, Member, NodeId, Observations, PlacementCommand, PlacementError, SlotRange, Topology,
-    Transfer, host, settings,
+    GroupId, NodeId, Observations, PlacementCommand, PlacementError, SlotRange, Topology, Transfer,
+    settings,
 };
 use ringcache_monitor::admin::{MoveOptions, ProgressLine};
 use serde_json::Value;
 
 use super::{ClusterContext, POLL_INTERVAL, change, show, snapshot};
+use crate::admin::node_names::{self, NamedNode};
 use crate::admin::{AdminError, ProgressSink};
 use crate::cluster::Cluster;
 
@@ -186,18 +187,22 @@ fn ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, AdminError> {
     Ok(ranges)
 }
 
-/// Finds a node by its host with either of its ports, or by its host alone if that is unique.
+/// Finds a node by any name of its host: with either of its ports, or alone if that is unique.
 fn find_node(topology: &Topology, name: &str) -> Result<NodeId, AdminError> {
-    let is_named = |node: &&Member| {
-        let host = host(&node.address);
-        [&*node.address, host, &format!("{host}:{}", node.client_port)].contains(&name)
-    };
+    let nodes = topology.nodes.iter();
+    let named: Vec<_> = nodes
+        .clone()
+        .map(|node| NamedNode { address: &node.address, client_port: Some(node.client_port) })
+        .collect();
+    let found = node_names::matches(name, &named);
     // A restarted node comes after its predecessor.
-    let mut named = topology.nodes.iter().rev().filter(is_named);
-    let unique = named.next().filter(|first| named.all(|other| other.address == first.address));
-    unique.map(|node| node.id).ok_or_else(|| {
-        let all: Vec<&str> = topology.nodes.iter().map(|node| &*node.address).collect();
-        AdminError(format!("{name} does not name one node; the nodes are {}", all.join(", ")))
+    nodes.rev().find(|node| found == [&*node.address]).map(|node| node.id).ok_or_else(|| {
+        let all: Vec<&str> = named.iter().map(|node| node.address).collect();
+        let hint = match found.len() {
+            0 => format!("the nodes are {}", all.join(", ")),
+            _ => format!("it fits {}", found.join(", ")),
+        };
+        AdminError(format!("{name} does not name one node; {hint}"))
     })
 }
 
