@@ -91,6 +91,8 @@ mod scrubbing;
 mod shutdown;
 /// Flags, exit codes, pid file, port file, socket mode.
 mod startup;
+/// What `ringctl` shows on a terminal, and the forms of keys and names that it accepts.
+mod terminal;
 /// The classic text commands.
 mod text;
 /// Encrypted connections.

@@ -4,6 +4,7 @@ use console::{Alignment, Style, measure_text_width, pad_str, style, truncate_str
 use ringcache_engine::limits::SLOTS;
 
 use crate::events::{Notice, Severity};
+use crate::key_text::printable;
 use crate::layout::{ClusterLayout, SlotMove};
 use crate::overview::{HotRow, NodeRow, Overview};
 use crate::units::{self, bytes, count, micros, percent};
@@ -53,6 +54,11 @@ impl Overview {
         ];
         let shown: Vec<_> = sections.into_iter().filter(|lines| !lines.is_empty()).collect();
         shown.join(&String::new()).iter().map(|line| fit(line.trim_end(), width)).collect()
+    }
+
+    /// Replaces each hot key with the result of `spell`, which receives its escaped form.
+    pub fn respell_keys(&mut self, spell: impl Fn(&str) -> String) {
+        self.hot_keys.iter_mut().flatten().for_each(|row| row.name = spell(&row.name));
     }
 
     fn summary(&self) -> Vec<String> {
@@ -248,9 +254,4 @@ fn colored(notice: &Notice) -> String {
         Severity::Critical => Style::new().red().bold(),
     };
     style.apply_to(printable(&notice.text)).to_string()
-}
-
-/// Keys come from clients, who must not control the operator's terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
 }

@@ -5,6 +5,11 @@ pub fn count(value: f64) -> String {
     scaled(value, 1000.0, &["", " k", " M", " G"])
 }
 
+/// A count with a noun whose plural ends in s, such as `1 record` or `12.3 k records`.
+pub fn counted(value: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(value as f64), if value == 1 { "" } else { "s" })
+}
+
 /// A size in binary units, such as `1.5 MiB`.
 pub fn bytes(value: f64) -> String {
     scaled(value, 1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"])
@@ -28,6 +33,11 @@ pub fn seconds(value: u64) -> String {
         7200..172_800 => format!("{} h", value / 3600),
         _ => format!("{} days", value / 86_400),
     }
+}
+
+/// A duration of any length that is given in seconds, such as `1.2 ms` or `3 min`.
+pub fn duration(value: f64) -> String {
+    if value < 120.0 { micros(value * 1e6) } else { seconds(value as u64) }
 }
 
 /// A number of slots.

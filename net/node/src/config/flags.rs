@@ -134,8 +134,8 @@ fn address_flags() -> [Arg; 7] {
             "udp-port",
             'U',
             "num",
-            "UDP port; -1 lets the kernel choose; without -p, also the TCP port; not with logins or \
-             required client certificates; with -Z only on notls: addresses (default: 0, off)",
+            "UDP port; -1 lets the kernel choose; without -p, also the TCP port; not with logins \
+             or required client certificates; with -Z only on notls: addresses (default: 0, off)",
         ),
         long_only(
             "udp-limit",
@@ -154,9 +154,9 @@ fn address_flags() -> [Arg; 7] {
             "listen",
             'l',
             "addr",
-            "list of host, host:port, [v6]:port or `*`; can be repeated. A prefix sets the protocol \
-             (proto[ascii]:, proto[binary]:, proto[negotiating]:) or, with -Z, the encryption \
-             (notls:, btls:, mtls:) of one address; tag[..]: is ignored (default: all)",
+            "list of host, host:port, [v6]:port or `*`; can be repeated. A prefix sets the \
+             protocol (proto[ascii]:, proto[binary]:, proto[negotiating]:) or, with -Z, the \
+             encryption (notls:, btls:, mtls:) of one address; tag[..]: is ignored (default: all)",
         ),
         with_value(
             "listen-backlog",

@@ -6,8 +6,8 @@ pub mod wait;
 use clap::Subcommand;
 use ringcache_monitor::admin::{AdminRequest, MoveOptions};
 
-use crate::Slots;
-pub use tables::{end_of_wait, printable, table};
+use crate::{Slots, keys};
+pub use tables::{end_of_wait, plan_with_summary_first, table};
 
 /// The commands about a whole cluster.
 #[derive(Subcommand)]
@@ -22,7 +22,8 @@ pub enum ClusterCommand {
     },
     /// Show which node serves a key
     Explain {
-        /// The key
+        /// The key; \xNN is any byte
+        #[arg(value_parser = keys::parser())]
         key: String,
     },
     /// Change a setting of the whole cluster
@@ -34,7 +35,7 @@ pub enum ClusterCommand {
     },
     /// Move a node's records and roles to others, so that it can be removed
     Drain {
-        /// HOST:PORT of the node; by default, the one that ringctl connects to
+        /// The node; by default, the one that ringctl connects to
         node: Option<String>,
         /// Keep the node after all
         #[arg(long, conflicts_with = "dry_run")]
@@ -47,7 +48,7 @@ pub enum ClusterCommand {
         /// Slots and ranges, such as 7,100-199
         #[arg(required = true, value_delimiter = ',', num_args = 1, action = clap::ArgAction::Set)]
         slots: Vec<Slots>,
-        /// HOST:PORT of the node
+        /// The node that receives them
         node: String,
         #[command(flatten)]
         options: MoveOptions,
@@ -74,7 +75,9 @@ impl ClusterCommand {
         let pairs = |slots: &[Slots]| slots.iter().map(|range| (range.0, range.1)).collect();
         match self {
             ClusterCommand::Status | ClusterCommand::Wait { .. } => AdminRequest::ClusterStatus {},
-            ClusterCommand::Explain { key } => AdminRequest::ClusterExplain { key: key.clone() },
+            ClusterCommand::Explain { key } => {
+                AdminRequest::ClusterExplain { key: keys::without_escapes(key) }
+            }
             ClusterCommand::Set { name, value } => {
                 AdminRequest::ClusterSet { name: name.clone(), value: value.clone() }
             }

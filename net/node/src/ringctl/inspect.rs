@@ -7,10 +7,12 @@ use clap::{Subcommand, ValueEnum};
 use ringcache_monitor::admin::{
     AdminRequest, HotEntry, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
+use ringcache_monitor::key_text::printable;
 use ringcache_monitor::memory::MemoryReport;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::keys;
 use crate::memory::{self, MemoryArgs};
 
 /// The first line of a list of keys. The key comes last, because its width is unknown.
@@ -31,7 +33,7 @@ pub enum InspectCommand {
     /// List the keys of the node, or of its whole cluster, in no particular order
     Keys {
         /// Only keys that start with this text; \xNN is any byte
-        #[arg(long)]
+        #[arg(long, value_parser = keys::parser())]
         prefix: Option<String>,
         /// Stop after this many keys; 0 lists all
         #[arg(long, default_value_t = 100, value_name = "N")]
@@ -40,6 +42,7 @@ pub enum InspectCommand {
     /// Tell whether a key was evicted, has expired, was deleted or flushed, or was never seen
     ExplainMiss {
         /// The key; \xNN is any byte
+        #[arg(value_parser = keys::parser())]
         key: String,
     },
     /// Show what fills the memory of the node or its cluster, and whether more would help
@@ -120,7 +123,7 @@ fn hot_row(entry: &HotEntry, all: &HotReport) -> String {
         100.0 * entry.writes_per_second / entry.requests_per_second,
         rate(entry.bytes_per_second),
         100.0 * entry.bytes_per_second / all.bytes_per_second,
-        entry.name
+        keys::shown(&entry.name)
     )
 }
 
@@ -134,7 +137,7 @@ fn rate(number: f64) -> String {
 pub fn key_row(listed: &ListedKey) -> String {
     let ttl = listed.ttl_seconds.map_or("-".to_owned(), duration);
     let idle = duration(listed.idle_seconds);
-    format!("{:>10}  {ttl:>8}  {idle:>8}  {}\n", listed.value_bytes, listed.key)
+    format!("{:>10}  {ttl:>8}  {idle:>8}  {}\n", listed.value_bytes, keys::shown(&listed.key))
 }
 
 fn duration(seconds: u32) -> String {
@@ -197,9 +200,9 @@ fn explanation(answer: &MissExplanation) -> String {
             "was never seen, or its removal is not among the {remembered} that its shard remembers"
         ),
     };
-    let mut text = format!("{} {state}.\n", answer.key);
+    let mut text = format!("{} {state}.\n", keys::shown(&answer.key));
     if let Some(slot) = answer.slot {
-        let node = answer.node.as_deref().unwrap_or("this node");
+        let node = printable(answer.node.as_deref().unwrap_or("this node"));
         text += &format!("Its slot {slot} is served by {node}.\n");
         if matches!(answer.state, KeyState::NeverSeen | KeyState::Unknown { .. }) {
             text += "If the slot has moved or its node has failed, earlier events are unknown.\n";

@@ -1,10 +1,12 @@
 //! `ringctl`, the operator's command-line tool. It sends a command to a running node, shows the
 //! progress and prints the result.
 
+mod answer;
 mod cluster;
 mod completions;
 mod connection;
 mod inspect;
+mod keys;
 #[cfg(test)]
 mod manual_tests;
 mod memory;
@@ -13,27 +15,44 @@ mod remote;
 mod search;
 mod top;
 
-use std::io::ErrorKind;
+use std::fmt;
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
+use std::thread;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use ringcache_engine::limits::SLOTS;
 use ringcache_monitor::admin::AdminRequest;
+use ringcache_monitor::key_text::printable;
 use serde_json::Value;
 
+use answer::{Background, quoted};
 use cluster::ClusterCommand;
 use connection::{NodeConnection, RequestError};
 use inspect::InspectCommand;
 use printer::Printer;
 use remote::Remote;
 
-/// Controls a running ringcached. Exit codes: 0 success, 1 failure, 2 invalid usage, 3 two nodes
-/// differ, 4 the cluster is degraded, 5 the cluster is failing
+const NOTES: &str = "\
+On a terminal, results are short and meant for people. Scripts get all fields, with --json or as
+lines of a name and a value.
+
+In a key or prefix, `\\xNN` is any byte. Keys are printed in that form: on a terminal only spaces,
+backslashes and what is not visible text, otherwise also all bytes outside ASCII.
+
+A NODE is any host name or address of a node, with its client or replication port. The port can be
+left out if the host has one node.
+
+Exit codes: 0 success, 1 failure, 2 invalid usage, 3 two nodes differ (verify), 4 the cluster is
+degraded, 5 keys fail or the cluster is not formed (both from cluster status).";
+
+/// Shows and changes a running ringcached
 #[derive(Parser)]
-#[command(name = "ringctl", version, disable_help_subcommand = true)]
+#[command(name = "ringctl", version, after_help = NOTES)]
+#[command(next_help_heading = "Options of all commands")]
 struct Cli {
     /// The node's socket; by default the one that belongs to its port
     #[arg(long, value_name = "PATH", global = true)]
@@ -50,9 +69,19 @@ struct Cli {
     command: Command,
 }
 
+impl Cli {
+    /// The start of a command line that reaches the same node.
+    fn invocation(&self) -> String {
+        let port = self.port.map(|port| ("-p", port.to_string()));
+        let socket = self.socket.as_ref().map(|path| ("--socket", path.display().to_string()));
+        let flags = port.into_iter().chain(socket).chain(self.remote.flags());
+        flags.fold("ringctl".into(), |line, (flag, it)| format!("{line} {flag} {}", quoted(&it)))
+    }
+}
+
 #[derive(Subcommand)]
 enum Command {
-    /// Show role, records, memory, peers and their lag
+    /// Show health, role, records, memory, peers and their lag
     Status,
     /// Show the whole cluster live: nodes, moves, charts, hot keys and events
     Top(top::Top),
@@ -75,14 +104,14 @@ enum Command {
     },
     /// Make the node replicate a primary
     Replicate {
-        /// The primary's replication port
+        /// The primary's replication port; the host is enough for the present primary
         #[arg(value_name = "HOST:PORT")]
         of: String,
     },
     /// Compare the node with its primary or a replica while both are running; exit code 3 if they
     /// differ
     Verify {
-        /// The other node's replication port; by default the primary's
+        /// The other node's replication port, or the host of a peer; by default the primary
         #[arg(long, value_name = "HOST:PORT")]
         with: Option<String>,
     },
@@ -171,6 +200,9 @@ impl Command {
 
 /// Makes a path absolute, because the node has another working directory.
 fn absolute(path: &Path) -> Result<PathBuf, RequestError> {
+    if path.to_str().is_none() {
+        return Err(RequestError::Failed(format!("{}: a path must be UTF-8", path.display())));
+    }
     std::path::absolute(path)
         .map_err(|error| RequestError::Usage(format!("{}: {error}", path.display())))
 }
@@ -192,6 +224,15 @@ impl FromStr for Slots {
     }
 }
 
+impl fmt::Display for Slots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Slots(first, last) if first == last => write!(f, "{first}"),
+            Slots(first, last) => write!(f, "{first}-{last}"),
+        }
+    }
+}
+
 /// The port for clients that servers use by default.
 const DEFAULT_PORT: u16 = 11211;
 
@@ -202,37 +243,79 @@ const EXIT_DEGRADED: u8 = 4;
 const EXIT_FAILING: u8 = 5;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
-    if let Command::Completions { shell } = cli.command {
-        completions::print(shell, Cli::command());
-        return ExitCode::SUCCESS;
-    }
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return refuse_arguments(&error),
+    };
     let printer = Printer::new(cli.json);
-    if let Command::Top(top) = cli.command {
-        let ended = top.run(cli.json, move || connect(&cli));
-        return ended.map_or_else(|error| fail(&error, &printer), |()| ExitCode::SUCCESS);
-    }
-    if let Command::Cluster(ClusterCommand::Wait { timeout }) = cli.command {
-        let timeout = Duration::from_secs(timeout.into());
-        let status = cluster::wait::until_restart_is_safe(timeout, move || connect(&cli), &printer);
-        let ended = status.map(|status| printer.end_of_wait(&status));
-        return ended.map_or_else(|error| fail(&error, &printer), |()| ExitCode::SUCCESS);
-    }
-    match execute(&cli, &printer) {
-        Ok(result) => {
-            match &cli.command {
-                Command::Cluster(_) => printer.cluster(&result),
-                Command::Inspect(command) => printer.inspection(command, &result),
-                Command::Restore { .. } => printer.restore(result.clone()),
-                _ => printer.result(&result),
-            }
-            exit_code(&cli.command, &result)
-        }
+    match run(cli, &printer) {
+        Ok(code) => code,
         // A reader such as `head` may close the pipe early.
         Err(RequestError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
         Err(error) => fail(&error, &printer),
+    }
+}
+
+/// Prints the help, the version or an error of clap, which may quote an argument.
+fn refuse_arguments(error: &clap::Error) -> ExitCode {
+    if !error.use_stderr() {
+        error.exit();
+    }
+    let text: String = error.to_string().lines().map(|line| printable(line) + "\n").collect();
+    let _ = io::stderr().write_all(text.as_bytes());
+    ExitCode::from(EXIT_USAGE)
+}
+
+fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
+    match cli.command {
+        Command::Completions { shell } => completions::print(shell, Cli::command()),
+        Command::Top(top) => top.run(cli.json, move || connect(&cli))?,
+        Command::Cluster(ClusterCommand::Wait { timeout }) => {
+            let (timeout, connect) = (Duration::from_secs(timeout.into()), move || connect(&cli));
+            printer.end_of_wait(&cluster::wait::until_restart_is_safe(timeout, connect, printer)?);
+        }
+        Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
+        _ => {
+            let (result, background) = execute(&cli, &cli.command.request()?, printer)?;
+            print(&cli.command, &result, &background, printer)?;
+            return Ok(exit_code(&cli.command, &result));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(
+    command: &Command,
+    result: &Value,
+    background: &Background,
+    printer: &Printer,
+) -> Result<(), RequestError> {
+    let answer = printer.is_for_people().then(|| answer::describe(command, result, background));
+    match (answer.flatten(), command) {
+        (Some(answer), _) => printer.answer(&answer).map_err(RequestError::Output)?,
+        (None, Command::Cluster(_)) => printer.cluster(result),
+        (None, Command::Inspect(command)) => printer.inspection(command, result),
+        (None, Command::Restore { .. }) => printer.restore(result.clone()),
+        (None, _) => printer.result(result),
+    }
+    Ok(())
+}
+
+/// `watch` on a terminal. It polls, because a verdict needs more than the status that the node
+/// would send. Only the first attempt can fail, so it outlasts a restart of the node.
+fn watch(cli: &Cli, printer: &Printer) -> Result<(), RequestError> {
+    cli.command.request()?;
+    let mut latest = Ok(execute(cli, &AdminRequest::Status {}, printer)?);
+    loop {
+        match latest {
+            Ok((status, background)) => print(&cli.command, &status, &background, printer)?,
+            Err(error) => printer.error(&error),
+        }
+        printer.answer("\n").map_err(RequestError::Output)?;
+        thread::sleep(cli.command.pause());
+        latest = execute(cli, &AdminRequest::Status {}, printer);
     }
 }
 
@@ -262,9 +345,23 @@ fn fail(error: &RequestError, printer: &Printer) -> ExitCode {
     ExitCode::from(if matches!(error, RequestError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILED })
 }
 
-fn execute(cli: &Cli, printer: &Printer) -> Result<Value, RequestError> {
-    let request = cli.command.request()?;
-    connect(cli)?.execute(&request, printer)
+fn execute(
+    cli: &Cli,
+    request: &AdminRequest,
+    printer: &Printer,
+) -> Result<(Value, Background), RequestError> {
+    let (mut connection, mut background) = (connect(cli)?, Background::new(cli.invocation()));
+    if printer.is_for_people() {
+        background.fetch(&cli.command, &mut connection)?;
+    }
+    let mut result = connection.execute(request, printer)?;
+    if let Command::Cluster(ClusterCommand::Explain { key }) = &cli.command
+        && let Some(echo) = result.get_mut("key")
+    {
+        // The request may have another spelling of the key.
+        *echo = key.as_str().into();
+    }
+    Ok((result, background))
 }
 
 fn connect(cli: &Cli) -> Result<NodeConnection, RequestError> {

@@ -1,10 +1,12 @@
 //! Output for the operator: a progress bar on a terminal, and results as text or JSON.
+//! No control character of a key, a path, a name or a message is printed.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io::{self, IsTerminal, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ringcache_monitor::admin::{ListedKey, ProgressLine};
+use ringcache_monitor::key_text::printable;
 use serde_json::{Value, json};
 
 use crate::cluster;
@@ -33,13 +35,29 @@ impl Printer {
         }
     }
 
+    /// Creates an output for requests whose progress is not shown.
+    pub fn silent() -> Self {
+        Self::new(true)
+    }
+
+    /// Whether results are short answers instead of all their fields.
+    pub fn is_for_people(&self) -> bool {
+        !self.json && io::stdout().is_terminal()
+    }
+
+    /// Prints a text of the module `answer`.
+    pub fn answer(&self, text: &str) -> io::Result<()> {
+        self.clear();
+        io::stdout().write_all(text.as_bytes())
+    }
+
     /// Says on stderr what a command waits for, if that has changed.
     pub fn waiting(&self, reason: &str) {
         if self.json || self.waits_for.replace(reason.to_owned()) == reason {
             return;
         }
         // The command must continue if nobody reads this.
-        let say = || _ = writeln!(io::stderr(), "waiting: {}", cluster::printable(reason));
+        let say = || _ = writeln!(io::stderr(), "waiting: {}", printable(reason));
         match self.bar.get() {
             Some(bar) => bar.suspend(say),
             None => say(),
@@ -67,7 +85,7 @@ impl Printer {
         if progress.total_bytes > 0 {
             bar.set_length(progress.total_bytes.max(progress.done_bytes));
         }
-        bar.set_message(progress.phase.clone());
+        bar.set_message(printable(&progress.phase));
         bar.set_position(progress.done_bytes);
     }
 
@@ -75,7 +93,7 @@ impl Printer {
     pub fn keys(&self, keys: &[ListedKey]) -> io::Result<()> {
         let is_first = !self.json && !keys.is_empty() && !self.has_keys_header.replace(true);
         let mut text = String::from(if is_first { KEYS_HEADER } else { "" });
-        let line = |key| if self.json { format!("{}\n", json!(key)) } else { key_row(key) };
+        let line = |key| if self.json { json_line(&json!(key)) } else { key_row(key) };
         text.extend(keys.iter().map(line));
         io::stdout().write_all(text.as_bytes())
     }
@@ -106,7 +124,7 @@ impl Printer {
         let warnings = if self.json { Value::Null } else { result["warnings"].take() };
         self.result(&result);
         for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
-            eprintln!("ringctl: warning: {warning}");
+            eprintln!("ringctl: warning: {}", printable(warning));
         }
     }
 
@@ -134,7 +152,7 @@ impl Printer {
         if self.json {
             return self.print(&json!({ "error": error.to_string() }), "");
         }
-        eprintln!("ringctl: {error}");
+        eprintln!("ringctl: {}", printable(&error.to_string()));
     }
 
     fn clear(&self) {
@@ -146,7 +164,7 @@ impl Printer {
     fn print(&self, value: &Value, end: &str) {
         let mut text = String::new();
         if self.json {
-            text = format!("{value}\n");
+            text = json_line(value);
         } else {
             push_lines("", value, &mut text);
         }
@@ -157,6 +175,21 @@ impl Printer {
 
 fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("a constant template").progress_chars("=> ")
+}
+
+/// Encodes a value as a line. JSON itself requires escapes only below U+0020, but terminals also
+/// obey other controls, and those for the direction of text.
+pub fn json_line(value: &Value) -> String {
+    let mut line = String::new();
+    for letter in value.to_string().chars() {
+        match letter {
+            '\u{7f}'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+                line += &format!("\\u{:04x}", u32::from(letter));
+            }
+            _ => line.push(letter),
+        }
+    }
+    line + "\n"
 }
 
 /// Appends one line for each scalar value, with its path.
@@ -172,7 +205,24 @@ fn push_lines(path: &str, value: &Value, text: &mut String) {
             numbered.for_each(|(at, value)| push_lines(&below(&at.to_string()), value, text));
         }
         Value::Null => {}
-        Value::String(string) => text.push_str(&format!("{path:<24} {string}\n")),
-        other => text.push_str(&format!("{path:<24} {other}\n")),
+        Value::String(string) => *text += &(printable(&format!("{path:<24} {string}")) + "\n"),
+        other => *text += &(printable(&format!("{path:<24} {other}")) + "\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_for_scripts_has_no_control_characters() {
+        let value = json!({ "a": { "b": "é\x1b\n\u{9b}\u{202e}" }, "c": ["\x7f"] });
+        let line = json_line(&value);
+        assert_eq!(line.trim_end(), r#"{"a":{"b":"é\u001b\n\u009b\u202e"},"c":["\u007f"]}"#);
+        assert_eq!(serde_json::from_str::<Value>(&line).expect("JSON"), value);
+        let mut lines = String::new();
+        push_lines("", &value, &mut lines);
+        let words: Vec<&str> = lines.split_whitespace().collect();
+        assert_eq!(words, ["a.b", r"é\x1b\x0a\xc2\x9b\xe2\x80\xae", "c", r#"["\x7f"]"#]);
     }
 }

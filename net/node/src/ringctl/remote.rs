@@ -45,6 +45,22 @@ impl Remote {
         self.host.is_some()
     }
 
+    /// The flags that are given, with their values.
+    pub fn flags(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let files = [
+            ("--secret", &self.secret),
+            ("--tls-cert", &self.tls_cert),
+            ("--tls-key", &self.tls_key),
+            ("--tls-ca", &self.tls_ca),
+        ];
+        let files = files.map(|(flag, file)| Some((flag, file.as_ref()?.display().to_string())));
+        self.host
+            .clone()
+            .map(|host| ("--host", host))
+            .into_iter()
+            .chain(files.into_iter().flatten())
+    }
+
     /// Connects to the node of `--host`; returns `None` without that flag. `pause` is the interval
     /// between replies that the command requests.
     pub fn dial(&self, pause: Duration) -> Result<Option<PeerStream>, RequestError> {
@@ -84,6 +100,9 @@ impl Remote {
         match inner {
             Some(GreetingError::Secret) if self.secret.is_none() => {
                 "the node requires a secret: pass its file with --secret".to_owned()
+            }
+            _ if self.host.as_ref().is_some_and(|host| !host.contains(':')) => {
+                "--host needs the node's --replication-port too, as HOST:PORT".to_owned()
             }
             _ => error.to_string(),
         }

@@ -11,11 +11,13 @@ use std::time::{Duration, Instant};
 use console::{Key, Term, style};
 use ringcache_monitor::admin::AdminRequest;
 use ringcache_monitor::history::ChartPeriod;
+use ringcache_monitor::key_text::printable;
 use ringcache_monitor::overview::{ChartQuery, Overview};
 use serde_json::Value;
 
 use crate::connection::{NodeConnection, RequestError};
-use crate::printer::Printer;
+use crate::keys;
+use crate::printer::{Printer, json_line};
 
 const REFRESH_EVERY: Duration = Duration::from_millis(250);
 /// An older overview is marked as out of date.
@@ -58,7 +60,7 @@ impl Top {
             thread::sleep(COLLECT_TIME);
             return print(self.fetch(&mut connect()?)?, json);
         }
-        let overview = Overview::decode(first)?;
+        let overview = decode(first)?;
         let screen = Screen {
             top: self,
             overview,
@@ -97,11 +99,17 @@ impl Top {
 fn print(overview: Value, json: bool) -> Result<(), RequestError> {
     let width = Term::stdout().size_checked().map_or(DEFAULT_WIDTH, |(_, columns)| columns);
     let text = match json {
-        true => overview.to_string(),
-        false => Overview::decode(overview)?.lines(width.into()).join("\n"),
+        true => json_line(&overview),
+        false => decode(overview)?.lines(width.into()).join("\n") + "\n",
     };
-    write(&(text + "\n"));
+    write(&text);
     Ok(())
+}
+
+fn decode(overview: Value) -> Result<Overview, RequestError> {
+    let mut overview = Overview::decode(overview)?;
+    overview.respell_keys(keys::shown);
+    Ok(overview)
 }
 
 fn refresh(screen: &Mutex<Screen>, connect: &dyn Fn() -> Result<NodeConnection, RequestError>) {
@@ -109,7 +117,7 @@ fn refresh(screen: &Mutex<Screen>, connect: &dyn Fn() -> Result<NodeConnection, 
     loop {
         let top = lock(screen).top;
         let overview = cached.take().map_or_else(connect, Ok).and_then(|mut connection| {
-            let overview = Overview::decode(top.fetch(&mut connection)?)?;
+            let overview = decode(top.fetch(&mut connection)?)?;
             cached = Some(connection);
             Ok(overview)
         });
@@ -163,7 +171,7 @@ impl Screen {
         let lines = self.overview.lines(width);
         self.first_line = self.first_line.min(lines.len().saturating_sub(height));
         let footer = match &self.error {
-            Some(error) => style(format!("OUT OF DATE: {error}")).red(),
+            Some(error) => style(printable(&format!("OUT OF DATE: {error}"))).red(),
             None if self.answered_at.elapsed() > AGE_MAX => {
                 style("OUT OF DATE: the node does not answer".to_owned()).red()
             }

@@ -41,7 +41,7 @@ pub(super) fn replication_flags() -> [Arg; 7] {
         long_only(
             "max-lag-ms",
             "num",
-            "replicas with a larger lag do not count; alone, it requires one replica (default: any)",
+            "replicas with a larger lag do not count; alone, requires one replica (default: any)",
         ),
     ]
 }

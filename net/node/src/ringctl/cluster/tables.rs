@@ -2,7 +2,11 @@
 
 use std::iter::once;
 
+use console::{Alignment, measure_text_width, pad_str};
+use ringcache_monitor::key_text::printable;
 use serde_json::Value;
+
+use crate::keys;
 
 /// Formats a status, a plan or a list of hot keys. Returns `None` for other results.
 pub fn table(result: &Value) -> Option<String> {
@@ -12,14 +16,25 @@ pub fn table(result: &Value) -> Option<String> {
         let waits_for = result["waits_for"].as_str().map(|it| format!("{:<24} {it}", "waits_for"));
         verdict(&result["verdict"]).into_iter().chain(waits_for.as_deref().map(printable)).collect()
     } else if result["moves"].is_array() {
-        plan(result)
+        let (details, summary) = plan(result);
+        [details, summary].concat()
     } else if result["keys"].is_array() {
         hot(result)
     } else {
         return None;
     };
+    Some(join(paragraphs))
+}
+
+/// Formats the result of `--dry-run` for a terminal.
+pub fn plan_with_summary_first(result: &Value) -> String {
+    let (details, summary) = plan(result);
+    join([summary, details].concat())
+}
+
+fn join(paragraphs: Vec<String>) -> String {
     let paragraphs: Vec<_> = paragraphs.into_iter().filter(|text| !text.is_empty()).collect();
-    Some(paragraphs.join("\n\n") + "\n")
+    paragraphs.join("\n\n") + "\n"
 }
 
 /// Describes a status that allows a restart.
@@ -30,16 +45,12 @@ pub fn end_of_wait(status: &Value) -> String {
     format!("The next node may be restarted.{}\n", if is_lossy { warning } else { "" })
 }
 
-/// Replaces control characters, because other nodes choose their addresses and zones.
-pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
-}
-
+/// Other nodes choose their addresses and zones, so any text may have control characters.
 fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => printable(text),
-        other => other.to_string(),
+        other => printable(&other.to_string()),
     }
 }
 
@@ -57,11 +68,11 @@ fn columns<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String
     let mut lines = vec![String::new(); rows.len()];
     for column in 0..N {
         let cells = || rows.iter().map(|row| &row[column]);
-        let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
+        let width = cells().map(|cell| measure_text_width(cell)).max().unwrap_or(0);
         let has_numbers = cells().skip(1).all(|cell| cell == "-" || cell.parse::<f64>().is_ok());
+        let alignment = if has_numbers { Alignment::Right } else { Alignment::Left };
         for (line, cell) in lines.iter_mut().zip(cells()) {
-            *line +=
-                &if has_numbers { format!("{cell:>width$}  ") } else { format!("{cell:width$}  ") };
+            *line += &format!("{}  ", pad_str(cell, width, alignment, None));
         }
     }
     let lines = lines.iter().map(|line| line.trim_end()).filter(|_| rows.len() > 1);
@@ -86,7 +97,7 @@ fn status(status: &Value) -> Vec<String> {
     let [cluster, epoch, leader] = ["cluster", "epoch", "leader"].map(|name| text(&status[name]));
     let settings = status["settings"].as_object().into_iter().flatten();
     let settings: Vec<_> =
-        settings.map(|(name, value)| format!("{name} {}", text(value))).collect();
+        settings.map(|(name, value)| format!("{} {}", printable(name), text(value))).collect();
     let pins = items(&status["pins"]).map(|pin| {
         let state = if pin["has_arrived"] == true { "there" } else { "not there yet" };
         [text(&pin["range"]), text(&pin["group"]), text(&pin["reason"]), state.to_owned()]
@@ -147,7 +158,8 @@ fn node_row(node: &Value) -> [String; 8] {
     ]
 }
 
-fn plan(plan: &Value) -> Vec<String> {
+/// The paragraphs with the details, and those with the summary.
+fn plan(plan: &Value) -> (Vec<String>, Vec<String>) {
     let moves = items(&plan["moves"]).map(|planned| {
         let [range, from, to, reason] =
             ["range", "from", "to", "reason"].map(|name| text(&planned[name]));
@@ -157,22 +169,23 @@ fn plan(plan: &Value) -> Vec<String> {
     paragraphs.extend(items(&plan["roles"]).map(|role| {
         format!("{} would replace {} as primary.", text(&role["to"]), text(&role["from"]))
     }));
-    paragraphs.push(format!(
+    let mut summary = vec![format!(
         "{} slots with about {} MB would move, in {:.1} s at {} MB/s. Nothing was changed.",
         plan["slots"],
         megabytes(&plan["bytes"]),
         plan["seconds"].as_f64().unwrap_or(0.0),
         plan["megabytes_per_second"]
-    ));
-    paragraphs.extend(plan["warning"].as_str().map(|warning| format!("{warning}.")));
-    paragraphs
+    )];
+    summary.extend(plan["warning"].as_str().map(|warning| printable(warning) + "."));
+    (paragraphs, summary)
 }
 
 fn hot(hot: &Value) -> Vec<String> {
-    let rows = |list, name| {
+    let rows = |list, name: &'static str| {
         items(&hot[list]).map(move |item| {
-            let [name, node, requests, percent] = [name, "node", "requests_per_second", "percent"]
-                .map(|name: &str| text(&item[name]));
+            let [node, requests, percent] =
+                ["node", "requests_per_second", "percent"].map(|name| text(&item[name]));
+            let name = keys::shown(&text(&item[name]));
             let memory =
                 item["memory_bytes"].as_u64().map(|bytes| bytes.div_ceil(1000).to_string());
             [
@@ -197,7 +210,7 @@ fn hot(hot: &Value) -> Vec<String> {
         format!(
             "No move can help with {}: this key alone has more than one node's share of the load. \
              Cache it in the clients, or store copies under several keys.",
-            text(&key["key"])
+            keys::shown(&text(&key["key"]))
         )
     }));
     paragraphs.extend(items(&hot["errors"]).map(|error| format!("Not included: {}.", text(error))));

@@ -57,8 +57,7 @@ fn poll(
     let mut open = None;
     loop {
         let status = open.take().map_or_else(connect, Ok).and_then(|mut connection| {
-            let status =
-                connection.execute(&AdminRequest::ClusterStatus {}, &Printer::new(true))?;
+            let status = connection.execute(&AdminRequest::ClusterStatus {}, &Printer::silent())?;
             open = Some(connection);
             Ok(status)
         });

@@ -1,0 +1,145 @@
+//! Judges a node: what is wrong with it, how much that matters, and what helps.
+
+use ringcache_cluster::verdict::ClusterHealth::{self, Degraded, Exposed, Failing, Healthy};
+use ringcache_monitor::units::{self, counted};
+use ringcache_node::health::Unready;
+use ringcache_replication::guarantee::AckMode;
+use serde_json::Value;
+
+use super::Follower;
+use crate::answer::{Background, cluster, items, number, quoted, records, sentence, text};
+
+/// A replica with this lag is a problem. It is the default of `--sync-timeout-ms`.
+const LAG_MILLIS_MAX: u64 = 1000;
+
+/// A problem, or a remark if its health is `Healthy`.
+pub struct Finding {
+    pub health: ClusterHealth,
+    pub text: String,
+    pub next_step: Option<String>,
+}
+
+fn finding(health: ClusterHealth, text: impl Into<String>, step: impl Into<String>) -> Finding {
+    Finding { health, text: text.into(), next_step: Some(step.into()) }
+}
+
+pub(super) fn all(
+    status: &Value,
+    replicas: &[Follower<'_>],
+    background: &Background,
+) -> Vec<Finding> {
+    let replication = &status["replication"];
+    let mut findings = Vec::new();
+    if !background.cluster.is_null() {
+        findings.extend(of_cluster(background));
+    } else if replication["role"] == "primary" {
+        findings.extend(of_primary(text(&replication["mode"]), replicas));
+    } else {
+        let sources = items(&replication["follows"]).iter();
+        findings.extend(sources.filter_map(|source| of_source(replication, source, background)));
+    }
+    findings.extend(of_readiness(status, background));
+    findings.extend(items(&background.report["problems"]).iter().map(|problem| {
+        let text = format!("This node recently {}", text(&problem["text"]));
+        finding(
+            Degraded,
+            text,
+            format!("{} shows whether that continues", background.command("top")),
+        )
+    }));
+    findings.extend(remarks(status, background));
+    findings
+}
+
+fn of_cluster(background: &Background) -> Option<Finding> {
+    let (health, text) = cluster::health(&background.cluster);
+    let step =
+        format!("{} shows each problem and what helps", background.command("cluster status"));
+    (health != Healthy).then(|| finding(health, text, step))
+}
+
+fn of_readiness(status: &Value, background: &Background) -> Option<Finding> {
+    if status["stopping"] == true {
+        return Some(Finding {
+            health: Failing,
+            text: "This node is stopping.".into(),
+            next_step: None,
+        });
+    }
+    let reason = background.report["facts"]["unready"].as_str()?;
+    let text = format!("This node is not ready for clients: {reason}.");
+    if reason == Unready::Blocked.to_string() {
+        return Some(finding(Failing, text, "see the node's log, and restart it if this lasts"));
+    }
+    // Outside a cluster, the state of the sources says the same, and is more recent.
+    (!background.cluster.is_null()).then_some(Finding { health: Degraded, text, next_step: None })
+}
+
+fn of_primary(mode: &str, replicas: &[Follower<'_>]) -> Option<Finding> {
+    let required = mode.parse().map_or(0, AckMode::replicas_required);
+    let start = "start a replica with --replica-of, or run `ringctl status` on it to see why it \
+        cannot connect";
+    if replicas.len() < required {
+        let (needed, connected) = (counted(required as u64, "replica"), replicas.len());
+        let text = format!("Writes fail: {mode} needs {needed}, and this primary has {connected}.");
+        return Some(finding(Failing, text, start));
+    }
+    if replicas.is_empty() {
+        return Some(finding(Exposed, "This primary has no replica that could take over.", start));
+    }
+    let is_behind = |it: &&Follower<'_>| it.lag_millis.is_none_or(|lag| lag >= LAG_MILLIS_MAX);
+    let text = format!("A replica lacks writes: {}.", replicas.iter().find(is_behind)?.describe());
+    Some(finding(Degraded, text, "wait; if this lasts, check the network and the replica's load"))
+}
+
+fn of_source(replication: &Value, source: &Value, background: &Background) -> Option<Finding> {
+    let is_peer = replication["role"] == "peer";
+    let address = text(&source["address"]);
+    let name = format!("{} {address}", if is_peer { "peer" } else { "primary" });
+    let promote = background.command("promote");
+    Some(match text(&source["connection"]) {
+        "up" => return None,
+        _ if replication["refuses_empty_primary"] == true => finding(
+            Degraded,
+            format!("The {name} has restarted empty, and this node keeps its records."),
+            format!(
+                "{promote} makes this node the primary; {} discards its records",
+                background.command(&format!("replicate {}", quoted(address)))
+            ),
+        ),
+        "copying" => finding(
+            Degraded,
+            format!("This node lacks records until its full copy of the {name} is complete."),
+            format!("wait; {} shows when it is", background.command("watch")),
+        ),
+        _ => {
+            let time = units::seconds(number(&source["for_seconds"]));
+            let mut text = format!("This node has had no link to its {name} for {time}");
+            text.extend(source["reason"].as_str().map(|reason| format!(": {reason}")));
+            let mut step = "check that node and the network".to_owned();
+            step.extend((!is_peer).then(|| format!("; if it is lost, {promote} replaces it")));
+            finding(Degraded, sentence(&text), step)
+        }
+    })
+}
+
+/// Counters since the start, which do not tell whether the cause still exists.
+fn remarks(status: &Value, background: &Background) -> Vec<Finding> {
+    let mut remarks = Vec::new();
+    if number(&status["damaged_records"]) > 0 {
+        let text = format!("Corruption has cost {}.", records(&status["damaged_records"]));
+        remarks.push(finding(Healthy, text, "test the memory of this machine"));
+    }
+    let links = items(&status["replication"]["links"]).iter();
+    let dropped: u64 = links.map(|link| number(&link["no_memory"])).sum();
+    if dropped > 0 {
+        let text =
+            format!("There was no memory for {} of other nodes.", counted(dropped, "record"));
+        remarks.push(finding(Healthy, text, "give this node the same -m as those"));
+    }
+    if number(&status["evictions"]) > 0 {
+        let step = format!("{} shows whether more would help", background.command("memory"));
+        remarks.push(finding(Healthy, "Records were evicted for lack of memory.", step));
+    }
+    remarks
+}
