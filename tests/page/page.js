@@ -64,7 +64,8 @@ async function showsAFailover(page) {
   console.log(`failover: visible ${await timeOf(page, "events", `took over group ${group} from ${primary}`) - killedAt} ms after the kill`);
   await see(page, "#problems", `do not answer: ${primary}`);
   await see(page, "#health", "Degraded");
-  assert.deepEqual(await page.locator("#problems li:not(:has(code))").allInnerTexts(), [], "each problem names a command");
+  const withoutCommand = page.locator("#problems li", { hasNot: page.locator("code", { hasText: /^ringctl / }) });
+  assert.deepEqual(await withoutCommand.allInnerTexts(), []);
   await see(page, "#verdict", "All keys are served. If node");
   await see(page, "#groups .critical", "down");
   await see(page, "[aria-live]", /\w/);
@@ -108,8 +109,10 @@ async function showsAMove(page) {
   console.log(`move: visible ${seenAt - beganAt} ms after it began`);
   await page.emulateMedia({ colorScheme: "light" });
   await see(page, "#moves", /iB\/s · \d+ s left/);
-  repeating.abort();
   await screenshot(page, "page", { fullPage: true });
+  // Enough records must be on two nodes for a wrong sum to stand out.
+  await see(page, "#moves", /([4-9]|\d\d)\.\d MiB of/);
+  repeating.abort();
   await isAccessible(page, "light");
   await cluster.ringctl("set", "move-rate", "0");
   await see(page, "#events", "slots moved from");

@@ -49,7 +49,7 @@ function mainFigures(overview) {
     "Requests/s": count(requests(totals)),
     "Hit ratio": percent(totals.hit_ratio),
     "Latency, p99": micros(totals.p99_us),
-    [cluster?.replicas > 0 ? "Memory, with replicas" : "Memory"]: memory(totals),
+    [cluster?.replicas > 0 ? "Memory, all copies" : "Memory"]: memory(totals),
     ...(!cluster && {
       "Records": count(overview.records),
       "Clients": count(nodes[0].facts?.connections),

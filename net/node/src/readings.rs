@@ -133,7 +133,9 @@ pub fn show_verdict(verdict: &ClusterVerdict) -> ShownVerdict {
 /// The sentences of a problem. If its advice names no command, a third sentence does.
 fn with_command(problem: &ClusterProblem) -> String {
     let command = match problem.health {
-        _ if problem.advice.contains('`') => return problem.sentences(),
+        _ if ["`ringctl ", "`etcdctl "].iter().any(|name| problem.advice.contains(name)) => {
+            return problem.sentences();
+        }
         ClusterHealth::Healthy | ClusterHealth::Exposed => {
             "Check the result with `ringctl cluster status`."
         }
