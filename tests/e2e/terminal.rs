@@ -138,9 +138,10 @@ fn a_replica_names_the_next_step_when_its_primary_fails() {
 #[test]
 fn a_cluster_accepts_any_form_of_keys_and_names() {
     let Some(terminal) = Terminal::open() else { return };
-    let mut nodes = Nodes::formed(3, &[]);
+    // One node is a spare, which is drained much sooner than a node with slots.
+    let mut nodes = Nodes::formed(3, &["--replicas", "1"]);
     let node = nodes.node(0);
-    terminal.await_status(node, "healthy: The cluster serves all keys.");
+    terminal.await_status(node, "exposed: All keys are served.");
     let json = |arguments: &[&str]| -> Value {
         serde_json::from_slice(&node.ringctl(&[&["--json"], arguments].concat()).stdout)
             .expect("JSON")
@@ -154,15 +155,19 @@ fn a_cluster_accepts_any_form_of_keys_and_names() {
     terminal.expect(node, &["cluster", "explain", CONTROLS], SHOWN_CONTROLS);
     assert!(text(&node.ringctl(&["cluster", "explain", CONTROLS]).stdout).contains(SHOWN_CONTROLS));
     terminal.expect(node, &["cluster", "set", "move-rate", "50"], "Set move-rate to 50 MB/s");
-    let by_client_port = format!("localhost:{}", nodes.node(1).server.port());
+    let find = |field: &str, value: Value| {
+        let members = json(&["cluster", "status"])["nodes"].clone();
+        let member = members.as_array().into_iter().flatten().find(|it| it[field] == value);
+        member.expect("there is such a node").clone()
+    };
+    let by_client_port = format!("localhost:{}", find("role", "primary".into())["client_port"]);
     terminal.expect(node, &["cluster", "move", "5", &by_client_port], "Moved: ");
     let (code, screen) = terminal.run("", node, &["cluster", "drain", "localhost"]);
     assert!(code == 1 && screen.contains("does not name one node; it fits 127."), "{screen}");
-    let name = format!("localhost:{}", nodes.ports[2]);
+    let spare = find("role", "spare".into())["address"].take();
+    let name = spare.as_str().expect("an address").replace("127.0.0.1", "localhost");
     terminal.expect(node, &["cluster", "drain", &name], &format!("Drained: {name} "));
-    let members = json(&["cluster", "status"])["nodes"].clone();
-    let drained = members.as_array().into_iter().flatten().find(|it| it["is_drained"] == true);
-    assert_eq!(drained.expect("one is drained")["address"], nodes.address(2));
+    assert_eq!(find("is_drained", true.into())["address"], spare);
     (1..3).for_each(|at| nodes.kill(at));
     let screen = await_value(
         || terminal.run("", nodes.node(0), &["status"]).1,
