@@ -39,6 +39,8 @@ mod etcd;
 mod failovers;
 /// Forwarded commands when nodes fail: their order, their errors and their CAS uniques.
 mod forwarding;
+/// The recipes of the README and the guides.
+mod guides;
 /// The secret seed of key hashes.
 mod hash_seed;
 /// The port of `--http`: probes, access and attacks.
@@ -53,6 +55,7 @@ mod limits;
 mod malformed;
 /// Eviction, the memory limit, and the reclaiming of expired records.
 mod memory;
+/// What fills the memory, and whether more would help.
 mod memory_report;
 /// The meta commands and their flags.
 mod meta;

@@ -1,0 +1,72 @@
+//! Runs the `sh` blocks of each guide as they are written, from the top of the page.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::server::{peer_program, ringcached_path, run_within};
+use crate::startup::machine::in_namespace;
+
+/// Gives a page the default ports and sockets, and an empty folder. It starts in the folder of the
+/// programs, which the new `/tmp` might hide.
+const OWN_MACHINE: &str = "ip link set lo up
+    mount -t tmpfs none /tmp; mount -t tmpfs none /run; mkdir /tmp/bin /tmp/work
+    mount --no-canonicalize --bind . /tmp/bin; cd /tmp/work
+    export PATH=/tmp/bin:$PATH; unset XDG_RUNTIME_DIR TMPDIR";
+const TIME_MAX: Duration = Duration::from_secs(180);
+
+fn repository() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}
+
+fn script(page: &str) -> String {
+    let text = fs::read_to_string(repository().join(page)).expect("the page exists");
+    let blocks = text.split("\n```sh\n").skip(1);
+    blocks.map(|rest| rest.split_once("```").expect("the block ends").0).collect()
+}
+
+/// Every command must succeed. Servers that remain end with their namespace of processes.
+fn run_page(page: &str) {
+    let script = script(page);
+    assert!(script.contains("ringcached"), "{page} has no recipe");
+    if ["ip", "curl", "openssl"].into_iter().any(|name| peer_program(name).is_none()) {
+        return;
+    }
+    let Some(mut shell) = in_namespace("--net", "true") else { return };
+    let programs = ringcached_path();
+    shell.current_dir(programs.parent().expect("a program is in a folder"));
+    shell.args(["unshare", "--mount", "--pid", "--kill-child", "bash", "-exo", "pipefail", "-c"]);
+    let output = run_within(TIME_MAX, shell.arg(format!("{OWN_MACHINE}\n{script}")));
+    assert!(output.status.success(), "{page}:\n{}", String::from_utf8_lossy(&output.stderr));
+}
+
+macro_rules! guides {
+    ($($test:ident: $page:literal,)*) => {
+        const PAGES: &[&str] = &[$($page),*];
+        $(#[test]
+        fn $test() {
+            run_page($page);
+        })*
+    };
+}
+
+guides! {
+    readme: "README.md",
+    backups: "docs/backups.md",
+    cluster: "docs/cluster.md",
+    memory: "docs/memory.md",
+    migrating: "docs/migrating-from-memcached.md",
+    monitoring: "docs/monitoring.md",
+    operating: "docs/operating.md",
+    replication: "docs/replication.md",
+    security: "docs/security.md",
+}
+
+#[test]
+fn every_guide_with_a_recipe_is_run() {
+    for entry in fs::read_dir(repository().join("docs")).expect("the folder exists") {
+        let page = format!("docs/{}", entry.expect("it is readable").file_name().display());
+        let has_recipe = page.ends_with(".md") && !script(&page).is_empty();
+        assert!(!has_recipe || PAGES.contains(&page.as_str()), "{page} is not listed");
+    }
+}
