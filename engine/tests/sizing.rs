@@ -62,7 +62,7 @@ fn hit_ratios_are_estimated_for_a_working_set_that_moves() {
     assert_estimates_hold(|random, at| u64::from(at / 4) + random.below(20_000));
 }
 
-/// Returns the records that the sample stands for by the first byte of their keys, and its size.
+/// Returns the records that the sample represents by the first byte of their keys, and its size.
 fn sample_large(node: &Node) -> ([u64; 3], u64) {
     let (mut cursor, mut records, mut visited) = (LargeRecordCursor::default(), [0; 3], 0);
     while cursor.visit(&node.shards[0], node.now, |record, weight| {

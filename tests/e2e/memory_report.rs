@@ -1,5 +1,6 @@
 //! `ringctl memory` and `/api/memory`, for one node and in a cluster.
 
+use ringcache_test_support::random::Random;
 use serde_json::{Value, json};
 
 use crate::admin::{ServerWithAdmin, text};
@@ -80,25 +81,32 @@ fn a_sample_finds_a_few_large_values_among_countless_prefixes() {
 
 #[test]
 fn keys_that_fit_into_twice_the_memory_would_all_be_hits() {
-    const KEYS: usize = 40_000;
+    const KEYS: u64 = 40_000;
+    const READS: u64 = 3 * KEYS;
     let node = ServerWithAdmin::start(&["-t", "1", "-m", "4"]);
-    store(&node.server, KEYS, |number| format!("key:{number}"), 100, "");
-    let mut client = node.server.connect();
-    for first in (0..KEYS).step_by(1000) {
-        client.send((first..first + 1000).map(|at| format!("mg key:{at}\r\n")).collect::<String>());
-        client.receive(1000 * "HD\r\n".len());
+    store(&node.server, KEYS as usize, |number| format!("key:{number}"), 100, "");
+    let (mut client, mut random) = (node.server.connect(), Random(1));
+    let refill = |key: &u64| format!("ms key:{key} 100 q\r\n{}\r\n", "v".repeat(100));
+    for _ in 0..READS / 500 {
+        let keys: Vec<_> = (0..500).map(|_| random.below(KEYS)).collect();
+        client.send(keys.iter().map(|key| format!("mg key:{key}\r\n")).collect::<String>());
+        let replies = client.receive(500 * "HD\r\n".len());
+        let missed = keys.iter().zip(replies.chunks(4)).filter(|(_, reply)| reply == b"EN\r\n");
+        client.send(missed.map(|(key, _)| refill(key)).collect::<String>());
     }
     let sizes = report(&node, &[])["sizing"]["sizes"].take();
     let ratio = |at: usize| sizes[at]["hit_ratio"].as_f64().expect("a number");
-    let measured = node.server.stat_number("get_hits") as f64 / KEYS as f64;
+    let measured = node.server.stat_number("get_hits") as f64 / READS as f64;
     assert!((ratio(2) - measured).abs() < 0.01 && measured < 0.8, "{measured}: {sizes}");
-    assert!((ratio(1) - measured / 2.0).abs() < 0.1 && ratio(3) > 0.9, "{sizes}");
+    // With uniform reads, the hit ratio is the share of the keys that fit.
+    assert!((ratio(1) - measured / 2.0).abs() < 0.07 && ratio(3) > 0.92, "{sizes}");
     assert!(text(&node.ringctl(&["memory"]).stdout).contains("Twice the memory would raise"));
 }
 
 #[test]
 fn a_cluster_counts_each_record_once_and_names_a_silent_node() {
-    let nodes = Nodes::formed(4, &["-t", "1", "--replicas", "1", "--replication-mode", "all"]);
+    let nodes =
+        Nodes::formed(4, &["-t", "1", "--replicas", "1", "--replication-mode", "semi-sync"]);
     nodes.await_groups("the replicas are in sync", None, true);
     store(&nodes.node(0).server, 1000, |number| format!("user:{number}"), 10, "");
     let own = |node| report(node, &["--node"])["total"]["records"].as_u64().expect("a number");

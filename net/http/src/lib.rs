@@ -7,8 +7,8 @@
 //! - `pacer`: the rate limiter.
 //! - `server`: accepts and serves connections, with and without TLS on the same port.
 //!
-//! No public function is generic, so all code of hyper and tokio is compiled here, without
-//! optimization (`docs/decisions/0040-http.md`).
+//! No public function is generic, so all code of hyper and tokio is compiled here
+//! (`docs/decisions/0040-http.md`).
 
 #![forbid(unsafe_code)]
 

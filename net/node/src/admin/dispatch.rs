@@ -5,7 +5,6 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest};
-use ringcache_monitor::memory::MemoryScope;
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use serde_json::{Value, json};
@@ -92,11 +91,8 @@ pub(super) fn execute(
         AdminRequest::ExplainMiss { key } => {
             Ok(miss::explain(context.keys(), shared.started, &key, asks_others)?.to_json())
         }
-        AdminRequest::Memory { mut query } => {
-            if !asks_others && query.scope == MemoryScope::Cluster {
-                query.scope = MemoryScope::Served;
-            }
-            Ok(json!(context.memory_survey().report(query)?))
+        AdminRequest::Memory { query } => {
+            Ok(json!(context.memory_survey().answer(query, asks_others)?))
         }
         AdminRequest::ClusterStatus {} => cluster::show(context.cluster()?),
         AdminRequest::ClusterExplain { key } => cluster::explain(context.cluster()?, &key),

@@ -1,4 +1,4 @@
-//! `ringctl memory`: what fills the memory of this node or its cluster, and whether more would help.
+//! `ringctl memory`: what fills the memory of this node or its cluster, and whether more helps.
 //!
 //! - `sampling`: the sample of this node's records.
 //! - `latest`: the reports of the live page, which never waits for a sample.
@@ -38,6 +38,20 @@ pub struct MemorySurvey {
 }
 
 impl MemorySurvey {
+    /// Answers a request. Unless it may ask others, a node reports only its part of a cluster.
+    pub(super) fn answer(
+        &self,
+        query: MemoryQuery,
+        asks_others: bool,
+    ) -> Result<MemoryReport, AdminError> {
+        let is_part = !asks_others && query.scope == MemoryScope::Cluster;
+        self.report(if is_part {
+            MemoryQuery { scope: MemoryScope::Served, ..query }
+        } else {
+            query
+        })
+    }
+
     /// Takes a sample, at all primaries at once if the scope is a cluster. The report names the
     /// nodes that do not answer.
     pub(super) fn report(&self, query: MemoryQuery) -> Result<MemoryReport, AdminError> {

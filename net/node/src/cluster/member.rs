@@ -110,8 +110,8 @@ impl Member {
         }
         if self.node.has_lost_topology() && self.may_report(now) {
             tracing::error!(
-                "etcd no longer has the newest record of this cluster, so nothing can change: run \
-                 `ringctl cluster recover` on one node"
+                "etcd no longer has the newest topology of this cluster, so nothing can change: \
+                 run `ringctl cluster recover` on one node"
             );
         }
         if let Some(reason) = status::rejection(&self.node)
