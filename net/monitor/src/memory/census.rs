@@ -8,6 +8,8 @@ use crate::key_text::escape;
 /// With this many prefixes, the smaller half joins the other prefixes. Records are sampled in an
 /// order that is independent of their keys, so a large prefix stays from its first records on.
 const PREFIXES_MAX: usize = 2048;
+/// With fewer sampled records, a small prefix is not named.
+const RECORDS_MIN: u64 = 4;
 /// The longest value of each group.
 const VALUE_SIZES: [(usize, &str); 8] = [
     (64, "up to 64 B"),
@@ -108,7 +110,10 @@ impl Census {
     }
 
     /// The estimates for all keys, if the sample had this `fraction` of them.
-    pub fn into_report(self, fraction: f64) -> MemoryReport {
+    pub fn into_report(mut self, fraction: f64) -> MemoryReport {
+        if fraction < 1.0 {
+            self.drop_rare_prefixes();
+        }
         let scale = |count: u64| (count as f64 / fraction).round() as u64;
         let named = |name: &str, group: &RecordGroup| RecordGroup {
             name: name.to_owned(),
@@ -129,6 +134,16 @@ impl Census {
             value_sizes: sizes.map(|((_, name), group)| named(name, group)).collect(),
             times_to_live: times.map(|((_, name), group)| named(name, group)).collect(),
             ..MemoryReport::default()
+        }
+    }
+
+    /// A record that is alone in its prefix would be reported as many.
+    fn drop_rare_prefixes(&mut self) {
+        let small_bytes = self.total.bytes / 1000;
+        let is_rare =
+            |group: &RecordGroup| group.records < RECORDS_MIN && group.bytes < small_bytes;
+        for (_, group) in self.prefixes.extract_if(|_, group| is_rare(group)) {
+            self.other_prefixes.add(&group);
         }
     }
 

@@ -60,6 +60,16 @@ fn a_large_prefix_stays_whole_among_countless_small_ones() {
     assert_eq!((report.other_prefixes.records, report.other_prefixes.share), (95_000, 0.95));
 }
 
+#[test]
+fn a_sample_does_not_multiply_a_single_record() {
+    let mut census = Census::new(b':', 1);
+    census.add(record(b"alone:1", 10), 1);
+    (0..1000).for_each(|_| census.add(record(b"user:1", 100), 1));
+    let report = finished(census, 0.1, 10);
+    assert_eq!(bytes_by_name(&report.prefixes), [("user:", 1_000_000)]);
+    assert_eq!(report.other_prefixes.bytes, 100);
+}
+
 const FACTORS: &[f64] = &[0.25, 0.5, 1.0, 2.0, 4.0];
 
 fn hit_ratios(sizing: &SizingReport) -> Vec<u32> {

@@ -50,7 +50,7 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
         "relaxed_privileges" => config.debug_clock = Some(0),
         "read_buf_mem_limit" => {
             config.ignored_options.push(format!("-o {part}"));
-            let text = "-o read_buf_mem_limit has no effect: each connection has its own limit";
+            let text = "-o read_buf_mem_limit has no effect: the limit for buffers follows from -m";
             config.warnings.push(text.into());
         }
         _ if config.tls.apply_option(name, value) => {}
