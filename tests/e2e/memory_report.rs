@@ -141,3 +141,19 @@ fn the_page_gets_a_report_without_waiting_and_no_keys_that_are_hidden() {
         assert_eq!(get(&server, "/api/memory?scope=zone", &[]).0, 400);
     }
 }
+
+#[test]
+fn the_page_of_another_node_shows_no_prefix_of_a_node_that_hides_its_keys() {
+    let mut nodes = Nodes::new(2, &["-t", "1", "--http", "-1"]);
+    nodes.start(0);
+    nodes.flags.push("-X".to_owned());
+    nodes.start(1);
+    assert!(nodes.node(0).ringctl(&["cluster", "wait"]).status.success());
+    let server = &nodes.node(0).server;
+    store(server, 200, |number| format!("user:{number}"), 10, "");
+    let (_, body) = await_value(|| get(server, "/api/memory", &[]), |(code, _)| *code == 200);
+    let page: Value = serde_json::from_str(&body).expect("JSON");
+    let hidden = nodes.node(1).server.stat_number("curr_items");
+    assert!(hidden > 0 && page["other_prefixes"]["records"] == hidden, "{hidden}: {page}");
+    assert_eq!(records(&report(nodes.node(0), &[])["prefixes"]), json!([["user:", 200]]));
+}

@@ -27,11 +27,19 @@ pub struct MemoryQuery {
     pub depth: u8,
     /// Maximum number of prefixes to name.
     pub limit: usize,
+    /// Whether nodes that hide their keys from the page (`-X`, `-W`) name no prefixes.
+    pub is_for_page: bool,
 }
 
 impl Default for MemoryQuery {
     fn default() -> Self {
-        Self { scope: MemoryScope::Cluster, delimiter: None, depth: 1, limit: 10 }
+        Self {
+            scope: MemoryScope::Cluster,
+            delimiter: None,
+            depth: 1,
+            limit: 10,
+            is_for_page: false,
+        }
     }
 }
 

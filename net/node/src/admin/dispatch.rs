@@ -145,7 +145,7 @@ impl AdminContext {
 
     pub(super) fn memory_survey(&self) -> MemorySurvey {
         let Self { shared, tasks, members, .. } = self.clone();
-        MemorySurvey { shared, tasks, members }
+        MemorySurvey { shared, tasks, members, shows_keys: self.monitor.shows_keys() }
     }
 
     fn backup_source(&self) -> BackupSource<'_> {

@@ -35,6 +35,8 @@ pub struct MemorySurvey {
     pub(super) shared: Arc<WorkerShared>,
     pub(super) tasks: TaskSender,
     pub(super) members: MemberDialler,
+    /// Whether the page may show keys of this node.
+    pub(super) shows_keys: bool,
 }
 
 impl MemorySurvey {
@@ -63,7 +65,8 @@ impl MemorySurvey {
             (MemoryScope::Served, routes) => self.own_part(query, routes)?,
             (MemoryScope::Cluster, Some(routes)) => self.whole_cluster(query, routes)?,
         };
-        report.finish(query.limit.min(PREFIXES_MAX));
+        let hides_keys = query.is_for_page && !self.shows_keys;
+        report.finish(if hides_keys { 0 } else { query.limit.min(PREFIXES_MAX) });
         Ok(report)
     }
 

@@ -44,7 +44,9 @@ impl MemoryArgs {
     pub fn request(&self) -> AdminRequest {
         let scope = if self.node { MemoryScope::Node } else { MemoryScope::Cluster };
         let Self { depth, delimiter, limit, .. } = *self;
-        AdminRequest::Memory { query: MemoryQuery { scope, delimiter, depth, limit: limit.into() } }
+        let query =
+            MemoryQuery { scope, delimiter, depth, limit: limit.into(), is_for_page: false };
+        AdminRequest::Memory { query }
     }
 }
 

@@ -20,7 +20,6 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 /// Takes samples in the background, and keeps their reports.
 pub struct LatestMemoryReports {
     survey: MemorySurvey,
-    shows_keys: bool,
     cluster: Arc<Mutex<Latest>>,
     node: Arc<Mutex<Latest>>,
 }
@@ -35,12 +34,7 @@ struct Latest {
 impl LatestMemoryReports {
     /// Takes no sample yet.
     pub fn new(context: &AdminContext) -> Self {
-        Self {
-            survey: context.memory_survey(),
-            shows_keys: context.monitor.shows_keys(),
-            cluster: Arc::default(),
-            node: Arc::default(),
-        }
+        Self { survey: context.memory_survey(), cluster: Arc::default(), node: Arc::default() }
     }
 
     /// Returns a recent report as JSON, or `None` if the caller must ask again. Never waits.
@@ -50,10 +44,7 @@ impl LatestMemoryReports {
         latest.report.take_if(|(_, made)| made.elapsed() > AGE_MAX);
         let is_fresh = latest.report.as_ref().is_some_and(|(_, made)| made.elapsed() < RENEWAL_AGE);
         if !is_fresh && !latest.is_renewing {
-            let mut query = MemoryQuery { scope, ..MemoryQuery::default() };
-            if !self.shows_keys {
-                query.limit = 0;
-            }
+            let query = MemoryQuery { scope, is_for_page: true, ..MemoryQuery::default() };
             let (survey, shared) = (self.survey.clone(), Arc::clone(shared));
             // After a failure, the next call tries again.
             latest.is_renewing =
