@@ -44,7 +44,16 @@ pub fn installed(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = versions.map(|version| version.path().join("bin"));
     let folders = folders.chain(std::env::split_paths(&path)).chain(["/usr/sbin".into()]);
-    let found = folders.map(|folder| folder.join(program)).find(|path| path.is_file());
+    or_skip(program, folders.map(|folder| folder.join(program)).find(|path| path.is_file()))
+}
+
+/// Like [`installed`], for the folder `name` in `RINGCACHE_PEERS`.
+pub fn peer(name: &str) -> Option<PathBuf> {
+    let folder = std::env::var_os("RINGCACHE_PEERS").map(|peers| Path::new(&peers).join(name));
+    or_skip(name, folder.and_then(|folder| folder.canonicalize().ok()))
+}
+
+fn or_skip(program: &str, found: Option<PathBuf>) -> Option<PathBuf> {
     if found.is_none() {
         assert!(std::env::var("CI").as_deref() != Ok("true"), "{program} is not installed");
         // Unlike `eprintln!`, this is not captured.

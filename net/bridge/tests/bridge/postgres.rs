@@ -113,7 +113,10 @@ fn the_recipes_load_and_invalidate_exactly_the_changed_keys() {
 
 #[test]
 fn values_of_several_tables_are_refreshed() {
-    let Some(shop) = Database::postgres().map(Shop::new) else { return };
+    Database::each_postgres("", |database| refresh_several_tables(&Shop::new(database)));
+}
+
+fn refresh_several_tables(shop: &Shop) {
     let rule = "key = 'user:{id}'\nvalue = '{name}/{color}'\ntables.users = {}
         tables.teams = 'SELECT id FROM users WHERE team = {id}'
         query = 'SELECT u.*, t.name color FROM users u JOIN teams t ON t.id = team \

@@ -1,13 +1,14 @@
 //! Starts database servers, and queries them with their own command line clients.
 
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Signal, geteuid};
 
-use super::{Folder, Process, free_port, installed};
+use super::{Folder, Process, free_port, installed, peer};
 
 const NOBODY: u32 = 65534;
 
@@ -35,6 +36,22 @@ fn unprivileged(folder: &Folder, program: &Path, arguments: &str) -> Command {
     command
 }
 
+/// Returns `prefix`, or a copy in `folder` if the server's user cannot reach it.
+fn reachable(prefix: PathBuf, folder: &Folder) -> PathBuf {
+    let is_open = |path: &Path| path.metadata().unwrap().permissions().mode() & 1 != 0;
+    if !geteuid().is_root() || prefix.ancestors().all(is_open) {
+        return prefix;
+    }
+    let copy = |flags| {
+        let parts = ["bin", "lib", "share"].map(|part| prefix.join(part));
+        let mut command = Command::new("cp");
+        command.arg(flags).args(parts).arg(folder.path()).output().unwrap().status.success()
+    };
+    // Hard links are faster, but need the same file system.
+    assert!(copy("-al") || copy("-af"), "cannot copy {}", prefix.display());
+    folder.path().to_owned()
+}
+
 fn command_line(program: &Path, arguments: &str) -> Vec<String> {
     program.to_str().into_iter().chain(arguments.split(' ')).map(String::from).collect()
 }
@@ -47,9 +64,31 @@ impl Database {
 
     /// The user `guest` needs TLS and a password.
     pub fn postgres_with(settings: &str) -> Option<Self> {
-        let (initdb, folder, port) = (installed("initdb")?, Folder::new(), free_port());
+        Some(Self::postgres_of(&installed("initdb")?, Folder::new(), settings))
+    }
+
+    /// Like [`Self::postgres_with`], for PostgreSQL 18 from `RINGCACHE_PEERS`.
+    pub fn postgres_18_with(settings: &str) -> Option<Self> {
+        let (prefix, folder) = (peer("postgres-18")?, Folder::new());
+        Some(Self::postgres_of(&reachable(prefix, &folder).join("bin/initdb"), folder, settings))
+    }
+
+    /// Runs `test` with the system's PostgreSQL and with PostgreSQL 18, both at the same time and
+    /// with logical replication.
+    pub fn each_postgres(settings: &str, test: impl Fn(Self) + Sync) {
+        let settings = format!("wal_level = logical\n{settings}");
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("PostgreSQL 18".into());
+            let newer = || Self::postgres_18_with(&settings).into_iter().for_each(&test);
+            thread.spawn_scoped(scope, newer).unwrap();
+            Self::postgres_with(&settings).into_iter().for_each(&test);
+        });
+    }
+
+    fn postgres_of(initdb: &Path, folder: Folder, settings: &str) -> Self {
+        let port = free_port();
         folder.write_certificate();
-        let init = unprivileged(&folder, &initdb, "-D data -U postgres -E UTF8 --no-locale -N");
+        let init = unprivileged(&folder, initdb, "-D data -U postgres -E UTF8 --no-locale -N");
         assert!(Process::spawn(&folder, init).wait().success());
         folder.write(
             "data/pg_hba.conf",
@@ -65,7 +104,7 @@ impl Database {
         let client = format!("-XqAt -v ON_ERROR_STOP=1 -h 127.0.0.1 -p {port} -U postgres");
         let client = command_line(&initdb.with_file_name("psql"), &client);
         let setup = "CREATE ROLE app LOGIN REPLICATION; CREATE DATABASE shop OWNER app";
-        Some(Self::start(folder, server, client, ("postgres", port), setup))
+        Self::start(folder, server, client, ("postgres", port), setup)
     }
 
     pub fn mariadb() -> Option<Self> {
