@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
+use crate::cancel;
 use crate::error::{Error, Result};
 use crate::pipeline::PipelineContext;
 
@@ -26,6 +27,7 @@ impl Backoff {
     ///
     /// Errors: `error` is fatal, or the failures have lasted for the whole time limit.
     pub(crate) async fn wait(&mut self, error: Error, cx: &PipelineContext) -> Result<()> {
+        cancel::halt_if_exiting().await;
         if !error.is_transient() {
             return Err(error);
         }

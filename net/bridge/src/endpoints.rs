@@ -37,6 +37,11 @@ pub(crate) enum TargetConfig {
 }
 
 impl SourceConfig {
+    /// Whether [`Self::open`] may rightly take long, and applies the timeout itself where it fits.
+    pub(crate) fn may_open_slowly(&self) -> bool {
+        matches!(self, Self::Sql(_))
+    }
+
     /// Connects and checks the source. `position` is that of the last batch that was written.
     pub(crate) async fn open(
         &self,
@@ -49,7 +54,7 @@ impl SourceConfig {
             Self::Kafka(config) => config.open(cx).await,
             Self::Rabbitmq(config) => config.open(cx).await,
             Self::File(config) => config.open(cx, position),
-            Self::Sql(config) => config.open(cx, position).await,
+            Self::Sql(config) => config.open(cx, position, target.cache().is_some()).await,
             Self::PostgresChanges(config) => config.open(cx, position, target.cache()).await,
         }
     }

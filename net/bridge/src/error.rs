@@ -10,18 +10,30 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug)]
 pub(crate) struct Error {
     message: String,
-    is_transient: bool,
+    kind: FailureKind,
+}
+
+#[derive(Debug, PartialEq)]
+enum FailureKind {
+    Transient,
+    Fatal,
+    Denied,
 }
 
 impl Error {
     /// An error after which the pipeline reconnects and tries again.
     pub(crate) fn transient(message: impl Display) -> Self {
-        Self { message: message.to_string(), is_transient: true }
+        Self { message: message.to_string(), kind: FailureKind::Transient }
     }
 
     /// An error that stops the pipeline. The message should say what to do.
     pub(crate) fn fatal(message: impl Display) -> Self {
-        Self { message: message.to_string(), is_transient: false }
+        Self { message: message.to_string(), kind: FailureKind::Fatal }
+    }
+
+    /// The fatal error for a right that the user lacks.
+    pub(crate) fn denied(message: impl Display) -> Self {
+        Self { message: message.to_string(), kind: FailureKind::Denied }
     }
 
     /// The transient error for a peer that has not answered in time.
@@ -31,7 +43,11 @@ impl Error {
     }
 
     pub(crate) fn is_transient(&self) -> bool {
-        self.is_transient
+        self.kind == FailureKind::Transient
+    }
+
+    pub(crate) fn is_denied(&self) -> bool {
+        self.kind == FailureKind::Denied
     }
 
     /// Prefixes the message with `subject` and a colon.

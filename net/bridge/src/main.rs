@@ -9,7 +9,8 @@
 //! ```text
 //! error change json template rows                 changes, and their forms as text and rows
 //! tls socket                                      outgoing connections
-//! progress pipeline backoff prefetch database     the traits and shared parts of all endpoints
+//! progress pipeline cancel backoff                the traits and shared parts of all endpoints
+//! prefetch database                               the shared parts of files and databases
 //! cache files postgres sql queues subscription    the sources and targets
 //! endpoints config                                the configuration file
 //! checkpoint runner metrics supervisor            the commands `run` and `check`
@@ -20,6 +21,7 @@
 
 mod backoff;
 mod cache;
+mod cancel;
 mod change;
 mod checkpoint;
 mod config;
@@ -85,7 +87,12 @@ fn main() -> ExitCode {
     let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
     log.finish().with(filter).init();
-    match pipeline::block_on(execute(command)) {
+    let result = pipeline::block_on(async {
+        let result = execute(command).await;
+        cancel::before_exit().await;
+        result
+    });
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error}");

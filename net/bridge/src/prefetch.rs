@@ -11,12 +11,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::change::{Batch, Change};
+use crate::change::{BATCH_BYTES_MAX, Batch, Change};
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source, block_on, spawn_thread};
 
 /// The capacity of the queue to the target. Each thread holds one more batch.
 const QUEUED_BATCHES: usize = 4;
+/// A thread needs several times the size of a row for its buffers, so their number is limited.
+const THREADS_MAX: usize = 8;
+/// The size of the batches that all threads fill, together.
+const FILLING_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// A checkpoint costs a disk flush, so not every batch has one.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -25,6 +29,11 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) trait PartReader: Send + Sync {
     /// Reads part `sink.part`, starting at `sink.offset`.
     async fn read(&self, sink: &mut PartSink) -> Result<()>;
+
+    /// Describes what the calls of [`Self::read`] wait for. It runs on the pipeline's thread.
+    async fn activity(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The position of a [`PrefetchedSource`].
@@ -61,6 +70,7 @@ pub(crate) struct PartSink {
     /// unit. A reader that cannot resume within a part leaves it at 0.
     pub(crate) offset: u64,
     batch: Batch,
+    batch_bytes_max: usize,
     queue: mpsc::Sender<Result<PartBatch>>,
 }
 
@@ -74,7 +84,7 @@ impl PartSink {
         origin: impl FnOnce() -> String,
     ) -> Result<()> {
         self.batch.add(change, origin);
-        if self.batch.is_full() {
+        if self.batch.is_full() || self.batch.bytes >= self.batch_bytes_max {
             self.send(Some(self.offset)).await?;
         }
         Ok(())
@@ -112,18 +122,32 @@ impl PrefetchedSource {
     fn start(&self) -> Result<mpsc::Receiver<Result<PartBatch>>> {
         let (queue, receiver) = mpsc::channel(QUEUED_BATCHES);
         let parts = Arc::new(Mutex::new(self.position.remaining.clone()));
-        for _ in 0..self.threads.min(self.position.remaining.len()) {
+        let threads = self.threads.min(self.position.remaining.len());
+        for _ in 0..threads {
             let (reader, parts, queue) = (self.reader.clone(), parts.clone(), queue.clone());
             spawn_thread(&self.cx.name, move || {
-                let mut sink = PartSink { part: 0, offset: 0, batch: Batch::default(), queue };
+                let mut sink = PartSink {
+                    part: 0,
+                    offset: 0,
+                    batch: Batch::default(),
+                    batch_bytes_max: FILLING_BYTES_MAX / threads,
+                    queue: queue.clone(),
+                };
                 let next_part = || parts.lock().ok()?.pop_first();
-                let result = block_on(async {
+                let reading = async {
                     while let Some(next) = next_part() {
                         (sink.part, sink.offset) = next;
                         reader.read(&mut sink).await?;
                         sink.send(None).await?;
                     }
                     Ok(())
+                };
+                // A reader that waits for its peer must end with the source too.
+                let result = block_on(async {
+                    tokio::select! {
+                        result = reading => result,
+                        () = queue.closed() => Ok(()),
+                    }
                 });
                 if let Err(error) = result {
                     // If the source was dropped, nobody needs the error.
@@ -147,7 +171,7 @@ impl Source for PrefetchedSource {
         };
         let Ok(received) = tokio::time::timeout(self.cx.timeout, queue.recv()).await else {
             // A query can take arbitrarily long to return a row. A retry would only add load.
-            tracing::warn!("{}: still waiting for the source", self.cx.name);
+            log_wait(&self.cx, self.reader.activity()).await;
             return Ok(Some(Batch::default()));
         };
         let PartBatch { part, offset, mut batch } =
@@ -172,8 +196,16 @@ impl Source for PrefetchedSource {
     }
 }
 
-/// The number of threads for the `parallel` setting. The default is one per core, at most four.
+/// Logs that the source is silent, with the reason if `activity` finds one in time.
+pub(crate) async fn log_wait(cx: &PipelineContext, activity: impl Future<Output = Option<String>>) {
+    let activity = tokio::time::timeout(cx.timeout, activity).await.ok().flatten();
+    let reason = activity.map(|activity| format!(": {activity}")).unwrap_or_default();
+    tracing::warn!("{}: still waiting for the source{reason}", cx.name);
+}
+
+/// The number of threads for the `parallel` setting: at most eight. The default is one per core, at
+/// most four.
 pub(crate) fn threads(parallel: Option<NonZeroU8>) -> usize {
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-    parallel.map_or_else(|| cores().min(4), |parallel| parallel.get().into())
+    parallel.map_or_else(|| cores().min(4), |parallel| THREADS_MAX.min(parallel.get().into()))
 }

@@ -67,7 +67,10 @@ impl<'a> Runner<'a> {
     async fn open_source(&self) -> Result<Box<dyn Source>> {
         let opening =
             self.config.from.open(self.cx, self.checkpoint.source.as_ref(), &self.config.to);
-        with_timeout(self.cx.timeout, "the source", opening).await
+        match self.config.from.may_open_slowly() {
+            true => opening.await,
+            false => with_timeout(self.cx.timeout, "the source", opening).await,
+        }
     }
 
     async fn open_target(&self) -> Result<Box<dyn Target>> {

@@ -5,6 +5,7 @@
 
 mod load;
 mod mysql;
+mod mysql_url;
 mod sqlite;
 mod table;
 
@@ -14,17 +15,31 @@ use crate::database::{Database, DatabaseConfig, Dialect};
 use crate::error::Result;
 use crate::postgres::PostgresConnection;
 
+/// A load may rightly take long, so only limits in the URL's `options` apply to it.
+const LIFT_POSTGRES_TIMEOUTS: &str = "SELECT set_config(name, '0', true) FROM pg_settings \
+    WHERE name IN ('statement_timeout', 'transaction_timeout') AND source <> 'client'";
+
 impl DatabaseConfig {
-    /// Connects. Without `may_write`, this also starts a transaction that refuses every change.
+    /// Connects. Without `may_write`, this also starts a transaction that refuses every change, and
+    /// has no time limit.
     async fn connect(&self, may_write: bool) -> Result<Box<dyn Database>> {
         let mut database: Box<dyn Database> = match self.dialect()? {
+            Dialect::Postgres if may_write => {
+                Box::new(PostgresConnection::open_primary(self).await?)
+            }
             Dialect::Postgres => Box::new(PostgresConnection::open(self, &[]).await?),
-            Dialect::Mysql => Box::new(mysql::connect(self).await?),
-            Dialect::Sqlite => Box::new(sqlite::open(&self.url, may_write)?),
+            Dialect::Mysql => Box::new(mysql::connect(self, may_write).await?),
+            Dialect::Sqlite => Box::new(sqlite::open(self, may_write)?),
         };
         if !may_write {
-            let is_sqlite = self.dialect()? == Dialect::Sqlite;
-            database.query(if is_sqlite { "BEGIN" } else { "START TRANSACTION READ ONLY" }).await?;
+            let begin = match self.dialect()? {
+                Dialect::Postgres => {
+                    &format!("START TRANSACTION READ ONLY; {LIFT_POSTGRES_TIMEOUTS}")
+                }
+                Dialect::Mysql => "START TRANSACTION READ ONLY",
+                Dialect::Sqlite => "BEGIN",
+            };
+            database.query(begin).await?;
         }
         Ok(database)
     }

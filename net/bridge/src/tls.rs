@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_replication::credential_text::plain_text;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::Deserialize;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -75,14 +78,65 @@ impl TlsConfig {
 
     /// Performs the TLS handshake with the server at `address` (`HOST:PORT`).
     pub(crate) async fn secure(&self, address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
-        let name = ServerName::try_from(host_of(address).to_owned()).or_stop(address)?;
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client()?));
-        match connector.connect(name, tcp).await {
-            Err(error) if error.kind() == ErrorKind::InvalidData => {
-                Err(Error::fatal(format!("TLS with {address}: {error}: check `tls` and the name")))
-            }
-            stream => Ok(Box::new(stream.or_retry(format!("TLS with {address}"))?)),
+        handshake(self.client()?, address, tcp).await
+    }
+}
+
+/// Performs a TLS handshake that accepts any certificate. This is only for connections that would
+/// otherwise be plain text, as with `sslmode=prefer`.
+pub(crate) async fn encrypt_unverified(address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
+    let verifier = Arc::new(AnyCertificate(default_provider().signature_verification_algorithms));
+    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+    handshake(builder.with_no_client_auth(), address, tcp).await
+}
+
+async fn handshake(config: ClientConfig, address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
+    let name = ServerName::try_from(host_of(address).to_owned()).or_stop(address)?;
+    match tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await {
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            Err(Error::fatal(format!("TLS with {address}: {error}: check `tls` and the name")))
         }
+        stream => Ok(Box::new(stream.or_retry(format!("TLS with {address}"))?)),
+    }
+}
+
+/// Checks no signatures either. They prove nothing without a trusted certificate, and rustls cannot
+/// parse the X.509 v1 certificates that many servers have.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
     }
 }
 

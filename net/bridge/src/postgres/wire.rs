@@ -68,10 +68,11 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn decode_bytea(text: &[u8]) -> Result<Vec<u8>> {
-    let digit = |digit: u8| char::from(digit).to_digit(16);
-    let byte = |pair: &[u8]| Some((digit(pair[0])? << 4 | digit(pair[1])?) as u8);
-    let bytes = text.strip_prefix(b"\\x").and_then(|hex| hex.chunks_exact(2).map(byte).collect());
+pub(super) fn decode_bytea(text: &[u8]) -> Result<Vec<u8>> {
+    // The server writes only the digits 0-9 and a-f.
+    let digit = |digit: u8| (digit & 0xf) + 9 * (digit >> 6 & 1);
+    let byte = |pair: &[u8]| digit(pair[0]) << 4 | digit(pair[1]);
+    let bytes = text.strip_prefix(b"\\x").map(|hex| hex.chunks_exact(2).map(byte).collect());
     bytes.ok_or_else(|| Error::fatal("run ALTER ROLE CURRENT_USER SET bytea_output = 'hex'"))
 }
 
@@ -137,20 +138,26 @@ impl ServerError {
     pub(super) fn is_about_data(&self) -> bool {
         matches!(self.class(), "21" | "22" | "23" | "54" | "P0")
     }
+
+    /// Whether a write was refused because the server or the transaction is read-only.
+    pub(super) fn is_read_only(&self) -> bool {
+        self.code == "25006"
+    }
 }
 
 impl From<ServerError> for Error {
     fn from(error: ServerError) -> Self {
         let message = format!("PostgreSQL: {}", error.message);
         match (error.class(), error.code.as_str()) {
-            // Connection, deadlock, resources, shutdown, I/O; a slot in use, a lock timeout.
-            ("08" | "40" | "53" | "57" | "58", _) | (_, "55006" | "55P03") => {
+            // Connection, deadlock, resources, shutdown, I/O; a slot in use, the timeouts of locks
+            // and of transactions.
+            ("08" | "40" | "53" | "57" | "58", _) | (_, "55006" | "55P03" | "25P03" | "25P04") => {
                 Self::transient(message)
             }
             // The columns of a table have changed since the statement was prepared.
             _ if error.routine == "RevalidateCachedQuery" => Self::transient(message),
             ("28" | "3D", _) => Self::fatal(CHECK_LOGIN).context(message),
-            (_, "42501") => Self::fatal(GRANT_RIGHT).context(message),
+            (_, "42501") => Self::denied(GRANT_RIGHT).context(message),
             (_, "42703" | "42P01") => Self::fatal(MATCH_SCHEMA).context(message),
             _ => Self::fatal(message),
         }

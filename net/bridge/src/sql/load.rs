@@ -1,7 +1,9 @@
 //! The source that loads the rows of a query. With `split_by`, it reads ranges of that integer
 //! column in parallel.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU8;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::change::version_now;
-use crate::database::{Database, DatabaseConfig, RowSink};
+use crate::database::{Database, DatabaseConfig, Dialect, RowSink};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
 use crate::prefetch::{self, PartReader, PartSink, PartsPosition, PrefetchedSource};
@@ -34,30 +36,68 @@ pub(crate) struct LoadConfig {
 }
 
 impl LoadConfig {
+    /// Checks the query, and divides it into ranges. Only connecting has a timeout.
     pub(crate) async fn open(
         &self,
         cx: &PipelineContext,
         position: Option<&Value>,
+        fills_cache: bool,
     ) -> Result<Box<dyn Source>> {
         if self.split_by.is_none() && self.parallel.is_some_and(|threads| threads.get() > 1) {
             return Err(Error::fatal("`parallel` needs `split_by`: an indexed integer column"));
         }
-        let mut database = self.database.connect(false).await?;
+        let mut database = self.connect(cx.timeout).await?;
+        let session = database.session();
+        let mut planning = std::pin::pin!(self.plan(database.as_mut(), position));
+        let position = loop {
+            match tokio::time::timeout(cx.timeout, &mut planning).await {
+                Ok(position) => break position?,
+                Err(_) => prefetch::log_wait(cx, self.activity(session)).await,
+            }
+        };
+        let bounds = Vec::deserialize(&position.plan).or_stop("invalid checkpoint")?;
+        let load = Load {
+            config: self.clone(),
+            queries: self.queries(&bounds),
+            timeout: cx.timeout,
+            fills_cache,
+            sessions: Mutex::default(),
+        };
+        Ok(PrefetchedSource::open(cx, load, prefetch::threads(self.parallel), position))
+    }
+
+    async fn connect(&self, timeout: Duration) -> Result<Box<dyn Database>> {
+        with_timeout(timeout, "the database", self.database.connect(false)).await
+    }
+
+    /// Asks the server what `session` is doing, over another connection.
+    async fn activity(&self, session: Option<u32>) -> Option<String> {
+        let session = session?;
+        let mut database = self.database.connect(false).await.ok()?;
+        let activity = database.activity(session).await.ok()?;
+        database.query("COMMIT").await.ok().and(activity)
+    }
+
+    async fn plan(
+        &self,
+        database: &mut dyn Database,
+        position: Option<&Value>,
+    ) -> Result<PartsPosition> {
         RowMapper::new(&self.format, &database.columns(&self.query).await?)?;
-        // PostgreSQL only checks rights when it runs a query.
-        database.query(&self.select("*", "1 = 0")).await?;
+        // PostgreSQL only checks rights when it starts a query, and none of functions that a false
+        // condition removes from the plan.
+        let is_postgres = self.database.dialect()? == Dialect::Postgres;
+        database
+            .query(&self.select("*", if is_postgres { "true LIMIT 0" } else { "1 = 0" }))
+            .await?;
         let position = match PartsPosition::parse(position)? {
             Some(saved) => saved,
             None => {
-                let bounds = self.find_bounds(database.as_mut()).await?;
+                let bounds = self.find_bounds(database).await?;
                 PartsPosition::new(bounds[..].into(), self.queries(&bounds).len())
             }
         };
-        database.query("COMMIT").await?;
-        let bounds = Vec::deserialize(&position.plan).or_stop("invalid checkpoint")?;
-        let load =
-            Load { config: self.clone(), queries: self.queries(&bounds), timeout: cx.timeout };
-        Ok(PrefetchedSource::open(cx, load, prefetch::threads(self.parallel), position))
+        database.query("COMMIT").await.map(|_| position)
     }
 
     fn select(&self, columns: &str, condition: &str) -> String {
@@ -106,6 +146,9 @@ struct Load {
     config: LoadConfig,
     queries: Vec<String>,
     timeout: Duration,
+    fills_cache: bool,
+    /// The session of each range that is being read.
+    sessions: Mutex<BTreeMap<usize, Option<u32>>>,
 }
 
 #[async_trait(?Send)]
@@ -115,11 +158,17 @@ impl PartReader for Load {
             self.queries.get(sink.part).ok_or("no such range").or_stop("invalid checkpoint")?;
         // Taken before the snapshot, so that everything newer than the rows has a higher version.
         let version = version_now();
-        let connecting = self.config.database.connect(false);
-        let mut database = with_timeout(self.timeout, "the database", connecting).await?;
-        let mapper = RowMapper::new(&self.config.format, &database.columns(query).await?)?;
-        database.scan(query, &mut RowSink::new(mapper, version, sink)).await?;
+        let (part, mut database) = (sink.part, self.config.connect(self.timeout).await?);
+        self.sessions.lock().or_stop("a reading thread crashed")?.insert(part, database.session());
+        let layout = (&self.config.format, &database.columns(query).await?[..]);
+        database.scan(query, &mut RowSink::new(layout, version, self.fills_cache, sink)?).await?;
+        self.sessions.lock().or_stop("a reading thread crashed")?.remove(&part);
         database.query("COMMIT").await.map(drop)
+    }
+
+    async fn activity(&self) -> Option<String> {
+        let session = *self.sessions.lock().ok()?.first_key_value()?.1;
+        self.config.activity(session).await
     }
 }
 

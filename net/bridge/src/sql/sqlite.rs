@@ -2,25 +2,46 @@
 //! calling pipeline.
 
 use async_trait::async_trait;
+use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, ErrorCode, OpenFlags, params_from_iter};
+use rusqlite::{Connection, ErrorCode, MAIN_DB, OpenFlags, params_from_iter};
 
-use crate::database::{Database, RowSink, StatementResult};
+use crate::database::{Database, DatabaseConfig, RowSink, StatementResult};
 use crate::error::{Error, Result};
 use crate::rows::{CellKind, Row};
 
 /// Opens the existing file of `sqlite:PATH` or `sqlite://PATH`.
-pub(super) fn open(url: &str, may_write: bool) -> Result<Connection> {
-    let path = url.trim_start_matches("sqlite:");
+pub(super) fn open(config: &DatabaseConfig, may_write: bool) -> Result<Connection> {
+    let path = config.url.trim_start_matches("sqlite:");
     let flags = match may_write {
         true => OpenFlags::SQLITE_OPEN_READ_WRITE,
         false => OpenFlags::SQLITE_OPEN_READ_ONLY,
     };
-    Ok(Connection::open_with_flags(path.strip_prefix("//").unwrap_or(path), flags)?)
+    let connection = Connection::open_with_flags(path.strip_prefix("//").unwrap_or(path), flags)?;
+    if !may_write {
+        // SQLite checks the limit before it reads a cell into memory.
+        let bytes_max = config.row_bytes_max().try_into().unwrap_or(i32::MAX);
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes_max)?;
+    } else if connection.is_readonly(MAIN_DB)? {
+        return Err(Error::denied("SQLite: the file in `url` is read-only: allow writing to it"));
+    }
+    Ok(connection)
 }
 
 #[async_trait(?Send)]
 impl Database for Connection {
+    fn session(&self) -> Option<u32> {
+        None
+    }
+
+    async fn activity(&mut self, _session: u32) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    async fn check_rights(&mut self, statement: &str) -> Result<()> {
+        self.columns(statement).await.map(drop)
+    }
+
     async fn columns(&mut self, statement: &str) -> Result<Vec<String>> {
         Ok(self.prepare(statement)?.column_names().map(String::from).collect())
     }
@@ -31,7 +52,12 @@ impl Database for Connection {
 
     async fn scan(&mut self, query: &str, sink: &mut RowSink<'_>) -> Result<()> {
         for row in self.prepare(query)?.query_map([], convert)? {
-            sink.add(&row?).await?;
+            match row {
+                Err(error) if error.sqlite_error_code() == Some(ErrorCode::TooBig) => {
+                    return Err(sink.cannot_skip(self.limit(Limit::SQLITE_LIMIT_LENGTH)? as usize));
+                }
+                row => sink.add(&row?).await?,
+            }
         }
         Ok(())
     }

@@ -46,8 +46,8 @@ impl TableConfig {
         let exists = self.prepare_table(cx).await?;
         let mut database = self.database.connect(true).await?;
         if exists {
-            database.columns(&set.text).await?;
-            database.columns(&delete.text).await?;
+            database.check_rights(&set.text).await?;
+            database.check_rights(&delete.text).await?;
         }
         let begin = match dialect {
             // An error at the commit would not count as bad data.
@@ -62,18 +62,21 @@ impl TableConfig {
         let Some(table) = &self.table else { return Ok(true) };
         // `IF NOT EXISTS` alone would need the right to create tables even if this one exists.
         let probe = format!("SELECT * FROM {table} WHERE 1 = 0");
-        match self.database.connect(true).await?.columns(&probe).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.is_transient() => Err(error),
-            Err(error) if cx.dry_run => {
-                tracing::warn!("{}: {error}; a run will try to create the table", cx.name);
-                Ok(false)
-            }
-            Err(_) => {
-                let create = create_table(table, self.database.dialect()?);
-                self.database.connect(true).await?.query(&create).await.map(|_| true)
-            }
+        let missing = match self.database.connect(true).await?.columns(&probe).await {
+            Err(error) if error.is_transient() => return Err(error),
+            // The check of the statements names all the rights that they need.
+            Err(error) if !error.is_denied() => error,
+            _ => return Ok(true),
+        };
+        let create = create_table(table, self.database.dialect()?);
+        let mut database = self.database.connect(true).await?;
+        let context = |error: Error| error.context(format!("cannot create the table {table}"));
+        if cx.dry_run {
+            database.check_creation(table, &create).await.map_err(context)?;
+            tracing::warn!("{}: {missing}; a run will try to create the table", cx.name);
+            return Ok(false);
         }
+        database.query(&create).await.map(|_| true).map_err(context)
     }
 }
 

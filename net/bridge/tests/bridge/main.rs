@@ -13,6 +13,7 @@ mod postgres;
 mod rabbitmq;
 mod released;
 mod sql;
+mod sql_connections;
 mod sql_kills;
 mod sql_speed;
 mod tunnel;
