@@ -11,6 +11,7 @@ use toml::Value;
 
 use crate::endpoints::{SourceConfig, TargetConfig};
 use crate::error::{ErrorContext, Result};
+use crate::files::ImportConfig;
 use crate::pipeline::PipelineContext;
 
 const TIMEOUT_SECONDS: u32 = 30;
@@ -115,8 +116,9 @@ impl PipelineConfig {
 
 fn fingerprint(pipeline: Option<&Value>) -> u64 {
     let ends = ["from", "to"].into_iter().filter_map(|end| pipeline?.get(end)?.as_table());
+    let settings = ends.flatten().filter(|(name, _)| !ImportConfig::is_remedy(name));
     let settings: Vec<_> =
-        ends.flatten().filter(|(name, _)| !NOT_IN_FINGERPRINT.contains(&name.as_str())).collect();
+        settings.filter(|(name, _)| !NOT_IN_FINGERPRINT.contains(&name.as_str())).collect();
     xxhash_rust::xxh3::xxh3_64(&serde_json::to_vec(&settings).unwrap_or_default())
 }
 

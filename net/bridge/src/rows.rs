@@ -1,12 +1,14 @@
 //! Converts the rows of a query or a CSV file to keys and values. No I/O.
 
+use std::collections::HashSet;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::change::{Action, Change, Condition, expires_after};
+use crate::change::{Action, Change, Condition, Rejection, expires_after};
 use crate::error::{Error, Result};
 use crate::json;
 use crate::template::Template;
@@ -104,8 +106,10 @@ struct BoundTemplate {
 }
 
 impl BoundTemplate {
-    /// Errors: a field is not one of `columns`.
+    /// Errors: a field is not one of `columns`, or several of them.
     fn new(template: &Template, columns: &[String]) -> Result<Self> {
+        let used = columns.iter().filter(|column| template.fields().any(|name| name == *column));
+        refuse_duplicates(used)?;
         let columns = find_columns(template.fields(), columns)?;
         Ok(Self { template: template.clone(), columns })
     }
@@ -116,6 +120,14 @@ impl BoundTemplate {
             cell.map(|cell| out.extend_from_slice(cell))
         })
     }
+}
+
+fn refuse_duplicates<'a>(mut columns: impl Iterator<Item = &'a String>) -> Result<()> {
+    let mut seen = HashSet::new();
+    columns.find(|column| !seen.insert(*column)).map_or(Ok(()), |column| {
+        let advice = "list the columns in the query, and rename one with AS";
+        Err(Error::fatal(format!("two columns are named `{}`: {advice}", column.escape_debug())))
+    })
 }
 
 /// Returns the index of each of `names` in `columns`.
@@ -145,8 +157,12 @@ pub(crate) struct RowMapper {
 }
 
 impl RowMapper {
-    /// Errors: a template names a column that the result does not have.
+    /// Errors: a template names a column that the result does not have, or a column that is used
+    /// shares its name with another.
     pub(crate) fn new(format: &RowFormat, columns: &[String]) -> Result<Self> {
+        if format.value.is_none() {
+            refuse_duplicates(columns.iter())?;
+        }
         let bind = |template| BoundTemplate::new(template, columns);
         let member = |(at, name): (usize, &String)| {
             format!("{}{}:", if at == 0 { "" } else { "," }, serde_json::json!(name))
@@ -172,7 +188,8 @@ impl RowMapper {
         self.scratch.clear();
         self.key.render(row, &mut self.scratch)?;
         let key = self.take_scratch();
-        let set = self.set(row).map_err(|reason| format!("{reason} (key {})", key.escape_ascii()));
+        let with_key = |reason| format!("{reason} ({})", Rejection::key(&key, "").origin);
+        let set = self.set(row).map_err(with_key);
         Ok(Change::new(key, set?, condition))
     }
 

@@ -1,5 +1,6 @@
 //! Templates for keys and values, such as `user:{id}`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
@@ -89,16 +90,20 @@ impl Template {
     pub(crate) fn render_json(&self, object: &JsonObject<'_>) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
         self.render(&mut out, |_, name, out| {
-            match find_member(object, name).map(RawValue::get) {
-                None | Some("null") => return Err(format!("`{name}` is missing or null")),
-                Some(text) if text.starts_with('"') => {
-                    out.extend(json::parse::<String>(text.as_bytes())?.bytes())
-                }
-                Some(other) => out.extend_from_slice(other.as_bytes()),
-            }
-            Ok(())
+            member_text(object, name).map(|text| out.extend_from_slice(text.as_bytes()))
         })?;
         Ok(out)
+    }
+}
+
+/// The text that replaces the field `name`. Errors: it is missing or null.
+pub(crate) fn member_text<'t>(object: &JsonObject<'t>, name: &str) -> Result<Cow<'t, str>, String> {
+    match find_member(object, name).map(RawValue::get) {
+        None | Some("null") => Err(format!("`{name}` is missing or null")),
+        Some(text) if text.starts_with('"') => {
+            json::parse::<String>(text.as_bytes()).map(Cow::from)
+        }
+        Some(other) => Ok(other.into()),
     }
 }
 

@@ -107,14 +107,25 @@ impl CacheConnection {
 
     /// Returns the CAS unique of each key that exists.
     pub(crate) async fn cas_uniques(&mut self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
-        self.send(&encode_gets(keys, b" c u\r\n")).await?;
+        let records = self.uniques_and_sizes(keys).await?;
+        Ok(records.into_iter().map(|record| record.map(|(unique, _)| unique)).collect())
+    }
+
+    /// Returns the CAS unique and the size of the value of each key that exists.
+    pub(crate) async fn uniques_and_sizes(
+        &mut self,
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<(u64, usize)>>> {
+        self.send(&encode_gets(keys, b" c s u\r\n")).await?;
         let (mut uniques, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
             let line = self.line().await?;
             won.extend(won_token(key, &line));
             uniques.push(match &line[..] {
                 b"EN" | b"MN" => None,
-                line => Some(flag(line, b'c').ok_or_else(|| self.unexpected(line))?),
+                line => Some(
+                    flag(line, b'c').zip(flag(line, b's')).ok_or_else(|| self.unexpected(line))?,
+                ),
             });
         }
         self.return_tokens(&won).await?;

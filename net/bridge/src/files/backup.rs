@@ -4,12 +4,14 @@ use std::io::{self, Cursor, Read};
 
 use bytes::Bytes;
 use ringcache_backup::format::{
-    BackupFileKind, BackupHeader, BackupTotals, BlockHead, BlockKind, Closing, HEAD_BYTES,
+    BACKUP_LZ4_BYTES_MAX, BackupFileKind, BackupHeader, BackupTotals, BlockHead, BlockKind,
+    Closing, HEAD_BYTES,
 };
 use ringcache_backup::{Damage, FileFault};
 use ringcache_engine::{Now, RecordContent, RecordHead};
 
-use super::import::FileSink;
+use super::settings::RowLimit;
+use super::sink::{FileSink, Place};
 use crate::change::{Action, Change, Condition};
 use crate::error::{Error, ErrorContext, Result};
 
@@ -17,8 +19,8 @@ use crate::error::{Error, ErrorContext, Result};
 const START_BYTES: usize = 64 << 10;
 
 /// Checks all checksums, and that no block is missing.
-pub(super) fn check(input: impl Read) -> Result<(), FileFault> {
-    let (mut blocks, mut totals) = (Blocks::open(input)?, BackupTotals::default());
+pub(super) fn check(input: impl Read, limit: RowLimit) -> Result<(), FileFault> {
+    let (mut blocks, mut totals) = (Blocks::open(input, limit)?, BackupTotals::default());
     loop {
         let (at, (kind, payload)) = (blocks.offset, blocks.next()?);
         if kind == BlockKind::Closing {
@@ -38,8 +40,8 @@ pub(super) fn check(input: impl Read) -> Result<(), FileFault> {
 }
 
 /// Passes the values of a backup that has passed [`check`] to `sink`.
-pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()> {
-    let mut blocks = Blocks::open(input).or_stop("cannot read")?;
+pub(super) async fn read(input: impl Read, limit: RowLimit, sink: &mut FileSink<'_>) -> Result<()> {
+    let mut blocks = Blocks::open(input, limit).or_stop("cannot read")?;
     // An incremental backup contains touches and delayed flushes, which no target can apply.
     if blocks.header.kind == BackupFileKind::Changes {
         return Err(Error::fatal("incremental backups need `ringctl restore`"));
@@ -54,8 +56,8 @@ pub(super) async fn read(input: impl Read, mut sink: FileSink<'_>) -> Result<()>
             // Copy them, so that a few selected records do not keep whole blocks in memory.
             let [key, value] = [head.key, value].map(Bytes::copy_from_slice);
             let set = Action::Set { value, flags, expires: head.expiry.unix_seconds(created_at) };
-            sink.add(number, || Ok(Change::new(key, set, Condition::Version(head.version.0))))
-                .await?;
+            let change = Change::new(key, set, Condition::Version(head.version.0));
+            sink.add(Place::line(number), || Ok(change)).await?;
         }
     }
     Ok(())
@@ -66,20 +68,25 @@ struct Blocks<R> {
     header: BackupHeader,
     /// The file offset of the next block.
     offset: u64,
+    limit: RowLimit,
 }
 
 impl<R: Read> Blocks<R> {
-    fn open(mut input: R) -> Result<Self, FileFault> {
+    fn open(mut input: R, limit: RowLimit) -> Result<Self, FileFault> {
         let mut start = read_up_to(&mut input, START_BYTES)?;
         let (header, bytes) = BackupHeader::decode(&start)?;
         let input = Cursor::new(start.split_off(bytes)).chain(input);
-        Ok(Self { input, header, offset: bytes as u64 })
+        Ok(Self { input, header, offset: bytes as u64, limit })
     }
 
     /// Returns the next block's payload, verified and decompressed.
     fn next(&mut self) -> Result<(BlockKind, Vec<u8>), FileFault> {
         let at = self.offset;
         let head = BlockHead::decode(&self.read_exactly(HEAD_BYTES)?).ok_or(Damage::Head.at(at))?;
+        if head.stored_bytes as usize > self.limit.bytes().max(BACKUP_LZ4_BYTES_MAX as usize) {
+            let reason = self.limit.exceeded(&format!("the block at byte {at}"));
+            return Err(io::Error::other(reason).into());
+        }
         let payload = self.read_exactly(head.stored_bytes as usize)?;
         let raw = head.verify(&payload).and_then(|()| head.unpack(&payload));
         Ok((head.kind, raw.map_err(|damage| damage.at(at))?.into_owned()))

@@ -16,7 +16,7 @@ use flate2::write::GzEncoder;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::FileFormat;
+use super::{FileFormat, formulas};
 use crate::change::Change;
 use crate::error::{Error, ErrorContext, Result};
 use crate::json::{self, ChangeFields};
@@ -36,6 +36,9 @@ pub(crate) struct ExportConfig {
     /// Appends to `path`. Otherwise the export writes `PATH.partial`, and renames it at the end.
     #[serde(default)]
     append: bool,
+    /// Writes keys and values that a spreadsheet would evaluate in base64.
+    #[serde(default)]
+    escape_formulas: bool,
     parallel: Option<NonZeroU8>,
 }
 
@@ -45,6 +48,9 @@ impl ExportConfig {
         if !matches!(format, FileFormat::Jsonl | FileFormat::Csv) {
             return Err(Error::fatal("the `format` of an export is jsonl or csv"));
         }
+        if self.escape_formulas && format != FileFormat::Csv {
+            return Err(Error::fatal("`escape_formulas` only applies to csv"));
+        }
         fs::read_dir(folder_of(&self.path)).or_stop(folder_of(&self.path).display())?;
         if fs::metadata(&self.path).is_ok_and(|file| !file.is_file()) {
             return Err(Error::fatal("not a regular file").context(self.path.display()));
@@ -53,6 +59,7 @@ impl ExportConfig {
         if !self.append {
             path.as_mut_os_string().push(".partial");
         }
+        self.check_rights(&path).or_stop(format_args!("cannot write {}", path.display()))?;
         let present = fs::metadata(&path).map_or(0, |file| file.len());
         let bytes = match position.map(|lengths| lengths[&*path.to_string_lossy()].as_u64()) {
             Some(Some(saved)) => saved,
@@ -65,7 +72,28 @@ impl ExportConfig {
                 .context(path.display()));
         }
         let (final_path, threads) = (self.path.clone(), prefetch::threads(self.parallel));
-        Ok(Box::new(Export { path, final_path, format, threads, bytes, file: None }))
+        let escape_formulas = self.escape_formulas;
+        Ok(Box::new(Export {
+            path,
+            final_path,
+            format,
+            escape_formulas,
+            threads,
+            bytes,
+            file: None,
+        }))
+    }
+
+    /// Tries what the export needs for writing to `path`, and leaves nothing behind.
+    fn check_rights(&self, path: &Path) -> io::Result<()> {
+        let exists = path.exists();
+        if exists {
+            File::options().write(true).open(path)?;
+        }
+        if !(exists && self.append) {
+            tempfile::tempfile_in(folder_of(path))?;
+        }
+        Ok(())
     }
 }
 
@@ -74,6 +102,7 @@ struct Export {
     path: PathBuf,
     final_path: PathBuf,
     format: FileFormat,
+    escape_formulas: bool,
     threads: usize,
     /// The length of the file after the last batch.
     bytes: u64,
@@ -144,13 +173,14 @@ impl Export {
 
     fn encode(&self, changes: &[Change]) -> io::Result<Vec<u8>> {
         self.compress(match self.format {
-            FileFormat::Csv => csv_lines(changes)?,
+            FileFormat::Csv => csv_lines(changes, self.escape_formulas)?,
             _ => json::lines(changes),
         })
     }
 
     fn compress(&self, text: Vec<u8>) -> io::Result<Vec<u8>> {
-        if self.final_path.extension().is_none_or(|extension| extension != "gz") {
+        if self.final_path.extension().is_none_or(|extension| !extension.eq_ignore_ascii_case("gz"))
+        {
             return Ok(text);
         }
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -159,10 +189,13 @@ impl Export {
     }
 }
 
-fn csv_lines(changes: &[Change]) -> io::Result<Vec<u8>> {
+fn csv_lines(changes: &[Change], escape_formulas: bool) -> io::Result<Vec<u8>> {
     let mut writer = csv::WriterBuilder::new().has_headers(false).from_writer(Vec::new());
     for change in changes {
-        let fields = ChangeFields::of(change, true);
+        let mut fields = ChangeFields::of(change, true);
+        if escape_formulas {
+            formulas::escape(&mut fields);
+        }
         let (key, value) = ((fields.key, fields.key_base64), (fields.value, fields.value_base64));
         let metadata = (fields.flags, fields.expires, fields.version, fields.cause);
         writer.serialize((fields.event, key, value, metadata))?;

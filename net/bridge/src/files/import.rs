@@ -1,190 +1,141 @@
 //! The source that imports a file, or all files of a folder in parallel.
 
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
-use std::num::NonZeroU8;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use async_trait::async_trait;
-use flate2::bufread::MultiGzDecoder;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{FileFormat, backup, text};
-use crate::cache::{CacheConfig, MARKER_PREFIX};
-use crate::change::{Action, Change};
+use super::folder::{self, Listing};
+use super::settings::ImportConfig;
+use super::sink::FileSink;
+use super::table::CsvFile;
+use super::{FileFormat, backup, dump, extension, input, objects, shown, shown_path};
+use crate::cache::CacheConfig;
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source};
 use crate::prefetch::{self, PartReader, PartSink, PartsPosition, PrefetchedSource};
-use crate::rows::RowFormat;
-use crate::template::Template;
-
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-const READ_BYTES: usize = 256 << 10;
-
-/// `type = "file"` as a source.
-#[derive(Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ImportConfig {
-    path: PathBuf,
-    format: Option<FileFormat>,
-    #[serde(default)]
-    prefixes: Vec<String>,
-    parallel: Option<NonZeroU8>,
-    /// If set, the file contains rows that are mapped as in [`RowFormat`]. Otherwise it contains
-    /// exported changes.
-    key: Option<Template>,
-    value: Option<Template>,
-    #[serde(default)]
-    ttl: u32,
-    #[serde(default)]
-    flags: u32,
-    /// The server that has the values of a dump's keys.
-    values_from: Option<CacheConfig>,
-}
 
 impl ImportConfig {
+    /// Checks that every file can be read, and that the header of each CSV file fits.
     pub(crate) fn open(
         &self,
         cx: &PipelineContext,
         position: Option<&Value>,
     ) -> Result<Box<dyn Source>> {
+        let Listing { files: paths, ignored } =
+            Listing::of(&self.path).or_stop(self.path.display())?;
+        if !ignored.is_empty() {
+            let names: Vec<_> = ignored.iter().map(|path| path.to_string_lossy()).collect();
+            let (count, names) = (names.len(), shown(&names.join(", ")));
+            tracing::info!("{}: ignoring {count} hidden or temporary files: {names}", cx.name);
+        }
+        if paths.is_empty() {
+            tracing::warn!("{}: {} has no files", cx.name, self.path.display());
+        }
         let (mut files, mut plan) = (Vec::new(), Vec::new());
-        for path in list(&self.path).or_stop(self.path.display())? {
-            let file = fs::metadata(&path).or_stop(path.display())?;
+        for path in paths {
+            let file = fs::metadata(&path).or_stop(shown_path(&path))?;
             if !file.is_file() {
-                return Err(Error::fatal("not a regular file").context(path.display()));
+                let reason = "not a regular file: subfolders and pipes cannot be imported";
+                return Err(Error::fatal(reason).context(shown_path(&path)));
             }
             plan.push(json!([path.to_string_lossy(), file.len(), file.mtime(), file.mtime_nsec()]));
-            files.push((self.decoder(FileFormat::of(&path, self.format)?)?, path));
+            files.push(Some((self.decoder(&path)?, path)));
         }
         let position = match PartsPosition::parse(position)? {
-            Some(saved) if saved.plan.as_array() == Some(&plan) => saved,
-            Some(_) => return Err(Error::fatal("the files have changed: add --restart")),
+            Some(saved) => self.align(&mut files, &plan, &saved.plan).map(|()| saved)?,
             None => PartsPosition::new(plan.into(), files.len()),
         };
-        let import = Import { files, prefixes: self.prefixes.clone(), timeout: cx.timeout };
+        let import = Import { files, config: self.clone(), cx: cx.clone() };
         Ok(PrefetchedSource::open(cx, import, prefetch::threads(self.parallel), position))
     }
 
-    fn decoder(&self, format: FileFormat) -> Result<Decoder> {
-        let Self { key, value, ttl, flags, values_from, .. } = self.clone();
-        if key.is_none() && (value.is_some() || ttl != 0 || flags != 0) {
+    /// Gives `files` the numbers that they have in a saved plan, which may list ignored files.
+    ///
+    /// Errors: the other files differ from those in `plan`.
+    fn align(&self, files: &mut Vec<ImportedFile>, plan: &[Value], saved: &Value) -> Result<()> {
+        let saved = saved.as_array().map_or(&[][..], Vec::as_slice);
+        let is_ignored = |entry: &Value| {
+            let path = entry[0].as_str().map(Path::new);
+            path.is_some_and(|path| path != self.path && folder::is_ignored(path))
+        };
+        if !saved.iter().filter(|entry| !is_ignored(entry)).eq(plan) {
+            return Err(Error::fatal("the files have changed: add --restart"));
+        }
+        for part in (0..saved.len()).filter(|part| is_ignored(&saved[*part])) {
+            files.insert(part, None);
+        }
+        Ok(())
+    }
+
+    fn decoder(&self, path: &Path) -> Result<Decoder> {
+        if self.key.is_none() && (self.value.is_some() || self.ttl != 0 || self.flags != 0) {
             return Err(Error::fatal("`value`, `ttl` and `flags` need `key`"));
         }
-        match (format, key.map(|key| RowFormat { key, value, ttl, flags })) {
-            (FileFormat::Jsonl, rows) => Ok(Decoder::Jsonl(rows)),
-            (FileFormat::Csv, rows) => Ok(Decoder::Csv(rows)),
-            (_, Some(_)) => Err(Error::fatal("`key` only applies to jsonl and csv")),
-            (FileFormat::Backup, None) => Ok(Decoder::Backup),
-            (FileFormat::Mgdump, None) => values_from.map(Decoder::Mgdump).ok_or_else(|| {
-                Error::fatal("a dump has only keys: add values_from.servers = [\"HOST:PORT\"]")
-            }),
+        let has_tabs = matches!(extension(path).as_str(), "tsv" | "tab");
+        let format = FileFormat::of(path, self.format.or(has_tabs.then_some(FileFormat::Csv)))?;
+        let name = shown_path(path);
+        match format {
+            FileFormat::Csv => CsvFile::open(path, self).map(|_| Decoder::Csv),
+            FileFormat::Jsonl => {
+                let input = input::open_text(path, self.encoding);
+                input.map(|_| Decoder::Jsonl).or_stop(format_args!("{name}: cannot read"))
+            }
+            _ if self.key.is_some() => Err(Error::fatal("`key` only applies to jsonl and csv")),
+            FileFormat::Backup => input::open(path).map(|_| Decoder::Backup).or_stop(name),
+            FileFormat::Mgdump => {
+                input::open(path).or_stop(name)?;
+                self.values_from.clone().map(Decoder::Mgdump).ok_or_else(|| {
+                    Error::fatal("a dump has only keys: add values_from.servers = [\"HOST:PORT\"]")
+                })
+            }
         }
     }
 }
 
 enum Decoder {
-    Jsonl(Option<RowFormat>),
-    Csv(Option<RowFormat>),
+    Jsonl,
+    Csv,
     Mgdump(CacheConfig),
     Backup,
 }
 
+/// `None` for an ignored file that has a number in the checkpoint.
+type ImportedFile = Option<(Decoder, PathBuf)>;
+
 struct Import {
-    files: Vec<(Decoder, PathBuf)>,
-    prefixes: Vec<String>,
-    timeout: Duration,
+    files: Vec<ImportedFile>,
+    config: ImportConfig,
+    cx: PipelineContext,
 }
 
 #[async_trait(?Send)]
 impl PartReader for Import {
     async fn read(&self, sink: &mut PartSink) -> Result<()> {
         let file = self.files.get(sink.part).ok_or("no such file");
-        let (decoder, path) = file.or_stop("invalid checkpoint")?;
-        let input = open_input(path).or_stop(path.display())?;
-        let sink = FileSink { sink, path, prefixes: &self.prefixes };
+        let Some((decoder, path)) = file.or_stop("invalid checkpoint")? else { return Ok(()) };
+        let (config, name, limit) = (&self.config, shown_path(path), self.config.max_row_mib);
+        let mut sink = FileSink::new(sink, &self.cx.name, &name, config);
+        let open = || input::open(path).or_stop(&name);
+        let open_text = || input::open_text(path, config.encoding).or_stop(&name);
         let result = match decoder {
-            Decoder::Jsonl(rows) => text::read_json(input, rows.as_ref(), sink).await,
-            Decoder::Csv(rows) => text::read_csv(input, rows.as_ref(), sink).await,
-            Decoder::Mgdump(server) => text::read_dump(input, server, self.timeout, sink).await,
+            Decoder::Csv => {
+                if let Some(file) = CsvFile::open(path, config)? {
+                    file.read(&mut sink).await?;
+                }
+                Ok(())
+            }
+            Decoder::Jsonl => objects::read(open_text()?, config, &mut sink).await,
+            Decoder::Mgdump(server) => {
+                dump::read(open_text()?, server, self.cx.timeout, limit, &mut sink).await
+            }
             Decoder::Backup => {
-                backup::check(input).or_stop(path.display())?;
-                backup::read(open_input(path).or_stop(path.display())?, sink).await
+                backup::check(open()?, limit).or_stop(&name)?;
+                backup::read(open()?, limit, &mut sink).await
             }
         };
-        result.map_err(|error| error.context(path.display()))
+        result.map(|()| sink.finish()).map_err(|error| error.context(&name))
     }
-}
-
-/// Receives the entries of one file, and filters them by prefix. Entry numbers start at 1 and must
-/// increase.
-pub(super) struct FileSink<'a> {
-    sink: &'a mut PartSink,
-    path: &'a Path,
-    prefixes: &'a [String],
-}
-
-impl FileSink<'_> {
-    /// Decodes an entry, unless it precedes the checkpoint, and adds it if its key is selected.
-    pub(super) async fn add(
-        &mut self,
-        number: u64,
-        decode: impl FnOnce() -> Result<Change, String>,
-    ) -> Result<()> {
-        if self.is_done(number) {
-            return Ok(());
-        }
-        let origin = || format!("{}:{number}", self.path.display());
-        match decode() {
-            Ok(change) if !self.selects(&change.key) => self.add_selected_clears(&change).await,
-            entry => {
-                self.sink.offset = number;
-                self.sink.add(entry, origin).await
-            }
-        }
-    }
-
-    /// If `change` clears a shorter prefix, adds a clear for each selected prefix that it covers.
-    async fn add_selected_clears(&mut self, change: &Change) -> Result<()> {
-        for prefix in self.prefixes {
-            if change.action == Action::Clear && prefix.as_bytes().starts_with(&change.key) {
-                let clear = Change { key: prefix.clone().into(), ..change.clone() };
-                self.sink.add(Ok(clear), String::new).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether entry `number` was already delivered.
-    pub(super) fn is_done(&self, number: u64) -> bool {
-        number <= self.sink.offset
-    }
-
-    pub(super) fn selects(&self, key: &[u8]) -> bool {
-        let matches = |prefix: &String| key.starts_with(prefix.as_bytes());
-        !key.starts_with(MARKER_PREFIX)
-            && (self.prefixes.is_empty() || self.prefixes.iter().any(matches))
-    }
-}
-
-fn list(path: &Path) -> io::Result<Vec<PathBuf>> {
-    if !path.is_dir() {
-        return Ok(vec![path.to_owned()]);
-    }
-    let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
-    let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-    paths.sort();
-    Ok(paths)
-}
-
-/// Opens a file, and decompresses it if it is gzip.
-fn open_input(path: &Path) -> io::Result<Box<dyn BufRead>> {
-    let mut file = BufReader::with_capacity(READ_BYTES, File::open(path)?);
-    Ok(match file.fill_buf()?.starts_with(&GZIP_MAGIC) {
-        true => Box::new(BufReader::with_capacity(READ_BYTES, MultiGzDecoder::new(file))),
-        false => Box::new(file),
-    })
 }

@@ -26,7 +26,9 @@ pub(super) fn parse(config: &DatabaseConfig) -> Result<(OptsBuilder, bool)> {
                 "required" | "require" | "true" | "1" | "verify_ca" | "verify_identity"
                 | "verify-ca" | "verify-full" => tls = Some(tls.unwrap_or_default()),
                 _ => {
-                    return Err(Error::fatal("set ssl-mode=verify_identity, preferred or disabled"));
+                    return Err(Error::fatal(
+                        "set ssl-mode=verify_identity, preferred or disabled",
+                    ));
                 }
             },
             ("sslca", _) => tls.get_or_insert_default().ca = Some(value.into()),

@@ -5,6 +5,8 @@
 
 mod cache_source;
 mod cache_target;
+mod file_memory;
+mod file_variants;
 mod files;
 mod harness;
 mod kafka;

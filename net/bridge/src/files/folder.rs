@@ -1,0 +1,37 @@
+//! Lists the files of an import.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// Created by Windows and macOS without a leading dot.
+const SYSTEM_NAMES: [&str; 4] = ["thumbs.db", "desktop.ini", "__macosx", "icon\r"];
+
+/// The contents of a folder in the order of their names, or a single file.
+pub(super) struct Listing {
+    pub(super) files: Vec<PathBuf>,
+    /// Hidden files, and the locks and backups of editors.
+    pub(super) ignored: Vec<PathBuf>,
+}
+
+impl Listing {
+    pub(super) fn of(path: &Path) -> io::Result<Self> {
+        if !path.is_dir() {
+            return Ok(Self { files: vec![path.to_owned()], ignored: Vec::new() });
+        }
+        let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
+        let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
+        paths.sort();
+        let (ignored, files) = paths.into_iter().partition(|path| is_ignored(path));
+        Ok(Self { files, ignored })
+    }
+}
+
+/// Whether a file in a folder is not part of the import.
+pub(super) fn is_ignored(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    name.starts_with('.')
+        || name.starts_with("~$")
+        || name.ends_with('~')
+        || name.starts_with('#') && name.ends_with('#')
+        || SYSTEM_NAMES.contains(&name.as_str())
+}
