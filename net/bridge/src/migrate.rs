@@ -7,12 +7,21 @@
 
 mod changed_keys;
 mod copies;
+mod journal;
 mod key_dump;
+mod key_file;
+mod leftovers;
 mod memcached;
+mod new_cache;
 mod old_server;
+mod pass_progress;
 mod redis;
+mod server_url;
 mod session;
+mod survey;
+mod totals;
 
+use std::cell::Cell;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -21,14 +30,16 @@ use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
 use crate::backoff::Backoff;
-use crate::cache::CacheConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, with_timeout};
 use crate::metrics;
 use crate::pipeline::PipelineContext;
 use crate::supervisor::{StopSignals, log_progress};
 use crate::tls::TlsConfig;
-use old_server::ServerUrl;
-use session::Session;
+use journal::CopyJournal;
+use leftovers::{Leftover, LeftoverReason};
+use new_cache::NewCacheState;
+use server_url::ServerUrl;
+use session::{PassResult, Session};
 
 #[derive(clap::Args)]
 pub(crate) struct MigrateOptions {
@@ -48,13 +59,16 @@ pub(crate) struct MigrateOptions {
     /// Compare both sides without changing anything, and fail if they differ
     #[arg(long, visible_alias = "dry-run", conflicts_with = "once")]
     verify: bool,
+    /// Exit with 0 although keys are left behind for these reasons
+    #[arg(long, value_name = "REASON", num_args = 1.., value_delimiter = ',')]
+    leave_behind: Vec<LeftoverReason>,
     /// Pause between two checks of all copies, which find changes that a server does not report
     #[arg(long, value_name = "SECONDS", default_value = "60")]
     check_every: NonZeroU32,
     /// Copy or check at most this number of keys per second and server
     #[arg(long, value_name = "KEYS")]
     rate: Option<NonZeroU32>,
-    /// Skip values above this size
+    /// Leave values above this size behind
     #[arg(long, value_name = "BYTES", default_value_t = 1 << 20)]
     max_value_size: usize,
     /// Timeout of one request to a server
@@ -81,7 +95,10 @@ pub(crate) struct MigrateOptions {
 struct Migration<'m> {
     options: &'m MigrateOptions,
     from: ServerUrl,
-    to: CacheConfig,
+    to: ServerUrl,
+    /// The state of the new cache before the first write.
+    new_cache: Cell<NewCacheState>,
+    journal: CopyJournal,
     cx: PipelineContext,
     /// Becomes true when the operator switches over.
     is_switching_over: watch::Receiver<bool>,
@@ -105,36 +122,93 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
             signals.next().await;
         }
     };
-    let differences = tokio::select! {
-        differences = try_join_all(migrations.iter().map(Migration::run)) => differences?,
-        () = interruption => {
-            return Err(Error::fatal("interrupted: run the same command again to resume"));
-        }
-    };
-    match differences.iter().sum::<u64>() {
-        0 => Ok(()),
-        keys => Err(Error::fatal(format!("{keys} keys differ"))),
+    tokio::select! {
+        result = migrate(&options, &migrations) => result,
+        () = interruption => Err(Error::fatal("interrupted: run the same command again to resume")),
     }
+}
+
+/// Copies or compares all servers, and fails unless the result is complete.
+async fn migrate(options: &MigrateOptions, migrations: &[Migration<'_>]) -> Result<()> {
+    let mut leftovers = inspect_new_cache(migrations).await?;
+    if options.follows() {
+        // The operator must learn of these long before the switch-over.
+        for leftover in leftovers.iter().chain(&find_unnamed(migrations).await?) {
+            leftover.log(&options.leave_behind);
+        }
+    }
+    let mut results = try_join_all(migrations.iter().map(Migration::run)).await?;
+    // The copies of one server can evict those of another, so all must have finished.
+    let pairs = migrations.iter().zip(&mut results);
+    try_join_all(pairs.map(|(migration, result)| migration.conclude(result))).await?;
+    leftovers.extend(find_unnamed(migrations).await?);
+    let mut differences = 0;
+    for (Migration { cx, new_cache, .. }, result) in migrations.iter().zip(results) {
+        leftovers.extend(result.leftovers(&cx.name));
+        if options.verify {
+            differences += result.totals.differences();
+            let missing = result.totals.missing;
+            if missing > 0 && new_cache.get().has_evicted {
+                leftovers.push(Leftover::new(&cx.name, LeftoverReason::NoRoom, Some(missing)));
+                if options.leave_behind.contains(&LeftoverReason::NoRoom) {
+                    differences -= missing;
+                }
+            }
+        }
+    }
+    leftovers::judge(differences, leftovers, &options.leave_behind)
+}
+
+/// Tells each migration the state of the new cache. Returns what cannot be found out in it.
+async fn inspect_new_cache(migrations: &[Migration<'_>]) -> Result<Vec<Leftover>> {
+    let Some(first @ Migration { to, cx, .. }) = migrations.first() else { return Ok(Vec::new()) };
+    let state = first.retry(async |_| NewCacheState::read(to, cx.timeout).await).await?;
+    migrations.iter().for_each(|migration| migration.new_cache.set(state));
+    if state.forbids_dumps {
+        let cause = "the new cache forbids dumps of its keys (--disable-admin or -X)";
+        tracing::warn!("{}: {cause}: only this run's copies are checked for deletes", to.address());
+    }
+    let old_copies = || Leftover::new(to.address(), LeftoverReason::OldCopies, None);
+    Ok(Vec::from_iter((state.forbids_dumps && state.has_records).then(old_copies)))
+}
+
+/// Returns the keys in databases and on primaries that no migration covers.
+async fn find_unnamed(migrations: &[Migration<'_>]) -> Result<Vec<Leftover>> {
+    let surveys = migrations.iter().map(|migration| {
+        let Migration { from, cx, .. } = migration;
+        migration.retry(async move |_| {
+            let mut server = old_server::connect(from, cx.timeout, None).await?;
+            Ok((from, with_timeout(cx.timeout, "the old server", server.survey()).await?))
+        })
+    });
+    Ok(survey::find_unnamed(&try_join_all(surveys).await?).await)
 }
 
 impl MigrateOptions {
     fn migrations(&self, is_switching_over: &watch::Receiver<bool>) -> Result<Vec<Migration<'_>>> {
         let tls = TlsConfig { ca: self.ca.clone(), cert: self.cert.clone(), key: self.key.clone() };
-        let to = old_server::new_cache(&self.to, &tls).map_err(|error| error.context("--to"))?;
+        let to = server_url::parse_nodes(&self.to, &tls).map_err(|error| error.context("--to"))?;
         let migration = |text: &String| {
             let from = ServerUrl::parse(text, &tls).map_err(|error| error.context("--from"))?;
             let (name, timeout) = (from.name(), seconds(self.timeout.get()));
             let cx =
                 PipelineContext { name, dry_run: self.verify, timeout, progress: <_>::default() };
+            cx.progress.update(|counts| counts.is_incomplete = true);
             Ok(Migration {
                 options: self,
                 from,
                 to: to.clone(),
+                new_cache: Cell::default(),
+                journal: CopyJournal::default(),
                 cx,
                 is_switching_over: is_switching_over.clone(),
             })
         };
         self.from.iter().map(migration).collect()
+    }
+
+    fn follows(&self) -> bool {
+        !self.once && !self.verify
     }
 
     fn selects(&self, key: &[u8]) -> bool {
@@ -144,13 +218,18 @@ impl MigrateOptions {
 }
 
 impl Migration<'_> {
-    /// Returns the number of differences that `--verify` has found.
-    async fn run(&self) -> Result<u64> {
+    /// Returns the result of the last pass over all keys.
+    async fn run(&self) -> Result<PassResult> {
+        self.retry(async |backoff| self.attempt(backoff).await).await
+    }
+
+    /// Repeats `attempt` after transient errors, for `--retry-for`.
+    async fn retry<T>(&self, mut attempt: impl AsyncFnMut(&mut Backoff) -> Result<T>) -> Result<T> {
         let mut backoff = Backoff::new(seconds(self.options.retry_for));
         loop {
             let started = Instant::now();
-            match self.attempt(&mut backoff).await {
-                Ok(differences) => return Ok(differences),
+            match attempt(&mut backoff).await {
+                Ok(result) => return Ok(result),
                 Err(error) => {
                     // An attempt that lasted several timeouts has made progress: reset the backoff.
                     if started.elapsed() > self.cx.timeout * 4 {
@@ -166,28 +245,44 @@ impl Migration<'_> {
         }
     }
 
-    async fn attempt(&self, backoff: &mut Backoff) -> Result<u64> {
+    async fn attempt(&self, backoff: &mut Backoff) -> Result<PassResult> {
         let Self { options, cx, .. } = self;
-        let (name, follows) = (&cx.name, !options.once && !options.verify);
-        cx.progress.update(|counts| counts.is_incomplete = true);
-        let mut session = Session::open(self, follows).await?;
+        let name = &cx.name;
+        let mut session = Session::open(self, options.follows()).await?;
         cx.progress.update(|counts| counts.is_up = true);
-        let totals = session.copy_all().await?;
-        tracing::info!("{name}: {}: {totals}", if options.verify { "compared" } else { "copied" });
-        if !follows {
-            return Ok(if options.verify { totals.differences() } else { 0 });
+        let mut result = session.copy_all().await?;
+        if !options.follows() {
+            return Ok(result);
         }
+        session.confirm(&mut result).await?;
+        tracing::info!("{name}: copied: {}", result.totals.describe(true));
+        let mut leftovers = result.leftovers(name);
+        leftovers.retain(|leftover| !leftover.log(&options.leave_behind));
+        drop(result);
         backoff.reset(cx);
         cx.progress.update(|counts| counts.is_incomplete = false);
-        tracing::info!("{name}: following changes; ready to switch over");
-        loop {
-            let is_last = session.follow().await?;
+        let exception = if leftovers.is_empty() { "" } else { ", except for the keys left behind" };
+        tracing::info!("{name}: following changes; ready to switch over{exception}");
+        while !session.follow().await? {
             let totals = session.check().await?;
-            tracing::info!("{name}: checked: {totals}");
-            if is_last {
-                return Ok(0);
-            }
+            tracing::info!("{name}: checked: {}", totals.describe(true));
         }
+        session.finish().await
+    }
+
+    /// Completes `result` with the copies that have disappeared, and logs it.
+    async fn conclude(&self, result: &mut PassResult) -> Result<()> {
+        let Self { options, cx, .. } = self;
+        if !options.verify {
+            self.retry(async |_| Session::open(self, false).await?.confirm(result).await).await?;
+        }
+        let verb = match (options.verify, options.once) {
+            (true, _) => "compared",
+            (_, true) => "copied",
+            _ => "checked",
+        };
+        tracing::info!("{}: {verb}: {}", cx.name, result.totals.describe(!options.verify));
+        Ok(())
     }
 }
 

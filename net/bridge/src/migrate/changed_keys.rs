@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 
 use crate::error::{Error, Result};
 
-/// Limits the queue to about 100 MiB.
-const KEYS_MAX: usize = 1 << 18;
+/// The memory that a queued key needs in addition to its bytes.
+const KEY_OVERHEAD_BYTES: usize = 192;
 
 /// A bounded queue without duplicates. An overflow is recorded as a gap.
-#[derive(Default)]
 pub(super) struct ChangedKeys {
+    bytes_max: usize,
     state: Mutex<State>,
     reports: Notify,
     flushes: Notify,
@@ -24,18 +24,30 @@ pub(super) struct ChangedKeys {
 struct State {
     queue: VecDeque<Bytes>,
     queued: HashSet<Bytes>,
+    bytes: usize,
     has_gap: bool,
     is_closed: bool,
 }
 
 impl ChangedKeys {
-    pub fn add(&self, key: Bytes) {
+    /// Creates a queue that uses about `bytes_max` of memory at most.
+    pub fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, state: Mutex::default(), reports: Notify::new(), flushes: Notify::new() }
+    }
+
+    pub fn add(&self, key: &[u8]) {
         let mut state = self.lock_and_notify();
-        if state.queue.len() >= KEYS_MAX {
-            state.has_gap = true;
-        } else if key.len() <= KEY_BYTES_MAX && state.queued.insert(key.clone()) {
-            state.queue.push_back(key);
+        if key.len() > KEY_BYTES_MAX || state.queued.contains(key) {
+            return;
         }
+        if state.bytes >= self.bytes_max {
+            state.has_gap = true;
+            return;
+        }
+        let key = Bytes::copy_from_slice(key);
+        state.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        state.queued.insert(key.clone());
+        state.queue.push_back(key);
     }
 
     /// Records a gap: reports were lost, so any key may have changed.
@@ -43,8 +55,10 @@ impl ChangedKeys {
         self.lock_and_notify().has_gap = true;
     }
 
-    /// Records that the server has deleted all keys.
+    /// Records that the server has deleted all keys. That is also a gap: a replica reports only the
+    /// flush when it loads a new data set from its primary.
     pub fn note_flush(&self) {
+        self.note_gap();
         self.flushes.notify_one();
     }
 
@@ -62,10 +76,15 @@ impl ChangedKeys {
     ///
     /// Errors: the connection with the reports has closed.
     pub fn take(&self, limit: usize) -> Result<Vec<Bytes>> {
-        let State { queue, queued, is_closed: false, .. } = &mut *self.lock() else {
+        let State { queue, queued, bytes, is_closed: false, .. } = &mut *self.lock() else {
             return Err(Error::transient("the old server has closed the connection"));
         };
-        Ok(queue.drain(..limit.min(queue.len())).filter(|key| queued.remove(key)).collect())
+        let keys: Vec<_> = queue.drain(..limit.min(queue.len())).collect();
+        for key in &keys {
+            queued.remove(key);
+            *bytes -= key.len() + KEY_OVERHEAD_BYTES;
+        }
+        Ok(keys)
     }
 
     pub fn len(&self) -> usize {
@@ -90,5 +109,22 @@ impl ChangedKeys {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_queue_is_bounded_in_bytes() {
+        let changed = ChangedKeys::new(2 * (200 + KEY_OVERHEAD_BYTES));
+        for _ in 0..2 {
+            [1, 2, 1].into_iter().for_each(|byte| changed.add(&[byte; 200]));
+            assert!(!changed.take_gap());
+            changed.add(&[3; 200]);
+            assert!(changed.take_gap());
+            assert_eq!(changed.take(9).unwrap(), [&[1; 200][..], &[2; 200]]);
+        }
     }
 }

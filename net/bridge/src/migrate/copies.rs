@@ -6,22 +6,21 @@
 //! own copies, and recognizes them after a restart. Marks are lower than the versions that nodes
 //! issue.
 
-use std::fmt;
-
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::old_server::{Original, TOO_LARGE};
-use crate::cache::{
-    CacheConnection, INVALID_KEY, is_valid_key, push_command, push_number, push_store,
-};
+use super::leftovers::LeftoverReason;
+use super::old_server::Original;
+use crate::cache::{CacheConnection, push_command, push_number, push_store};
 use crate::change::{Action, unix_time};
 use crate::error::Result;
 
 const HASH_BITS: u32 = 36;
 const COUNTER_BITS: u32 = 20;
+/// Almost all marks are in this range. A memcached counts its CAS uniques from 1 and stays below.
+const MARKS: std::ops::Range<u64> = 1 << 40..1 << (HASH_BITS + COUNTER_BITS);
 /// Servers count time in whole seconds, each with its own clock.
-const EXPIRY_TOLERANCE_SECONDS: u32 = 3;
+pub(super) const EXPIRY_TOLERANCE_SECONDS: u32 = 3;
 
 /// How a key in the new cache compares with the old server.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,9 +32,9 @@ pub(super) enum KeyStatus {
     Outdated,
     /// Only the copy exists.
     Deleted,
-    /// The record differs, and was written by a client or copied from another server.
+    /// The record differs, and was written by a client.
     Foreign,
-    Skipped(&'static str),
+    Skipped(LeftoverReason),
 }
 
 impl KeyStatus {
@@ -66,46 +65,50 @@ impl Copies {
         Self { connection, seed: xxh3_64(server.as_bytes()), sent_bytes: 0 }
     }
 
-    /// Returns the keys whose record in the new cache is a copy from this server.
-    pub async fn filter_copied(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
-        let uniques = self.connection.cas_uniques(&keys).await?;
-        let marked = |(key, unique): (Bytes, _)| self.mark(&key, unique).map(|_| key);
-        Ok(keys.into_iter().zip(uniques).filter_map(marked).collect())
+    /// Returns the keys whose record in the new cache is a copy from this server, and the others.
+    pub async fn partition(&mut self, keys: &[Bytes]) -> Result<(Vec<Bytes>, Vec<Bytes>)> {
+        let mut uniques = self.connection.cas_uniques(keys).await?.into_iter();
+        Ok(keys.iter().cloned().partition(|key| self.mark(key, uniques.next().flatten()).is_some()))
     }
 
     /// Compares each key's state in the new cache with the element of `originals` at the same
-    /// index.
+    /// index. Reads only values that are as large as their originals.
     pub async fn compare(
         &mut self,
         keys: &[Bytes],
         originals: Vec<Original>,
     ) -> Result<Vec<Comparison>> {
-        let uniques = self.connection.cas_uniques(keys).await?;
-        let present = keys.iter().zip(&uniques).filter(|(_, unique)| unique.is_some());
-        let present: Vec<_> = present.map(|(key, _)| key.clone()).collect();
-        let mut records = self.connection.fetch(&present).await?.into_iter();
-        let compare = |((key, unique), original): ((&Bytes, Option<u64>), Original)| {
-            let original = if is_valid_key(key) { original } else { Err(INVALID_KEY) };
-            let (mark, record) = (self.mark(key, unique), unique.and_then(|_| records.next()?));
-            let status = match (&original, record) {
-                (Err(reason), _) => KeyStatus::Skipped(reason),
-                (Ok(original), Some(record)) if is_same(original, &record.action) => {
-                    KeyStatus::Equal
-                }
-                _ if unique != mark => KeyStatus::Foreign,
-                (Ok(Action::Set { .. }), _) if mark.is_some() => KeyStatus::Outdated,
-                (Ok(Action::Set { .. }), _) => KeyStatus::Missing,
-                _ if mark.is_some() => KeyStatus::Deleted,
-                _ => KeyStatus::Absent,
-            };
-            Comparison {
-                key: key.clone(),
-                status,
-                original: original.unwrap_or(Action::Delete),
-                mark,
-            }
+        let records = self.connection.uniques_and_sizes(keys).await?;
+        let may_be_same = |at: &usize| match (&originals[*at], records[*at]) {
+            (Ok(Action::Set { value, .. }), Some((_, size))) => value.len() == size,
+            _ => false,
         };
-        Ok(keys.iter().zip(uniques).zip(originals).map(compare).collect())
+        let candidates: Vec<_> = (0..keys.len()).filter(may_be_same).collect();
+        let wanted: Vec<_> = candidates.iter().map(|at| keys[*at].clone()).collect();
+        let mut is_equal = vec![false; keys.len()];
+        for (at, record) in candidates.into_iter().zip(self.connection.fetch(&wanted).await?) {
+            if let (Ok(original), Some(record)) = (&originals[at], record) {
+                is_equal[at] = is_same(original, &record.action);
+            }
+        }
+        let compare = |(at, original): (usize, Original)| {
+            let (key, unique) = (keys[at].clone(), records[at].map(|(unique, _)| unique));
+            let mark = self.mark(&key, unique);
+            let status = match (&original, unique) {
+                (Err(reason), _) => KeyStatus::Skipped(*reason),
+                _ if is_equal[at] => KeyStatus::Equal,
+                (Ok(Action::Set { .. }), None) => KeyStatus::Missing,
+                (Ok(Action::Set { .. }), _) if mark.is_some() => KeyStatus::Outdated,
+                (Ok(Action::Set { .. }), Some(unique)) if MARKS.contains(&unique) => {
+                    KeyStatus::Skipped(LeftoverReason::Duplicates)
+                }
+                (_, None) => KeyStatus::Absent,
+                _ if mark.is_some() => KeyStatus::Deleted,
+                _ => KeyStatus::Foreign,
+            };
+            Comparison { key, status, original: original.unwrap_or(Action::Delete), mark }
+        };
+        Ok(originals.into_iter().enumerate().map(compare).collect())
     }
 
     /// Writes or deletes the copies that differ, and deletes the copies of skipped keys. A key that
@@ -121,14 +124,12 @@ impl Copies {
                 match &self.connection.line().await?[..] {
                     b"HD" | b"NF" => {}
                     b"NS" | b"EX" => key.status = KeyStatus::Foreign,
-                    b"SERVER_ERROR object too large for cache"
-                        if key.original != Action::Delete =>
-                    {
-                        (key.status, key.original) =
-                            (KeyStatus::Skipped(TOO_LARGE), Action::Delete);
+                    line => {
+                        let reason = refusal(line).filter(|_| key.original != Action::Delete);
+                        let reason = reason.ok_or_else(|| self.connection.unexpected(line))?;
+                        (key.status, key.original) = (KeyStatus::Skipped(reason), Action::Delete);
                         pending.extend(Some(key).filter(|key| key.needs_write()));
                     }
-                    line => return Err(self.connection.unexpected(line)),
                 }
             }
         }
@@ -170,9 +171,27 @@ impl Copies {
 }
 
 impl Comparison {
-    fn needs_write(&self) -> bool {
+    /// The expiry time of the record that the new cache should have, unless it should have none.
+    pub fn expires(&self) -> Option<u32> {
+        match (&self.original, self.status) {
+            (_, KeyStatus::Skipped(_)) => None,
+            (Action::Set { expires, .. }, _) => Some(*expires),
+            _ => None,
+        }
+    }
+
+    pub fn needs_write(&self) -> bool {
         self.status.is_difference()
             || matches!(self.status, KeyStatus::Skipped(_)) && self.mark.is_some()
+    }
+}
+
+/// Returns the reason if `reply` refuses one value.
+fn refusal(reply: &[u8]) -> Option<LeftoverReason> {
+    match reply {
+        b"SERVER_ERROR object too large for cache" => Some(LeftoverReason::LargeValues),
+        b"SERVER_ERROR out of memory storing object" => Some(LeftoverReason::NoRoom),
+        _ => None,
     }
 }
 
@@ -184,44 +203,4 @@ fn is_same(one: &Action, other: &Action) -> bool {
     };
     expires.abs_diff(*other_expires) <= EXPIRY_TOLERANCE_SECONDS
         && *other == Action::Set { value: value.clone(), flags: *flags, expires: *other_expires }
-}
-
-/// The number of keys with each [`KeyStatus`].
-#[derive(Default)]
-pub(super) struct KeyTotals {
-    equal: u64,
-    missing: u64,
-    outdated: u64,
-    pub deleted: u64,
-    foreign: u64,
-    skipped: u64,
-}
-
-impl KeyTotals {
-    pub fn count(&mut self, status: KeyStatus) {
-        match status {
-            KeyStatus::Absent => {}
-            KeyStatus::Equal => self.equal += 1,
-            KeyStatus::Missing => self.missing += 1,
-            KeyStatus::Outdated => self.outdated += 1,
-            KeyStatus::Deleted => self.deleted += 1,
-            KeyStatus::Foreign => self.foreign += 1,
-            KeyStatus::Skipped(_) => self.skipped += 1,
-        }
-    }
-
-    pub fn differences(&self) -> u64 {
-        self.missing + self.outdated + self.deleted
-    }
-}
-
-impl fmt::Display for KeyTotals {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { equal, missing, outdated, deleted, foreign, skipped } = self;
-        write!(
-            formatter,
-            "{equal} equal, {missing} missing, {outdated} outdated, {deleted} deleted"
-        )?;
-        write!(formatter, ", {foreign} written by others, {skipped} skipped")
-    }
 }

@@ -3,8 +3,6 @@
 //! memcached may hold the lock of a key while the reader of a dump is slow. A separate task
 //! therefore writes the whole dump to a temporary file first.
 
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -12,23 +10,23 @@ use bytes::Bytes;
 use percent_encoding::percent_decode;
 use tokio::task::JoinSet;
 
-use super::old_server::{KeyList, PAGE_KEYS};
-use crate::cache::{CacheConfig, CacheConnection, dumped_key};
+use super::key_file::{KeyFile, KeyFileReader};
+use super::old_server::KeyList;
+use crate::cache::{CacheConfig, CacheConnection};
 use crate::error::{ErrorContext, Result, with_timeout};
 
 /// The dump commands in order of preference. Every memcached 1.6 supports the last one, but it can
-/// miss keys that are in use.
-const COMMANDS: [&str; 3] = ["mgdump hash", "metadump hash", "metadump all"];
+/// miss keys that are in use. `mgdump` is ambiguous: memcached prints the spaces and line ends in
+/// keys of the binary protocol as they are, so a key can even look like the end of the dump.
+const COMMANDS: [&str; 2] = ["metadump hash", "metadump all"];
 /// A server creates one dump at a time.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
 const BUSY_TIME_MAX: Duration = Duration::from_secs(600);
-const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
 
 /// The keys of one server.
 pub(super) struct KeyDump {
-    dumping: JoinSet<Result<File>>,
-    /// The finished dump: for each key, one length byte and the key.
-    file: Option<BufReader<File>>,
+    dumping: JoinSet<Result<KeyFileReader>>,
+    file: Option<KeyFileReader>,
 }
 
 impl KeyDump {
@@ -44,37 +42,33 @@ impl KeyDump {
 impl KeyList for KeyDump {
     async fn next_page(&mut self) -> Result<Option<Vec<Bytes>>> {
         if let Some(dumped) = self.dumping.join_next().await {
-            self.file = Some(BufReader::new(dumped.or_stop("cannot list the keys")??));
+            self.file = Some(dumped.or_stop("cannot list the keys")??);
         }
-        let keys = std::iter::from_fn(|| read_key(self.file.as_mut()?).transpose());
-        let keys: Vec<_> = keys.take(PAGE_KEYS).collect::<io::Result<_>>().or_stop(FILE_ERROR)?;
-        Ok(Some(keys).filter(|keys| !keys.is_empty()))
+        match &mut self.file {
+            Some(file) => file.next_page().await,
+            None => Ok(None),
+        }
+    }
+
+    fn total(&self) -> Option<u64> {
+        self.file.as_ref()?.total()
     }
 }
 
-fn read_key(file: &mut BufReader<File>) -> io::Result<Option<Bytes>> {
-    let Some(length) = file.bytes().next().transpose()? else { return Ok(None) };
-    let mut key = vec![0; length.into()];
-    file.read_exact(&mut key)?;
-    Ok(Some(key.into()))
-}
-
-async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result<File> {
-    let mut file = BufWriter::new(tempfile::tempfile().or_stop(FILE_ERROR)?);
+async fn dump(config: CacheConfig, address: String, timeout: Duration) -> Result<KeyFileReader> {
+    let mut file = KeyFile::new()?;
     let mut server =
         with_timeout(timeout, &address, CacheConnection::open(&config, &address)).await?;
     let mut line = start_dump(&mut server, timeout).await?;
-    while line != "EN" && line != "END" {
-        let key = dumped_key(&line).or_else(|| key_field(&line));
-        let Some((Ok(length), key)) = key.map(|key| (u8::try_from(key.len()), key)) else {
+    while line != "END" {
+        let Some(key) = key_field(&line) else {
             let advice = "cannot list the keys (this needs lru_crawler, and no -X)";
             return Err(server.unexpected(&line).context(advice));
         };
-        file.write_all(&[length]).and_then(|()| file.write_all(&key)).or_stop(FILE_ERROR)?;
+        file.push(&key, 0)?;
         line = with_timeout(timeout, &address, server.line()).await?;
     }
-    file.rewind().or_stop(FILE_ERROR)?;
-    file.into_inner().or_stop(FILE_ERROR)
+    file.reader()
 }
 
 /// Sends the first of [`COMMANDS`] that the server supports, and returns the dump's first line.

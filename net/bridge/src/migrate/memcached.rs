@@ -9,7 +9,9 @@ use tokio::task::JoinSet;
 
 use super::changed_keys::ChangedKeys;
 use super::key_dump::{KeyDump, key_field};
-use super::old_server::{KeyList, OldServer, Original, ServerUrl, TOO_LARGE};
+use super::old_server::{KeyList, OldServer, Original};
+use super::server_url::ServerUrl;
+use super::survey::{OldPrimary, Survey};
 use crate::cache::{CacheConfig, CacheConnection};
 use crate::change::{Action, Change};
 use crate::error::Result;
@@ -19,8 +21,8 @@ pub(super) struct Memcached {
     connection: CacheConnection,
     timeout: Duration,
     watcher: JoinSet<()>,
-    /// The lines of `stats` that count dropped reports.
-    drop_counters: Vec<Bytes>,
+    /// The numbers of reports that the server has dropped.
+    drop_counters: [Option<u64>; 2],
 }
 
 impl Memcached {
@@ -32,13 +34,8 @@ impl Memcached {
         changed: Option<Arc<ChangedKeys>>,
     ) -> Result<Self> {
         let (config, connection) = (url.access.clone(), url.access.connect().await?);
-        let mut server = Self {
-            config,
-            connection,
-            timeout,
-            watcher: JoinSet::new(),
-            drop_counters: Vec::new(),
-        };
+        let mut server =
+            Self { config, connection, timeout, watcher: JoinSet::new(), drop_counters: [None; 2] };
         if let Some(changed) = changed {
             server.watch(changed).await?;
             server.has_dropped_reports().await?;
@@ -59,7 +56,7 @@ impl Memcached {
         self.watcher.spawn(async move {
             while let Ok(line) = log.line().await {
                 match key_field(&line) {
-                    Some(key) => changed.add(key),
+                    Some(key) => changed.add(&key),
                     // A line without a key reports that events were dropped.
                     None => changed.note_gap(),
                 }
@@ -73,26 +70,60 @@ impl Memcached {
 #[async_trait(?Send)]
 impl OldServer for Memcached {
     async fn has_dropped_reports(&mut self) -> Result<bool> {
-        let before = std::mem::take(&mut self.drop_counters);
-        let mut line = self.connection.request(b"stats\r\n").await?;
-        while let Some(stat) = line.strip_prefix(b"STAT ") {
-            if stat.starts_with(b"log_worker_dropped") || stat.starts_with(b"log_watcher_skipped") {
-                self.drop_counters.push(line);
-            }
-            line = self.connection.line().await?;
-        }
-        Ok(self.drop_counters != before)
+        let names = ["log_worker_dropped", "log_watcher_skipped"];
+        let counters = read_stats(&mut self.connection, names).await?;
+        Ok(std::mem::replace(&mut self.drop_counters, counters) != counters)
+    }
+
+    async fn survey(&mut self) -> Result<Survey> {
+        // Ringcache and hosted services name the nodes of their cluster. memcached has none.
+        let mut connection = self.config.connect().await?;
+        let addresses = match connection.primaries().await {
+            Ok(primaries) if primaries.addresses.len() > 1 => primaries.addresses,
+            Err(error) if error.is_transient() => return Err(error),
+            _ => Vec::new(),
+        };
+        let primary = |address: String| OldPrimary { id: address.clone(), address };
+        Ok(Survey {
+            primaries: addresses.into_iter().map(primary).collect(),
+            primary_id: Some(connection.address().to_owned()),
+            ..Survey::default()
+        })
+    }
+
+    async fn key_count(&mut self) -> Result<Option<u64>> {
+        Ok(read_stats(&mut self.connection, ["curr_items"]).await?[0])
     }
 
     fn keys(&self) -> Box<dyn KeyList> {
         Box::new(KeyDump::start(&self.config, self.connection.address(), self.timeout))
     }
 
-    async fn fetch(&mut self, keys: &[Bytes], value_bytes_max: usize) -> Result<Vec<Original>> {
-        let original = |record: Option<Change>| match record.map(|record| record.action) {
-            Some(Action::Set { value, .. }) if value.len() > value_bytes_max => Err(TOO_LARGE),
-            action => Ok(action.unwrap_or(Action::Delete)),
-        };
+    async fn sizes(&mut self, keys: &[Bytes]) -> Result<Vec<usize>> {
+        let records = self.connection.uniques_and_sizes(keys).await?;
+        Ok(records.into_iter().map(|record| record.map_or(0, |(_, size)| size)).collect())
+    }
+
+    async fn fetch(&mut self, keys: &[Bytes], _: usize) -> Result<Vec<Original>> {
+        let original = |record: Option<Change>| Ok(record.map_or(Action::Delete, |set| set.action));
         Ok(self.connection.fetch(keys).await?.into_iter().map(original).collect())
     }
+}
+
+/// Returns the counters of `stats` with these names, where the server has them.
+pub(super) async fn read_stats<const N: usize>(
+    connection: &mut CacheConnection,
+    names: [&str; N],
+) -> Result<[Option<u64>; N]> {
+    let mut values = [None; N];
+    let mut line = connection.request(b"stats\r\n").await?;
+    while let Some(stat) = line.strip_prefix(b"STAT ") {
+        if let Some((name, value)) = String::from_utf8_lossy(stat).split_once(' ')
+            && let Some(index) = names.iter().position(|wanted| *wanted == name)
+        {
+            values[index] = value.parse().ok();
+        }
+        line = connection.line().await?;
+    }
+    Ok(values)
 }

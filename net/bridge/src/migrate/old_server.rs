@@ -1,24 +1,27 @@
-//! The interface of a server that is migrated, and the parser for its URL.
+//! The interface of a server that is migrated.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
-use url::Url;
 
-use crate::cache::CacheConfig;
+use super::changed_keys::ChangedKeys;
+use super::leftovers::LeftoverReason;
+use super::memcached::Memcached;
+use super::redis::Redis;
+use super::server_url::ServerUrl;
+use super::survey::Survey;
+use crate::cache::is_valid_key;
 use crate::change::Action;
-use crate::config::expand;
-use crate::error::{Error, ErrorContext, Result};
-use crate::tls::TlsConfig;
+use crate::error::{Result, with_timeout};
 
-/// The number of keys that are listed, read and written together.
+/// The number of keys that are listed, read and written together, if their values are small.
 pub(super) const PAGE_KEYS: usize = 256;
-pub(super) const TOO_LARGE: &str =
-    "the value is too large: raise --max-value-size and the cache's -I";
 
 /// A key's state on the old server, as the action that reproduces it. `Err` is the reason why the
 /// key cannot be copied.
-pub(super) type Original = Result<Action, &'static str>;
+pub(super) type Original = Result<Action, LeftoverReason>;
 
 /// A connection to an old server. It must be dropped after an error.
 #[async_trait(?Send)]
@@ -28,10 +31,20 @@ pub(super) trait OldServer {
         Ok(false)
     }
 
+    /// Looks for keys that [`Self::keys`] does not reach.
+    async fn survey(&mut self) -> Result<Survey>;
+
+    /// Returns the number of keys, if the server tells it.
+    async fn key_count(&mut self) -> Result<Option<u64>>;
+
     /// Starts listing the keys. The list includes every key that exists during the whole listing.
     fn keys(&self) -> Box<dyn KeyList>;
 
-    /// Returns the current state of each key.
+    /// Returns the size of each key's value, or 0 if it has none that can be read.
+    async fn sizes(&mut self, keys: &[Bytes]) -> Result<Vec<usize>>;
+
+    /// Returns the current state of each key. A value above `value_bytes_max` may be cut off after
+    /// one more byte.
     async fn fetch(&mut self, keys: &[Bytes], value_bytes_max: usize) -> Result<Vec<Original>>;
 }
 
@@ -40,63 +53,57 @@ pub(super) trait OldServer {
 pub(super) trait KeyList {
     /// Returns about [`PAGE_KEYS`] keys, or `None` at the end. Has its own timeout.
     async fn next_page(&mut self) -> Result<Option<Vec<Bytes>>>;
+
+    /// The approximate length of the whole list, if it is known. Valid after the first page.
+    fn total(&self) -> Option<u64>;
 }
 
-/// A parsed argument of `--from` or `--to`.
-pub(super) struct ServerUrl {
-    /// The address and credentials. `servers` has exactly one element.
-    pub access: CacheConfig,
-    /// The database of a Redis or Valkey. `None` for memcached.
-    pub database: Option<u16>,
+/// Connects within `timeout`. If `changed` is given, every key that the server reports as changed
+/// is added to it.
+pub(super) async fn connect(
+    url: &ServerUrl,
+    timeout: Duration,
+    changed: Option<Arc<ChangedKeys>>,
+) -> Result<Box<dyn OldServer>> {
+    let connecting = async {
+        Ok(match url.database {
+            Some(_) => Box::new(Redis::connect(url, timeout, changed).await?) as Box<dyn OldServer>,
+            None => Box::new(Memcached::connect(url, timeout, changed).await?),
+        })
+    };
+    with_timeout(timeout, "the old server", connecting).await.map_err(|error| url.explain(error))
 }
 
-impl ServerUrl {
-    /// `tls` is used if the scheme asks for it. Errors never show the password.
-    pub fn parse(text: &str, tls: &TlsConfig) -> Result<Self> {
-        let text = expand(text).map_err(Error::fatal)?;
-        let text = if text.contains("://") { text } else { format!("memcached://{text}") };
-        let url = Url::parse(&text).or_stop("invalid URL")?;
-        let database = match url.path().trim_start_matches('/') {
-            "" => 0,
-            number => number.parse().or_stop("invalid database number")?,
-        };
-        let (port, database) = match url.scheme() {
-            "memcached" | "memcacheds" => (11211, None),
-            "redis" | "rediss" | "valkey" | "valkeys" => (6379, Some(database)),
-            _ => return Err(Error::fatal("the scheme must be memcached, redis or valkey")),
-        };
-        let host = url.host_str().ok_or_else(|| Error::fatal("the URL has no host"))?;
-        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let access = CacheConfig {
-            servers: vec![format!("{host}:{}", url.port().unwrap_or(port))],
-            user: Some(url.username()).filter(|user| !user.is_empty()).map(decoded),
-            password: url.password().map(decoded),
-            tls: matches!(url.scheme(), "memcacheds" | "rediss" | "valkeys").then(|| tls.clone()),
-            ..CacheConfig::default()
-        };
-        Ok(Self { access, database })
-    }
-
-    pub fn address(&self) -> &str {
-        &self.access.servers[0]
-    }
-
-    /// Identifies the server in the log, and in the marks of its copies.
-    pub fn name(&self) -> String {
-        match self.database {
-            None | Some(0) => self.address().to_owned(),
-            Some(database) => format!("{}/{database}", self.address()),
+/// Returns the states of the first keys, at least one, until their values reach `page_bytes`.
+/// Values above `value_bytes_max` are not read.
+pub(super) async fn read_first(
+    server: &mut dyn OldServer,
+    keys: &[Bytes],
+    page_bytes: usize,
+    value_bytes_max: usize,
+) -> Result<Vec<Original>> {
+    let (mut obstacles, mut wanted, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for (key, size) in keys.iter().zip(server.sizes(keys).await?) {
+        if !is_valid_key(key) {
+            obstacles.push(Some(LeftoverReason::LongKeys));
+        } else if size > value_bytes_max {
+            obstacles.push(Some(LeftoverReason::LargeValues));
+        } else {
+            obstacles.push(None);
+            wanted.push(key.clone());
+            bytes += size;
+            if bytes >= page_bytes {
+                break;
+            }
         }
     }
-}
-
-/// Parses the arguments of `--to`. The credentials of the first node are used for all nodes.
-pub(super) fn new_cache(nodes: &[String], tls: &TlsConfig) -> Result<CacheConfig> {
-    let nodes: Vec<_> =
-        nodes.iter().map(|text| ServerUrl::parse(text, tls)).collect::<Result<_>>()?;
-    let servers = nodes.iter().map(|node| node.address().to_owned()).collect();
-    match nodes.into_iter().next() {
-        Some(ServerUrl { access, database: None }) => Ok(CacheConfig { servers, ..access }),
-        _ => Err(Error::fatal("must be the address of a Ringcache node")),
-    }
+    let mut fetched = server.fetch(&wanted, value_bytes_max).await?.into_iter();
+    let original = |obstacle: Option<_>| match obstacle.map(Err).or_else(|| fetched.next())? {
+        // The value has grown since its size was read.
+        Ok(Action::Set { value, .. }) if value.len() > value_bytes_max => {
+            Some(Err(LeftoverReason::LargeValues))
+        }
+        original => Some(original),
+    };
+    Ok(obstacles.into_iter().map_while(original).collect())
 }

@@ -1,6 +1,8 @@
 //! A Redis or Valkey as the old server: `SCAN` lists its keys, and `CLIENT TRACKING` reports
 //! changes. Unlike keyspace notifications, that needs no change of its configuration.
 
+mod layout;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,22 +16,29 @@ use redis::{
 use tokio::task::JoinSet;
 
 use super::changed_keys::ChangedKeys;
-use super::old_server::{KeyList, OldServer, Original, PAGE_KEYS, ServerUrl, TOO_LARGE};
+use super::leftovers::LeftoverReason;
+use super::old_server::{KeyList, OldServer, Original, PAGE_KEYS};
+use super::server_url::ServerUrl;
+use super::survey::Survey;
 use crate::change::{Action, expires_after};
 use crate::error::{Error, Result};
 use crate::tls::connect;
 
 /// The reply of `PTTL` for a key that never expires.
 const NO_EXPIRY: i64 = -1;
+/// The reply of `PTTL` for a key that does not exist.
+const NO_KEY: i64 = -2;
 
 pub(super) struct Redis {
     connection: MultiplexedConnection,
+    database: u16,
     _driver: JoinSet<()>,
 }
 
 struct Scan {
     connection: MultiplexedConnection,
     cursor: Option<u64>,
+    total: Option<u64>,
 }
 
 impl Redis {
@@ -60,10 +69,24 @@ impl Redis {
             tracking
                 .map_err(|error| classify(error).context("cannot follow changes (use --once)"))?;
         }
-        if cmd("CLUSTER").arg("INFO").exec_async(&mut connection).await.is_ok() {
-            tracing::warn!("{} is part of a cluster: --from must name each primary", url.address());
+        // A replica in a cluster serves keys only after this command. Other servers may refuse it.
+        let _ = cmd("READONLY").exec_async(&mut connection).await;
+        Ok(Self { connection, database: url.database.unwrap_or(0), _driver: driver })
+    }
+
+    /// Reads the keys with `GET`, or with `GETRANGE` up to and including the byte at `last`.
+    /// Returns the replies for the value and the time to live of each key.
+    async fn read(&mut self, keys: &[&Bytes], last: Option<usize>) -> Result<Vec<(Value, Value)>> {
+        let mut commands = Pipeline::new();
+        for key in keys {
+            match last {
+                Some(last) => commands.cmd("GETRANGE").arg(&key[..]).arg(0).arg(last),
+                None => commands.cmd("GET").arg(&key[..]),
+            };
+            commands.pttl(&key[..]);
         }
-        Ok(Self { connection, _driver: driver })
+        let mut replies = self.request(&commands).await?.into_iter();
+        Ok(std::iter::from_fn(|| replies.next().zip(replies.next())).collect())
     }
 
     /// Returns the reply to each command, including errors.
@@ -86,7 +109,7 @@ fn note_push(push: PushInfo, changed: &ChangedKeys) {
         (PushKind::Disconnection, _) => changed.close(),
         (PushKind::Invalidate, Some(Value::Array(keys))) => {
             let keys = keys.into_iter().flat_map(redis::from_redis_value::<Vec<u8>>);
-            keys.for_each(|key| changed.add(key.into()));
+            keys.for_each(|key| changed.add(&key));
         }
         (PushKind::Invalidate, _) => changed.note_flush(),
         _ => {}
@@ -95,41 +118,77 @@ fn note_push(push: PushInfo, changed: &ChangedKeys) {
 
 #[async_trait(?Send)]
 impl OldServer for Redis {
+    async fn survey(&mut self) -> Result<Survey> {
+        self.read_layout().await
+    }
+
+    async fn key_count(&mut self) -> Result<Option<u64>> {
+        Ok(key_count(&mut self.connection).await)
+    }
+
     fn keys(&self) -> Box<dyn KeyList> {
-        Box::new(Scan { connection: self.connection.clone(), cursor: Some(0) })
+        Box::new(Scan { connection: self.connection.clone(), cursor: Some(0), total: None })
+    }
+
+    async fn sizes(&mut self, keys: &[Bytes]) -> Result<Vec<usize>> {
+        let mut commands = Pipeline::new();
+        for key in keys {
+            commands.strlen(&key[..]);
+        }
+        let size = |reply| match reply {
+            Value::Int(size) => Ok(size as usize),
+            Value::ServerError(error) => obstacle(error.into()).map(|_| 0),
+            _ => Ok(0),
+        };
+        self.request(&commands).await?.into_iter().map(size).collect()
     }
 
     async fn fetch(&mut self, keys: &[Bytes], value_bytes_max: usize) -> Result<Vec<Original>> {
-        // A value may have 512 MiB, so the sizes are read first.
-        let (mut sizes, mut values) = (Pipeline::new(), Pipeline::new());
-        for key in keys {
-            sizes.strlen(&key[..]);
+        // A value may have grown to 512 MiB since its size was read, so only a range is read.
+        let keys: Vec<_> = keys.iter().collect();
+        let mut replies = self.read(&keys, Some(value_bytes_max.min(i32::MAX as usize))).await?;
+        let unclear: Vec<_> = (0..replies.len()).filter(|at| needs_get(&replies[*at])).collect();
+        let unclear_keys: Vec<_> = unclear.iter().map(|at| keys[*at]).collect();
+        for (at, reply) in unclear.into_iter().zip(self.read(&unclear_keys, None).await?) {
+            replies[at] = reply;
         }
-        let sizes = self.request(&sizes).await?;
-        let fits =
-            |size: &Value| !matches!(size, Value::Int(size) if *size as usize > value_bytes_max);
-        for (key, _) in keys.iter().zip(&sizes).filter(|(_, size)| fits(size)) {
-            values.cmd("GET").arg(&key[..]).pttl(&key[..]);
-        }
-        let mut replies = self.request(&values).await?.into_iter();
-        let mut next = || original(replies.next(), replies.next());
-        sizes.iter().map(|size| if fits(size) { next() } else { Ok(Err(TOO_LARGE)) }).collect()
+        replies.into_iter().map(original).collect()
     }
 }
 
-/// Combines the replies to `GET` and `PTTL`.
-fn original(value: Option<Value>, ttl: Option<Value>) -> Result<Original> {
-    let (value, expires) = match (value, ttl) {
-        (Some(Value::ServerError(error)), _) | (_, Some(Value::ServerError(error))) => {
-            return match error.code() {
-                "WRONGTYPE" => Ok(Err("only strings can be copied")),
-                "MOVED" | "ASK" => Ok(Err("another server of the cluster has it")),
-                _ => Err(classify(error.into())),
-            };
+/// Returns the number of keys, unless `DBSIZE` fails.
+async fn key_count(connection: &mut MultiplexedConnection) -> Option<u64> {
+    cmd("DBSIZE").query_async(connection).await.ok()
+}
+
+/// Whether `GETRANGE` was refused, or has returned the empty range, which can also mean that the
+/// key was created just after it.
+fn needs_get(replies: &(Value, Value)) -> bool {
+    match replies {
+        (Value::BulkString(value), ttl) => value.is_empty() && *ttl != Value::Int(NO_KEY),
+        (Value::ServerError(error), _) => matches!(error.code(), "NOPERM" | "ERR"),
+        _ => false,
+    }
+}
+
+/// Returns the reason for an error that concerns only one key, and fails for all other errors.
+fn obstacle(error: RedisError) -> Result<LeftoverReason> {
+    match error.code() {
+        Some("WRONGTYPE") => Ok(LeftoverReason::OtherTypes),
+        Some("MOVED" | "ASK") => Ok(LeftoverReason::OtherPrimaries),
+        _ => Err(classify(error)),
+    }
+}
+
+/// Combines the replies for a key's value and its time to live.
+fn original(replies: (Value, Value)) -> Result<Original> {
+    let (value, expires) = match replies {
+        (Value::ServerError(error), _) | (_, Value::ServerError(error)) => {
+            return obstacle(error.into()).map(Err);
         }
-        (Some(Value::BulkString(value)), Some(Value::Int(NO_EXPIRY))) => (value, 0),
+        (Value::BulkString(value), Value::Int(NO_EXPIRY)) => (value, 0),
         // Rounded down, so that the copy does not outlive the original.
-        (Some(Value::BulkString(value)), Some(Value::Int(millis @ 1000..))) => {
+        (Value::BulkString(value), Value::Int(millis @ 1000..)) => {
             (value, expires_after(u32::try_from(millis / 1000).unwrap_or(u32::MAX)))
         }
         _ => return Ok(Ok(Action::Delete)),
@@ -141,11 +200,18 @@ fn original(value: Option<Value>, ttl: Option<Value>) -> Result<Original> {
 impl KeyList for Scan {
     async fn next_page(&mut self) -> Result<Option<Vec<Bytes>>> {
         let Some(cursor) = self.cursor else { return Ok(None) };
+        if cursor == 0 {
+            self.total = key_count(&mut self.connection).await;
+        }
         let mut scan = cmd("SCAN");
         let reply = scan.arg(cursor).arg("COUNT").arg(PAGE_KEYS).query_async(&mut self.connection);
         let (next, keys): (u64, Vec<Vec<u8>>) = reply.await.map_err(classify)?;
         self.cursor = Some(next).filter(|next| *next != 0);
         Ok(Some(keys.into_iter().map(Bytes::from).collect()))
+    }
+
+    fn total(&self) -> Option<u64> {
+        self.total
     }
 }
 

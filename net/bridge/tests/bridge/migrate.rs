@@ -1,4 +1,8 @@
-//! `migrate` from memcached and Redis. `RINGCACHE_REDIS` names another program, such as Valkey's.
+//! `migrate` from memcached and Redis. `RINGCACHE_MEMCACHED` and `RINGCACHE_REDIS` name other
+//! programs, such as Valkey's.
+
+mod leftovers;
+mod memory;
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -22,8 +26,9 @@ struct OldServer {
 
 impl OldServer {
     fn memcached(folder: &Folder) -> Option<Self> {
-        let (mut command, port) = (Command::new(installed("memcached")?), free_port());
-        command.args(format!("-u nobody -t 2 -I 4m -l 127.0.0.1 -p {port}").split(' '));
+        let program = std::env::var("RINGCACHE_MEMCACHED").unwrap_or("memcached".into());
+        let (mut command, port) = (Command::new(installed(&program)?), free_port());
+        command.args(format!("-u nobody -t 2 -I 4m -m 512 -l 127.0.0.1 -p {port}").split(' '));
         let (process, url) =
             (Process::spawn(folder, command), format!("memcached://127.0.0.1:{port}"));
         Some(Self { process, port, url, command: rounds::command }.ready())
@@ -78,14 +83,15 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     let run = |flags| migrate(&folder, &old.url, &nodes[0], flags);
     run("--dry-run").fails_with("121 keys differ");
 
-    let mut bridge = run("--check-every 3600 --max-value-size 9999999");
+    let mut bridge = run("--check-every 3600 --max-value-size 9999999 --leave-behind large-values");
     bridge.process.wait_for_log(READY);
     bridge.process.wait_for_log("skipped key large: the value is too large");
     assert_eq!(target.request("mg 100%ü f"), "HD f7");
     assert!((4000..=5002).contains(&seconds_left(&mut target, "100%ü")));
     source.set("later", "1");
     wait_for("a change", || target.get("later").is_some());
-    run("--verify").succeeds();
+    run("--verify").fails_with("1 key left behind");
+    run("--verify --leave-behind large-values").succeeds();
 
     // memcached reports neither of these.
     source.request("incr later 1");
@@ -118,7 +124,7 @@ fn redis_is_followed_with_login_and_tls() {
     migrate(&folder, &old.url, &node, "").fails_with("check the login");
     let url = format!("rediss://:p%40ss@127.0.0.1:{port}/2");
     let mut bridge = migrate(&folder, &url, &node, "--ca cert.pem --prefix a --check-every 3600");
-    bridge.process.wait_for_log("4 missing, 0 outdated, 0 deleted, 0 written by others, 1 skipped");
+    bridge.process.wait_for_log("4 copied, 0 updated, 0 deleted, 0 written by others, 1 skipped");
     assert_eq!(target.get_bytes("YSBi b"), Some(vec![0xff]));
     assert!((4000..=5002).contains(&seconds_left(&mut target, "a1")));
     target.set("a3", "of a client");

@@ -1,0 +1,41 @@
+//! What a migration must know about the new cache before it writes to it.
+
+use std::time::Duration;
+
+use super::memcached::read_stats;
+use super::server_url::ServerUrl;
+use crate::cache::CacheConnection;
+use crate::error::{Result, with_timeout};
+
+/// The state of all primaries of the new cache together.
+#[derive(Clone, Copy, Default)]
+pub(super) struct NewCacheState {
+    /// The cache's keys cannot be listed, so a migration finds only the copies that it remembers.
+    pub forbids_dumps: bool,
+    pub has_records: bool,
+    pub has_evicted: bool,
+}
+
+impl NewCacheState {
+    /// Asks each primary. `timeout` applies to each node.
+    pub async fn read(url: &ServerUrl, timeout: Duration) -> Result<Self> {
+        let finding = async { url.access.connect().await?.primaries().await };
+        let primaries = with_timeout(timeout, "the new cache", finding).await;
+        let mut state = Self::default();
+        for address in primaries.map_err(|error| url.explain(error))?.addresses {
+            with_timeout(timeout, &address, state.add_node(url, &address)).await?;
+        }
+        Ok(state)
+    }
+
+    async fn add_node(&mut self, url: &ServerUrl, address: &str) -> Result<()> {
+        let mut node = CacheConnection::open(&url.access, address).await?;
+        let [records, evictions] = read_stats(&mut node, ["curr_items", "evictions"]).await?;
+        self.has_records |= records != Some(0);
+        self.has_evicted |= evictions > Some(0);
+        // There is no class 0, so a node that allows dumps replies `BADCLASS` and starts none.
+        let reply = node.request(b"lru_crawler metadump 0\r\n").await?;
+        self.forbids_dumps |= reply.starts_with(b"CLIENT_ERROR") || reply.ends_with(b"not allowed");
+        Ok(())
+    }
+}
