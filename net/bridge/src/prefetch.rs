@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::change::{BATCH_BYTES_MAX, Batch, Change};
 use crate::error::{Error, ErrorContext, Result};
@@ -17,6 +17,8 @@ use crate::pipeline::{PipelineContext, Source, block_on, spawn_thread};
 
 /// The capacity of the queue to the target. Each thread holds one more batch.
 const QUEUED_BATCHES: usize = 4;
+/// The size of the queued batches and of the one that is being written. A larger batch goes alone.
+const QUEUED_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
 /// A thread needs several times the size of a row for its buffers, so their number is limited.
 const THREADS_MAX: usize = 8;
 /// The size of the batches that all threads fill, together.
@@ -61,6 +63,7 @@ struct PartBatch {
     /// `None` at the end of the part.
     offset: Option<u64>,
     batch: Batch,
+    room: OwnedSemaphorePermit,
 }
 
 /// Collects the changes of one part.
@@ -71,6 +74,8 @@ pub(crate) struct PartSink {
     pub(crate) offset: u64,
     batch: Batch,
     batch_bytes_max: usize,
+    /// One permit for each free byte of [`QUEUED_BYTES_MAX`].
+    room: Arc<Semaphore>,
     queue: mpsc::Sender<Result<PartBatch>>,
 }
 
@@ -93,7 +98,12 @@ impl PartSink {
     async fn send(&mut self, offset: Option<u64>) -> Result<()> {
         let changes = Vec::with_capacity(self.batch.changes.len());
         let batch = std::mem::replace(&mut self.batch, Batch { changes, ..Batch::default() });
-        self.queue.send(Ok(PartBatch { part: self.part, offset, batch })).await.or_stop("stopped")
+        let bytes = batch.bytes.min(QUEUED_BYTES_MAX) as u32;
+        let room = self.room.clone().acquire_many_owned(bytes).await.or_stop("stopped")?;
+        self.queue
+            .send(Ok(PartBatch { part: self.part, offset, batch, room }))
+            .await
+            .or_stop("stopped")
     }
 }
 
@@ -106,6 +116,8 @@ pub(crate) struct PrefetchedSource {
     position: PartsPosition,
     checkpointed_at: Option<Instant>,
     queue: Option<mpsc::Receiver<Result<PartBatch>>>,
+    /// The share of the batch that was returned last.
+    room: Option<OwnedSemaphorePermit>,
 }
 
 impl PrefetchedSource {
@@ -116,14 +128,24 @@ impl PrefetchedSource {
         position: PartsPosition,
     ) -> Box<dyn Source> {
         let (cx, reader) = (cx.clone(), Arc::new(reader));
-        Box::new(Self { cx, reader, threads, position, checkpointed_at: None, queue: None })
+        Box::new(Self {
+            cx,
+            reader,
+            threads,
+            position,
+            checkpointed_at: None,
+            queue: None,
+            room: None,
+        })
     }
 
     fn start(&self) -> Result<mpsc::Receiver<Result<PartBatch>>> {
         let (queue, receiver) = mpsc::channel(QUEUED_BATCHES);
         let parts = Arc::new(Mutex::new(self.position.remaining.clone()));
         let threads = self.threads.min(self.position.remaining.len());
+        let room = Arc::new(Semaphore::new(QUEUED_BYTES_MAX));
         for _ in 0..threads {
+            let room = room.clone();
             let (reader, parts, queue) = (self.reader.clone(), parts.clone(), queue.clone());
             spawn_thread(&self.cx.name, move || {
                 let mut sink = PartSink {
@@ -131,6 +153,7 @@ impl PrefetchedSource {
                     offset: 0,
                     batch: Batch::default(),
                     batch_bytes_max: FILLING_BYTES_MAX / threads,
+                    room,
                     queue: queue.clone(),
                 };
                 let next_part = || parts.lock().ok()?.pop_first();
@@ -162,6 +185,7 @@ impl PrefetchedSource {
 #[async_trait(?Send)]
 impl Source for PrefetchedSource {
     async fn read(&mut self) -> Result<Option<Batch>> {
+        self.room = None;
         if self.position.remaining.is_empty() {
             return Ok(None);
         }
@@ -174,8 +198,9 @@ impl Source for PrefetchedSource {
             log_wait(&self.cx, self.reader.activity()).await;
             return Ok(Some(Batch::default()));
         };
-        let PartBatch { part, offset, mut batch } =
+        let PartBatch { part, offset, mut batch, room } =
             received.ok_or_else(|| Error::fatal("a reading thread crashed"))??;
+        self.room = Some(room);
         let PartsPosition { parts, remaining, .. } = &mut self.position;
         let before = match offset {
             Some(offset) => remaining.insert(part, offset),

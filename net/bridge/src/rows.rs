@@ -116,8 +116,14 @@ impl BoundTemplate {
 
     fn render(&self, row: &Row, out: &mut Vec<u8>) -> Result<(), String> {
         self.template.render(out, |field, name, out| {
-            let cell = row.get(self.columns[field]).ok_or_else(|| format!("`{name}` is NULL"));
-            cell.map(|cell| out.extend_from_slice(cell))
+            match row.cell(self.columns[field]) {
+                None => return Err(format!("`{name}` is NULL")),
+                Some((kind, cell)) if kind != CellKind::Binary && !is_utf8(cell) => {
+                    return Err(format!("text is not UTF-8 in `{name}`"));
+                }
+                Some((_, cell)) => out.extend_from_slice(cell),
+            }
+            Ok(())
         })
     }
 }
@@ -219,18 +225,61 @@ fn push_object(members: &[String], row: &Row, out: &mut Vec<u8>) -> Result<(), S
         out.extend_from_slice(member.as_bytes());
         match row.cell(column) {
             None => out.extend_from_slice(b"null"),
-            Some((CellKind::Json, cell)) if json::parse::<IgnoredAny>(cell).is_ok() => {
-                out.extend_from_slice(cell);
-            }
+            Some((CellKind::Json, cell)) if is_json(cell) => out.extend_from_slice(cell),
             Some((CellKind::Binary, cell)) => push_string(STANDARD.encode(cell).as_bytes(), out)?,
-            Some((_, cell)) => push_string(cell, out)?,
+            Some((_, cell)) => push_string(cell, out).map_err(|reason| {
+                format!("{reason} in `{}`", member.trim_matches([',', '"', ':']))
+            })?,
         }
     }
     out.push(b'}');
     Ok(())
 }
 
+fn is_utf8(text: &[u8]) -> bool {
+    text.is_ascii() || str::from_utf8(text).is_ok()
+}
+
+/// Most cells are plain decimal numbers, which need no parser.
+fn is_json(cell: &[u8]) -> bool {
+    let digits = cell.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let is_decimal = match cell.split_at(digits) {
+        ([] | [b'0', _, ..], _) => false,
+        (_, [b'.', fraction @ ..]) => {
+            !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit)
+        }
+        (_, rest) => rest.is_empty(),
+    };
+    is_decimal || json::parse::<IgnoredAny>(cell).is_ok()
+}
+
 fn push_string(text: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
+    // A loop without an early exit is vectorized.
+    let is_special = |byte: u8| (byte.cast_signed() < 0x20) | (byte == b'"') | (byte == b'\\');
+    if !text.iter().fold(false, |found, byte| found | is_special(*byte)) {
+        out.push(b'"');
+        out.extend_from_slice(text);
+        out.push(b'"');
+        return Ok(());
+    }
     let text = str::from_utf8(text).map_err(|_| "text is not UTF-8")?;
     serde_json::to_writer(out, text).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shortcuts_agree_with_the_json_library() {
+        for cell in ["", "0", "007", "0.50", "1.", ".5", "1.2.3", "-1", "1e5", "12x", "NaN"] {
+            let expected = json::parse::<IgnoredAny>(cell.as_bytes()).is_ok();
+            assert_eq!(is_json(cell.as_bytes()), expected, "{cell}");
+        }
+        for byte in 0..=u8::MAX {
+            let (text, mut out) = ([b'a', byte], Vec::new());
+            let expected = str::from_utf8(&text).ok().map(|text| serde_json::to_vec(text).unwrap());
+            assert_eq!(push_string(&text, &mut out).ok().map(|()| out), expected, "{byte}");
+        }
+    }
 }

@@ -45,9 +45,18 @@ impl TableConfig {
         let (set, delete) = (Statement::new(set, dialect)?, Statement::new(delete, dialect)?);
         let exists = self.prepare_table(cx).await?;
         let mut database = self.database.connect(true).await?;
-        if exists {
-            database.check_rights(&set.text).await?;
-            database.check_rights(&delete.text).await?;
+        for statement in [&set, &delete] {
+            match database.check_rights(&statement.text).await {
+                // MySQL reports a missing right before a missing table.
+                Err(error) if exists || error.is_denied() => return Err(error),
+                _ => {}
+            }
+        }
+        if dialect == Dialect::Mysql {
+            warn_if_read_only(database.as_mut(), cx).await?;
+            if let Some(table) = self.table.as_ref().filter(|_| exists && self.set.is_none()) {
+                warn_about_key(database.as_mut(), table, cx).await?;
+            }
         }
         let begin = match dialect {
             // An error at the commit would not count as bad data.
@@ -78,6 +87,36 @@ impl TableConfig {
         }
         database.query(&create).await.map(|_| true).map_err(context)
     }
+}
+
+/// This is no error, because privileged users of MySQL can still write.
+async fn warn_if_read_only(database: &mut dyn Database, cx: &PipelineContext) -> Result<()> {
+    let setting = database.query("SELECT @@read_only").await?.pop().unwrap_or_default();
+    if !matches!(setting.text(0), "0" | "OFF") {
+        tracing::warn!("{}: MySQL is read-only: `url` must lead to the primary", cx.name);
+    }
+    Ok(())
+}
+
+/// MySQL accepts the standard statement even if the key column does not identify a row.
+async fn warn_about_key(
+    database: &mut dyn Database,
+    table: &str,
+    cx: &PipelineContext,
+) -> Result<()> {
+    let query = format!("SHOW FULL COLUMNS FROM {table} LIKE 'cache_key'");
+    let Some(column) = database.query(&query).await?.pop() else { return Ok(()) };
+    let (collation, index) = (column.text(2), column.text(4));
+    let warn = |problem, remedy| {
+        tracing::warn!("{}: {table}.cache_key {problem}: ALTER TABLE {table} {remedy}", cx.name);
+    };
+    if index.is_empty() {
+        warn("is not unique, so each change adds a row", "ADD UNIQUE (cache_key)");
+    }
+    if collation.ends_with("_ci") {
+        warn("ignores case, so keys can overwrite each other", "MODIFY cache_key varbinary(250)");
+    }
+    Ok(())
 }
 
 fn create_table(table: &str, dialect: Dialect) -> String {

@@ -113,16 +113,19 @@ fn a_load_waits_and_says_for_what(site: &Site, lock: &str, reason: &str) {
 }
 
 /// Follows the advice of `check` one right at a time.
-fn check_finds_missing_rights(site: &Site, create: &str) {
+fn check_finds_missing_rights(site: &Site, create: &[&str]) {
     let url = site.database.url.replace("app@", "guest:pw@") + "?sslmode=prefer";
     site.write("kept", "").succeeds();
     let (write, load) = (write_config(&url, "kept", ""), site.load_config(&url, ITEMS, ""));
+    let mut writing = vec!["SELECT ON kept", "INSERT ON kept", "UPDATE ON kept"];
+    if site.is_postgres() {
+        site.as_owner("ALTER TABLE kept ADD id serial");
+        writing.push("USAGE ON SEQUENCE kept_id_seq");
+    }
     let missing = write_config(&url, "missing", "");
-    for (config, rights) in [
-        (&write, &["SELECT ON kept", "INSERT ON kept", "UPDATE ON kept"][..]),
-        (&load, &["SELECT ON items"]),
-        (&missing, &[create]),
-    ] {
+    for (config, rights) in
+        [(&write, &writing[..]), (&load, &["SELECT ON items"]), (&missing, create)]
+    {
         for right in rights {
             site.check(config).fails_with("GRANT this right");
             site.database.query(&format!("GRANT {right} TO guest"));
@@ -176,7 +179,8 @@ fn an_odd_byte_is_one_bad_row(site: &Site) {
              FROM (VALUES (1, '41'), (2, '4181'), (3, '{good}')) AS t (id, hex)''', \
              key = '{name}:{{id}}'"
         );
-        site.run(&site.load_config(&url, &query, "")).fails_with(&format!("(key {name}:2)"));
+        let as_text = site.load_config(&url, &format!("{query}, value = '{{name}}'"), "");
+        site.run(&as_text).fails_with(&format!("not UTF-8 in `name` (key {name}:2)"));
         let log = site.run(&site.load_config(&url, &query, SKIP)).succeeds();
         assert!(log.contains(": 2 changes") && log.contains(" 1 skipped"), "{log}");
         assert_eq!(site.cached(&format!("{name}:3")).unwrap(), r#"{"id":3,"name":"€€"}"#);
@@ -208,10 +212,11 @@ fn a_huge_row_is_refused(site: &Site, table: &str) {
 fn postgres_is_left_unharmed_and_its_data_is_read_with_care() {
     Database::each_postgres("client_connection_check_interval = 1h", |database| {
         let site = Site::new(database);
-        site.database.query("CREATE ROLE guest LOGIN PASSWORD 'pw'");
+        // SCRAM is slow in a debug build.
+        site.database.query("SET password_encryption = md5; CREATE ROLE guest LOGIN PASSWORD 'pw'");
         abandoned_writes_are_cancelled(&site);
         a_load_waits_and_says_for_what(&site, "BEGIN; LOCK items", "waits for a lock of process");
-        check_finds_missing_rights(&site, "CREATE ON SCHEMA public");
+        check_finds_missing_rights(&site, &["CREATE ON SCHEMA public"]);
         postgres_urls_work(&site);
         a_read_only_server_is_retried(&site);
         an_odd_byte_is_one_bad_row(&site);
@@ -236,6 +241,20 @@ fn mariadb_truncates_nothing(site: &Site) {
     assert_eq!(site.cached("ids").unwrap(), r#"{"ids":"1,2,3,4,5,6,7,8,9"}"#);
 }
 
+fn an_unfit_key_column_is_reported(site: &Site) {
+    site.database.query(
+        "CREATE TABLE loose (cache_key varchar(9), value blob,
+             flags bigint, expires bigint, version bigint)",
+    );
+    site.folder.write("in.csv", "key,value\nk,1\nK,2\nk,3\n");
+    let log = site.check(&write_config(&site.database.url, "loose", "")).succeeds();
+    for remedy in log.lines().filter_map(|line| Some(&line[line.find("ALTER")?..])) {
+        site.database.query(remedy);
+    }
+    assert!(!site.write("loose", "").succeeds().contains("ALTER"));
+    assert_eq!(site.database.query("SELECT value FROM loose ORDER BY value"), ["2", "3"]);
+}
+
 #[test]
 fn mariadb_is_left_unharmed_and_its_data_is_read_with_care() {
     let Some(site) = Database::mariadb().map(Site::new) else { return };
@@ -245,7 +264,7 @@ fn mariadb_is_left_unharmed_and_its_data_is_read_with_care() {
     );
     abandoned_writes_are_cancelled(&site);
     a_load_waits_and_says_for_what(&site, "LOCK TABLES items WRITE", "table metadata lock");
-    check_finds_missing_rights(&site, "ALL ON shop.*");
+    check_finds_missing_rights(&site, &["SELECT, CREATE ON shop.*", "INSERT, UPDATE ON shop.*"]);
     let url = site.database.url.replace("mysql://app@", "mysql+pymysql://")
         + "?user=guest&password=pw&charset=utf8mb4&ssl-mode=PREFERRED&connect_timeout=9";
     site.run(&site.load_config(&url, ITEMS, "")).succeeds();
@@ -254,6 +273,13 @@ fn mariadb_is_left_unharmed_and_its_data_is_read_with_care() {
         "SELECT 1 AS id, 'a' AS name UNION ALL SELECT 2, repeat('x', 2e6)",
     );
     mariadb_truncates_nothing(&site);
+    an_unfit_key_column_is_reported(&site);
+    site.database.query("SET GLOBAL read_only = 1");
+    let mut bridge = site.write("kept", "");
+    bridge.process.wait_for_log("must lead to the primary");
+    bridge.process.wait_for_log("retrying");
+    site.database.query("SET GLOBAL read_only = 0");
+    bridge.succeeds();
 }
 
 #[test]
