@@ -5,6 +5,7 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes};
+use percent_encoding::percent_decode;
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
 use super::{CacheConfig, MARKER_PREFIX};
@@ -289,14 +290,19 @@ pub(super) fn flag<T: FromStr>(line: &[u8], name: u8) -> Option<T> {
     number(words(flags).find_map(|word| word.strip_prefix(&[name]))?)
 }
 
-/// Parses the key in a line of `lru_crawler mgdump`.
+/// Parses the key in a line of `lru_crawler metadump` or `mgdump`.
+///
+/// Ask a memcached for `metadump`, which encodes every key. Its `mgdump` prints the keys of the
+/// binary protocol raw, so a key with a line end, or one that ends with ` b`, is ambiguous there.
 pub(crate) fn dumped_key(line: &[u8]) -> Option<Bytes> {
-    let mut words = words(line.strip_prefix(b"mg ")?);
-    match (words.next()?, words.next()) {
-        (key, None) => Some(Bytes::copy_from_slice(key)),
-        (key, Some(b"b")) => STANDARD.decode(key).ok().map(Bytes::from),
-        _ => None,
-    }
+    let key: Vec<u8> = match line.strip_prefix(b"mg ") {
+        Some(raw) => {
+            let decoded = raw.strip_suffix(b" b").and_then(|key| STANDARD.decode(key).ok());
+            decoded.unwrap_or_else(|| raw.to_vec())
+        }
+        None => percent_decode(words(line.strip_prefix(b"key=")?).next()?).collect(),
+    };
+    (1..=KEY_BYTES_MAX).contains(&key.len()).then(|| key.into())
 }
 
 fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -305,4 +311,24 @@ fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 fn number<T: FromStr>(word: &[u8]) -> Option<T> {
     str::from_utf8(word).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dumped_keys_may_contain_spaces_and_line_ends() {
+        for (line, key) in [
+            ("mg plain", Some("plain")),
+            ("mg views/home page", Some("views/home page")),
+            ("mg plan x b", Some("plan x b")),
+            ("mg YSBi b", Some("a b")),
+            ("key=a%20b%0D%0AEN exp=-1 la=1 cas=2", Some("a b\r\nEN")),
+            ("mg ", None),
+            ("ERROR key dump not allowed", None),
+        ] {
+            assert_eq!(dumped_key(line.as_bytes()), key.map(Bytes::from), "{line}");
+        }
+    }
 }
