@@ -50,7 +50,9 @@ impl SourceConfig {
         target: &TargetConfig,
     ) -> Result<Box<dyn Source>> {
         match self {
-            Self::Cache(config) => config.open(position).await,
+            Self::Cache(config) => {
+                config.open(position, matches!(target, TargetConfig::Sql(_))).await
+            }
             Self::Kafka(config) => config.open(cx).await,
             Self::Rabbitmq(config) => config.open(cx).await,
             Self::File(config) => config.open(cx, position),

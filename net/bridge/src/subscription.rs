@@ -23,7 +23,7 @@ use async_trait::async_trait;
 use ringcache_replication::wire::message::Welcome;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -45,6 +45,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 const REDIAL_PAUSE: Duration = Duration::from_millis(250);
 /// The number of consecutive errors of a group that fail the source. A failover causes fewer.
 const REDIALS_MAX: u32 = 12;
+const CONTINUE_AFTER_GAP: &str = "set on_gap = \"copy\" to copy what it has, and add --resume";
 
 /// `type = "cache"` as a source.
 #[derive(Clone, Debug, Deserialize)]
@@ -103,6 +104,11 @@ struct Subscription {
 struct CacheSource {
     config: Arc<CacheSourceConfig>,
     dialler: Arc<NodeDialler>,
+    keeps_flushed: bool,
+    /// A gap that stops the source, once the changes that precede it are delivered.
+    gap: Option<Error>,
+    /// The bytes that the links may still use for large frames.
+    memory: Arc<Semaphore>,
     layout: Layout,
     subscriptions: BTreeMap<u64, Subscription>,
     generations: u64,
@@ -119,8 +125,18 @@ struct CacheSource {
 }
 
 impl CacheSourceConfig {
-    /// Finds the primaries, and resumes after `position`.
-    pub(crate) async fn open(&self, position: Option<&Value>) -> Result<Box<dyn Source>> {
+    /// Whether the source ends when it has caught up.
+    pub(crate) fn is_finite(&self) -> bool {
+        !self.follow
+    }
+
+    /// Finds the primaries, and resumes after `position`. `keeps_flushed` says that the target
+    /// ignores a clear, so that it needs even the changes that a flush has removed from the cache.
+    pub(crate) async fn open(
+        &self,
+        position: Option<&Value>,
+        keeps_flushed: bool,
+    ) -> Result<Box<dyn Source>> {
         let dialler = Arc::new(NodeDialler::new(self.secret_file.as_deref(), self.tls.as_ref())?);
         let layout = topology::discover(&dialler, &self.nodes).await?;
         let bookmarks = match position {
@@ -137,6 +153,9 @@ impl CacheSourceConfig {
         let mut source = CacheSource {
             config: Arc::new(self.clone()),
             dialler,
+            keeps_flushed,
+            gap: None,
+            memory: Arc::new(Semaphore::new(link::FRAME_BYTES_MAX as usize)),
             layout: Layout::default(),
             subscriptions: BTreeMap::new(),
             generations: 0,
@@ -158,6 +177,9 @@ impl Source for CacheSource {
     async fn read(&mut self) -> Result<Option<Batch>> {
         let mut batch = Batch::default();
         while batch.changes.is_empty() && batch.rejected.is_empty() && batch.position.is_none() {
+            if let Some(gap) = self.gap.take() {
+                return Err(gap);
+            }
             if !self.config.follow && self.is_complete().await? {
                 return Ok(None);
             }
@@ -168,7 +190,8 @@ impl Source for CacheSource {
             };
             while let Some(message) = next {
                 self.handle(message, &mut batch)?;
-                next = if batch.is_full() { None } else { self.queue.try_recv().ok() };
+                let is_complete = batch.is_full() || self.gap.is_some();
+                next = if is_complete { None } else { self.queue.try_recv().ok() };
             }
             batch.position = self.due_position();
         }
@@ -181,7 +204,7 @@ impl Source for CacheSource {
     }
 
     fn is_finite(&self) -> bool {
-        !self.config.follow
+        self.config.is_finite()
     }
 }
 
@@ -238,6 +261,7 @@ impl CacheSource {
             bookmark: self.bookmarks.entry(group).or_default().clone(),
             committed: self.committed.subscribe(),
             queue: self.sender.clone(),
+            memory: Arc::clone(&self.memory),
         };
         let mut task = JoinSet::new();
         task.spawn(links.run(if errors == 0 { Duration::ZERO } else { REDIAL_PAUSE }));
@@ -282,6 +306,18 @@ impl CacheSource {
                 self.config.check_gap(bookmark, shard, &welcome, &links.primary)?;
                 bookmark.switch_history(&welcome, shards);
             }
+            // The node does not report whether a flush has dropped any unread change.
+            LinkEvent::Records(frame)
+                if self.keeps_flushed
+                    && self.config.on_gap == OnGap::Stop
+                    && Some(frame.flushed) > bookmark.flushed() =>
+            {
+                let node = links.primary.addresses.join(" or ");
+                self.gap = Some(Error::fatal(format!(
+                    "{node} was flushed, so the table may lack the last writes before the flush: \
+                     {CONTINUE_AFTER_GAP}"
+                )));
+            }
             LinkEvent::Records(frame) => {
                 let is_flush = bookmark.note_flush(frame.flushed);
                 if is_flush {
@@ -289,7 +325,8 @@ impl CacheSource {
                 }
                 // The link of another shard may have delivered a later flush already.
                 let changes = frame.changes.into_iter();
-                let unflushed = changes.filter(|change| change.version() > bookmark.flushed());
+                let flushed = bookmark.flushed().filter(|_| !self.keeps_flushed);
+                let unflushed = changes.filter(|change| change.version() > flushed);
                 unflushed.for_each(|change| batch.push(change));
                 batch.rejected.extend(frame.rejected);
                 if let Some(position) = frame.position {
@@ -332,7 +369,7 @@ impl CacheSourceConfig {
             primary.addresses.join(" or ")
         );
         if self.on_gap == OnGap::Stop {
-            return Err(Error::fatal(format!("{gap}: set on_gap = \"copy\" to copy what it has")));
+            return Err(Error::fatal(format!("{gap}: {CONTINUE_AFTER_GAP}")));
         }
         tracing::warn!("{gap}: copying what it has; deletes and evicted values may be missing");
         Ok(())

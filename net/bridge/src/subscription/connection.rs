@@ -17,7 +17,7 @@ use crate::tls::{Stream, TlsConfig, connect};
 
 /// The timeout for a handshake, and for each send.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const READ_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = 64 << 10;
 
 /// Connects to nodes with the credentials of one source.
 pub(super) struct NodeDialler {

@@ -11,11 +11,11 @@ use futures_util::future::try_join_all;
 use ringcache_engine::{KeyHasher, Now, RecordContent, RecordHead, Slot, Version};
 use ringcache_replication::history::HistoryId;
 use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
-use ringcache_replication::wire::frame::FrameReader;
+use ringcache_replication::wire::frame::{FrameHeader, FrameReader};
 use ringcache_replication::wire::greeting::Purpose;
 use ringcache_replication::wire::message::Welcome;
 use tokio::io::AsyncBufReadExt;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::bookmark::Bookmark;
@@ -29,6 +29,11 @@ use crate::error::{Error, ErrorContext, Result};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of unanswered heartbeats after which a link is closed.
 const HEARTBEATS_MAX: u32 = 40;
+/// The total size of the large frames that the links of a source receive or have queued. A frame
+/// above this size is received alone.
+pub(super) const FRAME_BYTES_MAX: u32 = 12 << 20;
+/// A link receives frames up to this size without reserving memory.
+const SMALL_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// An event from the links of a group. The events of each link arrive in order.
 pub(super) enum LinkEvent {
@@ -53,6 +58,8 @@ pub(super) struct DecodedFrame {
     /// The position at which the link can resume once the target has these changes.
     pub position: Option<Version>,
     pub is_end_of_log: bool,
+    /// Returns the frame's memory to the links when it is dropped.
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 /// The state that all links to one primary share.
@@ -66,6 +73,7 @@ pub(super) struct GroupLinks {
     pub bookmark: Bookmark,
     pub committed: watch::Receiver<Bookmarks>,
     pub queue: mpsc::Sender<SourceEvent>,
+    pub memory: Arc<Semaphore>,
 }
 
 struct Link<'g> {
@@ -74,6 +82,8 @@ struct Link<'g> {
     subscriber: LogSubscriber,
     decoder: Decoder<'g>,
     acknowledged_at: Instant,
+    /// The memory for the large frame that is being received.
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 struct Decoder<'g> {
@@ -132,6 +142,7 @@ impl<'g> Link<'g> {
             subscriber: LogSubscriber::new(&group.bookmark.request(shard)),
             decoder: Decoder::new(group, shard, &Welcome::default()),
             acknowledged_at: Instant::now(),
+            reservation: None,
         };
         match link.next_event().await? {
             LinkEvent::Welcomed { welcome, .. } => Ok((link, welcome)),
@@ -143,25 +154,54 @@ impl<'g> Link<'g> {
         let Decoder { group, shard, .. } = self.decoder;
         let mut event = LinkEvent::Welcomed { shard, shards: self.node.shards, welcome };
         loop {
-            let mut queued = std::pin::pin!(group.queue.send(group.message(event)));
-            // Keep acknowledging while the queue is full, because the node closes a silent link.
-            while timeout(HEARTBEAT_INTERVAL, &mut queued).await.is_err() {
-                self.acknowledge().await?;
-            }
+            // The queue closes only when the source is dropped, which also stops this task.
+            let _ = self.keep_alive(group.queue.send(group.message(event))).await?;
             self.acknowledge().await?;
             event = self.next_event().await?;
         }
     }
 
+    /// Keeps acknowledging during a wait for the pipeline, because the node closes a silent link.
+    async fn keep_alive<T>(&mut self, waiting: impl Future<Output = T>) -> Result<T> {
+        let mut waiting = std::pin::pin!(waiting);
+        loop {
+            match timeout(HEARTBEAT_INTERVAL, &mut waiting).await {
+                Ok(result) => return Ok(result),
+                Err(_) => self.acknowledge().await?,
+            }
+        }
+    }
+
+    /// Waits until there is memory for the frame that has begun to arrive, if it is large.
+    async fn reserve(&mut self) -> Result<()> {
+        let header = self.reader.waiting().first_chunk().map(FrameHeader::parse);
+        let bytes = header.and_then(Result::ok).map_or(0, |header| header.frame_bytes());
+        if bytes > SMALL_FRAME_BYTES_MAX && self.reservation.is_none() {
+            let bytes = bytes.min(FRAME_BYTES_MAX as usize) as u32;
+            let memory = Arc::clone(&self.decoder.group.memory);
+            self.reservation = self.keep_alive(memory.acquire_many_owned(bytes)).await?.ok();
+        }
+        Ok(())
+    }
+
     async fn next_event(&mut self) -> Result<LinkEvent> {
         loop {
             let Some(frame) = self.reader.front(u32::MAX).or_retry("link closed")? else {
+                self.reserve().await?;
                 self.receive().await?;
                 continue;
             };
             let event = self.subscriber.handle_frame(&frame).or_retry("link closed")?;
-            let event = self.decoder.handle(event, self.node.shards)?;
+            let mut event = self.decoder.handle(event, self.node.shards)?;
             self.reader.advance(frame.header.frame_bytes());
+            if let Some(reservation) = self.reservation.take() {
+                // Otherwise every link would keep a buffer for its largest frame.
+                let grown = std::mem::take(&mut self.reader);
+                self.reader.push(grown.waiting());
+                if let Some(LinkEvent::Records(frame)) = &mut event {
+                    frame.reservation = Some(reservation);
+                }
+            }
             if let Some(event) = event {
                 return Ok(event);
             }

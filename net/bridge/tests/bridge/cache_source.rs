@@ -213,3 +213,43 @@ fn a_mirror_of_a_cluster_keeps_only_what_follows_a_flush() {
     wait_for("its effect", || mirror.client().get("old").is_none());
     rounds::wait_for_round(&mut mirror.client(), 1);
 }
+
+#[test]
+fn a_flush_is_a_gap_for_a_table_but_not_for_a_file() {
+    let folder = Folder::new();
+    let node = Node::start(&folder, &[]);
+    folder.write("shop.db", "");
+    let from = node.as_source(", on_gap = 'stop'");
+    let to = "to = { type = 'sql', url = 'sqlite:shop.db', table = 'carts' }";
+    let to_table = format!("[pipeline.p]\n{from}\n{to}");
+    let _export = Bridge::start(&folder, &to_file(&from).replace(".p]", ".export]"));
+    let bridge = Bridge::start(&folder, &to_table);
+    node.client().set("before", "1");
+    wait_for_event(&folder, "set", "before");
+    wait_for_position(&folder);
+    node.client().request("flush_all");
+    node.client().set("after", "1");
+    bridge.fails_with("was flushed, so the table may lack");
+    Bridge::start(&folder, &to_table).fails_with("set on_gap = \"copy\"");
+    wait_for_event(&folder, "set", "after");
+    let _bridge =
+        Bridge::start_with(&folder, &to_table.replace("stop", "copy"), &["run", "--resume"]);
+    let database = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
+    let query = "SELECT 1 FROM carts WHERE CAST(cache_key AS text) = 'after'";
+    wait_for("the row", || database.query_row(query, [], |_| Ok(())).is_ok());
+}
+
+#[test]
+fn memory_does_not_grow_with_the_number_of_shards() {
+    let folder = Folder::new();
+    let source = Node::start(&folder, &["-t", "48", "-m", "1024"]);
+    let (mirror, mut client) = (Node::start(&folder, &[]), source.client());
+    let (value, keys) = (vec![b'x'; 1_000_000], || (0..150).map(|key| key.to_string()));
+    keys().for_each(|key| client.set(&key, &value));
+    let config = format!("[pipeline.p]\n{}\n{}", source.as_source(""), mirror.as_target());
+    let bridge = Bridge::start(&folder, &config);
+    let mut client = mirror.client();
+    wait_for("the copy", || keys().all(|key| client.request(&format!("mg {key}")) == "HD"));
+    let peak = bridge.process.peak_mib().unwrap();
+    assert!(peak <= 128, "{peak} MiB");
+}
