@@ -2,13 +2,22 @@
 //!
 //! - `connection`: pipelined meta commands.
 //! - `conditional`: applies changes only if their conditions hold.
-//! - `markers`: remembers the versions of deleted keys.
+//! - `markers`, `buckets`: remember the versions of deleted keys.
+//! - `clear`: deletes the keys with a prefix.
+//! - `server`, `workload`: what a server supports, and what a pipeline needs of it.
+//! - `journal`, `audit`: find the records of a load that the cache has not kept.
 //! - `target`: implements [`Target`] with these parts.
 
+mod audit;
+mod buckets;
+mod clear;
 mod conditional;
 mod connection;
+mod journal;
 mod markers;
+mod server;
 mod target;
+mod workload;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,9 +28,12 @@ pub(crate) use self::connection::{
     CacheConnection, INVALID_KEY, dumped_key, is_valid_key, push_command, push_number, push_store,
 };
 pub(crate) use self::markers::MARKER_PREFIX;
+pub(crate) use self::workload::{CacheWorkload, Likelihood};
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target};
 use crate::tls::TlsConfig;
+
+const REMEMBER_DELETES_SECONDS: u32 = 600;
 
 /// The addresses and credentials of a cache: `type = "cache"` as a target.
 #[derive(Clone, Default, Deserialize)]
@@ -38,6 +50,9 @@ pub(crate) struct CacheConfig {
     /// so a retry avoids one that hangs or refuses writes.
     #[serde(skip)]
     pub(crate) attempts: Arc<AtomicUsize>,
+    /// What the pipeline's source will send.
+    #[serde(skip)]
+    pub(crate) workload: CacheWorkload,
 }
 
 impl CacheConfig {
@@ -58,6 +73,10 @@ impl CacheConfig {
     pub(crate) async fn connect_to_same(&self) -> Result<CacheConnection> {
         let last = self.attempts.load(Ordering::Relaxed).saturating_sub(1);
         Self { attempts: Arc::new(last.into()), ..self.clone() }.connect().await
+    }
+
+    fn marker_seconds(&self) -> u32 {
+        self.remember_deletes.unwrap_or(REMEMBER_DELETES_SECONDS)
     }
 
     /// Connects, and returns the cache as a target.

@@ -64,10 +64,21 @@ impl Config {
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let file = std::fs::read(path).or_stop(path.display())?;
         let file = to_utf8(&file);
-        let text = str::from_utf8(&file).or_stop(path.display())?;
+        let text = str::from_utf8(&file).map_err(|error| {
+            let line = line_number(&file, error.valid_up_to());
+            format!("line {line} is not valid UTF-8: save the file as UTF-8")
+        });
+        let text = text.or_stop(path.display())?;
         let mut config = Self::parse(text).or_stop(path.display())?;
         if config.state.as_os_str().is_empty() {
             config.state = path.with_extension("state");
+        }
+        for (name, pipeline) in &mut config.pipelines {
+            if let TargetConfig::Cache(cache) = &mut pipeline.to {
+                let journal = config.state.join(format!("{name}.keys"));
+                cache.workload = pipeline.from.workload(cache, journal);
+                cache.workload.accepts_losses = pipeline.on_error == ErrorPolicy::Skip;
+            }
         }
         Ok(config)
     }
@@ -75,12 +86,8 @@ impl Config {
     fn parse(text: &str) -> Result<Self, String> {
         let written: Value = toml::from_str(text).map_err(|error| {
             // The error's own text quotes the line, which may contain a password.
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            format!(
-                "line {}: {}",
-                before.filter(|byte| *byte == b'\n').count() + 1,
-                error.message()
-            )
+            let line = line_number(text.as_bytes(), error.span().map_or(0, |span| span.start));
+            format!("line {line}: {}", error.message())
         })?;
         let mut expanded = written.clone();
         expand_strings(&mut expanded)?;
@@ -112,6 +119,10 @@ impl PipelineConfig {
     pub(crate) fn retry_for(&self) -> Duration {
         Duration::from_secs(self.retry_for.unwrap_or(RETRY_SECONDS).into())
     }
+}
+
+fn line_number(file: &[u8], offset: usize) -> usize {
+    file.iter().take(offset).filter(|byte| **byte == b'\n').count() + 1
 }
 
 fn fingerprint(pipeline: Option<&Value>) -> u64 {
@@ -173,11 +184,20 @@ mod tests {
     fn a_file_may_have_a_byte_order_mark_and_be_in_utf16() {
         let text = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for bytes in [text.as_bytes(), &utf16] {
+        let big_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), &utf16, &utf16[2..], &big_endian] {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, bytes).unwrap();
             assert!(Config::read(file.path()).unwrap().pipelines.contains_key("p"));
         }
+    }
+
+    #[test]
+    fn another_encoding_is_named_with_its_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, [FILE.as_bytes(), b"\n# Ren\xe9"].concat()).unwrap();
+        let error = Config::read(file.path()).err().unwrap().to_string();
+        assert!(error.ends_with("line 4 is not valid UTF-8: save the file as UTF-8"), "{error}");
     }
 
     #[test]

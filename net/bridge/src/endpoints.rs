@@ -1,9 +1,11 @@
 //! The list of all types of sources and targets. Opens the one that a configuration names.
 
+use std::path::PathBuf;
+
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cache::CacheConfig;
+use crate::cache::{CacheConfig, CacheWorkload, Likelihood};
 use crate::error::Result;
 use crate::files::{ExportConfig, ImportConfig};
 use crate::pipeline::{PipelineContext, Source, Target};
@@ -42,6 +44,23 @@ impl SourceConfig {
         matches!(self, Self::Sql(_))
     }
 
+    /// Describes what this source sends to `cache`. Only a source with an end uses `journal`.
+    pub(crate) fn workload(&self, cache: &CacheConfig, journal: PathBuf) -> CacheWorkload {
+        use Likelihood::{Expected, Never, Possible};
+        let (versions, clears, is_finite) = match self {
+            Self::Cache(config) => (Expected, Expected, config.is_finite()),
+            Self::Kafka(_) | Self::Rabbitmq(_) => (Possible, Possible, false),
+            Self::File(_) => (Possible, Possible, true),
+            Self::Sql(_) => (Expected, Never, true),
+            Self::PostgresChanges(_) if cache.remember_deletes == Some(0) => {
+                (Never, Expected, false)
+            }
+            Self::PostgresChanges(_) => (Expected, Expected, false),
+        };
+        let journal = is_finite.then_some(journal);
+        CacheWorkload { versions, clears, journal, ..CacheWorkload::default() }
+    }
+
     /// Connects and checks the source. `position` is that of the last batch that was written.
     pub(crate) async fn open(
         &self,
@@ -69,7 +88,7 @@ impl TargetConfig {
         if let Self::Sql(_) = self { TableConfig::TRANSACTION_CHANGES_MAX } else { usize::MAX }
     }
 
-    fn cache(&self) -> Option<&CacheConfig> {
+    pub(crate) fn cache(&self) -> Option<&CacheConfig> {
         if let Self::Cache(config) = self { Some(config) } else { None }
     }
 

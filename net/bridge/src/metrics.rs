@@ -12,7 +12,7 @@ use crate::progress::PipelineCounts;
 type MetricGetter = fn(&PipelineCounts) -> Option<f64>;
 
 /// Name, help text and value. Names that end with `_total` are counters, the others gauges.
-const METRICS: [(&str, &str, MetricGetter); 8] = [
+const METRICS: [(&str, &str, MetricGetter); 9] = [
     ("up", "0 while the pipeline retries, or has failed.", |counts| Some(counts.is_up.into())),
     ("changes_total", "Changes sent to the target.", |counts| Some(counts.changes as f64)),
     ("bytes_total", "Bytes of keys and values sent.", |counts| Some(counts.bytes as f64)),
@@ -22,6 +22,9 @@ const METRICS: [(&str, &str, MetricGetter); 8] = [
     ("skipped_total", "Bad inputs that were skipped.", |counts| Some(counts.skipped as f64)),
     ("expired_total", "Values that expired before they were written to a table.", |counts| {
         Some(counts.expired as f64)
+    }),
+    ("refused_total", "Values that packed delete markers kept out of the cache.", |counts| {
+        Some(counts.refused as f64)
     }),
     ("retries_total", "Failed attempts.", |counts| Some(counts.retries as f64)),
     ("lag_seconds", "Age of the last written batch.", |counts| Some(counts.lag?.as_secs_f64())),

@@ -18,6 +18,8 @@ pub(crate) struct PipelineCounts {
     pub(crate) skipped: u64,
     /// Values that were not written to a table, because they had expired when they were read.
     pub(crate) expired: u64,
+    /// Values that were not cached, because a floor of packed delete markers covers them.
+    pub(crate) refused: u64,
     pub(crate) retries: u64,
     /// The completed and the total number of parts, for a source that reads ranges or files.
     pub(crate) parts: (usize, usize),
@@ -47,6 +49,9 @@ impl fmt::Display for PipelineCounts {
         write!(formatter, ", {superseded} superseded, {skipped} skipped")?;
         if self.expired > 0 {
             write!(formatter, ", {} expired before being written", self.expired)?;
+        }
+        if self.refused > 0 {
+            write!(formatter, ", {} refused by packed delete markers", self.refused)?;
         }
         if *parts > 1 {
             write!(formatter, ", {done} of {parts} parts")?;

@@ -138,6 +138,8 @@ fn run_pipeline(
             ));
         }
         tracing::info!("{}: resuming at the checkpoint", cx.name);
+    } else if let Some(cache) = pipeline.to.cache().filter(|_| !options.dry_run) {
+        cache.workload.discard_journal()?;
     }
     let checkpoint = Checkpoint { fingerprint: pipeline.fingerprint, ..saved.unwrap_or_default() };
     block_on(Runner::new(pipeline, cx, file, checkpoint).run())?;

@@ -13,6 +13,8 @@ use crate::error::{Error, Result};
 use crate::pipeline::WriteOutcome;
 
 const ROUNDS_MAX: usize = 64;
+/// The usual size of a command without its key and value.
+const COMMAND_BYTES: usize = 64;
 const TOO_LARGE: &str = "the value is too large for the cache: raise its -I";
 
 /// The next command for a change.
@@ -53,15 +55,20 @@ pub(super) async fn apply<'a>(
     changes: impl IntoIterator<Item = &'a Change>,
     outcome: &mut WriteOutcome,
 ) -> Result<()> {
-    let mut pending: Vec<_> =
-        changes.into_iter().filter_map(|change| PendingChange::new(change, outcome)).collect();
-    let mut requests = Vec::new();
+    let changes = changes.into_iter();
+    let mut pending = Vec::with_capacity(changes.size_hint().0);
+    pending.extend(changes.filter_map(|change| PendingChange::new(change, outcome)));
+    let bytes = |pending: &PendingChange<'_>| match pending.deletes {
+        true => pending.change.key.len() + COMMAND_BYTES,
+        false => pending.change.bytes() + COMMAND_BYTES,
+    };
+    let mut requests = Vec::with_capacity(pending.iter().map(bytes).sum());
     for _ in 0..ROUNDS_MAX {
         if pending.is_empty() {
             return Ok(());
         }
         requests.clear();
-        pending.iter().for_each(|change| change.encode(&mut requests));
+        pending.iter().for_each(|change| change.encode(connection.expires_max, &mut requests));
         connection.send(&requests).await?;
         let mut failure = None;
         for change in std::mem::take(&mut pending) {
@@ -124,7 +131,7 @@ impl<'a> PendingChange<'a> {
         Some(Self { change, step, deletes: true })
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, expires_max: u32, out: &mut Vec<u8>) {
         let key = &self.change.key;
         match (&self.change.action, self.step) {
             (_, Step::LookUp) => {
@@ -132,7 +139,7 @@ impl<'a> PendingChange<'a> {
                 out.extend_from_slice(b" c u");
             }
             (Action::Set { value, flags, expires }, _) if !self.deletes => {
-                push_store(out, key, value.len(), *flags, *expires);
+                push_store(out, key, value.len(), *flags, expires_max.min(*expires));
                 if let Some(version) = self.change.version() {
                     push_number(out, b" E", version);
                 }

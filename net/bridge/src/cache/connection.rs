@@ -36,12 +36,15 @@ pub(crate) struct Primaries {
 /// cancelled call.
 pub(crate) struct CacheConnection {
     socket: BufferedSocket,
+    /// The latest expiry time that the server accepts. Conditional writes shorten later ones.
+    pub(super) expires_max: u32,
 }
 
 impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
         let stream = connect(address, config.tls.as_ref()).await?;
-        let mut connection = Self { socket: BufferedSocket::new(address, stream) };
+        let mut connection =
+            Self { socket: BufferedSocket::new(address, stream), expires_max: u32::MAX };
         connection.log_in(config).await?;
         Ok(connection)
     }
@@ -82,7 +85,7 @@ impl CacheConnection {
 
     /// Sends pipelined requests without waiting for their replies.
     pub(crate) async fn send(&mut self, requests: &[u8]) -> Result<()> {
-        self.socket.send(requests).await
+        if requests.is_empty() { Ok(()) } else { self.socket.send(requests).await }
     }
 
     /// Returns the next line without its line end.
@@ -145,6 +148,41 @@ impl CacheConnection {
         }
         self.return_tokens(&won).await?;
         Ok(records)
+    }
+
+    /// Returns the CAS unique and the value of records that only bridges write. A missing record has
+    /// an empty value.
+    pub(super) async fn own_records(
+        &mut self,
+        keys: &[Bytes],
+    ) -> Result<Vec<(Option<u64>, Bytes)>> {
+        self.send(&encode_gets(keys, b" v f t c\r\n")).await?;
+        let mut records = Vec::with_capacity(keys.len());
+        for _ in keys {
+            let line = self.line().await?;
+            records.push(match (flag(&line, b'c'), self.record(line).await?) {
+                (unique, Some(Action::Set { value, .. })) => (unique, value),
+                (unique, _) => (unique, Bytes::new()),
+            });
+        }
+        Ok(records)
+    }
+
+    /// Adds `amount` to a counter, and returns the sum. A new counter lasts until `expires`.
+    pub(super) async fn increment(&mut self, key: &[u8], amount: u64, expires: u32) -> Result<u64> {
+        let mut request = Vec::new();
+        push_command(&mut request, b"ma ", key, None);
+        let expires = expires.min(self.expires_max);
+        request.extend_from_slice(format!(" N{expires} J{amount} D{amount} v\r\n").as_bytes());
+        let mut line = self.request(&request).await?;
+        // memcached answers so if another bridge has created the counter at the same moment.
+        if line == "NS" {
+            line = self.request(&request).await?;
+        }
+        if line.starts_with(b"VA ") {
+            line = self.line().await?;
+        }
+        number(line.trim_ascii()).ok_or_else(|| self.unexpected(&line))
     }
 
     /// Invalidates the stale records whose refresh token (flag `W`) a read has won. Otherwise no
@@ -216,6 +254,9 @@ impl CacheConnection {
     pub(crate) fn unexpected(&self, line: &[u8]) -> Error {
         let message =
             format!("{} replied `{:.200}`", self.address(), line.escape_ascii().to_string());
+        if line.starts_with(b"SERVER_ERROR out of memory") {
+            return Error::transient(format!("{message}: raise its -m, or remove its -M"));
+        }
         let transient = [&b"SERVER_ERROR"[..], b"BUSY", b"ERROR Too many"];
         match transient.iter().any(|start| line.starts_with(start)) {
             true => Error::transient(message),

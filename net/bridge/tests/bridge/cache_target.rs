@@ -9,20 +9,20 @@ use serde_json::{Value, json};
 use crate::harness::{Bridge, Folder, Node, free_port};
 
 /// A pipeline that reads `changes` from a file. `rest` has its other settings.
-fn pipeline(folder: &Folder, changes: &[Value], rest: &str) -> String {
+pub fn pipeline(folder: &Folder, changes: &[Value], rest: &str) -> String {
     folder.write("in.jsonl", changes.iter().map(|line| format!("{line}\n")).collect::<String>());
     format!("[pipeline.p]\nfrom = {{ type = 'file', path = 'in.jsonl' }}\n{rest}")
 }
 
-fn apply(folder: &Folder, changes: &[Value], rest: &str) -> Bridge {
+pub fn apply(folder: &Folder, changes: &[Value], rest: &str) -> Bridge {
     Bridge::start(folder, &pipeline(folder, changes, rest))
 }
 
-fn set(key: &str, version: u64) -> Value {
+pub fn set(key: &str, version: u64) -> Value {
     json!({"key": key, "value": version.to_string(), "version": version.to_string()})
 }
 
-fn delete(key: &str, version: u64) -> Value {
+pub fn delete(key: &str, version: u64) -> Value {
     json!({"event": "delete", "key": key, "version": version.to_string()})
 }
 

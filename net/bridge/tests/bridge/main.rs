@@ -3,6 +3,9 @@
 //! The tests need `ringcached` and `ringctl` next to the bridge: run `cargo test --workspace`, or
 //! `cargo build` first.
 
+mod cache_losses;
+mod cache_markers;
+mod cache_servers;
 mod cache_source;
 mod cache_target;
 mod file_memory;
