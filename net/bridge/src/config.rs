@@ -17,8 +17,8 @@ use crate::pipeline::PipelineContext;
 const TIMEOUT_SECONDS: u32 = 30;
 const RETRY_SECONDS: u32 = 3600;
 /// Settings of a source or target that may change without affecting a checkpoint.
-const NOT_IN_FINGERPRINT: [&str; 6] =
-    ["max_row_mib", "keys", "user", "password", "tls", "parallel"];
+const NOT_IN_FINGERPRINT: [&str; 7] =
+    ["max_row_mib", "keys", "user", "password", "tls", "parallel", "compacted"];
 
 /// The whole configuration file.
 #[derive(Deserialize)]

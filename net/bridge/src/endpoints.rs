@@ -73,7 +73,7 @@ impl SourceConfig {
                 config.open(position, matches!(target, TargetConfig::Sql(_))).await
             }
             Self::Kafka(config) => config.open(cx).await,
-            Self::Rabbitmq(config) => config.open(cx).await,
+            Self::Rabbitmq(config) => config.open(cx, position).await,
             Self::File(config) => config.open(cx, position),
             Self::Sql(config) => config.open(cx, position, target.cache().is_some()).await,
             Self::PostgresChanges(config) => config.open(cx, position, target.cache()).await,

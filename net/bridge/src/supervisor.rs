@@ -131,7 +131,11 @@ fn run_pipeline(
         Some(file) => file.load()?,
         None => None,
     };
-    if let Some(saved) = &saved {
+    // The position of a RabbitMQ source is a copy of a message, which fits any configuration.
+    let is_queue = matches!(pipeline.from, SourceConfig::Rabbitmq(_));
+    let is_bound =
+        |saved: &&Checkpoint| saved.target.is_some() || !is_queue && saved.source.is_some();
+    if let Some(saved) = saved.as_ref().filter(is_bound) {
         if saved.fingerprint != pipeline.fingerprint && !options.resume {
             return Err(Error::fatal(
                 "`from` or `to` has changed since the checkpoint: add --resume or --restart",

@@ -1,7 +1,6 @@
 //! Converts between changes and broker messages, for both Kafka and RabbitMQ. No I/O.
 
 use std::borrow::Cow;
-use std::num::NonZeroU64;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -10,6 +9,11 @@ use serde::Deserialize;
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::json::{self, ChangeFields, DROP_CAUSES};
 use crate::template::Template;
+
+/// The default of `max_message_size`, which is also the default limit of RabbitMQ 4.
+pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Precedes the prefix in the message key of a clear in a compacted topic.
+const CLEAR_KEY_PREFIX: &[u8] = b"~bridge:clear:";
 
 /// The `format` setting: the content of a message's body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
@@ -22,6 +26,13 @@ pub(super) enum Format {
     Event,
     /// The raw value. All other fields are in headers.
     Value,
+}
+
+impl Format {
+    /// A lower bound of the size of the message for `change`, which needs no encoding.
+    pub fn value_bytes(self, change: &Change) -> usize {
+        if self == Self::Event { 0 } else { change.bytes() - change.key.len() }
+    }
 }
 
 /// A message of either broker.
@@ -40,6 +51,9 @@ pub(super) struct RecordRule {
     /// By default the whole message.
     value: Option<Template>,
     version: Option<Template>,
+    /// The publisher counts from 0, which is no valid version, so 1 is added to each.
+    #[serde(default)]
+    version_starts_at_zero: bool,
     #[serde(default)]
     ttl: u32,
     #[serde(default)]
@@ -73,6 +87,16 @@ impl<'m> Message<'m> {
         Self { key, body, headers: headers.into_iter().filter_map(present).collect() }
     }
 
+    /// Encodes a clear so that compaction keeps it: it has a body, and a key that no other change
+    /// has. `key` is the result of [`clear_key`].
+    pub fn of_lasting_clear(change: &'m Change, format: Format, key: &'m [u8]) -> Self {
+        let Self { body, mut headers, .. } = Self::of(change, format);
+        if format == Format::Value {
+            headers.push(("key", Cow::Borrowed(&change.key)));
+        }
+        Self { key: Some(key), body: body.or(Self::of(change, Format::Json).body), headers }
+    }
+
     /// Decodes the message. Errors: it does not match `format` or `rule`.
     pub fn to_change(&self, format: Format, rule: Option<&RecordRule>) -> Result<Change, String> {
         match (rule, format, self.body.as_deref()) {
@@ -95,7 +119,8 @@ impl<'m> Message<'m> {
                 expires: number("expires", self.header("expires"))?.unwrap_or(0),
             },
         };
-        let condition = condition(self.header("version"))?;
+        let version = number("version", self.header("version"))?;
+        let condition = condition(version).ok_or("the header `version` must be at least 1")?;
         let is_cause = |cause: &&str| self.header("cause") == Some(cause.as_bytes());
         let cause = DROP_CAUSES.into_iter().find(is_cause);
         Ok(Change { key: Bytes::copy_from_slice(key), action, condition, cause })
@@ -124,7 +149,11 @@ impl RecordRule {
         }
         let value = render(&self.value)?.unwrap_or_else(|| body.to_vec()).into();
         let action = Action::Set { value, flags: self.flags, expires: expires_after(self.ttl) };
-        Ok(Change::new(key, action, condition(render(&self.version)?.as_deref())?))
+        let version: Option<u64> = number("version", render(&self.version)?.as_deref())?;
+        let shift = u64::from(self.version_starts_at_zero);
+        let condition = condition(version.map(|version| version.saturating_add(shift)));
+        let advice = "`version` is 0: add `version_starts_at_zero = true` to `record`";
+        Ok(Change::new(key, action, condition.ok_or(advice)?))
     }
 
     /// A tombstone has no body, so the fields of the key must be in the message's key.
@@ -133,6 +162,16 @@ impl RecordRule {
         let key = key.map_err(|reason| format!("the key of a message without a body: {reason}"))?;
         Ok(Change::new(key, Action::Delete, Condition::Always))
     }
+}
+
+/// The message key of a clear in a compacted topic. Only a later clear of `prefix` replaces it.
+pub(super) fn clear_key(prefix: &[u8]) -> Vec<u8> {
+    [CLEAR_KEY_PREFIX, prefix].concat()
+}
+
+/// The reason for which a source rejects a message above `bytes_max`.
+pub(super) fn too_large(bytes_max: usize) -> String {
+    format!("it has more than {bytes_max} bytes: raise `max_message_size` in `from`")
 }
 
 /// Returns the delete that is published instead of an oversized change, so that consumers do not
@@ -153,15 +192,18 @@ fn invalidation(mut fields: ChangeFields<'_>) -> Result<Change, String> {
     fields.into_change()
 }
 
-fn condition(version: Option<&[u8]>) -> Result<Condition, String> {
-    let version: Option<NonZeroU64> = number("version", version)?;
-    Ok(version.map_or(Condition::Always, |version| Condition::Version(version.get())))
+/// Returns `None` for the version 0, which a cache cannot store.
+fn condition(version: Option<u64>) -> Option<Condition> {
+    (version != Some(0)).then(|| version.map_or(Condition::Always, Condition::Version))
 }
 
 fn number<T: FromStr>(name: &str, text: Option<&[u8]>) -> Result<Option<T>, String> {
-    let parse = |text| str::from_utf8(text).ok()?.parse().ok();
-    text.map(|text| parse(text).ok_or_else(|| format!("`{name}` is not a valid number")))
-        .transpose()
+    let Some(text) = text else { return Ok(None) };
+    let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    number.map(Some).ok_or_else(|| {
+        let (shown, bits) = (text[..text.len().min(40)].escape_ascii(), size_of::<T>() * 8);
+        format!("`{name}` is not a valid number: `{shown}` is no unsigned integer of {bits} bits")
+    })
 }
 
 #[cfg(test)]

@@ -1,16 +1,19 @@
 //! The AMQP 0-9-1 connection that the RabbitMQ source and target share. The client is lapin.
 
+mod content;
+mod inflow;
+mod queue;
 mod source;
 mod target;
 mod transport;
 
-use lapin::options::QueueDeclareOptions;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
-use lapin::types::{FieldTable, ShortString};
+use lapin::types::ShortString;
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Channel, Connection, ConnectionProperties, ErrorKind};
 use socket2::{SockRef, Socket};
 
+use self::inflow::Inflow;
 pub(crate) use self::source::RabbitSourceConfig;
 pub(crate) use self::target::RabbitTargetConfig;
 use crate::error::{Error, ErrorContext, Result};
@@ -21,6 +24,8 @@ use crate::tls::{TlsConfig, connect_tcp};
 struct Broker {
     connection: Connection,
     channel: Channel,
+    /// Only a source has one.
+    inflow: Option<Inflow>,
     _socket: ClosingSocket,
 }
 
@@ -35,7 +40,12 @@ impl Drop for ClosingSocket {
 }
 
 impl Broker {
-    async fn connect(url: &str, tls: Option<&TlsConfig>, cx: &PipelineContext) -> Result<Self> {
+    async fn connect(
+        url: &str,
+        tls: Option<&TlsConfig>,
+        inflow: Option<Inflow>,
+        cx: &PipelineContext,
+    ) -> Result<Self> {
         // The error of the parser would show the password.
         let invalid = |_| Error::fatal("`url` must be amqp[s]://USER:PASSWORD@HOST:PORT/VHOST");
         let mut uri: AMQPUri = url.parse().map_err(invalid)?;
@@ -49,33 +59,26 @@ impl Broker {
             Some(tls) => tls.secure(&address, tcp).await?,
             None => Box::new(tcp),
         };
+        let stream = match &inflow {
+            Some(inflow) => inflow.limit(stream),
+            None => stream,
+        };
         let name = format!("ringcache-bridge {}", cx.name);
         let properties = ConnectionProperties::default().with_connection_name(name.into());
         let connection = transport::log_in(stream, uri, properties).await;
         let connection = connection.map_err(|error| classify(error).context(address))?;
         let channel = connection.create_channel().await.map_err(classify)?;
-        Ok(Self { connection, channel, _socket: socket })
+        Ok(Self { connection, channel, inflow, _socket: socket })
     }
 
-    /// Creates a durable queue, unless one exists or this is a dry run.
-    async fn ensure_queue(&mut self, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
-        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
-        match self.channel.queue_declare(queue.clone(), passive, FieldTable::default()).await {
-            Err(error) if kind_of(&error) == Some(&NOT_FOUND) => {}
-            found => return found.map(drop).map_err(classify),
-        }
-        // The broker closes a channel after an error.
-        self.channel = self.connection.create_channel().await.map_err(classify)?;
-        if cx.dry_run {
-            tracing::info!("{}: would create the queue {queue}", cx.name);
-            return Ok(());
-        }
-        let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-        let created = self.channel.queue_declare(queue.clone(), durable, FieldTable::default());
-        created.await.map(drop).map_err(classify)
+    /// Returns the memory of a message that was taken from lapin to the budget.
+    fn release(&self, body_bytes: usize) {
+        self.inflow.iter().for_each(|inflow| inflow.release(body_bytes));
     }
 }
 
+const ACCESS_REFUSED: AMQPErrorKind = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
+const PRECONDITION_FAILED: AMQPErrorKind = AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED);
 const NOT_FOUND: AMQPErrorKind = AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND);
 
 fn short_string(setting: &str, text: &str) -> Result<ShortString> {
@@ -93,6 +96,14 @@ fn kind_of(error: &lapin::Error) -> Option<&AMQPErrorKind> {
 fn classify(error: lapin::Error) -> Error {
     let message = format!("RabbitMQ: {error}");
     match kind_of(&error) {
+        Some(&ACCESS_REFUSED) if message.contains("access to ") => Error::fatal(
+            message
+                + ": grant the user `read` on a source's queue, `write` on a target's exchange \
+                (amq.default for `queue`), and `configure` on a queue that the bridge creates",
+        ),
+        Some(&NOT_FOUND) if message.contains("no exchange") => {
+            Error::transient(message + ": create it, or correct `exchange`")
+        }
         Some(
             AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED)
             | AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED),

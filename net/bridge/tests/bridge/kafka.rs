@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::message::{Headers, OwnedMessage};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{BaseProducer, BaseRecord, DefaultProducerContext, Producer};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -66,13 +67,17 @@ impl Kafka {
 
     /// Waits for the first message with this key, and returns its body.
     fn receive(&self, key: &str) -> Value {
+        serde_json::from_slice(self.receive_message(key).payload().unwrap()).unwrap()
+    }
+
+    fn receive_message(&self, key: &str) -> OwnedMessage {
         let consumer: BaseConsumer = self.client().set("group.id", "test").create().unwrap();
         let mut start = TopicPartitionList::new();
         start.add_partition_offset(TOPIC, 0, Offset::Beginning).unwrap();
         consumer.assign(&start).unwrap();
         let mut messages = std::iter::from_fn(|| consumer.poll(DEADLINE)).flatten();
         let message = messages.find(|message| message.key() == Some(key.as_bytes())).expect(key);
-        serde_json::from_slice(message.payload().unwrap()).unwrap()
+        message.detach()
     }
 
     fn committed(&self) -> Offset {
@@ -170,6 +175,97 @@ fn a_target_reports_large_values_missing_rights_and_silence() {
     node.client().set("last", "4");
     kafka.0.broker_round_trip_time(1, Duration::ZERO).unwrap();
     assert_eq!([&kafka.receive("slow")["value"], &kafka.receive("last")["value"]], ["3", "4"]);
+}
+
+#[test]
+fn the_new_group_protocol_reads_versions_from_zero() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    let config = |more| {
+        let from = kafka.settings(&format!(
+            ", group = 'g', properties = {{ 'group.protocol' = 'consumer' }}, \
+             record = {{ key = 'k', value = '{{revision}}', version = '{{revision}}'{more} }}"
+        ));
+        format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target())
+    };
+    kafka.publish("", Some(br#"{"revision":0}"#));
+    Bridge::start_with(&folder, &config(""), &["run", "--dry-run"])
+        .fails_with("add `version_starts_at_zero = true`");
+    let _bridge = Bridge::start(&folder, &config(", version_starts_at_zero = true")).running();
+    wait_for("revision 0", || node.client().get("k").as_deref() == Some("0"));
+    kafka.publish("", Some(br#"{"revision":1}"#));
+    kafka.publish("", Some(br#"{"revision":0}"#));
+    wait_for("the commit", || kafka.committed() == Offset::Offset(3));
+    assert_eq!(node.client().get("k").as_deref(), Some("1"));
+}
+
+#[test]
+fn a_clear_in_a_compacted_topic_has_a_body_and_a_key_of_its_own() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    let publish = |prefix: &str, more: &str| {
+        folder.write("in.jsonl", format!(r#"{{"event":"clear","key":"{prefix}"}}"#));
+        let to = kafka.settings(&format!(", format = 'value'{more}"));
+        let from = "from = { type = 'file', path = 'in.jsonl' }";
+        Bridge::start(&folder, &format!("[pipeline.out]\n{from}\nto = {{ {to} }}")).succeeds()
+    };
+    assert!(publish("a:", "").contains("set `compacted`"));
+    assert_eq!(kafka.receive_message("a:").payload(), None);
+    assert!(!publish("", ", compacted = true").contains("set `compacted`"));
+    let clear = kafka.receive_message("~bridge:clear:");
+    assert!(clear.payload().is_some_and(|body| !body.is_empty()));
+    assert_eq!(clear.headers().unwrap().get(0).value, Some(&b"clear"[..]));
+
+    node.client().set("flushed", "1");
+    let from = kafka.settings(&format!("{GROUP}, format = 'value'"));
+    let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
+    let _bridge = Bridge::start(&folder, &config);
+    wait_for("the clear", || node.client().get("flushed").is_none());
+}
+
+#[test]
+fn check_finds_missing_rights_and_topics() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
+    let from = kafka.settings(GROUP);
+    let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
+    let check = || Bridge::start_with(&folder, &config, &["check"]);
+    kafka.publish("a", None);
+    for (request, error) in [
+        (RDKafkaApiKey::OffsetFetch, RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED),
+        (RDKafkaApiKey::Fetch, RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED),
+    ] {
+        kafka.0.request_errors(request, &[error]);
+        check().fails_with("grant the user access");
+    }
+    check().succeeds();
+    kafka.0.topic_error(TOPIC, RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART).unwrap();
+    check().fails_with("create the topic");
+}
+
+#[test]
+fn memory_is_bounded_in_bytes() {
+    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let mut node = Node::start(&folder, &[]);
+    // The mock keeps 5 MB of compressed messages.
+    let mut settings = kafka.client();
+    settings.set("compression.codec", "lz4").set("message.max.bytes", "100000000");
+    let producer: BaseProducer = settings.set("batch.num.messages", "1").create().unwrap();
+    let from = kafka.settings(&format!("{GROUP}, format = 'value'"));
+    let config = format!("[pipeline.p]\non_error = 'skip'\nfrom = {{ {from} }}\n");
+    let mut bridge = Bridge::start(&folder, &(config + &node.as_target())).running();
+    node.process.signal(Signal::STOP);
+    for (at, bytes) in [1_000_000; 200].into_iter().chain([40_000_000, 1]).enumerate() {
+        let (key, body) = (at.to_string(), vec![b'x'; bytes]);
+        producer.send(BaseRecord::to(TOPIC).key(&key).payload(&body)).unwrap();
+    }
+    producer.flush(DEADLINE).unwrap();
+    node.process.signal(Signal::CONT);
+    wait_for("the last message", || node.client().get("201").is_some());
+    bridge.process.wait_for_log("offset 200: it has more than 16777216 bytes");
+    let peak = bridge.process.peak_mib().unwrap();
+    println!("peak memory: {peak} MiB");
+    assert!(peak <= 128);
 }
 
 /// The mock brokers cannot be killed, but they drop all connections. Those that a child process

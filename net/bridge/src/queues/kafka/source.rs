@@ -3,13 +3,14 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use rdkafka::consumer::{Consumer, StreamConsumer};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedHeaders, BorrowedMessage, Headers};
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 use serde::Deserialize;
@@ -18,7 +19,15 @@ use super::{ClientSettings, KafkaLog, Properties, classify, fetch_partitions};
 use crate::change::{Batch, Change, Condition, unix_time};
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Source, spawn_thread};
-use crate::queues::message::{Format, Message, RecordRule};
+use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, RecordRule, too_large};
+
+/// The properties that determine the size of a fetch. They depend on each other.
+const FETCH_SIZES: [&str; 4] = [
+    "fetch.max.bytes",
+    "message.max.bytes",
+    "max.partition.fetch.bytes",
+    "fetch.message.max.bytes",
+];
 
 type Header<'m> = (&'m str, Cow<'m, [u8]>);
 type KafkaConsumer = Arc<StreamConsumer<KafkaLog>>;
@@ -36,6 +45,7 @@ pub(crate) struct KafkaSourceConfig {
     /// Messages without a version use their offset as the version.
     #[serde(default)]
     version_from_offset: bool,
+    max_message_size: Option<NonZeroUsize>,
     #[serde(default)]
     properties: Properties,
 }
@@ -61,14 +71,7 @@ impl KafkaSourceConfig {
         }
         let settings = ClientSettings {
             brokers: &self.brokers,
-            defaults: &[
-                ("auto.offset.reset", "earliest"),
-                ("auto.commit.interval.ms", "500"),
-                // After a crash, the partitions are idle for this time.
-                ("session.timeout.ms", "10000"),
-                ("fetch.queue.backoff.ms", "10"),
-                ("check.crcs", "true"),
-            ],
+            defaults: &self.default_properties(cx),
             properties: &self.properties,
             fixed: &[
                 ("group.id", &self.group),
@@ -87,7 +90,34 @@ impl KafkaSourceConfig {
         Ok(Box::new(source))
     }
 
+    fn default_properties(&self, cx: &PipelineContext) -> Vec<(&'static str, &'static str)> {
+        let mut defaults = vec![
+            ("auto.offset.reset", "earliest"),
+            ("auto.commit.interval.ms", "500"),
+            ("queued.max.messages.kbytes", "16384"),
+            ("fetch.queue.backoff.ms", "10"),
+            ("check.crcs", "true"),
+            ("enable.partition.eof", if cx.dry_run { "true" } else { "false" }),
+        ];
+        // With the newer protocol, the broker sets the timeout, and the client refuses its own.
+        let protocol = self.properties.get("group.protocol");
+        if !protocol.is_some_and(|name| name.eq_ignore_ascii_case("consumer")) {
+            // After a crash, the partitions are idle for this time.
+            defaults.push(("session.timeout.ms", "10000"));
+        }
+        // The client unpacks a whole fetch at once, and LZ4 expands up to 255 times. A broker
+        // returns its first batch of messages even if that is larger than the limit.
+        if !FETCH_SIZES.iter().any(|name| self.properties.contains_key(*name)) {
+            defaults.extend([("fetch.max.bytes", "131072"), ("message.max.bytes", "131072")]);
+        }
+        defaults
+    }
+
     fn change_of(&self, received: &BorrowedMessage<'_>) -> Result<Change, String> {
+        let bytes_max = self.max_message_size.map_or(MESSAGE_BYTES_MAX, NonZeroUsize::get);
+        if received.payload_len() > bytes_max {
+            return Err(too_large(bytes_max));
+        }
         let headers = received.headers().filter(|_| self.format == Format::Value);
         let message = Message {
             key: received.key(),
@@ -118,11 +148,34 @@ impl KafkaSource {
             return consumer.subscribe(&[topic]).map_err(|error| classify(&error, topic));
         }
         // Joining the group would take partitions from its members.
-        let mut all = TopicPartitionList::new();
-        let listed = partitions
-            .iter()
-            .try_for_each(|id| all.add_partition_offset(topic, *id, Offset::Stored));
-        listed.and_then(|()| consumer.assign(&all)).map_err(|error| classify(&error, topic))
+        let assigned = async {
+            self.check_access(&partitions).await?;
+            consumer.assign(&self.list(&partitions, Offset::Stored)?)
+        };
+        assigned.await.map_err(|error| classify(&error, topic))
+    }
+
+    fn list(&self, partitions: &[i32], offset: Offset) -> KafkaResult<TopicPartitionList> {
+        let (mut list, topic) = (TopicPartitionList::new(), &self.config.topic);
+        partitions.iter().try_for_each(|id| list.add_partition_offset(topic, *id, offset))?;
+        Ok(list)
+    }
+
+    /// Reads the group's offsets and fetches once, because metadata needs fewer rights.
+    async fn check_access(&self, partitions: &[i32]) -> KafkaResult<()> {
+        let (consumer, timeout) = (self.consumer(), self.cx.timeout / 4);
+        let (shared, all) = (self.consumer(), self.list(partitions, Offset::Stored)?);
+        let wanted = all.clone();
+        let offsets =
+            tokio::task::spawn_blocking(move || shared.committed_offsets(wanted, timeout));
+        let offsets = offsets.await.map_err(|_| KafkaError::Canceled)??;
+        offsets.elements().iter().try_for_each(|partition| partition.error())?;
+        consumer.assign(&all)?;
+        let fetched = tokio::time::timeout(timeout, consumer.recv()).await;
+        match fetched.map(|fetched| fetched.map(drop)) {
+            Ok(Err(error)) if !is_recoverable(&error) => Err(error),
+            _ => consumer.unassign(),
+        }
     }
 
     async fn fetch_partitions(&self) -> Result<Vec<i32>> {
@@ -195,15 +248,16 @@ fn read_headers(headers: &BorrowedHeaders) -> Result<Vec<Header<'_>>, String> {
 
 /// Whether the client recovers from this error automatically.
 fn is_recoverable(error: &KafkaError) -> bool {
-    matches!(
-        error.rdkafka_error_code(),
-        Some(
-            Code::BrokerTransportFailure
-                | Code::AllBrokersDown
-                | Code::Resolve
-                | Code::PollExceeded
+    matches!(error, KafkaError::PartitionEOF(_))
+        || matches!(
+            error.rdkafka_error_code(),
+            Some(
+                Code::BrokerTransportFailure
+                    | Code::AllBrokersDown
+                    | Code::Resolve
+                    | Code::PollExceeded
+            )
         )
-    )
 }
 
 /// Polls a consumer that has no partitions yet, until it reports an unrecoverable error.

@@ -12,8 +12,10 @@ use super::{ClientSettings, KafkaLog, Properties, classify, fetch_partitions};
 use crate::change::{Action, Change, Rejection};
 use crate::error::{ErrorContext, Result};
 use crate::pipeline::{PipelineContext, Target, WriteOutcome};
-use crate::queues::message::{Format, Message, eviction};
+use crate::queues::message::{Format, Message, clear_key, eviction};
 
+/// librdkafka's default of `message.max.bytes`.
+const PRODUCED_BYTES_MAX: usize = 1_000_000;
 const TOO_LARGE: &str = "the message is too large: raise the property message.max.bytes and the \
     topic's max.message.bytes, or use format = \"event\"";
 
@@ -25,13 +27,17 @@ pub(crate) struct KafkaTargetConfig {
     topic: String,
     #[serde(default)]
     format: Format,
+    /// Whether the topic is compacted, which changes the message of a clear.
+    compacted: Option<bool>,
     #[serde(default)]
     properties: Properties,
 }
 
 struct KafkaTarget {
     config: KafkaTargetConfig,
+    pipeline: String,
     producer: FutureProducer<KafkaLog>,
+    message_bytes_max: usize,
     /// The partitions of the topic when the target was opened.
     partitions: Vec<i32>,
     confirmed: usize,
@@ -57,7 +63,17 @@ impl KafkaTargetConfig {
         let found =
             tokio::task::spawn_blocking(move || fetch_partitions(shared.client(), &topic, timeout));
         let partitions = found.await.or_stop("Kafka")??;
-        Ok(Box::new(KafkaTarget { config: self.clone(), producer, partitions, confirmed: 0 }))
+        let limit = self.properties.get("message.max.bytes");
+        let message_bytes_max =
+            limit.map_or(PRODUCED_BYTES_MAX, |bytes| bytes.parse().unwrap_or(usize::MAX));
+        Ok(Box::new(KafkaTarget {
+            config: self.clone(),
+            pipeline: cx.name.clone(),
+            producer,
+            message_bytes_max,
+            partitions,
+            confirmed: 0,
+        }))
     }
 }
 
@@ -124,21 +140,42 @@ impl KafkaTarget {
         }
     }
 
-    /// A clear goes to every partition, because it must follow the older values in each of them.
     fn send(&self, change: &Change) -> PendingDelivery {
-        match change.action {
-            Action::Clear => {
-                self.partitions.iter().map(|id| self.send_to(change, Some(*id))).collect()
-            }
-            _ => Ok(vec![self.send_to(change, None)?]),
+        if change.action == Action::Clear {
+            return self.send_clear(change);
         }
+        if self.config.format.value_bytes(change) > self.message_bytes_max {
+            return Err(KafkaError::MessageProduction(Code::MessageSizeTooLarge));
+        }
+        Ok(vec![self.send_to(&Message::of(change, self.config.format), None)?])
     }
 
-    fn send_to(&self, change: &Change, id: Option<i32>) -> Result<DeliveryFuture, KafkaError> {
-        let Message { key, body, headers } = Message::of(change, self.config.format);
+    /// A clear goes to every partition, because it must follow the older values in each of them.
+    fn send_clear(&self, change: &Change) -> PendingDelivery {
+        let (format, key) = (self.config.format, clear_key(&change.key));
+        if self.config.compacted.is_none() && format == Format::Value {
+            tracing::warn!(
+                "{}: a clear is sent as a tombstone, which a compacted topic forgets: set \
+                 `compacted` to true or false",
+                self.pipeline
+            );
+        }
+        let message = match self.config.compacted {
+            Some(true) => Message::of_lasting_clear(change, format, &key),
+            _ => Message::of(change, format),
+        };
+        self.partitions.iter().map(|id| self.send_to(&message, Some(*id))).collect()
+    }
+
+    fn send_to(
+        &self,
+        message: &Message<'_>,
+        id: Option<i32>,
+    ) -> Result<DeliveryFuture, KafkaError> {
+        let Message { key, body, headers } = message;
         let headers = headers.iter().map(|(key, value)| Header { key, value: Some(&**value) });
         let record = FutureRecord {
-            key,
+            key: *key,
             partition: id,
             payload: body.as_deref(),
             headers: Some(headers.fold(OwnedHeaders::new(), OwnedHeaders::insert)),

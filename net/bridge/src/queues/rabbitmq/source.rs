@@ -1,25 +1,41 @@
 //! Reads a RabbitMQ queue. A message is acknowledged when the target has it.
+//!
+//! A quorum queue counts a failed delivery for every message that a lost consumer held, and drops a
+//! message at its delivery limit. Two rules keep restarts from using up that limit:
+//!
+//! - The source holds one message at a time, until it has written one that was not redelivered.
+//! - It saves a copy of a message that may fail again as its position. The next run must write that
+//!   copy before it consumes anything.
 
-use std::borrow::Cow;
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroUsize};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use lapin::Consumer;
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
-use serde::Deserialize;
+use lapin::options::{
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions,
+};
+use lapin::types::{FieldTable, ShortString};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
+use super::content::{MessageContent, failed_deliveries};
+use super::inflow::{Inflow, WAITING_BYTES_MAX};
+use super::queue::{QueueOpener, QueueType};
 use super::{Broker, classify, short_string};
 use crate::change::{Batch, Change};
-use crate::error::{Error, Result, with_timeout};
+use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
-use crate::queues::message::{Format, Message, RecordRule};
+use crate::queues::message::{Format, MESSAGE_BYTES_MAX, RecordRule, too_large};
 use crate::tls::TlsConfig;
 
 const PREFETCH_MESSAGES: u16 = 512;
+/// A kill fails one delivery of every prefetched message. Saving them all would slow the recovery.
+const FAILED_DELIVERIES_WITHOUT_COPY: u64 = 1;
 
 /// `type = "rabbitmq"` as a source.
 #[derive(Clone, Deserialize)]
@@ -31,82 +47,270 @@ pub(crate) struct RabbitSourceConfig {
     #[serde(default)]
     format: Format,
     record: Option<RecordRule>,
-    /// The limit for unacknowledged messages, which are in the memory of the bridge.
+    /// The limit for unacknowledged messages.
     prefetch: Option<NonZeroU16>,
+    max_message_size: Option<NonZeroUsize>,
+    #[serde(skip)]
+    opener: QueueOpener,
+    /// The average size of a change in the last batch, kept between connections.
+    #[serde(skip)]
+    recent_bytes: Arc<AtomicUsize>,
+}
+
+/// The position of the source while it writes a message that may fail again.
+#[derive(Serialize, Deserialize)]
+struct SavedCopy {
+    queue: String,
+    /// If the queue becomes shorter than this, the message may have been removed.
+    ready_messages: u32,
+    content: MessageContent,
+}
+
+/// A message that was taken from the client, but is in no batch yet.
+struct Received {
+    tag: u64,
+    bytes: usize,
+    /// `None` if the target has the change already.
+    change: Option<Result<Change, String>>,
+}
+
+/// How many messages the source holds.
+#[derive(Clone, Copy, PartialEq)]
+enum Pace {
+    /// One, and none has arrived on this connection yet.
+    First,
+    /// One, and the last one was redelivered.
+    Single,
+    /// One, which was not redelivered. Its commit starts the prefetch.
+    LastSingle,
+    Prefetching,
 }
 
 struct RabbitSource {
     config: RabbitSourceConfig,
     cx: PipelineContext,
     broker: Broker,
+    ready_messages: u32,
+    pace: Pace,
     /// Starts with the first read, so that `check` takes no message from other consumers.
     consumer: Option<Consumer>,
+    /// The position at which the source was opened, until the first read.
+    position: Option<Value>,
+    /// The saved copy that the target has accepted. Its original may come after newer messages.
+    written_copy: Option<MessageContent>,
+    /// The start of the next batch, with the position of that batch.
+    next: Option<(Received, Option<Value>)>,
     /// The delivery tags of the current batch: valid messages with their keys, and rejected ones.
     accepted: Vec<(u64, Bytes)>,
     rejected: Vec<u64>,
 }
 
 impl RabbitSourceConfig {
-    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Source>> {
-        let mut broker = Broker::connect(&self.url, self.tls.as_ref(), cx).await?;
-        broker.ensure_queue(&short_string("queue", &self.queue)?, cx).await?;
-        let (config, cx, accepted, rejected) = (self.clone(), cx.clone(), Vec::new(), Vec::new());
-        Ok(Box::new(RabbitSource { config, cx, broker, consumer: None, accepted, rejected }))
+    pub(crate) async fn open(
+        &self,
+        cx: &PipelineContext,
+        position: Option<&Value>,
+    ) -> Result<Box<dyn Source>> {
+        let inflow = Inflow::new(self.message_bytes_max());
+        let broker = Broker::connect(&self.url, self.tls.as_ref(), Some(inflow), cx).await?;
+        let state = self.opener.open(&broker, &short_string("queue", &self.queue)?, cx).await?;
+        let pace = match state.queue_type? {
+            QueueType::Quorum => Pace::First,
+            QueueType::Classic | QueueType::Unknown => Pace::Prefetching,
+            QueueType::Stream => {
+                return Err(Error::fatal(format!(
+                    "the queue {} is a stream, and the bridge would miss the messages that arrive \
+                     while it is down: bind a quorum or classic queue to the same exchange",
+                    self.queue
+                )));
+            }
+        };
+        Ok(Box::new(RabbitSource {
+            config: self.clone(),
+            cx: cx.clone(),
+            broker,
+            ready_messages: state.ready_messages,
+            pace,
+            consumer: None,
+            position: position.filter(|position| !position.is_null()).cloned(),
+            written_copy: None,
+            next: None,
+            accepted: Vec::new(),
+            rejected: Vec::new(),
+        }))
     }
 
-    fn change_of(&self, delivery: &Delivery) -> Result<Change, String> {
-        let headers = delivery.properties.headers().iter().flatten();
-        let message = Message {
-            key: Some(delivery.routing_key.as_str().as_bytes()),
-            body: Some(Cow::Borrowed(&delivery.data)),
-            headers: headers.map(|(name, value)| (name.as_str(), text_of(value))).collect(),
-        };
-        message.to_change(self.format, self.record.as_ref())
+    fn message_bytes_max(&self) -> usize {
+        self.max_message_size.map_or(MESSAGE_BYTES_MAX, NonZeroUsize::get)
+    }
+
+    fn change_of(&self, content: &MessageContent) -> Result<Change, String> {
+        if content.bytes > self.message_bytes_max() {
+            return Err(too_large(self.message_bytes_max()));
+        }
+        content.as_message().to_change(self.format, self.record.as_ref())
+    }
+
+    fn origin(&self, bytes: usize) -> String {
+        match bytes > self.message_bytes_max() {
+            true => format!("a message in the queue {}", self.queue),
+            false => format!("a message of {bytes} bytes in the queue {}", self.queue),
+        }
+    }
+
+    /// While unread messages fill the socket, heartbeats do not arrive, and a slow target ends the
+    /// connection. The next connection therefore asks only for as many as fit into memory.
+    fn prefetch(&self) -> u16 {
+        let fitting = WAITING_BYTES_MAX / self.recent_bytes.load(Ordering::Relaxed).max(1);
+        let wanted = self.prefetch.map_or(PREFETCH_MESSAGES, NonZeroU16::get);
+        fitting.clamp(1, wanted.into()) as u16
     }
 }
 
 impl RabbitSource {
     async fn consume(&self) -> Result<Consumer> {
         let (channel, queue) = (&self.broker.channel, short_string("queue", &self.config.queue)?);
-        let prefetch = self.config.prefetch.map_or(PREFETCH_MESSAGES, NonZeroU16::get);
+        let prefetch = if self.pace == Pace::Prefetching { self.config.prefetch() } else { 1 };
         channel.basic_qos(prefetch, BasicQosOptions::default()).await.map_err(classify)?;
         let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
         channel.basic_consume(queue, tag, options, FieldTable::default()).await.map_err(classify)
+    }
+
+    /// Returns a batch that writes the saved copy, if it is still current, and then discards it.
+    fn replay(&mut self, position: &Value) -> Batch {
+        let mut batch = Batch { position: Some(Value::Null), ..Batch::default() };
+        let is_current = |copy: &SavedCopy| {
+            copy.queue == self.config.queue
+                && copy.ready_messages <= self.ready_messages
+                && (copy.content.has_body() || copy.content.bytes > self.config.message_bytes_max())
+        };
+        let copy = SavedCopy::deserialize(position).ok().filter(is_current);
+        let Some(SavedCopy { content, .. }) = copy else { return batch };
+        let origin = self.config.origin(content.bytes);
+        tracing::warn!(
+            "{}: the last run failed at {origin}. Trying a saved copy first, because the queue \
+             limits deliveries. If you have removed the message, add --restart",
+            self.cx.name
+        );
+        batch.add(self.config.change_of(&content), || origin);
+        self.written_copy = batch.rejected.is_empty().then_some(content);
+        batch
+    }
+
+    fn content_of(&self, delivery: Delivery) -> MessageContent {
+        self.broker.release(delivery.data.len());
+        MessageContent::of(delivery, self.config.message_bytes_max())
+    }
+
+    /// Returns the batch of one message, or an empty batch that saves a copy of it first.
+    fn read_single(&mut self, delivery: Delivery) -> Result<Batch> {
+        let (tag, is_redelivered) = (delivery.delivery_tag, delivery.redelivered);
+        let is_suspect = self.pace == Pace::First
+            || failed_deliveries(&delivery) > FAILED_DELIVERIES_WITHOUT_COPY;
+        self.pace = if is_redelivered { Pace::Single } else { Pace::LastSingle };
+        let content = self.content_of(delivery);
+        let is_written = self.written_copy.take_if(|copy| is_redelivered && *copy == content);
+        let change = is_written.is_none().then(|| self.config.change_of(&content));
+        let received = Received { tag, bytes: content.bytes, change };
+        let mut batch = Batch::default();
+        if is_redelivered && is_suspect && received.change.is_some() {
+            let (queue, ready_messages) = (self.config.queue.clone(), self.ready_messages.max(1));
+            let copy = serde_json::to_value(SavedCopy { queue, ready_messages, content });
+            batch.position = Some(copy.or_stop("cannot save a message")?);
+            self.next = Some((received, Some(Value::Null)));
+        } else {
+            self.add(received, &mut batch);
+        }
+        Ok(batch)
+    }
+
+    /// Returns `first` and the messages that have arrived after it.
+    fn read_prefetched(&mut self, first: Delivery, consumer: &mut Consumer) -> Result<Batch> {
+        let (mut batch, mut next) = (Batch::default(), Some(first));
+        while let Some(delivery) = next {
+            let (tag, content) = (delivery.delivery_tag, self.content_of(delivery));
+            let change = self.config.change_of(&content);
+            // A bad message may stop the bridge, so the changes before it are committed first.
+            let ends_batch = change.is_err() && !batch.changes.is_empty();
+            let received = Received { tag, bytes: content.bytes, change: Some(change) };
+            if ends_batch {
+                self.next = Some((received, None));
+                break;
+            }
+            self.add(received, &mut batch);
+            let arrived = if batch.is_full() { None } else { consumer.next().now_or_never() };
+            next = arrived.map(delivered).transpose()?;
+        }
+        let average = batch.bytes / batch.changes.len().max(1);
+        self.config.recent_bytes.store(average, Ordering::Relaxed);
+        Ok(batch)
+    }
+
+    fn add(&mut self, Received { tag, bytes, change }: Received, batch: &mut Batch) {
+        let Some(change) = change else { return self.accepted.push((tag, Bytes::new())) };
+        match &change {
+            Ok(change) => self.accepted.push((tag, change.key.clone())),
+            Err(_) => self.rejected.push(tag),
+        }
+        batch.add(change, || self.config.origin(bytes));
+    }
+
+    /// A consumer's limit cannot change, so the next read starts another consumer. This one is
+    /// cancelled before its message is settled, and so receives no other.
+    async fn start_prefetching(&mut self) -> Result<()> {
+        self.pace = Pace::Prefetching;
+        self.written_copy = None;
+        let Some(consumer) = self.consumer.take() else { return Ok(()) };
+        let options = BasicCancelOptions::default();
+        self.broker.channel.basic_cancel(consumer.tag(), options).await.map_err(classify)
     }
 }
 
 #[async_trait(?Send)]
 impl Source for RabbitSource {
     async fn read(&mut self) -> Result<Option<Batch>> {
+        if self.cx.dry_run && self.pace != Pace::Prefetching {
+            return Err(Error::fatal(
+                "a dry run would count against the delivery limit of a quorum queue: use `check`, \
+                 or a classic queue with sample messages",
+            ));
+        }
+        if let Some(position) = self.position.take() {
+            return Ok(Some(self.replay(&position)));
+        }
+        if let Some((received, position)) = self.next.take() {
+            let mut batch = Batch { position, ..Batch::default() };
+            self.add(received, &mut batch);
+            return Ok(Some(batch));
+        }
         let mut consumer = match self.consumer.take() {
             // A dry run acknowledges nothing, so it would keep messages from other consumers.
             Some(_) if self.cx.dry_run => return Ok(None),
             Some(consumer) => consumer,
             None => with_timeout(self.cx.timeout, "RabbitMQ", self.consume()).await?,
         };
-        let (mut batch, mut next) = (Batch::default(), Some(consumer.next().await));
-        while let Some(delivery) = next {
-            let cancelled = || Error::transient("RabbitMQ has cancelled the consumer");
-            let delivery = delivery.ok_or_else(cancelled)?.map_err(classify)?;
-            let change = self.config.change_of(&delivery);
-            match &change {
-                Ok(change) => self.accepted.push((delivery.delivery_tag, change.key.clone())),
-                Err(_) => self.rejected.push(delivery.delivery_tag),
-            }
-            let (bytes, queue) = (delivery.data.len(), &self.config.queue);
-            batch.add(change, || format!("a message of {bytes} bytes in the queue {queue}"));
-            next = if batch.is_full() { None } else { consumer.next().now_or_never() };
-        }
+        let first = delivered(consumer.next().await)?;
+        let batch = match self.pace {
+            Pace::Prefetching => self.read_prefetched(first, &mut consumer),
+            _ => self.read_single(first),
+        };
         self.consumer = Some(consumer);
-        Ok(Some(batch))
+        batch.map(Some)
     }
 
     fn note_rejection(&mut self, key: &[u8]) {
+        if self.pace == Pace::First {
+            // The original of a rejected copy must reach the dead-letter exchange.
+            self.written_copy = None;
+        }
         let messages = self.accepted.extract_if(.., |(_, other)| *other == key);
         self.rejected.extend(messages.map(|(tag, _)| tag));
     }
 
     async fn commit(&mut self) -> Result<()> {
+        if self.pace == Pace::LastSingle {
+            self.start_prefetching().await?;
+        }
         let channel = &self.broker.channel;
         // The broker passes these to the dead-letter exchange of the queue, if it has one.
         for tag in self.rejected.drain(..) {
@@ -120,20 +324,6 @@ impl Source for RabbitSource {
     }
 }
 
-/// Converts a string or an integer to text. Other types become empty, which is invalid for a key or
-/// a number.
-fn text_of(value: &AMQPValue) -> Cow<'_, [u8]> {
-    let number = match *value {
-        AMQPValue::LongString(ref text) => return text.as_bytes().into(),
-        AMQPValue::ByteArray(ref bytes) => return bytes.as_slice().into(),
-        AMQPValue::ShortShortInt(number) => number.into(),
-        AMQPValue::ShortShortUInt(number) => number.into(),
-        AMQPValue::ShortInt(number) => number.into(),
-        AMQPValue::ShortUInt(number) => number.into(),
-        AMQPValue::LongInt(number) => number.into(),
-        AMQPValue::LongUInt(number) => number.into(),
-        AMQPValue::LongLongInt(number) => number,
-        _ => return Cow::default(),
-    };
-    i64::to_string(&number).into_bytes().into()
+fn delivered(next: Option<lapin::Result<Delivery>>) -> Result<Delivery> {
+    next.ok_or_else(|| Error::transient("RabbitMQ has cancelled the consumer"))?.map_err(classify)
 }

@@ -10,15 +10,14 @@ use lapin::{BasicProperties, Confirmation, ExchangeKind, PublisherConfirm};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
+use super::queue::QueueOpener;
 use super::{Broker, classify, short_string};
 use crate::change::{Change, Rejection};
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target, WriteOutcome};
-use crate::queues::message::{Format, Message, eviction};
+use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, eviction};
 use crate::tls::TlsConfig;
 
-/// The default limit of RabbitMQ 4.
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const IN_FLIGHT_MAX: usize = 1024;
 const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(50);
 const PERSISTENT: u8 = 2;
@@ -38,6 +37,8 @@ pub(crate) struct RabbitTargetConfig {
     #[serde(default)]
     format: Format,
     max_message_size: Option<usize>,
+    #[serde(skip)]
+    opener: QueueOpener,
 }
 
 struct RabbitTarget {
@@ -73,10 +74,13 @@ impl RabbitTargetConfig {
             }
             _ => return Err(Error::fatal("set either `queue`, or `exchange` and `routing_key`")),
         };
-        let mut broker = Broker::connect(&self.url, self.tls.as_ref(), cx).await?;
+        let broker = Broker::connect(&self.url, self.tls.as_ref(), None, cx).await?;
         match routing_key.as_ref().filter(|_| self.queue.is_some()) {
-            Some(queue) => broker.ensure_queue(queue, cx).await?,
+            Some(queue) => self.opener.open(&broker, queue, cx).await.map(drop)?,
             None => find_exchange(&broker, exchange.clone()).await?,
+        }
+        if cx.dry_run {
+            check_write_access(&broker, exchange.clone(), routing_key.clone()).await?;
         }
         broker.channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(classify)?;
         Ok(Box::new(RabbitTarget {
@@ -97,6 +101,27 @@ async fn find_exchange(broker: &Broker, name: ShortString) -> Result<()> {
     let passive = ExchangeDeclareOptions { passive: true, ..Default::default() };
     let (kind, arguments) = (ExchangeKind::Direct, FieldTable::default());
     broker.channel.exchange_declare(name, kind, passive, arguments).await.map_err(classify)
+}
+
+/// Publishes in a transaction that is never committed. The broker checks the rights at once.
+async fn check_write_access(
+    broker: &Broker,
+    exchange: ShortString,
+    routing_key: Option<ShortString>,
+) -> Result<()> {
+    let attempt = async {
+        let channel = broker.connection.create_channel().await?;
+        channel.tx_select().await?;
+        let (key, (options, properties)) =
+            (routing_key.clone().unwrap_or_default(), <_>::default());
+        channel.basic_publish(exchange, key, options, &[], properties).await?;
+        channel.tx_rollback().await
+    };
+    match attempt.await {
+        // Rights on topics depend on the keys of the changes, which are not known yet.
+        Err(error) if routing_key.is_none() && error.to_string().contains("to topic") => Ok(()),
+        result => result.map_err(classify),
+    }
 }
 
 #[async_trait(?Send)]
@@ -164,9 +189,13 @@ impl RabbitTarget {
 
     /// Returns the pending confirm, or why the change cannot be a message.
     async fn publish(&self, change: &Change) -> Result<Result<PublisherConfirm, &'static str>> {
+        let bytes_max = self.config.max_message_size.unwrap_or(MESSAGE_BYTES_MAX);
+        if self.config.format.value_bytes(change) > bytes_max {
+            return Ok(Err(TOO_LARGE));
+        }
         let message = Message::of(change, self.config.format);
         let body = message.body.as_deref().unwrap_or_default();
-        if body.len() > self.config.max_message_size.unwrap_or(MESSAGE_BYTES_MAX) {
+        if body.len() > bytes_max {
             return Ok(Err(TOO_LARGE));
         }
         let own_key = || ShortString::try_new(String::from_utf8_lossy(&change.key)).ok();

@@ -1,0 +1,123 @@
+//! Finds or creates a queue, and learns its type and the user's rights without taking a message.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+
+use super::{ACCESS_REFUSED, Broker, NOT_FOUND, PRECONDITION_FAILED, classify, kind_of};
+use crate::error::{Error, Result};
+use crate::pipeline::PipelineContext;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum QueueType {
+    Classic,
+    Quorum,
+    Stream,
+    Unknown,
+}
+
+/// The state of a queue when a connection was opened.
+pub(super) struct QueueState {
+    /// An error if the user may not read the queue.
+    pub queue_type: Result<QueueType>,
+    /// The number of messages that no consumer holds.
+    pub ready_messages: u32,
+}
+
+/// Opens the queue of a source or target, and remembers its type between connections.
+#[derive(Clone, Default)]
+pub(super) struct QueueOpener {
+    earlier_type: Arc<Mutex<Option<QueueType>>>,
+}
+
+impl QueueOpener {
+    /// Creates a missing queue, except in a dry run. Errors: the user may not create it, or it was
+    /// deleted while the pipeline ran and was not a classic queue.
+    pub async fn open(
+        &self,
+        broker: &Broker,
+        queue: &ShortString,
+        cx: &PipelineContext,
+    ) -> Result<QueueState> {
+        let earlier_type = || self.earlier_type.lock().unwrap_or_else(PoisonError::into_inner);
+        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
+        let ready_messages = match declare(broker, queue, passive, FieldTable::default()).await {
+            Ok(messages) => messages,
+            Err(error) if kind_of(&error) != Some(&NOT_FOUND) => return Err(classify(error)),
+            // Its owner could not declare it again if a queue of another type had its name.
+            Err(_) if earlier_type().is_some_and(|earlier| earlier != QueueType::Classic) => {
+                return Err(Error::transient(format!(
+                    "the queue {queue} was deleted: create it again with its type and arguments"
+                )));
+            }
+            Err(_) => create(broker, queue, cx).await.map(|()| 0)?,
+        };
+        let queue_type = match find_type(broker, queue).await {
+            Err(error) if kind_of(&error) != Some(&ACCESS_REFUSED) => return Err(classify(error)),
+            found => found.map_err(classify),
+        };
+        *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
+        Ok(QueueState { queue_type, ready_messages })
+    }
+}
+
+/// Uses a separate channel, because the broker closes a channel after an error.
+async fn declare(
+    broker: &Broker,
+    queue: &ShortString,
+    options: QueueDeclareOptions,
+    arguments: FieldTable,
+) -> lapin::Result<u32> {
+    let channel = broker.connection.create_channel().await?;
+    Ok(channel.queue_declare(queue.clone(), options, arguments).await?.message_count())
+}
+
+async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
+    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
+    // The broker checks the user's rights first, and then refuses the invalid length.
+    let arguments = if cx.dry_run { argument("x-max-length", "check") } else { <_>::default() };
+    match declare(broker, queue, durable, arguments).await {
+        Err(error) if cx.dry_run && kind_of(&error) == Some(&PRECONDITION_FAILED) => {}
+        created => {
+            let missing = format!("the queue {queue} does not exist, and cannot be created");
+            created.map_err(|error| classify(error).context(missing))?;
+        }
+    }
+    tracing::warn!(
+        "{}: {} the queue {queue}, which was missing, with the broker's default type (usually \
+         classic) and no arguments. For a quorum queue, create it before the bridge starts",
+        cx.name,
+        if cx.dry_run { "would create" } else { "created" },
+    );
+    Ok(())
+}
+
+/// AMQP has no request for the type, so this asks for a consumer that every type refuses in its own
+/// words: only a stream accepts an offset, and a stream needs a prefetch limit.
+async fn find_type(broker: &Broker, queue: &ShortString) -> lapin::Result<QueueType> {
+    let channel = broker.connection.create_channel().await?;
+    channel.basic_qos(0, BasicQosOptions::default()).await?;
+    let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
+    let offset = argument("x-stream-offset", "next");
+    let refusal = match channel.basic_consume(queue.clone(), tag, options, offset).await {
+        Ok(_) => return channel.close(200, "".into()).await.map(|()| QueueType::Unknown),
+        Err(error) if kind_of(&error) == Some(&PRECONDITION_FAILED) => error.to_string(),
+        // In a dry run, the queue may be missing.
+        Err(error) if kind_of(&error) == Some(&NOT_FOUND) => return Ok(QueueType::Unknown),
+        Err(error) => return Err(error),
+    };
+    let signs = [
+        ("queue type rabbit_classic_queue", QueueType::Classic),
+        ("queue type rabbit_quorum_queue", QueueType::Quorum),
+        ("prefetch count is not set", QueueType::Stream),
+    ];
+    let found = signs.into_iter().find(|(sign, _)| refusal.contains(sign));
+    Ok(found.map_or(QueueType::Unknown, |(_, queue_type)| queue_type))
+}
+
+fn argument(name: &str, value: &str) -> FieldTable {
+    let mut table = FieldTable::default();
+    table.insert(name.into(), AMQPValue::LongString(value.into()));
+    table
+}
