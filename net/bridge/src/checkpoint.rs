@@ -60,8 +60,17 @@ impl CheckpointFile {
 
     /// Returns `None` if no checkpoint was saved.
     pub(crate) fn load(&self) -> Result<Option<Checkpoint>> {
-        let context = format!("cannot read {} (--restart discards it)", self.path.display());
-        match fs::read(&self.path) {
+        Self::read(&self.path)
+    }
+
+    /// Like [`Self::load`], without a lock and without creating anything.
+    pub(crate) fn peek(folder: &Path, pipeline: &str) -> Result<Option<Checkpoint>> {
+        Self::read(&folder.join(format!("{pipeline}.json")))
+    }
+
+    fn read(path: &Path) -> Result<Option<Checkpoint>> {
+        let context = format!("cannot read {} (--restart discards it)", path.display());
+        match fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             bytes => Checkpoint::decode(&bytes.or_stop(&context)?).map(Some).or_stop(&context),
         }

@@ -28,6 +28,17 @@ pub(crate) struct PipelineContext {
 /// at the last saved position.
 #[async_trait(?Send)]
 pub(crate) trait Source {
+    /// A position that must be saved before [`Self::activate`].
+    fn initial_position(&self) -> Option<Value> {
+        None
+    }
+
+    /// Creates what the source needs at its peer. It is called once before the first read, but not
+    /// by `check`. The call has no timeout, so the source must log what it waits for.
+    async fn activate(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// Waits for the next batch, which may be empty. Returns `None` at the end. The call has no
     /// timeout, so the source must detect a dead peer itself.
     async fn read(&mut self) -> Result<Option<Batch>>;

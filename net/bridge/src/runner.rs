@@ -84,7 +84,8 @@ impl<'a> Runner<'a> {
         self.target = None;
         self.target = Some(self.open_target().await?);
         let mut source = self.open_source().await?;
-        self.save(None)?;
+        self.save(source.initial_position())?;
+        source.activate().await?;
         tracing::info!("{}: running", self.cx.name);
         self.cx.progress.update(|counts| {
             counts.is_up = true;

@@ -13,6 +13,7 @@ use crate::endpoints::SourceConfig;
 use crate::error::{Error, ErrorContext, Result};
 use crate::metrics;
 use crate::pipeline::{PipelineContext, block_on};
+use crate::postgres::FollowerPosition;
 use crate::runner::Runner;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,7 +58,16 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
     let mut result = Ok(());
     for (name, pipeline) in &config.pipelines {
         let cx = pipeline.context(name, true);
-        match Runner::new(pipeline, &cx, None, Checkpoint::default()).check().await {
+        // Only the checkpoint shows that a missing replication slot has existed.
+        let saved = match pipeline.from {
+            SourceConfig::PostgresChanges(_) => CheckpointFile::peek(&config.state, name).ok(),
+            _ => None,
+        };
+        let source = saved.flatten().and_then(|saved| saved.source);
+        match Runner::new(pipeline, &cx, None, Checkpoint { source, ..Default::default() })
+            .check()
+            .await
+        {
             Ok(()) => tracing::info!("{name}: ok"),
             Err(error) => {
                 tracing::error!("{name}: {error}");
@@ -127,7 +137,7 @@ fn run_pipeline(
     let started = Instant::now();
     let file = (!options.dry_run).then(|| CheckpointFile::lock(state, &cx.name)).transpose()?;
     let saved = match &file {
-        Some(file) if options.restart => file.remove().map(|()| None)?,
+        Some(file) if options.restart => restart(file, pipeline)?,
         Some(file) => file.load()?,
         None => None,
     };
@@ -135,7 +145,7 @@ fn run_pipeline(
     let is_queue = matches!(pipeline.from, SourceConfig::Rabbitmq(_));
     let is_bound =
         |saved: &&Checkpoint| saved.target.is_some() || !is_queue && saved.source.is_some();
-    if let Some(saved) = saved.as_ref().filter(is_bound) {
+    if let Some(saved) = saved.as_ref().filter(is_bound).filter(|_| !options.restart) {
         if saved.fingerprint != pipeline.fingerprint && !options.resume {
             return Err(Error::fatal(
                 "`from` or `to` has changed since the checkpoint: add --resume or --restart",
@@ -149,6 +159,17 @@ fn run_pipeline(
     block_on(Runner::new(pipeline, cx, file, checkpoint).run())?;
     tracing::info!("{}: done in {:.2?}: {}", cx.name, started.elapsed(), cx.progress.counts());
     Ok(())
+}
+
+/// Discards a checkpoint, and returns what replaces it.
+fn restart(file: &CheckpointFile, pipeline: &PipelineConfig) -> Result<Option<Checkpoint>> {
+    let position = file.load().ok().flatten().and_then(|saved| saved.source);
+    let source = position.as_ref().and_then(FollowerPosition::after_restart);
+    if source.is_none() || !matches!(pipeline.from, SourceConfig::PostgresChanges(_)) {
+        return file.remove().map(|()| None);
+    }
+    let checkpoint = Checkpoint { fingerprint: pipeline.fingerprint, source, target: None };
+    file.save(&checkpoint).map(|()| Some(checkpoint))
 }
 
 async fn join(mut threads: Threads) -> Result<()> {

@@ -1,232 +1,199 @@
-//! Checks that a database logs every change that the rules need, and creates the publication and
-//! the replication slot if they are missing.
+//! Reads the state of a server, its tables, a publication and a slot. No query locks a table, so
+//! none waits for the application's `ALTER TABLE`.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-
-use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::escape::escape_literal;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::PostgresConnection;
-use super::rules::{Dependency, Rule};
 use super::wire::{Oid, malformed};
 use crate::database::Database;
-use crate::error::{Error, Result};
-use crate::rows::Row;
+use crate::error::Result;
 
-const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+#[derive(Deserialize)]
+pub(super) struct ServerFacts {
+    /// As in `server_version_num`: 150004 is 15.4.
+    pub(super) version: u32,
+    pub(super) encoding: String,
+    pub(super) wal_level: String,
+    pub(super) wal_senders_max: u32,
+    pub(super) slots_max: u32,
+    pub(super) slots: u32,
+    pub(super) is_standby: bool,
+    pub(super) synchronous_standbys: String,
+    /// Whether the user has the right `CREATE` in the database.
+    pub(super) may_create: bool,
+}
 
-/// For the table `$table` and each of its partitions: its name, each column that is replicated, and
-/// whether the replica identity contains that column.
-const COLUMNS: &str = "
-    SELECT c.oid::regclass, a.attname, c.relreplident = 'f' OR EXISTS (
-        SELECT FROM pg_index i
-        WHERE i.indrelid = c.oid AND i.indimmediate AND i.indisvalid
-          AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])
-          AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END)
-    FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
-    WHERE c.oid IN (SELECT $table::oid UNION SELECT relid FROM pg_partition_tree($table::oid))
-      AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
-    ORDER BY c.oid";
+const SERVER: &str = "
+    SELECT current_setting('server_version_num')::int AS version,
+        current_setting('server_encoding') AS encoding,
+        current_setting('wal_level') AS wal_level,
+        current_setting('max_wal_senders')::int AS wal_senders_max,
+        current_setting('max_replication_slots')::int AS slots_max,
+        (SELECT count(*) FROM pg_replication_slots) AS slots,
+        pg_is_in_recovery() AS is_standby,
+        current_setting('synchronous_standby_names') AS synchronous_standbys,
+        has_database_privilege(current_database(), 'CREATE') AS may_create";
 
-/// The names of a pipeline's replication slot and publication.
-pub(super) struct Subscription {
-    pub(super) slot: String,
+/// A table or a partition.
+#[derive(Deserialize)]
+pub(super) struct TableFacts {
+    pub(super) oid: Oid,
+    /// In SQL syntax.
+    pub(super) name: String,
+    pub(super) is_partitioned: bool,
+    pub(super) is_foreign: bool,
+    pub(super) is_logged: bool,
+    pub(super) is_owned: bool,
+    /// Whether other tables inherit from it.
+    pub(super) has_children: bool,
+    /// Whether the replica identity is the whole row.
+    pub(super) is_full: bool,
+    /// The columns of the index that is the replica identity, if there is one.
+    pub(super) identity: Vec<String>,
+    pub(super) primary_key: Vec<String>,
+    /// Those of the requested columns that exist and are not generated.
+    pub(super) ordinary: Vec<String>,
+    pub(super) stored_generated: Vec<String>,
+    pub(super) virtual_generated: Vec<String>,
+    pub(super) memberships: Vec<PublicationMembership>,
+}
+
+/// How a publication includes a table.
+#[derive(Deserialize)]
+pub(super) struct PublicationMembership {
     pub(super) publication: String,
+    /// Changes if the table leaves the publication and returns, or if an option is changed.
+    pub(super) stamp: String,
+    /// Whether changes are published under the name of a table that this one is a partition of.
+    pub(super) is_via_parent: bool,
+    pub(super) columns: Option<Vec<String>>,
+    pub(super) is_filtered: bool,
+    /// Whether PostgreSQL 18 or later refuses updates if a stored generated column is part of the
+    /// replica identity.
+    pub(super) refuses_generated: bool,
 }
 
-/// The first row of a result, or an empty row.
-async fn first_row(database: &mut PostgresConnection, query: &str) -> Result<Row> {
-    Ok(database.query(query).await?.into_iter().next().unwrap_or_default())
+/// The table `$name` and then its partitions. `to_jsonb` reads columns that older versions lack.
+const TABLES: &str = "
+    WITH RECURSIVE tree (oid, depth) AS (
+        SELECT oid, 0 FROM pg_class WHERE oid = to_regclass($name) AND relkind IN ('r', 'p')
+        UNION ALL
+        SELECT c.oid, depth + 1 FROM tree JOIN pg_inherits ON inhparent = tree.oid
+        JOIN pg_class c ON c.oid = inhrelid AND c.relispartition)
+    SELECT c.oid::int8 AS oid, c.oid::regclass::text AS name, relkind = 'p' AS is_partitioned,
+        relkind = 'f' AS is_foreign, relpersistence = 'p' AS is_logged,
+        pg_has_role(relowner, 'USAGE') AS is_owned,
+        relhassubclass AND relkind = 'r' AS has_children, relreplident = 'f' AS is_full,
+        ARRAY($indexed AND CASE relreplident WHEN 'd' THEN indisprimary
+            WHEN 'i' THEN indisreplident END) AS identity,
+        ARRAY($indexed AND indisprimary) AS primary_key,
+        ARRAY($columns AND attgenerated = '' AND attname::text = ANY ($requested)) AS ordinary,
+        ARRAY($columns AND attgenerated = 's') AS stored_generated,
+        ARRAY($columns AND attgenerated = 'v') AS virtual_generated,
+        ARRAY(
+            SELECT json_build_object('publication', pubname,
+                'stamp', concat_ws('/', c.oid, p.xmin::text, min(entry.oid::int8)),
+                'is_via_parent', bool_or(pubviaroot AND up.oid <> c.oid),
+                'columns', (array_agg(to_jsonb(ARRAY(
+                    SELECT attname FROM pg_attribute
+                    WHERE attrelid = up.oid AND details->'prattrs' @> to_jsonb(attnum))))
+                    FILTER (WHERE details->>'prattrs' IS NOT NULL))[1],
+                'is_filtered', bool_or(details->>'prqual' IS NOT NULL),
+                'refuses_generated', bool_or((pubupdate OR pubdelete)
+                    AND coalesce(to_jsonb(p)->>'pubgencols', 's') <> 's'))
+            FROM pg_publication p
+            JOIN pg_class up ON up.oid = ANY (
+                c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid)))
+            LEFT JOIN LATERAL (
+                SELECT r.oid, to_jsonb(r) AS details FROM pg_publication_rel r
+                WHERE prpubid = p.oid AND prrelid = up.oid $schemas) entry ON true
+            WHERE puballtables OR entry.oid IS NOT NULL
+            GROUP BY pubname, p.xmin::text) AS memberships
+    FROM tree JOIN pg_class c USING (oid) ORDER BY depth, c.oid";
+
+const COLUMNS: &str =
+    "SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped";
+
+const INDEXED_COLUMNS: &str = "
+    SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid
+    WHERE indrelid = c.oid AND indimmediate AND indisvalid
+      AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])";
+
+/// `FOR TABLES IN SCHEMA`, which exists since version 15.
+const SCHEMA_ENTRIES: &str = "
+    UNION ALL SELECT oid, NULL FROM pg_publication_namespace
+    WHERE pnpubid = p.oid AND pnnspid = up.relnamespace";
+
+#[derive(Deserialize)]
+pub(super) struct PublicationFacts {
+    pub(super) has_all_operations: bool,
+    pub(super) is_via_root: bool,
+    /// As in [`PublicationMembership`].
+    pub(super) refuses_generated: bool,
 }
 
-/// Errors: logical replication is off.
-pub(super) async fn check_server(database: &mut PostgresConnection) -> Result<()> {
-    if first_row(database, "SHOW wal_level").await?.text(0) != "logical" {
-        let advice = "run ALTER SYSTEM SET wal_level = logical, and restart PostgreSQL";
-        return Err(Error::fatal(advice).context("logical replication is off"));
-    }
-    Ok(())
+const PUBLICATION: &str = "
+    SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate AS has_all_operations,
+        pubviaroot AS is_via_root,
+        coalesce(to_jsonb(p)->>'pubgencols', 's') <> 's' AS refuses_generated
+    FROM pg_publication p WHERE pubname = ";
+
+#[derive(Deserialize)]
+pub(super) struct SlotFacts {
+    pub(super) is_active: bool,
+    pub(super) is_lost: bool,
+    /// Whether it is a slot of this database, with the plugin `pgoutput`.
+    pub(super) is_suitable: bool,
 }
 
-/// Finds the tables of all rules, and checks their columns.
-pub(super) async fn check_tables(
+const SLOT: &str = "
+    SELECT active AS is_active, (wal_status = 'lost') IS TRUE AS is_lost,
+        (plugin = 'pgoutput' AND database = current_database()) IS TRUE AS is_suitable
+    FROM pg_replication_slots WHERE slot_name = ";
+
+pub(super) async fn server(database: &mut PostgresConnection) -> Result<ServerFacts> {
+    read(database, SERVER).await?.pop().ok_or_else(malformed)
+}
+
+/// Returns the table `name` and then its partitions, or nothing if there is no such table.
+pub(super) async fn tables(
     database: &mut PostgresConnection,
-    rules: &mut [Rule],
-) -> Result<()> {
-    for dependency in rules.iter_mut().flat_map(|rule| &mut rule.dependencies) {
-        let oid = find_table(database, &dependency.table).await?;
-        if *dependency.oid.get_or_insert(oid) != oid {
-            let advice = "the table was replaced: start again, and delete its keys from the cache";
-            return Err(Error::fatal(advice).context(&dependency.table));
-        }
-        let columns = database.query(&COLUMNS.replace("$table", &oid.to_string())).await?;
-        for table in columns.chunk_by(|one, next| one.text(0) == next.text(0)) {
-            check_identity(table, dependency)?;
-        }
-    }
-    Ok(())
+    server: &ServerFacts,
+    name: &str,
+    columns: &[String],
+) -> Result<Vec<TableFacts>> {
+    let columns: Vec<_> = columns.iter().map(|column| escape_literal(column)).collect();
+    let query = TABLES
+        .replace("$indexed", INDEXED_COLUMNS)
+        .replace("$columns", COLUMNS)
+        .replace("$schemas", if server.version >= 150_000 { SCHEMA_ENTRIES } else { "" })
+        .replace("$requested", &format!("ARRAY[{}]::text[]", columns.join(", ")))
+        .replacen("$name", &escape_literal(name), 1);
+    read(database, &query).await
 }
 
-async fn find_table(database: &mut PostgresConnection, name: &str) -> Result<Oid> {
-    let query = format!(
-        "SELECT oid FROM pg_class WHERE oid = to_regclass({}) AND relkind IN ('r', 'p')",
-        escape_literal(name)
-    );
-    let oid = first_row(database, &query).await?.text(0).parse();
-    oid.map_err(|_| Error::fatal(format!("there is no table {name}: correct `tables`")))
-}
-
-/// `columns` are the rows of [`COLUMNS`] for one table.
-fn check_identity(columns: &[Row], dependency: &Dependency) -> Result<()> {
-    let table = columns[0].text(0);
-    let is_identity = |column: &Row| column.text(2) == "true";
-    let advice = || Error::fatal(format!("run ALTER TABLE {table} REPLICA IDENTITY FULL"));
-    for name in &dependency.columns {
-        let column = columns.iter().find(|column| column.text(1) == name).ok_or_else(|| {
-            Error::fatal(format!("{table} has no ordinary column `{name}`: correct `tables`"))
-        })?;
-        if !is_identity(column) {
-            return Err(advice().context(format!("old values of {table}.{name} are not logged")));
-        }
-    }
-    // PostgreSQL would refuse the application's updates of such a table once it is published.
-    if !columns.iter().any(is_identity) {
-        return Err(advice().context(format!("{table} has no primary key")));
-    }
-    Ok(())
-}
-
-impl Subscription {
-    /// Returns the statement that creates the publication, or `None` if the publication exists.
-    pub(super) async fn missing_publication(
-        &self,
-        database: &mut PostgresConnection,
-        rules: &[Rule],
-    ) -> Result<Option<String>> {
-        let name = escape_literal(&self.publication);
-        let found =
-            database.query(&format!("SELECT FROM pg_publication WHERE pubname = {name}")).await?;
-        let dependencies = rules.iter().flat_map(|rule| &rule.dependencies);
-        let tables: BTreeSet<_> =
-            dependencies.map(|dependency| format!("ONLY {}", dependency.table)).collect();
-        Ok(found.is_empty().then(|| {
-            format!(
-                "CREATE PUBLICATION {} FOR TABLE {} WITH (publish_via_partition_root = true)",
-                escape_identifier(&self.publication),
-                Vec::from_iter(tables).join(", "),
-            )
-        }))
-    }
-
-    /// Errors: the publication lacks a table of `rules`, or one kind of change.
-    pub(super) async fn check_publication(
-        &self,
-        database: &mut PostgresConnection,
-        rules: &[Rule],
-    ) -> Result<()> {
-        let query = format!(
-            "SELECT c.oid, pubinsert AND pubupdate AND pubdelete AND pubtruncate
-             FROM pg_publication JOIN pg_publication_tables USING (pubname)
-             JOIN pg_namespace n ON n.nspname = schemaname
-             JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = tablename
-             WHERE pubname = {}",
-            escape_literal(&self.publication)
-        );
-        let published = database.query(&query).await?;
-        for Dependency { table, oid, .. } in rules.iter().flat_map(|rule| &rule.dependencies) {
-            let remedy = match published.iter().find(|row| row.text(0).parse().ok() == *oid) {
-                Some(row) if row.text(1) == "true" => continue,
-                Some(_) => "SET (publish = 'insert, update, delete, truncate')".to_owned(),
-                None => format!("ADD TABLE {table}"),
-            };
-            let name = escape_identifier(&self.publication);
-            let advice = Error::fatal(format!("run ALTER PUBLICATION {name} {remedy}"));
-            return Err(advice.context(format!("changes of {table} are not published")));
-        }
-        Ok(())
-    }
-
-    /// Waits up to `limit` until the server has noticed that the slot's last reader disconnected.
-    /// The timeout is fatal: a retry could take over the slot of another pipeline while that
-    /// pipeline reconnects.
-    pub(super) async fn wait_until_unused(
-        &self,
-        database: &mut PostgresConnection,
-        limit: Duration,
-    ) -> Result<()> {
-        let (name, started) = (escape_literal(&self.slot), Instant::now());
-        let query = format!("SELECT FROM pg_replication_slots WHERE slot_name = {name} AND active");
-        while !database.query(&query).await?.is_empty() {
-            if started.elapsed() > limit {
-                return Err(Error::fatal(format!("the slot {name} is in use: set another `slot`")));
-            }
-            tokio::time::sleep(SLOT_POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    /// Creates the slot if it is missing. Returns whether it is new.
-    ///
-    /// Errors: changes were lost. Either the slot is missing although it `has_existed`, or the
-    /// server has removed log segments that the slot needs.
-    pub(super) async fn prepare_slot(
-        &self,
-        database: &mut PostgresConnection,
-        has_existed: bool,
-    ) -> Result<bool> {
-        let name = escape_literal(&self.slot);
-        let query = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = {name}");
-        match database.query(&query).await?.first() {
-            Some(slot) if slot.text(0) != "lost" => Ok(false),
-            None if !has_existed => {
-                let create =
-                    format!("SELECT pg_create_logical_replication_slot({name}, 'pgoutput')");
-                database.query(&create).await.map(|_| true)
-            }
-            _ => Err(Error::fatal(format!(
-                "the replication slot {name} is lost, so changes were missed: drop it if it \
-                 exists, start with --restart, and then delete these keys from the cache"
-            ))),
-        }
-    }
-}
-
-/// Waits until the transactions `xids` are visible to queries. A commit appears in the log before
-/// it becomes visible, a whole round trip earlier with a synchronous standby. A query in between
-/// would cache the old row again.
-pub(super) async fn wait_until_visible(
+pub(super) async fn publication(
     database: &mut PostgresConnection,
-    xids: &[u32],
-) -> Result<()> {
-    loop {
-        let snapshot = first_row(database, "SELECT pg_current_snapshot()").await?;
-        if sees_all(snapshot.text(0), xids).ok_or_else(malformed)? {
-            return Ok(());
-        }
-        tokio::time::sleep(VISIBILITY_POLL_INTERVAL).await;
-    }
+    name: &str,
+) -> Result<Option<PublicationFacts>> {
+    Ok(read(database, &format!("{PUBLICATION}{}", escape_literal(name))).await?.pop())
 }
 
-/// `snapshot` is `XMIN:XMAX:RUNNING,...` with 64-bit numbers. The log only has their low 32 bits.
-fn sees_all(snapshot: &str, xids: &[u32]) -> Option<bool> {
-    let numbers = snapshot.split_terminator([':', ',']).skip(1);
-    let numbers: Vec<_> =
-        numbers.map(|number| Some(number.parse::<u64>().ok()? as u32)).collect::<Option<_>>()?;
-    let (xmax, running) = numbers.split_first()?;
-    Some(xids.iter().all(|xid| xid.wrapping_sub(*xmax).cast_signed() < 0 && !running.contains(xid)))
+pub(super) async fn slot(
+    database: &mut PostgresConnection,
+    name: &str,
+) -> Result<Option<SlotFacts>> {
+    Ok(read(database, &format!("{SLOT}{}", escape_literal(name))).await?.pop())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn visibility_survives_the_wraparound() {
-        let snapshot = "4294967290:4294967306:4294967290,4294967300";
-        for (xid, is_visible) in [(u32::MAX, true), (u32::MAX - 5, false), (4, false), (9, true)] {
-            assert_eq!(sees_all(snapshot, &[xid]), Some(is_visible), "{xid}");
-        }
-        assert_eq!(sees_all("10:10:", &[9, 10]), Some(false));
-    }
+/// Returns the rows of `query`, whose columns are the fields of `T`.
+async fn read<T: DeserializeOwned>(
+    database: &mut PostgresConnection,
+    query: &str,
+) -> Result<Vec<T>> {
+    let rows = database.query(&format!("SELECT to_json(facts) FROM ({query}) facts")).await?;
+    let texts = rows.iter().map(|row| String::from_utf8_lossy(row.get(0).unwrap_or_default()));
+    texts.map(|text| serde_json::from_str(&text).map_err(|_| malformed())).collect()
 }

@@ -94,9 +94,10 @@ impl PostgresConnection {
         }
     }
 
-    /// Whether [`Self::message`] returns without waiting.
-    pub(super) fn has_message(&self) -> bool {
-        !matches!(self.buffered_bytes(), Ok(None))
+    /// The socket, for a caller that reads all further messages itself.
+    pub(super) fn socket(&mut self) -> &mut BufferedSocket {
+        self.socket.input.advance(std::mem::take(&mut self.returned_bytes));
+        &mut self.socket
     }
 
     /// Moves to the next message, and returns its type. Cancel-safe.

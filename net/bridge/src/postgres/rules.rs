@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use bytes::Bytes;
 use serde::Deserialize;
 
+use super::pending::PendingKeys;
 use super::pgoutput::RowChange;
 use super::wire::Oid;
 use crate::database::Dialect;
@@ -39,20 +39,26 @@ pub(super) struct Rule {
     /// The refresh query, and for each of its parameters the index of a field of the key.
     pub(super) refresh: Option<(String, Vec<usize>)>,
     pub(super) dependencies: Vec<Dependency>,
-    /// Keys that wait to be written, with their fields.
-    pub(super) pending: BTreeMap<Bytes, Row>,
+    pub(super) pending: PendingKeys,
     /// If set, all keys of this rule must be deleted, for this reason.
     pub(super) clear: Option<String>,
 }
 
 /// A table that the values of a rule depend on.
+#[derive(Default)]
 pub(super) struct Dependency {
     /// The table's name in SQL syntax.
     pub(super) table: String,
     /// Set by the first check of the catalog.
     pub(super) oid: Option<Oid>,
+    /// Changes name these tables if they were made without `publish_via_partition_root`.
+    pub(super) partitions: HashSet<Oid>,
     /// The columns that supply the parameters of `lookup` or, without one, the fields of the key.
     pub(super) columns: Vec<String>,
+    /// The names of `columns` in the encoding of the log.
+    pub(super) logged_columns: Vec<Vec<u8>>,
+    /// Old and new values of `columns` in the encoding of the log, for [`Rule::add_changed`].
+    pub(super) changed: Vec<Row>,
     pub(super) lookup: Option<String>,
     /// Parameters for which `lookup` has not run yet.
     pub(super) pending: HashSet<Row>,
@@ -80,7 +86,7 @@ impl Rule {
                 .transpose()
                 .map_err(|error| error.context("`query` and `key` differ"))?,
             dependencies: dependencies.collect::<Result<_>>()?,
-            pending: BTreeMap::new(),
+            pending: PendingKeys::default(),
             clear: None,
         })
     }
@@ -88,12 +94,11 @@ impl Rule {
     pub(super) fn handle_row(&mut self, change: &RowChange) {
         for at in 0..self.dependencies.len() {
             let dependency = &mut self.dependencies[at];
-            if dependency.oid != Some(change.relation.oid) {
+            if !dependency.includes(change.relation.oid) {
                 continue;
             }
-            match change.select(&dependency.columns) {
-                Some(rows) if dependency.lookup.is_some() => dependency.pending.extend(rows),
-                Some(rows) => rows.into_iter().for_each(|fields| self.add_key(fields)),
+            match change.select(&dependency.logged_columns) {
+                Some(rows) => dependency.changed.extend(rows),
                 None => self.add_all_keys(at, "has a change without the columns of the key"),
             }
         }
@@ -101,20 +106,17 @@ impl Rule {
 
     pub(super) fn handle_truncate(&mut self, tables: &[Oid]) {
         let is_truncated =
-            |dependency: &Dependency| dependency.oid.is_some_and(|oid| tables.contains(&oid));
+            |dependency: &Dependency| tables.iter().any(|oid| dependency.includes(*oid));
         if let Some(at) = self.dependencies.iter().position(is_truncated) {
             self.add_all_keys(at, "was truncated");
         }
     }
 
-    /// Adds the key with these fields. If one of them is NULL, there is no such key.
-    pub(super) fn add_key(&mut self, fields: Row) {
-        let mut key = Vec::new();
-        let rendered = self.format.key.render(&mut key, |field, _, out| {
-            fields.get(field).map(|cell| out.extend_from_slice(cell)).ok_or(())
-        });
-        if rendered.is_ok() {
-            self.pending.insert(key.into(), fields);
+    /// Schedules the keys or the lookups for values of a dependency's columns.
+    pub(super) fn add_changed(&mut self, dependency: usize, rows: Vec<Row>) {
+        match &mut self.dependencies[dependency] {
+            Dependency { lookup: Some(_), pending, .. } => pending.extend(rows),
+            _ => rows.iter().for_each(|fields| self.pending.insert(fields)),
         }
     }
 
@@ -122,7 +124,7 @@ impl Rule {
     /// them.
     pub(super) fn add_all_keys(&mut self, dependency: usize, event: &str) {
         if self.format.key.fields().next().is_none() {
-            return self.add_key(Row::default());
+            return self.pending.insert(&Row::default());
         }
         self.clear = Some(format!("{} {event}", self.dependencies[dependency].table));
     }
@@ -152,7 +154,11 @@ impl Dependency {
                 (query.fields().map(String::from).collect(), Some(statement(&query)))
             }
         };
-        Ok(Self { table: table.to_owned(), oid: None, columns, lookup, pending: HashSet::new() })
+        Ok(Self { table: table.to_owned(), columns, lookup, ..Self::default() })
+    }
+
+    fn includes(&self, table: Oid) -> bool {
+        self.oid == Some(table) || self.partitions.contains(&table)
     }
 }
 

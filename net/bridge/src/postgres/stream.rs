@@ -2,15 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_protocol::message::frontend::{self, CopyData};
 
 use super::PostgresConnection;
-use super::catalog::Subscription;
+use super::encoding::WalEncoding;
+use super::framing::WalFramer;
 use super::pgoutput::{Lsn, WalDecoder, WalEvent};
+use super::subscription::Subscription;
+use super::waits::LongWait;
+use super::wire::{Fields, ServerError};
 use crate::change::unix_time;
 use crate::database::{Database, DatabaseConfig};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, with_timeout};
 use crate::pipeline::PipelineContext;
 
 /// The Unix time of 2000-01-01, from which PostgreSQL counts.
@@ -20,9 +24,14 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
 const COPY_BOTH_RESPONSE: u8 = b'W';
 const COPY_DATA: u8 = b'd';
+const ERROR: u8 = b'E';
+const NOTICE: u8 = b'N';
 
+/// Created by [`Self::connect`]. It receives changes after [`Self::start`].
 pub(super) struct WalStream {
     connection: PostgresConnection,
+    subscription: Subscription,
+    framer: WalFramer,
     decoder: WalDecoder,
     timeout: Duration,
     last_status: Instant,
@@ -42,28 +51,30 @@ pub(super) struct WalBatch {
 }
 
 impl WalStream {
-    /// Starts at the confirmed position of the slot. A dry run uses a temporary slot instead.
-    pub(super) async fn start(
+    pub(super) async fn connect(
         config: &DatabaseConfig,
         subscription: &Subscription,
         cx: &PipelineContext,
     ) -> Result<Self> {
-        let mut connection = connect(config, cx).await?;
-        let mut slot = subscription.slot.clone();
-        if cx.dry_run {
-            let create = "SELECT slot_name FROM pg_create_logical_replication_slot(\
-                'ringcache_dry_run_' || pg_backend_pid(), 'pgoutput', true)";
-            slot = connection.query(create).await?.pop().unwrap_or_default().text(0).to_owned();
-        }
-        let start = format!(
-            "START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names '{}')",
-            escape_identifier(&slot),
-            escape_identifier(&subscription.publication).replace('\'', "''"),
-        );
-        connection.send(|out| frontend::query(&start, out)).await?;
-        while connection.message().await?.0 != COPY_BOTH_RESPONSE {}
+        // While it decodes a large transaction, the server only answers after half of this time.
+        let millis = cx.timeout.as_millis().min(i32::MAX as u128).to_string();
+        let settings = [
+            ("replication", "database"),
+            ("wal_sender_timeout", &millis),
+            // PostgreSQL 18 reports a missing publication only in a warning.
+            ("client_min_messages", "warning"),
+        ];
+        let connection = PostgresConnection::open(config, &settings).await.map_err(|error| {
+            let context = match error.is_transient() {
+                true => "cannot replicate (the bridge needs one of max_wal_senders)",
+                false => "cannot replicate (the user needs ALTER ROLE ... REPLICATION)",
+            };
+            error.context(context)
+        })?;
         Ok(Self {
             connection,
+            subscription: subscription.clone(),
+            framer: WalFramer::default(),
             decoder: WalDecoder::default(),
             timeout: cx.timeout,
             last_status: Instant::now(),
@@ -73,27 +84,94 @@ impl WalStream {
         })
     }
 
+    /// Runs the `statement` that creates the publication. It waits for locks on the tables.
+    pub(super) async fn create_publication(
+        &mut self,
+        statement: &str,
+        monitor: &mut PostgresConnection,
+        cx: &PipelineContext,
+    ) -> Result<()> {
+        let mut wait = LongWait::new(cx, monitor, "creating the publication");
+        let created = wait.for_statement(&mut self.connection, statement).await;
+        created.map(drop).map_err(|error| error.context(format!("cannot run {statement}")))
+    }
+
+    /// Creates the slot, or a temporary one for a dry run. This waits for all write transactions.
+    pub(super) async fn create_slot(
+        &mut self,
+        monitor: &mut PostgresConnection,
+        cx: &PipelineContext,
+    ) -> Result<()> {
+        let name = match cx.dry_run {
+            true => "'ringcache_dry_run_' || pg_backend_pid()".to_owned(),
+            false => escape_literal(&self.subscription.slot),
+        };
+        let create = format!(
+            "SELECT slot_name FROM pg_create_logical_replication_slot({name}, 'pgoutput', {})",
+            cx.dry_run
+        );
+        let mut wait = LongWait::new(cx, monitor, "creating the replication slot");
+        // The server would wait too, but with a slot that already retains the log.
+        wait.for_open_transactions().await?;
+        let created = wait.for_statement(&mut self.connection, &create).await?;
+        self.subscription.slot = created.first().map_or("", |row| row.text(0)).to_owned();
+        Ok(())
+    }
+
+    /// Starts at the confirmed position of the slot.
+    pub(super) async fn start(&mut self, encoding: &WalEncoding) -> Result<()> {
+        let Self { connection, subscription, .. } = self;
+        let set = format!("SET client_encoding = {}", escape_literal(encoding.name()));
+        let start = format!(
+            "START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names '{}')",
+            escape_identifier(&subscription.slot),
+            escape_identifier(&subscription.publication).replace('\'', "''"),
+        );
+        let starting = async {
+            connection.query(&set).await?;
+            connection.send(|out| frontend::query(&start, out)).await?;
+            while connection.message().await?.0 != COPY_BOTH_RESPONSE {}
+            Ok(())
+        };
+        with_timeout(self.timeout, "PostgreSQL", starting).await
+    }
+
     /// Waits for a message, and decodes all that are buffered. An idle server answers the
     /// heartbeat, which results in an empty batch.
     pub(super) async fn receive(&mut self) -> Result<WalBatch> {
         let mut batch = WalBatch { events: Vec::new(), xids: Vec::from_iter(self.open_xid) };
-        let waiting_since = Instant::now();
+        let (mut heard_at, mut has_message) = (Instant::now(), false);
         loop {
             self.send_status_if_due().await?;
-            match tokio::time::timeout(STATUS_INTERVAL, self.receive_message(&mut batch)).await {
-                Ok(result) => break result?,
-                Err(_) if waiting_since.elapsed() < self.timeout => {}
+            while let Some((kind, content)) =
+                self.framer.next(&mut self.connection.socket().input)?
+            {
+                self.handle_message(kind, &content, &mut batch)?;
+                has_message = true;
+            }
+            if has_message {
+                return Ok(batch);
+            }
+            match tokio::time::timeout(STATUS_INTERVAL, self.connection.socket().receive()).await {
+                Ok(result) => heard_at = result.map(|()| Instant::now())?,
+                Err(_) if heard_at.elapsed() < self.timeout => {}
                 Err(_) => return Err(Error::timeout("PostgreSQL", self.timeout)),
             }
         }
-        while self.connection.has_message() {
-            self.receive_message(&mut batch).await?;
-        }
-        Ok(batch)
     }
 
-    async fn receive_message(&mut self, batch: &mut WalBatch) -> Result<()> {
-        let (COPY_DATA, mut fields) = self.connection.message().await? else { return Ok(()) };
+    fn handle_message(&mut self, kind: u8, content: &[u8], batch: &mut WalBatch) -> Result<()> {
+        match kind {
+            COPY_DATA => self.handle_data(Fields(content), batch),
+            ERROR | NOTICE if is_about_missing_publication(content) => {
+                Err(self.subscription.publication_is_missing())
+            }
+            ERROR => Err(ServerError::decode(Fields(content))?.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn handle_data(&mut self, mut fields: Fields<'_>, batch: &mut WalBatch) -> Result<()> {
         let (kind, position) = (fields.u8()?, fields.u64()?);
         if kind == b'k' {
             // A keepalive advances the position. Otherwise the slot would retain the log for as
@@ -112,6 +190,11 @@ impl WalStream {
         }
         batch.events.extend(event);
         Ok(())
+    }
+
+    /// The transaction of which only a part was returned, if any.
+    pub(super) fn open_xid(&self) -> Option<u32> {
+        self.open_xid
     }
 
     /// Allows the server to discard all complete transactions that were returned.
@@ -133,15 +216,10 @@ impl WalStream {
     }
 }
 
-/// Opens a replication connection.
-pub(super) async fn connect(
-    config: &DatabaseConfig,
-    cx: &PipelineContext,
-) -> Result<PostgresConnection> {
-    // While it decodes a large transaction, the server only answers after half of this time.
-    let millis = cx.timeout.as_millis().min(i32::MAX as u128).to_string();
-    let settings = [("replication", "database"), ("wal_sender_timeout", &millis)];
-    PostgresConnection::open(config, &settings).await
+/// Recognizes the error or warning by the function that raises it, whose name is not translated.
+fn is_about_missing_publication(report: &[u8]) -> bool {
+    let routines = [&b"RLoadPublications"[..], b"Rget_publication_oid", b"RGetPublicationByName"];
+    report.split(|byte| *byte == 0).any(|field| routines.contains(&field))
 }
 
 /// The time since the timestamp of a commit.

@@ -15,6 +15,8 @@ mod harness;
 mod kafka;
 mod migrate;
 mod postgres;
+mod postgres_input;
+mod postgres_remedies;
 mod rabbitmq;
 mod released;
 mod sql;

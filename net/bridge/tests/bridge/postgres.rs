@@ -46,24 +46,40 @@ impl Shop {
         Bridge::start(&self.folder, &follow(&self.database, rule, &self.node.as_target()))
     }
 
+    /// Drops the slot, the publication and the checkpoint of a stopped pipeline.
+    pub fn reset(&self) {
+        self.wait_until_unused();
+        self.database.query(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots;
+             SET client_min_messages = error; DROP PUBLICATION IF EXISTS ringcache_f",
+        );
+        let _ = std::fs::remove_dir_all(self.folder.path().join("state"));
+    }
+
+    /// Waits until the bridge has no session left.
+    pub fn wait_until_unused(&self) {
+        let sessions = "SELECT 1 FROM pg_stat_activity WHERE application_name = 'ringcache-bridge'";
+        wait_for("the end of the sessions", || self.database.query(sessions).is_empty());
+    }
+
     fn run_recipe(&self, heading: &str) -> Bridge {
         let config = recipe(heading, "toml").replace(":5432", &format!(":{}", self.database.port));
         Bridge::start(&self.folder, &config.replace(":11211", &format!(":{}", self.node.port)))
     }
 
-    fn fill(&self) {
+    pub fn fill(&self) {
         (1..=3).for_each(|id| self.node.client().set(&format!("user:{id}"), "old"));
     }
 
     /// The values of users 1 to 3, with `-` for a miss.
-    fn values(&self) -> String {
+    pub fn values(&self) -> String {
         let values = self.node.client().get_all((1..=3).map(|id| format!("user:{id}")));
         values.iter().map(|value| value.as_deref().unwrap_or("-")).collect::<Vec<_>>().join(" ")
     }
 
     /// Runs `statements`, and compares the values once the bridge has confirmed them.
     #[track_caller]
-    fn expect(&self, statements: &str, values: &str) {
+    pub fn expect(&self, statements: &str, values: &str) {
         let mut session = self.database.session();
         let end =
             session.query(&format!("{statements}; SELECT pg_current_wal_lsn()")).pop().unwrap();
@@ -72,7 +88,7 @@ impl Shop {
         assert_eq!(self.values(), values, "after {statements}");
     }
 
-    fn wait_for_blocked_query(&self, event: &str) {
+    pub fn wait_for_blocked_query(&self, event: &str) {
         let query = format!("SELECT 1 FROM pg_stat_activity WHERE wait_event = '{event}'");
         wait_for(event, || !self.database.query(&query).is_empty());
     }
