@@ -49,7 +49,28 @@ fn reachable(prefix: PathBuf, folder: &Folder) -> PathBuf {
     };
     // Hard links are faster, but need the same file system.
     assert!(copy("-al") || copy("-af"), "cannot copy {}", prefix.display());
+    for program in ["bin/initdb", "bin/postgres"] {
+        relocate(&folder.path().join(program), &prefix, folder.path());
+    }
     folder.path().to_owned()
+}
+
+/// Replaces the prefix of the paths in a program of conda, which leaves room after each of them.
+fn relocate(program: &Path, old: &Path, new: &Path) {
+    let (old, new) = (old.to_str().unwrap().as_bytes(), new.to_str().unwrap().as_bytes());
+    let mut bytes = std::fs::read(program).unwrap();
+    for at in memchr::memmem::find_iter(&bytes, old).collect::<Vec<_>>() {
+        let rest = &bytes[at + old.len()..];
+        let path = [new, &rest[..=memchr::memchr(0, rest).unwrap()]].concat();
+        // Lists of compiler flags contain the prefix too, and are not needed.
+        if !path[new.len()..].contains(&b' ') {
+            bytes[at..at + path.len()].copy_from_slice(&path);
+        }
+    }
+    // The file may be a hard link to the original.
+    std::fs::remove_file(program).unwrap();
+    std::fs::write(program, bytes).unwrap();
+    std::fs::set_permissions(program, PermissionsExt::from_mode(0o755)).unwrap();
 }
 
 fn command_line(program: &Path, arguments: &str) -> Vec<String> {
