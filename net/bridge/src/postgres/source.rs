@@ -95,8 +95,13 @@ impl Source for PostgresSource {
             tracing::info!("{}: created the replication slot {}", cx.name, subscription.slot);
         }
         self.position.slot = Some(subscription.slot.clone());
-        self.follower.stream.start(&self.follower.encoding).await?;
-        with_timeout(self.follower.cx.timeout, "PostgreSQL", self.check_catalog()).await
+        let checked = with_timeout(cx.timeout, "PostgreSQL", self.check_catalog()).await;
+        // The schema may have changed during the wait, and nobody would read the new slot.
+        if self.missing.has_no_slot && checked.as_ref().is_err_and(|error| !error.is_transient()) {
+            self.follower.stream.drop_slot().await?;
+        }
+        checked?;
+        self.follower.stream.start(&self.follower.encoding).await
     }
 
     async fn read(&mut self) -> Result<Option<Batch>> {

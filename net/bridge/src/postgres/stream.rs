@@ -118,6 +118,13 @@ impl WalStream {
         Ok(())
     }
 
+    /// Drops the slot that [`Self::create_slot`] has created.
+    pub(super) async fn drop_slot(&mut self) -> Result<()> {
+        let statement =
+            format!("DROP_REPLICATION_SLOT {}", escape_identifier(&self.subscription.slot));
+        with_timeout(self.timeout, "PostgreSQL", self.connection.query(&statement)).await.map(drop)
+    }
+
     /// Starts at the confirmed position of the slot.
     pub(super) async fn start(&mut self, encoding: &WalEncoding) -> Result<()> {
         let Self { connection, subscription, .. } = self;

@@ -93,7 +93,6 @@ fn rights_and_slots(shop: &Shop) {
 
 fn open_transactions(shop: &Shop) {
     shop.reset();
-    shop.database.query("ALTER ROLE app SET statement_timeout = '5s'");
     let mut job = shop.database.session();
     let pid = job.query("BEGIN; UPDATE teams SET name = ''; SELECT pg_backend_pid()").remove(0);
     for (lock, signal) in [("LOCK users IN SHARE MODE", Signal::KILL), ("", Signal::TERM)] {
@@ -118,6 +117,13 @@ fn open_transactions(shop: &Shop) {
     shop.wait_until_unused();
     assert!(!shop.has_slot());
 
+    let mut bridge = shop.follow(INVALIDATE);
+    bridge.process.wait_for_log("creating the replication slot waits");
+    later.query("ALTER TABLE users RENAME id TO number; COMMIT");
+    bridge.fails_with("no ordinary column");
+    assert!(!shop.has_slot());
+
+    later.query("ALTER TABLE users RENAME number TO id; BEGIN; DELETE FROM orders");
     let mut bridge = shop.follow(INVALIDATE);
     bridge.process.wait_for_log("creating the replication slot waits");
     later.query("COMMIT");
