@@ -73,8 +73,11 @@ impl Rabbit {
 
     pub fn wait_until_ready(&mut self, earlier_log_bytes: usize) {
         // A start takes over 10 seconds of CPU time, so each stage has a separate deadline.
-        for stage in ["Feature flags", "Starting RabbitMQ", "startup complete"] {
-            self.process.wait_until_ready(|log| log[earlier_log_bytes..].contains(stage));
+        // Version 4 omits the first stage at a restart.
+        let stages = ["Feature flags", "Starting RabbitMQ", "startup complete"];
+        for at in 0..stages.len() {
+            let is_reached = |log: &str| stages[at..].iter().any(|stage| log.contains(stage));
+            self.process.wait_until_ready(|log| is_reached(&log[earlier_log_bytes..]));
         }
     }
 
