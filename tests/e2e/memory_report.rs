@@ -123,6 +123,7 @@ fn a_cluster_counts_each_record_once_and_names_a_silent_node() {
     nodes.kill(1);
     let output = nodes.node(0).ringctl(&["memory"]);
     assert!(text(&output.stdout).starts_with("Incomplete: "), "{output:?}");
+    assert!(!text(&output.stdout).contains("All records were counted"), "{output:?}");
     assert_eq!(output.status.code(), Some(1));
 }
 

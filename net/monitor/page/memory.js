@@ -152,7 +152,8 @@ function sizingTable(sizing) {
 }
 
 /** @param {MemoryReport} report */
-function recordSource({ is_exact, sampled_records, share_error }) {
+function recordSource({ is_exact, errors, sampled_records, share_error }) {
+  if (is_exact && errors.length > 0) return "All records of the nodes that answered were counted.";
   if (is_exact) return "All records were counted.";
   const sample = plural(sampled_records, "record", count);
   const points = Math.max(200 * share_error, 0.1).toFixed(1);

@@ -32,7 +32,7 @@ fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Op
         }
         Restore { .. } if is_in_cluster => {
             "a node of a cluster cannot restore a backup: it would also store records that belong \
-             to other nodes"
+             to other nodes. Import it with ringcache-bridge: see docs/backups.md"
         }
         Restore { .. } if role == Some(Role::Replica) => {
             "a replica cannot restore a backup, because it would differ from its primary: restore \

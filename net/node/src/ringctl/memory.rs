@@ -56,6 +56,9 @@ pub fn describe(report: &MemoryReport) -> String {
     for error in &report.errors {
         text += &format!("Incomplete: {}.\n", printable(error));
     }
+    if report.nodes == 0 {
+        return text + "No primary has answered: see `ringctl cluster status`.\n";
+    }
     if !report.errors.is_empty() {
         text += "See `ringctl cluster status`. The figures below are those of the other nodes.\n\n";
     }
@@ -139,7 +142,8 @@ fn hit_ratios(sizing: &SizingReport) -> String {
 
 fn sources(report: &MemoryReport) -> String {
     let mut text = match report.is_exact {
-        true => "\nAll records were counted.\n".to_owned(),
+        true if report.errors.is_empty() => "\nAll records were counted.\n".to_owned(),
+        true => "\nAll records of the nodes that answered were counted.\n".to_owned(),
         false => format!(
             "\nEstimated from a sample of {} records; shares are right to about {:.1} points.\n",
             count(report.sampled_records as f64),
