@@ -150,8 +150,8 @@ impl CacheConnection {
         Ok(records)
     }
 
-    /// Returns the CAS unique and the value of records that only bridges write. A missing record has
-    /// an empty value.
+    /// Returns the CAS unique and the value of records that only bridges write. A missing record
+    /// has an empty value.
     pub(super) async fn own_records(
         &mut self,
         keys: &[Bytes],

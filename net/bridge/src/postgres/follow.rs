@@ -29,8 +29,8 @@ pub(crate) struct PostgresSourceConfig {
 }
 
 impl PostgresSourceConfig {
-    /// Checks the database, and changes nothing in it: [`Source::activate`] does that. `cache` is the
-    /// pipeline's target, if that is a cache.
+    /// Checks the database, and changes nothing in it: [`Source::activate`] does that. `cache` is
+    /// the pipeline's target, if that is a cache.
     pub(crate) async fn open(
         &self,
         cx: &PipelineContext,

@@ -174,7 +174,7 @@ impl RowChange {
         let columns = &self.relation.columns;
         let find = |name: &Vec<u8>| {
             let at = columns.iter().position(|column| column.name == *name)?;
-            // Outside the identity, NULL stands for a value that was not logged.
+            // Outside the identity, NULL means a value that was not logged.
             let has_old_value = self.has_old_row && self.rows[0].get(at).is_some();
             let is_known = self.is_insert || columns[at].is_logged || has_old_value;
             (is_known && !self.omitted.contains(&at)).then_some(at)

@@ -26,8 +26,8 @@ const READ_ONLY_TRANSACTION: u16 = 1792;
 
 /// Without strict mode, the server truncates a value that does not fit. With the other mode, an
 /// empty value would look like a deleted one.
-const WRITER_SETTINGS: &str = "SET sql_mode = \
-    CONCAT_WS(',', NULLIF(REPLACE(@@sql_mode, 'EMPTY_STRING_IS_NULL', ''), ''), 'STRICT_ALL_TABLES')";
+const WRITER_SETTINGS: &str = "SET sql_mode = CONCAT_WS(',', \
+    NULLIF(REPLACE(@@sql_mode, 'EMPTY_STRING_IS_NULL', ''), ''), 'STRICT_ALL_TABLES')";
 /// A load may rightly take long, and stops reading while its target is down. MariaDB and MySQL each
 /// know one of the first two.
 const READER_SETTINGS: [&str; 3] = [

@@ -225,7 +225,8 @@ fn missed_changes(shop: &Shop) {
 
 fn stored_columns(shop: &Shop) {
     shop.create(
-        "CREATE TABLE t (id int PRIMARY KEY, owner int, twice int GENERATED ALWAYS AS (id * 2) STORED);
+        "CREATE TABLE t (id int PRIMARY KEY, owner int,
+             twice int GENERATED ALWAYS AS (id * 2) STORED);
          INSERT INTO t VALUES (9, 1); CREATE PUBLICATION others FOR TABLE t",
     );
     shop.obey(BY_OWNER, "are not logged");
