@@ -11,6 +11,7 @@
 
 mod backup;
 mod columns;
+mod doubts;
 mod dump;
 mod export;
 mod fields;

@@ -67,10 +67,11 @@ fn detect(
 
 /// Whether `start` is UTF-8 beyond ASCII. Its last character may be cut off.
 fn is_clearly_utf8(start: &[u8]) -> bool {
-    match str::from_utf8(start) {
-        Ok(text) => !text.is_ascii(),
-        Err(error) => error.error_len().is_none() && !start[..error.valid_up_to()].is_ascii(),
-    }
+    // In Windows-1252, a letter before a symbol, such as `É®`, is UTF-8 for a rare character.
+    let is_evidence =
+        |it: char| !matches!(it.into(), 0..0x80_u32 | 0x180..0x370 | 0x480..0x5d0 | 0x700..0x800);
+    let is_valid = str::from_utf8(start).err().is_none_or(|error| error.error_len().is_none());
+    is_valid && start.utf8_chunks().any(|chunk| chunk.valid().chars().any(is_evidence))
 }
 
 /// Converts text to UTF-8. Unlike `encoding_rs_io`, it does not hide malformed input behind U+FFFD.

@@ -10,6 +10,8 @@ use super::sink::Place;
 
 /// Four times as many as a spreadsheet can have.
 const CELLS_MAX: usize = 65_536;
+/// Ctrl-Z, with which some programs for Windows end a file.
+const END_OF_FILE: u8 = 0x1a;
 const QUOTES_ADVICE: &str = "write a quote inside a quoted cell as \"\", or set `quotes` to \
     \"backslash\" if the file has \\\", or to \"none\" if it does not quote cells";
 
@@ -56,7 +58,8 @@ impl Record {
     }
 
     pub(super) fn is_blank(&self) -> bool {
-        self.fault.is_none() && (0..self.width()).all(|column| self.is_blank_at(column))
+        let is_blank = || (0..self.width()).all(|column| self.is_blank_at(column));
+        self.fault.is_none() && (is_blank() || self.bytes == [END_OF_FILE])
     }
 
     /// Why the cells cannot be used.

@@ -45,7 +45,8 @@ pub(super) async fn find_unnamed(servers: &[(&ServerUrl, Survey)]) -> Vec<Leftov
         let address = url.address();
         for (database, keys) in &survey.databases {
             if seen_databases.insert((address, Some(*database))) {
-                let advice = format!("add database {database} to --from, as {address}/{database}");
+                let advice =
+                    format!("add database {database} to --from: the URL, then /{database}");
                 let leftover = Leftover::new(address, LeftoverReason::OtherDatabases, Some(*keys));
                 leftovers.push(leftover.with_advice(advice));
             }

@@ -116,7 +116,8 @@ impl FollowedTable {
             return refuse(cause, "list only the parent in `tables`");
         }
         if let Some(column) = self.columns.iter().find(|it| !self.root.ordinary.contains(it)) {
-            return refuse(format!("{name} has no ordinary column `{column}`"), "correct `tables`");
+            let remedy = "correct `tables`, which cannot use generated columns";
+            return refuse(format!("{name} has no ordinary column `{column}`"), remedy);
         }
         self.members().try_for_each(|table| table.check_logged(&self.columns))?;
         let mut lacking = self.members().filter(|table| table.lack(&self.columns).is_some());
@@ -136,7 +137,15 @@ impl FollowedTable {
                 }
             }
         }
-        refuse(cause, format!("run {}", statements.join("; ")))
+        let all = statements.join("; ");
+        if statements.iter().all(|statement| statement.starts_with("ALTER TABLE")) {
+            return refuse(cause, format!("run {all}"));
+        }
+        // Updates would fail if a table were changed although its publication refuses the user.
+        refuse(
+            cause,
+            format!("the publication's owner or a superuser must run BEGIN; {all}; COMMIT"),
+        )
     }
 
     /// Says why a future partition would refuse updates, if it would.

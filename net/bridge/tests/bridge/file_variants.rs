@@ -130,7 +130,8 @@ fn assert_remedy(file: (&str, &[u8]), settings: &str, message: &str, remedy: &st
     let (log, (setting, _)) = (bridge.process.log(), remedy.split_once(' ').unwrap());
     assert!(log.contains(&format!("{name}:{message}")) && log.contains(setting), "{log}");
     // Other quoting changes the rows before the checkpoint too.
-    let arguments = if setting == "quotes" { &["run", "--restart"][..] } else { &["run"] };
+    let restarts = setting == "quotes" || log.contains("--restart");
+    let arguments = if restarts { &["run", "--restart"][..] } else { &["run"] };
     Bridge::start_with(&folder, &config(name, &format!("{settings}, {remedy}")), arguments)
         .succeeds();
     assert_eq!(output(&folder), [row]);
@@ -148,6 +149,9 @@ fn ambiguous_rows_name_the_setting_that_resolves_them() {
     table(b"id,name\n ,Bob\n,\n", "2: `id` is empty", "allow_empty_fields = true", ["u:", "Bob"]);
     table(b"id:name\n1:a\n", "1: no column `id`", "delimiter = ':'", ["u:1", "a"]);
     table(b"a,b\nid,name\n1,a\n", "2: this line has the", "header_line = 2", ["u:1", "a"]);
+    let titled = b"Report;ID;name\n\nid;name;city\n1;a;b\n";
+    table(titled, "3: this line looks like a header", "header_line = 3", ["u:1", "a"]);
+    table(b"id,name\n1,CAF\xc9\xae\xfc\n\x1a", "2: text is not", latin, ["u:1", "CAFÉ®ü"]);
     table(b"id,name,\n1,a,b\n", "2: column 3 has text", "ignore_columns = ['']", ["u:1", "a"]);
     let escaped = b"id,name\n1,\"\\\"a\\\" \\\\ \\d\"\n";
     table(escaped, "2: text follows a closing", "quotes = 'backslash'", ["u:1", "\"a\" \\ \\d"]);
@@ -245,6 +249,23 @@ fn doubtful_input_is_imported_with_a_warning() {
         assert!(log.contains(text), "{text} is not in {log}");
     }
     assert_eq!(output(&folder), [["a", " é "], ["Total", "1"], ["b", "é"]]);
+}
+
+#[test]
+fn valid_text_that_means_something_else_is_noticed() {
+    let folder = Folder::new();
+    let import = |text: &[u8], settings: &str| {
+        folder.write("a.csv", text);
+        Bridge::start_with(&folder, &config("a.csv", settings), &["run", "--restart"])
+    };
+    import(b"id;name\n1;Ada\n;\nOrders;\nid;total\n1;99\n", BY_ID).fails_with("a.csv:5: this line");
+    for text in ["id,name\n1,\"Ada\n2,Bob\n3,Cy 5\"\n", "id,a,b\r\n1,x,\"\r\n2,y,\"\r\n"] {
+        assert!(import(text.as_bytes(), BY_ID).succeeds().contains("a.csv:2: the lines up to"));
+    }
+    let plain = import(b"id,name\n1,\"two\nlines\"\n7,id\n", BY_ID).succeeds();
+    assert!(!plain.contains("WARN"), "{plain}");
+    import(b"id,name\n5,CAF\xc9\xae\n", &format!("{NAME_BY_ID}, encoding = 'latin1'")).succeeds();
+    assert_eq!(output(&folder), [["u:5", "CAFÉ®"]]);
 }
 
 #[test]

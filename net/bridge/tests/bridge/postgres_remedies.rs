@@ -229,7 +229,13 @@ fn stored_columns(shop: &Shop) {
              twice int GENERATED ALWAYS AS (id * 2) STORED);
          INSERT INTO t VALUES (9, 1); CREATE PUBLICATION others FOR TABLE t",
     );
-    shop.obey(BY_OWNER, "are not logged");
+    // psql continues after the statement that this user may not run.
+    shop.database.query("ALTER PUBLICATION others OWNER TO postgres");
+    let refusal = shop.refusal(BY_OWNER, "are not logged");
+    let remedy = refusal.rsplit_once("run ").unwrap().1;
+    shop.database.query(&format!("\\set ON_ERROR_STOP 0\nSET ROLE app; {remedy}"));
+    shop.database.query("UPDATE t SET owner = 1");
+    shop.database.query(remedy);
     let _bridge = shop.follow(BY_OWNER).running();
     shop.expect("UPDATE t SET owner = 2", "- - old");
 }
