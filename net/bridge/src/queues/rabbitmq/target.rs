@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
+use futures_util::{Stream, StreamExt};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{BasicProperties, Confirmation, ExchangeKind, PublisherConfirm};
+use lapin::{BasicProperties, Confirmation, ErrorKind, Event, ExchangeKind, PublisherConfirm};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use super::queue::QueueOpener;
-use super::{Broker, classify, short_string};
+use super::{Broker, PRECONDITION_FAILED, classify, kind_of, short_string};
 use crate::change::{Change, Rejection};
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target, WriteOutcome};
@@ -109,6 +110,7 @@ async fn check_write_access(
     exchange: ShortString,
     routing_key: Option<ShortString>,
 ) -> Result<()> {
+    let events = broker.connection.events_listener();
     let attempt = async {
         let channel = broker.connection.create_channel().await?;
         channel.tx_select().await?;
@@ -117,10 +119,30 @@ async fn check_write_access(
         channel.basic_publish(exchange, key, options, &[], properties).await?;
         channel.tx_rollback().await
     };
-    match attempt.await {
+    let result = match attempt.await {
+        // The refusal has closed the channel before the rollback, so only an event has its reason.
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidChannelState(..)) => {
+            Err(next_refusal(events).await.unwrap_or(error))
+        }
+        result => result,
+    };
+    match result {
         // Rights on topics depend on the keys of the changes, which are not known yet.
         Err(error) if routing_key.is_none() && error.to_string().contains("to topic") => Ok(()),
         result => result.map_err(classify),
+    }
+}
+
+/// Skips the failed precondition by which the type of the queue was found.
+async fn next_refusal(events: impl Stream<Item = Event>) -> Option<lapin::Error> {
+    let mut events = std::pin::pin!(events);
+    loop {
+        match events.next().await? {
+            Event::Error(error) if kind_of(&error) != Some(&PRECONDITION_FAILED) => {
+                return Some(error);
+            }
+            _ => {}
+        }
     }
 }
 
