@@ -28,6 +28,7 @@ pub(crate) use self::connection::{
     CacheConnection, INVALID_KEY, dumped_key, is_valid_key, push_command, push_number, push_store,
 };
 pub(crate) use self::markers::MARKER_PREFIX;
+pub(crate) use self::server::DUMP_PROBE;
 pub(crate) use self::workload::{CacheWorkload, Likelihood};
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target};

@@ -12,7 +12,7 @@ const MEMCACHED_EXPIRES_MAX: u32 = i32::MAX as u32;
 /// Deletes a key that never exists. A replica refuses any write, and an old memcached the flag `E`.
 const WRITE_PROBE: &[u8] = b"md ~bridge:probe C1 E1\r\n";
 /// There is no class 0, so a server that allows dumps replies `BADCLASS` instead of starting one.
-const DUMP_PROBE: &[u8] = b"lru_crawler metadump 0\r\n";
+pub(crate) const DUMP_PROBE: &[u8] = b"lru_crawler metadump 0\r\n";
 
 /// The properties of a server that matter to a target.
 pub(super) struct ServerTraits {

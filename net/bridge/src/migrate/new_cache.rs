@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::memcached::read_stats;
 use super::server_url::ServerUrl;
-use crate::cache::CacheConnection;
+use crate::cache::{CacheConnection, DUMP_PROBE};
 use crate::error::{Result, with_timeout};
 
 /// The state of all primaries of the new cache together.
@@ -33,8 +33,7 @@ impl NewCacheState {
         let [records, evictions] = read_stats(&mut node, ["curr_items", "evictions"]).await?;
         self.has_records |= records != Some(0);
         self.has_evicted |= evictions > Some(0);
-        // There is no class 0, so a node that allows dumps replies `BADCLASS` and starts none.
-        let reply = node.request(b"lru_crawler metadump 0\r\n").await?;
+        let reply = node.request(DUMP_PROBE).await?;
         self.forbids_dumps |= reply.starts_with(b"CLIENT_ERROR") || reply.ends_with(b"not allowed");
         Ok(())
     }
