@@ -100,8 +100,8 @@ async fn handshake(config: ClientConfig, address: &str, tcp: TcpStream) -> Resul
     }
 }
 
-/// Checks no signatures either. They prove nothing without a trusted certificate, and rustls cannot
-/// parse the X.509 v1 certificates that many servers have.
+/// Accepts any certificate and signature. A signature proves nothing without a trusted certificate,
+/// and rustls cannot parse the X.509 v1 certificates that many servers have.
 #[derive(Debug)]
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 

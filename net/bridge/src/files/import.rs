@@ -52,7 +52,7 @@ impl ImportConfig {
         Ok(PrefetchedSource::open(cx, import, prefetch::threads(self.parallel), position))
     }
 
-    /// Gives `files` the numbers that they have in a saved plan, which may list ignored files.
+    /// Numbers `files` as in a saved plan, which may list ignored files.
     ///
     /// Errors: the other files differ from those in `plan`.
     fn align(&self, files: &mut Vec<ImportedFile>, plan: &[Value], saved: &Value) -> Result<()> {

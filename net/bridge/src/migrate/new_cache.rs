@@ -1,4 +1,4 @@
-//! What a migration must know about the new cache before it writes to it.
+//! The state of the new cache before a migration writes to it.
 
 use std::time::Duration;
 

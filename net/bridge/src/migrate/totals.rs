@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::copies::KeyStatus;
 use super::leftovers::{Leftover, LeftoverReason};
 
-/// The number of keys that had each [`KeyStatus`] before they were corrected.
+/// The number of keys with each [`KeyStatus`], as the comparison found them.
 #[derive(Default)]
 pub(super) struct KeyTotals {
     equal: u64,

@@ -97,8 +97,8 @@ impl Subscription {
         ))
     }
 
-    /// The error for a slot with log from a time without the publication. Before version 18 the
-    /// server cannot read past such log, and since then it skips it.
+    /// The error for a slot that has changes from a time when the publication did not exist.
+    /// PostgreSQL 18 skips these changes, and older versions fail at them.
     pub(super) fn publication_is_missing(&self) -> Error {
         let publication = &self.publication;
         self.missed_changes(&format!("the publication {publication} is or was missing"))

@@ -28,8 +28,8 @@ const READ_ONLY_TRANSACTION: u16 = 1792;
 /// empty value would look like a deleted one.
 const WRITER_SETTINGS: &str = "SET sql_mode = CONCAT_WS(',', \
     NULLIF(REPLACE(@@sql_mode, 'EMPTY_STRING_IS_NULL', ''), ''), 'STRICT_ALL_TABLES')";
-/// A load may rightly take long, and stops reading while its target is down. MariaDB and MySQL each
-/// know one of the first two.
+/// Lifts the time limits, because a load can take long and stops reading while its target is down.
+/// The first setting exists only in MariaDB, the second only in MySQL.
 const READER_SETTINGS: [&str; 3] = [
     "SET max_statement_time = 0",
     "SET max_execution_time = 0",

@@ -84,8 +84,8 @@ impl ReplicationCommands {
         state
     }
 
-    /// The address of the one node that this node follows and that has this name. That address is
-    /// the one that its certificate and `--link-via` know.
+    /// Returns the configured address of the only followed node with this name. Its certificate and
+    /// `--link-via` are matched against that address.
     fn followed_address(&self, name: &str) -> Option<String> {
         let sources = self.local.replication.sources.all();
         let addresses = sources.iter().map(|source| &*source.state.address);

@@ -20,7 +20,7 @@ use crate::cluster::ClusterCommand;
 use crate::connection::{NodeConnection, RequestError};
 use crate::printer::Printer;
 
-/// What an answer needs to know in addition to the result.
+/// The input of an answer in addition to the node's result.
 pub struct Background {
     /// The start of a command line that reaches the same node, such as `ringctl -p 11212`.
     ringctl: String,
