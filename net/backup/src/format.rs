@@ -75,6 +75,12 @@ impl BackupHeader {
         out
     }
 
+    /// How many bytes [`BackupHeader::decode`] needs, as far as the `start` of a file shows that.
+    pub(crate) fn bytes_needed(start: &[u8]) -> usize {
+        let shards = if start.len() < HEADER_FIXED_BYTES { 0 } else { u16_at(start, 52) };
+        HEADER_FIXED_BYTES + usize::from(shards.min(SHARDS_MAX)) * 8 + CRC_BYTES
+    }
+
     /// Decodes the header at the start of `file`. Also returns its size in bytes.
     pub fn decode(file: &[u8]) -> Result<(Self, usize), FileFault> {
         if !file.starts_with(&MAGIC) {
@@ -285,6 +291,11 @@ pub struct Closing {
 }
 
 impl Closing {
+    /// Size of the payload in a file from a node with `shards` shards.
+    pub(crate) fn bytes(shards: usize) -> usize {
+        CLOSING_FIXED_BYTES + shards * 8
+    }
+
     /// Encodes the payload of the closing block.
     pub fn encode(&self) -> Vec<u8> {
         let BackupTotals { records, bytes, digest } = self.totals;
@@ -295,8 +306,7 @@ impl Closing {
 
     /// Decodes the payload of a closing block. Returns `None` if its size does not match `shards`.
     pub fn decode(payload: &[u8], shards: usize) -> Option<Self> {
-        let payload =
-            Some(payload).filter(|payload| payload.len() == CLOSING_FIXED_BYTES + shards * 8)?;
+        let payload = Some(payload).filter(|payload| payload.len() == Self::bytes(shards))?;
         let totals = BackupTotals {
             records: u64_at(payload, 0),
             bytes: u64_at(payload, 8),

@@ -1,4 +1,4 @@
-//! The format of backup files, for the node and for programs that read them. No I/O.
+//! Reads and writes backup files, for the node and for other programs. It opens no files.
 //!
 //! ```text
 //! HEADER | BLOCK 0 | BLOCK 1 | ... | CLOSING BLOCK
@@ -23,11 +23,18 @@
 
 #![forbid(unsafe_code)]
 
+mod blocks;
 pub mod format;
+mod reader;
+pub mod survey;
+mod writer;
 
 use std::io;
 
+pub use blocks::BlockSummary;
+pub use reader::{BackupDecoder, BackupReader, records};
 use ringcache_engine::RecordError;
+pub use writer::{BackupSummary, BackupWriter};
 
 /// Why a backup file cannot be written, read or restored.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +55,14 @@ pub enum FileFault {
         offset: u64,
         /// The kind of damage.
         damage: Damage,
+    },
+    /// A block is larger than the reader's limit.
+    #[error("the block at byte {offset} has {bytes} bytes, which is more than the limit")]
+    LargeBlock {
+        /// Offset of the block in the file.
+        offset: u64,
+        /// Size of its payload.
+        bytes: u32,
     },
     /// The file is an incremental backup, and the one that it continues was not restored before it.
     #[error("an incremental backup: restore backup {base:016x} before it")]

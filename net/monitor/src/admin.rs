@@ -1,5 +1,6 @@
 //! The protocol between `ringctl` and a node: JSON, one value per line.
 
+mod part;
 mod results;
 
 use std::path::PathBuf;
@@ -9,6 +10,9 @@ use serde_json::Value;
 
 use crate::memory::MemoryQuery;
 use crate::overview::ChartQuery;
+pub use part::{
+    BackupLayout, DATA_BYTES_MAX, PartOrigin, PartOutcome, PartOwner, PartSummary, Piece,
+};
 pub use results::{
     HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
@@ -57,6 +61,18 @@ pub enum AdminRequest {
         /// An earlier backup: only changes made after it are written.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         since: Option<PathBuf>,
+        /// Compresses with LZ4 where that saves space.
+        #[serde(default)]
+        compress: bool,
+    },
+    /// Returns a [`BackupLayout`].
+    BackupLayout {},
+    /// Sends a backup file as [`AdminReply::Data`], and returns a [`PartOutcome`].
+    BackupPart {
+        /// First and last slot of each range, in order.
+        slots: Vec<(u16, u16)>,
+        /// The share of these slots' keys.
+        piece: Piece,
         /// Compresses with LZ4 where that saves space.
         #[serde(default)]
         compress: bool,
@@ -222,6 +238,11 @@ pub enum AdminReply {
     Keys {
         /// The next keys, if any were found.
         keys: Vec<ListedKey>,
+    },
+    /// Announces bytes of a backup file, which follow this line directly.
+    Data {
+        /// At most [`DATA_BYTES_MAX`]; 0 only shows that the node is alive.
+        bytes: u32,
     },
     /// The last line of a successful command.
     Done {

@@ -84,12 +84,8 @@ pub const BACKUP_STEP_BYTES: usize = 64 * 1024;
 pub const BACKUP_EXTENT_BYTES: usize = 1 << 20;
 /// Bytes of a backup that may be in the page cache before they are synced.
 pub const BACKUP_UNSYNCED_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of blocks that are stored uncompressed after blocks that did not compress well.
-pub const BACKUP_CODEC_SKIPS_MAX: u32 = 63;
 /// Threads that check a backup.
 pub const BACKUP_CHECK_THREADS_MAX: usize = 4;
-/// Damaged regions that `--salvage` logs individually; it counts all of them.
-pub const BACKUP_LOSSES_SHOWN_MAX: usize = 16;
 /// Files of one restore: a full backup and its incremental ones.
 pub const RESTORE_FILES_MAX: usize = 1024;
 /// Bytes of records that a serving worker installs in one step.

@@ -12,11 +12,10 @@ use ringcache_engine::{
     Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Shard, Slot, SlotCursor,
     Store, Version, Write,
 };
+use ringcache_node::backup::BackupWriter;
 use ringcache_node::backup::file::CheckMode;
 use ringcache_node::backup::format::{BackupFileKind, BackupHeader, BlockHead, HEAD_BYTES};
 use ringcache_node::backup::restore::{check_all, into_shards};
-use ringcache_node::backup::writer::BackupWriter;
-use ringcache_uring::driver::IoInterface;
 use ringcache_worker::clock::Clock;
 
 /// Earlier than any real clock, because versions from the future are refused.
@@ -76,9 +75,7 @@ fn backup(compresses: bool) -> Vec<u8> {
         last,
         since: vec![Version::ZERO; 2],
     };
-    let path = fresh_path();
-    let mut writer =
-        BackupWriter::create(&path, header, compresses, IoInterface::Epoll).expect("writable");
+    let mut writer = BackupWriter::new(Vec::new(), &header, compresses).expect("writable");
     for (number, shard) in (0..).zip(&node.shards) {
         let mut cursor = SlotCursor::new(Slot(0), last);
         while !cursor.is_done() {
@@ -95,10 +92,7 @@ fn backup(compresses: bool) -> Vec<u8> {
             }
         }
     }
-    writer.close(vec![Version::ZERO; 2], NOW.unix_millis).expect("writable");
-    let bytes = fs::read(&path).expect("the file is complete");
-    fs::remove_file(&path).expect("the file exists");
-    bytes
+    writer.close(vec![Version::ZERO; 2], NOW.unix_millis).expect("writable").1
 }
 
 fn value(key: u8) -> Vec<u8> {

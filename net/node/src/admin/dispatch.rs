@@ -74,6 +74,9 @@ pub(super) fn execute(
         AdminRequest::Backup { path, slots, since, compress } => {
             backup::take(&context.backup_source(), sink, path, slots, since, compress)
         }
+        AdminRequest::BackupLayout {} | AdminRequest::BackupPart { .. } => {
+            Err(AdminError("this node cannot send a backup".to_owned()))
+        }
         AdminRequest::Restore { paths, salvage } => {
             backup::restore(&context.tasks, sink, &paths, salvage)
         }

@@ -11,13 +11,13 @@ pub mod caveats;
 mod direct;
 pub mod file;
 mod output;
+mod replace;
 pub mod restore;
 pub mod take;
-pub mod writer;
 
 use std::path::{Path, PathBuf};
 
-pub use ringcache_backup::{Damage, FileFault, format};
+pub use ringcache_backup::{BackupSummary, BackupWriter, Damage, FileFault, format};
 use ringcache_worker::tasks::Stopped;
 
 /// How far a backup or a restore has progressed.

@@ -1,7 +1,7 @@
 //! Gets the bytes of a backup to the disk: with direct I/O where that works, and otherwise through
 //! the page cache.
 
-use std::io;
+use std::io::{self, Write};
 use std::mem;
 use std::os::unix::fs::FileExt;
 
@@ -38,20 +38,6 @@ impl BackupOutput {
     /// The length of the file, including what is not written yet.
     pub fn bytes(&self) -> u64 {
         self.filling.offset + self.filling.bytes.len() as u64
-    }
-
-    /// Appends to the file. An error can be that of earlier bytes.
-    pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let room = BACKUP_EXTENT_BYTES - self.filling.bytes.len();
-            let (fitting, rest) = bytes.split_at(bytes.len().min(room));
-            self.filling.bytes.extend_from_slice(fitting);
-            if fitting.len() == room {
-                self.pass_on()?;
-            }
-            bytes = rest;
-        }
-        Ok(())
     }
 
     /// Writes the rest, syncs the file and renames it to its final path.
@@ -107,6 +93,24 @@ impl BackupOutput {
     }
 }
 
+impl Write for BackupOutput {
+    /// An error can be that of earlier bytes.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let room = BACKUP_EXTENT_BYTES - self.filling.bytes.len();
+        let fitting = &bytes[..bytes.len().min(room)];
+        self.filling.bytes.extend_from_slice(fitting);
+        if fitting.len() == room {
+            self.pass_on()?;
+        }
+        Ok(fitting.len())
+    }
+
+    /// Direct I/O needs whole extents, so only [`BackupOutput::commit`] writes the rest.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -126,7 +130,9 @@ mod tests {
                 for length in [0, 5, BACKUP_EXTENT_BYTES, pattern.len()] {
                     let file = Replacement::create(&path, ".new", 0o600).unwrap();
                     let mut output = BackupOutput::new(file, interface);
-                    pattern[..length].chunks(70_001).for_each(|part| output.write(part).unwrap());
+                    pattern[..length]
+                        .chunks(70_001)
+                        .for_each(|part| output.write_all(part).unwrap());
                     assert_eq!(output.bytes(), length as u64);
                     output.commit().unwrap();
                     assert!(fs::read(&path).unwrap() == pattern[..length], "{path:?}, {length}");

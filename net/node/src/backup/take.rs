@@ -26,8 +26,8 @@ use serde_json::{Value, json};
 
 use super::file::{Backup, CheckMode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
-use super::writer::BackupWriter;
-use super::{BackupError, BackupProgress, FileFault};
+use super::output::BackupOutput;
+use super::{BackupError, BackupProgress, BackupSummary, BackupWriter, FileFault, replace};
 use crate::limits::BACKUP_STEP_BYTES;
 
 /// The parts of a node that a backup needs.
@@ -85,9 +85,9 @@ pub fn take(
     let permit = source.backups.begin().ok_or(BackupError::Busy)?;
     let plan = Plan::make(request, source)?;
     let at = BackupError::at(&request.path);
-    let writer =
-        BackupWriter::create(&request.path, plan.header.clone(), request.compresses, source.io)
-            .map_err(&at)?;
+    let output = replace::create(&request.path, plan.header.identity, source.io).map_err(&at)?;
+    let writer = BackupWriter::new(output, &plan.header, request.compresses)
+        .map_err(|error| at(error.into()))?;
     let mut backup = RunningBackup {
         tasks,
         on_progress,
@@ -100,7 +100,8 @@ pub fn take(
         positions.push(backup.walk(shard, plan.walk_of(shard))?);
     }
     let now = source.clock.now().unix_millis;
-    let written = backup.writer.close(positions.clone(), now).map_err(&at)?;
+    let (written, output) = backup.writer.close(positions.clone(), now).map_err(&at)?;
+    output.commit().map_err(|error| at(error.into()))?;
     if plan.header.kind != BackupFileKind::Slots {
         keep_log_since(source, &positions)?;
     }
@@ -113,7 +114,7 @@ pub fn take(
 fn report(
     request: &BackupRequest,
     header: &BackupHeader,
-    written: super::writer::BackupSummary,
+    written: BackupSummary,
     took: Duration,
 ) -> Value {
     let kind = match header.kind {
@@ -301,7 +302,7 @@ impl WalkStep {
 struct RunningBackup<'a> {
     tasks: &'a TaskSender,
     on_progress: &'a mut dyn FnMut(BackupProgress) -> bool,
-    writer: BackupWriter,
+    writer: BackupWriter<BackupOutput>,
     path: &'a Path,
     total_bytes: u64,
 }

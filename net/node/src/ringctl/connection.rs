@@ -126,6 +126,9 @@ impl NodeConnection {
             match AdminReply::decode(&line)? {
                 AdminReply::Progress(progress) => printer.progress(&progress),
                 AdminReply::Status { status } => printer.status(&status),
+                AdminReply::Data { .. } => {
+                    return Err(io::Error::from(io::ErrorKind::InvalidData).into());
+                }
                 AdminReply::Keys { keys } => printer.keys(&keys).map_err(RequestError::Output)?,
                 AdminReply::Done { result } => return Ok(result),
                 AdminReply::Failed { reason } => return Err(RequestError::Failed(reason)),
