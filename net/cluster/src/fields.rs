@@ -10,6 +10,16 @@
 //! | 20 | heartbeats | one byte with the bits of [`Condition`] |
 //! | 21 | heartbeats | the ids of the nodes that do not answer the sender |
 //! | 22 | settings | empty: an operator has ordered a repair |
+//! | 23 | heartbeats | one byte with the flags of [`RestartReport`] |
+//! | 24 | heartbeats, members | the id of the process whose records the node claims |
+//! | 25 | heartbeats | the term of the settings in which the cluster is to stop |
+//! | 26 | members | one byte: [`StopMark`] |
+//! | 27 | members | empty: the claim was accepted |
+//! | 28 | settings | `restart-wait`, in seconds |
+
+mod restarts;
+
+pub(crate) use restarts::{RestartReport, StopMark};
 
 use crate::format::OptionalFields;
 use crate::ids::{Address, MachineId, NodeId, VoterId};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::format::OptionalFields;
 use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
-use crate::topology::{HandoverToken, Placement, Settings, Topology};
+use crate::topology::{HandoverToken, Member, Placement, Settings, Topology};
 
 /// A node's message to the voters, and less often to all others. It renews the node's lease and
 /// contains its report.
@@ -43,6 +43,16 @@ pub struct Heartbeat {
     pub silence: Silence,
     /// The sender's profile, its condition and its broken links. Format 2 omits them.
     pub fields: OptionalFields,
+}
+
+impl Topology {
+    /// The member whose place the sender of a heartbeat may take. A claim is void once its sender
+    /// is a member, or its former process has no role.
+    pub(crate) fn claimed_by(&self, heartbeat: &Heartbeat) -> Option<&Member> {
+        let former = self.node(heartbeat.fields.claimed()?)?;
+        let is_open = self.node(heartbeat.node).is_none() && self.group_of(former.id).is_some();
+        (is_open && !heartbeat.is_witness).then_some(former)
+    }
 }
 
 /// The answer to a heartbeat.
@@ -149,6 +159,9 @@ pub enum Intent {
     Restart,
     /// It no longer serves and exits now.
     Exit,
+    /// Like [`Restart`](Self::Restart), but it returns with its records (SIGUSR1), so its group
+    /// waits for `restart-wait`. Heartbeats carry it as `Restart` and an optional field.
+    Suspend,
 }
 
 /// A primary's request to change the in-sync set of its group.

@@ -24,6 +24,7 @@
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
 //! contacts standing               the addresses that answer it, and whether it may vote
+//! restart                         its claim on the role whose records it has saved
 //! plan command                    changes of the topology: by the leader, by an operator
 //! node                            the state machine that combines all of the above
 //! duties                          in-sync sets and moves: what the topology asks of the records
@@ -52,6 +53,7 @@ mod ownership;
 mod plan;
 mod random;
 mod register;
+mod restart;
 pub mod settings;
 mod standing;
 pub mod status;
@@ -74,7 +76,7 @@ pub use heartbeat::{
 pub use ids::{Address, ClusterId, Epoch, GroupId, MachineId, NodeId, Time, VoterId, host};
 pub use node::{
     ClusterMessage, ClusterNode, Effect, Introduction, NodeOptions, RecoveryError, SharedName,
-    WaitReason,
+    StopError, WaitReason,
 };
 pub use observations::Observations;
 pub use ownership::{Assignment, ServedSlots};
@@ -83,6 +85,7 @@ pub use register::{
     AcceptedProposal, Ballot, Proposer, ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome,
     Voter, VoterState, VoterWrite,
 };
+pub use restart::{Claim, DropReason, NoClaim};
 pub use store::{Revision, StoreContent, StoreReply, StoreRequest};
 pub use topology::{
     Balancing, ControlPlane, Group, Handover, HandoverToken, Member, MoveReason, Placement,

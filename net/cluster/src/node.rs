@@ -11,6 +11,7 @@ mod leading;
 mod messages;
 mod options;
 mod recovering;
+mod restarts;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use leading::Succession;
 pub use messages::{ClusterMessage, Effect};
 pub use options::NodeOptions;
 pub use recovering::RecoveryError;
+pub use restarts::StopError;
 
 use crate::contacts::Contacts;
 use crate::format::OptionalFields;
@@ -32,6 +34,7 @@ use crate::observations::Observations;
 use crate::ownership::{Ownership, ServedSlots};
 use crate::random::Random;
 use crate::register::VoterState;
+use crate::restart::{Claim, Restart};
 use crate::standing::Standing;
 use crate::timing;
 use crate::topology::{HandoverToken, SlotRange, Topology, WithoutMajority};
@@ -59,6 +62,7 @@ pub struct ClusterNode {
     observations: Observations,
     contacts: Contacts,
     standing: Standing,
+    restart: Restart,
     profile_fields: OptionalFields,
     is_blocked: bool,
     succession: Succession,
@@ -85,6 +89,22 @@ impl ClusterNode {
     /// resumes its part in the cluster. Without it, the node gets a new id as a voter, so it cannot
     /// vote in place of one that has lost its disk.
     pub fn new(options: NodeOptions, saved: Option<VoterState>, now: Time) -> Self {
+        Self::start(options, saved, Restart::default(), now)
+    }
+
+    /// A node that has just started and has found saved records. Load them, and then call
+    /// [`records_loaded`](Self::records_loaded). It is no member and has no role until it gets
+    /// [`Effect::KeepRecords`] or [`Effect::DropRecords`].
+    pub fn resuming(
+        options: NodeOptions,
+        saved: Option<VoterState>,
+        claim: Claim,
+        now: Time,
+    ) -> Self {
+        Self::start(options, saved, Restart::claiming(claim), now)
+    }
+
+    fn start(options: NodeOptions, saved: Option<VoterState>, restart: Restart, now: Time) -> Self {
         let mut random = Random::new(options.seed);
         let committed = saved.as_ref().and_then(|state| state.committed.clone());
         let id = VoterId(random.next());
@@ -97,6 +117,7 @@ impl ClusterNode {
             profile_fields: options.fields(backend.voter()),
             contacts: Contacts::default(),
             standing: Standing::default(),
+            restart,
             is_blocked: false,
             next_probe: now,
             unannounced: None,
@@ -418,9 +439,14 @@ impl ClusterNode {
         self.ownership.apply(topology.clone());
         // Before the role changes, so that the first write already waits for the right replicas.
         self.effects.extend([Effect::Applied(topology.clone()), Effect::Publish]);
-        let role = self.ownership.reassign();
-        self.effects.extend(role.map(|(number, role)| Effect::SetRole(number, role)));
+        self.follow_restart_orders(topology);
+        self.reassign();
         self.needs_plan = true;
         self.expedite_heartbeat(true, now);
+    }
+
+    fn reassign(&mut self) {
+        let role = self.restart.may_take_role().then(|| self.ownership.reassign()).flatten();
+        self.effects.extend(role.map(|(number, role)| Effect::SetRole(number, role)));
     }
 }

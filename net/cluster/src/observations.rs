@@ -264,6 +264,12 @@ impl Observations {
         recent.filter_map(|heard| heard.heartbeat.as_ref())
     }
 
+    /// The newest heartbeat of each member, and of each other node that was heard in the last
+    /// [`timing::GIVE_UP_AFTER`].
+    pub(crate) fn all_heartbeats(&self) -> impl Iterator<Item = &Heartbeat> {
+        self.nodes.values().filter_map(|heard| heard.heartbeat.as_ref())
+    }
+
     /// When the newest heartbeat of a node arrived, unless the node is deaf.
     pub(crate) fn live_at(&self, node: NodeId) -> Option<Time> {
         let heard = self.nodes.get(&node)?;

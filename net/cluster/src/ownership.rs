@@ -54,6 +54,8 @@ pub(crate) struct Ownership {
     assignment_number: u64,
     /// Number of the newest assignment that the node has carried out.
     assumed: u64,
+    /// The node is about to save its records, and never serves again.
+    is_stopped: bool,
 }
 
 impl Ownership {
@@ -68,6 +70,7 @@ impl Ownership {
             assignment: None,
             assignment_number: 0,
             assumed: 0,
+            is_stopped: false,
         }
     }
 
@@ -118,12 +121,19 @@ impl Ownership {
     /// or paused. A new primary serves none until its promotion is complete.
     pub(crate) fn served(&self) -> ServedSlots {
         let led = self.topology.as_ref().zip(self.group()).filter(|_| self.is_acting_primary());
-        let Some((topology, group)) = led else { return ServedSlots::default() };
+        let Some((topology, group)) = led.filter(|_| !self.is_stopped) else {
+            return ServedSlots::default();
+        };
         let mut served: Vec<_> = topology.slots.of_group(group.id).collect();
         for stopped in [self.fenced(), self.paused].into_iter().flatten() {
             served = served.into_iter().flat_map(|range| range.without(stopped)).collect();
         }
         ServedSlots(served)
+    }
+
+    /// Stops serving for good. Returns `false` if the node had stopped before.
+    pub(crate) fn stop(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_stopped, true)
     }
 
     pub(crate) fn pause(&mut self, slots: Option<SlotRange>) {
@@ -171,7 +181,8 @@ impl Ownership {
             .filter(|group| group.in_sync != replicas && replicas.is_subset(&group.replicas));
         let request =
             group.map(|group| InSyncRequest { group: group.id, term: group.term, replicas });
-        if self.request.is_some() || request.is_none() {
+        // Without further writes, a replica that exits first stays in sync.
+        if self.is_stopped || self.request.is_some() || request.is_none() {
             return false;
         }
         self.request = request;

@@ -12,6 +12,7 @@ mod groups;
 mod handovers;
 mod load;
 mod members;
+mod restarts;
 mod shares;
 mod spreading;
 mod view;
@@ -33,7 +34,7 @@ use crate::topology::{Member, Topology, Transfer};
 type Rule = fn(&View<'_>, &mut Topology) -> bool;
 
 /// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [Rule; 21] = [
+const RULES: [Rule; 24] = [
     failures::mark_down,
     failures::mark_up,
     failures::promote,
@@ -41,6 +42,9 @@ const RULES: [Rule; 21] = [
     handovers::commit,
     handovers::cancel,
     change_settings,
+    restarts::mark_suspended,
+    restarts::stop,
+    restarts::resume,
     failures::give_up,
     voters::follow,
     voters::change,
@@ -57,6 +61,29 @@ const RULES: [Rule; 21] = [
     load::pin_hot_slots,
 ];
 
+/// The rules from `cluster stop` until the primaries have returned. The voters stay, so that the
+/// cluster can start with any majority of them, and no records move.
+const RULES_WHILE_STOPPED: [Rule; 18] = [
+    failures::mark_down,
+    failures::mark_up,
+    failures::promote,
+    groups::change_in_sync,
+    handovers::commit,
+    handovers::cancel,
+    change_settings,
+    restarts::mark_suspended,
+    restarts::stop,
+    restarts::resume,
+    failures::give_up,
+    voters::follow,
+    members::add,
+    members::update,
+    groups::remove_replicas,
+    groups::add_replica,
+    members::remove,
+    handovers::begin_for_free_slots,
+];
+
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
 pub fn plan(
     topology: &Topology,
@@ -67,7 +94,8 @@ pub fn plan(
     let view =
         View { topology, observations, silence: observations.agreed_silence(topology, now), now };
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
-    let has_changed = RULES.iter().any(|rule| rule(&view, &mut next));
+    let rules: &[Rule] = if restarts::is_stopped(&view) { &RULES_WHILE_STOPPED } else { &RULES };
+    let has_changed = rules.iter().any(|rule| rule(&view, &mut next));
     if !has_changed && topology.leader == leader {
         return None;
     }

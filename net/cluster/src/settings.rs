@@ -6,11 +6,22 @@ use serde_json::{Value, json};
 use crate::topology::limits::NODES_MAX;
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
-/// The settings that operators can change, by the names of their flags.
-pub const NAMES: [&str; 6] =
-    ["replicas", "replication-mode", "min-replicas", "without-majority", "balance", "move-rate"];
+/// The settings that operators can change.
+pub const NAMES: [&str; 7] = [
+    "replicas",
+    "replication-mode",
+    "min-replicas",
+    "without-majority",
+    "balance",
+    "move-rate",
+    "restart-wait",
+];
+/// The settings that also have a flag, with which a cluster is formed.
+pub const FLAG_NAMES: &[&str] = NAMES.split_at(6).0;
 /// Highest limit for moves, in megabytes per second.
 const MOVE_RATE_MAX: u64 = 100_000;
+/// Longest `restart-wait`, in seconds.
+const RESTART_WAIT_MAX: u64 = 86_400;
 
 /// Changes one setting.
 ///
@@ -46,12 +57,20 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
             };
             settings.move_rate = rate.ok_or_else(wrong)?;
         }
+        ("restart-wait", _) => settings.fields.set_restart_wait(parse_restart_wait(value)?),
         _ => {
             let names = NAMES.join(", ");
             return Err(format!("a cluster has no setting {name}; its settings are {names}"));
         }
     }
     Ok(())
+}
+
+fn parse_restart_wait(value: &str) -> Result<u64, String> {
+    let seconds = value.strip_suffix('s').unwrap_or(value).parse().ok();
+    seconds
+        .filter(|seconds| *seconds <= RESTART_WAIT_MAX)
+        .ok_or_else(|| format!("restart-wait takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
 }
 
 /// Checks settings that depend on each other.
@@ -81,6 +100,7 @@ pub fn describe(settings: &Settings) -> Value {
             Balancing::Off => "off",
         },
         "move-rate": settings.move_rate,
+        "restart-wait": settings.fields.restart_wait().as_secs(),
     })
 }
 
@@ -93,7 +113,9 @@ mod tests {
     #[test]
     fn settings_are_read_as_they_are_shown() {
         let mut settings = Settings::default();
-        for (name, value) in NAMES.into_iter().zip(["2", "semi-sync", "1", "stop", "off", "100"]) {
+        for (name, value) in
+            NAMES.into_iter().zip(["2", "semi-sync", "1", "stop", "off", "100", "30"])
+        {
             set(&mut settings, name, value).expect("a valid value");
         }
         let shown = describe(&settings);
@@ -110,6 +132,8 @@ mod tests {
             ("replicas", "64"),
             ("replicas", "-1"),
             ("move-rate", "1.5"),
+            ("restart-wait", "86401"),
+            ("restart-wait", "2m"),
             ("balance", "1"),
             ("x", "1"),
         ] {

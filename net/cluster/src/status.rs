@@ -13,7 +13,7 @@ use crate::topology::limits::NODES_MAX;
 use crate::topology::{
     ControlPlane, Group, Handover, Member, MoveReason, SlotRange, Topology, Transfer,
 };
-use crate::verdict::{ClusterVerdict, GroupVerdict, Sight};
+use crate::verdict::{ClusterVerdict, GroupVerdict, RestartStage, Sight};
 
 /// Describes the cluster, or why this node has none yet. `lags` has the replication lag of the
 /// nodes for which it is known, in milliseconds.
@@ -35,6 +35,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         "format": topology.format,
         "node_formats": node.node_formats(now).map(describe_formats),
         "has_majority": verdict.has_majority,
+        "is_stopped": topology.is_stopped(),
         "etcd": match topology.control_plane {
             ControlPlane::Register => None,
             ControlPlane::Store if node.has_lost_topology() => Some("has lost the record"),
@@ -160,6 +161,7 @@ fn describe_member(
         "is_in_sync": is_in_sync,
         "lag_ms": lag.filter(|_| role == "replica" && is_up),
         "is_drained": topology.is_drained(member.id),
+        "restart": RestartStage::of(sight, member.id).map(RestartStage::name),
         "load": (is_up && load.memory_bytes > 0).then(|| json!({
             "requests_per_second": load.rate.requests,
             "bytes_per_second": load.rate.bytes,

@@ -22,6 +22,8 @@ pub const LEASE: Duration = Duration::from_millis(500);
 pub const LEASE_WAIT: Duration = Duration::from_millis(505);
 /// A group without a live replica is given up after this time.
 pub const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
+/// The default of `restart-wait`: the same time for a node that has saved its records.
+pub const RESTART_WAIT: Duration = Duration::from_secs(120);
 /// A leader gives up no group and no voter until it has had a majority for this time.
 pub const RETURN_TIME: Duration = Duration::from_secs(2);
 /// Voters' reports of silent nodes are ignored after this time.

@@ -286,6 +286,12 @@ impl Topology {
         self.node(id).is_some_and(|node| node.is_up)
     }
 
+    /// Whether a member that was stopped with the cluster is still up, or still a primary.
+    pub fn is_stopped(&self) -> bool {
+        let mut stopped = self.nodes.iter().filter(|node| node.fields.is_stopped());
+        stopped.any(|node| node.is_up || self.led_by(node.id).is_some())
+    }
+
     /// Whether the node's roles and slots should move away.
     pub fn is_drained(&self, id: NodeId) -> bool {
         self.placement.drained.contains(&id)

@@ -7,6 +7,7 @@ mod local;
 mod nodes;
 mod placement;
 mod repair;
+mod restarts;
 mod risk;
 mod sight;
 
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 pub use local::LocalVerdict;
 pub use repair::RepairState;
+pub(crate) use restarts::RestartStage;
 pub use risk::{FailureCost, FailureUnit};
 pub(crate) use sight::Sight;
 
@@ -159,7 +161,8 @@ impl ClusterVerdict {
         let sight = Sight::new(node, topology, now);
         let failing = keys::failing(&sight);
         let next_failures = risk::worst_failures(&sight);
-        let mut problems = control::problems(&sight);
+        let mut problems = restarts::problems(&sight);
+        problems.extend(control::problems(&sight));
         problems.extend(nodes::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
         problems.sort_by_key(|it| std::cmp::Reverse((control::stops_changes(it), it.health)));

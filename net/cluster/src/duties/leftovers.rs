@@ -15,6 +15,10 @@ const PRIMARY_CLEARS_WITHIN: Duration = Duration::from_secs(10);
 pub(super) struct Leftovers {
     stored: Vec<SlotRange>,
     was_replica: bool,
+    /// Whether the records that the node has kept across a restart are among `stored`.
+    knows_kept_records: bool,
+    /// The replicas of a resumed primary are restarting too, and are not counted yet.
+    awaits_all_replicas: bool,
 }
 
 impl Leftovers {
@@ -28,6 +32,10 @@ impl Leftovers {
         let topology = node.topology()?;
         let group = topology.group_of(node.id());
         let needed = group.map_or_else(Vec::new, |group| needed(topology, group));
+        if node.has_kept_records() && !std::mem::replace(&mut self.knows_kept_records, true) {
+            // Slots may have left before or during the restart.
+            (self.stored, self.awaits_all_replicas) = (vec![SlotRange::ALL], true);
+        }
         let is_replica = group.is_some_and(|group| group.primary != node.id());
         let owns_none = group.is_none_or(|group| topology.slots.count(Some(group.id)) == 0);
         self.was_replica |= is_replica;
@@ -41,8 +49,11 @@ impl Leftovers {
         let mut surplus = without(&self.stored, &needed);
         // A replica that misses the clearing would need a full copy.
         let follows = |replica| followers.is_within_lag(replica, Duration::MAX);
-        let may_clear =
-            node.is_acting_primary() && node.counted_replicas().into_iter().all(follows);
+        self.awaits_all_replicas = self.awaits_all_replicas && !surplus.is_empty();
+        let awaited = group.filter(|_| self.awaits_all_replicas).map(|group| &group.replicas);
+        let may_clear = node.is_acting_primary()
+            && awaited.into_iter().flatten().copied().all(follows)
+            && node.counted_replicas().into_iter().all(follows);
         let next = if may_clear { surplus.pop() } else { None };
         self.stored = [surplus, needed].concat();
         next

@@ -7,7 +7,7 @@ use super::backend::Backend;
 use super::joining::Joining;
 use super::{ClusterMessage, ClusterNode, Effect};
 use crate::format::OptionalFields;
-use crate::ids::{ClusterId, Time};
+use crate::ids::{ClusterId, NodeId, Time};
 use crate::plan::form;
 use crate::store::{StoreContent, StoreReply};
 use crate::timing;
@@ -64,9 +64,23 @@ impl ClusterNode {
     /// that tries.
     pub(super) fn has_lost_voters(&self, topology: &Topology, now: Time) -> bool {
         let last_contact = self.heard_at().max(self.applied_at);
-        topology.is_up(self.options.node)
-            && now >= last_contact + timing::VOTERS_LOST_AFTER
+        let has_waited = |time| now >= last_contact + time;
+        // Votes end with their processes, so no voter of a stopped cluster returns.
+        let are_stopped = || {
+            topology.voters_term < topology.settings_term
+                && topology.is_stopped()
+                && !self.is_stopped()
+        };
+        (has_waited(timing::VOTERS_LOST_AFTER) && topology.is_up(self.stand_in(topology))
+            || has_waited(timing::LINK_TIMEOUT) && are_stopped())
             && self.informed_nodes(now).next().is_none()
+    }
+
+    /// The member with which this node tests whether there is a leader. A node with an open claim
+    /// uses its former process, because the claim would be void if it became a member itself.
+    fn stand_in(&self, topology: &Topology) -> NodeId {
+        let former = self.restart.open_claim().map(|claim| claim.node);
+        former.filter(|former| topology.node(*former).is_some()).unwrap_or(self.id())
     }
 
     /// A topology in which this node is up, if it has been without a leader for long. If all other
@@ -81,11 +95,12 @@ impl ClusterNode {
         }
         let mut next = Topology { epoch: topology.epoch + 1, ..topology.clone() };
         let is_free = |number: &u16| next.nodes.iter().all(|node| node.number != *number);
-        if next.node(self.id()).is_none() {
+        let id = self.stand_in(topology);
+        if next.node(id).is_none() {
             let number = (0..limits::NODES_MAX as u16).find(is_free)?;
             next.nodes.push(self.joining.introduction().founder.to_member(number));
         }
-        let own = next.nodes.iter_mut().find(|node| node.id == self.options.node)?;
+        let own = next.nodes.iter_mut().find(|node| node.id == id)?;
         (own.is_up, own.term) = (true, next.epoch);
         Some(next)
     }

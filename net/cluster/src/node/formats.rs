@@ -32,7 +32,11 @@ impl ClusterNode {
     }
 
     pub(super) fn check_format(&self, settings: &Settings, now: Time) -> Result<(), FormatTooOld> {
-        let (needed, current) = (settings.format_needed(), self.format());
+        self.require_format(settings.format_needed(), now)
+    }
+
+    pub(super) fn require_format(&self, needed: u16, now: Time) -> Result<(), FormatTooOld> {
+        let current = self.format();
         match needed <= current {
             true => Ok(()),
             false => Err(FormatTooOld { needed, current, nodes: self.node_formats(now) }),

@@ -16,7 +16,10 @@ use crate::topology::Topology;
 impl ClusterNode {
     pub(super) fn send_heartbeat(&mut self, topology: &Arc<Topology>, now: Time) {
         self.heartbeat_number += 1;
-        let (node, has_fields) = (self.options.node, topology.format >= format::WIDE);
+        self.profile_fields.set_restart_report(self.restart.report());
+        // A claim proves that the cluster has risen, even if the voter file has an older topology.
+        let has_fields = topology.format >= format::WIDE || self.restart.open_claim().is_some();
+        let node = self.options.node;
         // In format 2, this is the only way to be marked as down at once.
         let intent = if self.is_blocked && !has_fields { Intent::Exit } else { self.report.intent };
         // A leader without a majority must count as silent, so that another voter takes over.

@@ -23,7 +23,11 @@ impl ClusterNode {
 
     /// Announces that the node is about to exit.
     pub fn announce(&mut self, intent: Intent, now: Time) {
-        let has_changed = std::mem::replace(&mut self.report.intent, intent) != intent;
+        let will_save =
+            intent == Intent::Suspend || intent == Intent::Exit && self.restart.will_save;
+        let intent = if intent == Intent::Suspend { Intent::Restart } else { intent };
+        let has_changed = (self.report.intent, self.restart.will_save) != (intent, will_save);
+        (self.report.intent, self.restart.will_save) = (intent, will_save);
         self.expedite_heartbeat(has_changed, now);
         self.run_pending(now);
     }
@@ -52,9 +56,12 @@ impl ClusterNode {
     }
 
     /// Whether a node that has announced its exit still waits for others to take over its role or
-    /// its vote.
+    /// its vote, or to learn that it is suspended or that the cluster is stopped.
     pub fn is_needed_before_exit(&self, now: Time) -> bool {
         let Some(topology) = self.topology() else { return false };
+        if self.is_stopped() {
+            return self.has_stop_to_announce(topology);
+        }
         let others = || self.observations.live_heartbeats(now).filter(|it| it.node != self.id());
         // A replica that is not in sync yet may be so in a moment.
         let stays = |replica: &NodeId| {
@@ -69,7 +76,9 @@ impl ClusterNode {
         // A leader of the first release takes no votes back.
         let has_heir = others().any(|it| it.voter.is_some() && it.report.intent == Intent::Stay)
             && others().all(|it| it.format >= format::WIDE);
-        has_successor || !is_replaced && has_heir && !self.lacks_majority(now)
+        let needs_change =
+            !is_replaced && has_heir || self.restart.awaits_mark(topology, self.id());
+        has_successor || needs_change && !self.lacks_majority(now)
     }
 
     /// Reports whether a worker has stopped running. Such a node is marked as down.

@@ -8,6 +8,7 @@ use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
 use crate::ids::{Address, ClusterId, NodeId, Time};
 use crate::ownership::Assignment;
 use crate::register::{ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
+use crate::restart::DropReason;
 use crate::store::StoreRequest;
 use crate::topology::{ControlPlane, Topology};
 
@@ -88,6 +89,14 @@ pub enum Effect {
     },
     /// The node at this address has the same voter file. A node that was just started should exit.
     SameDirectory(Address),
+    /// The claim is accepted. The role that follows may differ from the one that was saved.
+    KeepRecords,
+    /// Remove all saved records and their replication state, then call
+    /// [`ClusterNode::records_dropped`]. They may still be loading.
+    DropRecords(DropReason),
+    /// An operator has stopped the cluster, and this node serves nothing any more. Announce
+    /// [`Intent::Suspend`](crate::Intent::Suspend), save the records and exit.
+    Stop,
 }
 
 impl ClusterNode {

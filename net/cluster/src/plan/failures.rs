@@ -1,7 +1,8 @@
 //! Planning rules for nodes that fail and return, and for failover (section 6 of
 //! docs/internals/cluster.md).
 
-use super::{View, set_state};
+use super::{View, restarts, set_state};
+use crate::fields::StopMark;
 use crate::heartbeat::Intent;
 use crate::ids::NodeId;
 use crate::timing;
@@ -38,7 +39,8 @@ pub(super) fn mark_up(view: &View<'_>, next: &mut Topology) -> bool {
 pub(super) fn promote(view: &View<'_>, next: &mut Topology) -> bool {
     let epoch = next.epoch;
     let mut has_changed = false;
-    for group in next.groups.iter_mut().filter(|group| view.can_be_replaced(group.primary)) {
+    let failed = next.groups.iter_mut().filter(|group| view.can_be_replaced(group.primary));
+    for group in failed.filter(|group| !restarts::awaits_primary(view, group)) {
         let candidates =
             group.in_sync.iter().copied().filter(|replica| view.topology.is_up(*replica));
         let position = |replica: &NodeId| view.report(*replica).map(|report| report.position);
@@ -64,23 +66,34 @@ pub(super) fn change_primary(group: &mut Group, successor: NodeId) {
 /// Removes groups that have no replica left to take over. Their slots restart empty in other
 /// groups.
 pub(super) fn give_up(view: &View<'_>, next: &mut Topology) -> bool {
-    // While there was no majority, no node could be marked as up.
-    let could_return = view.observations.time_as_judge(view.now) >= timing::RETURN_TIME;
-    let is_lost = |node: &NodeId| {
-        let has_waited = could_return && view.time_in_state(*node) >= timing::GIVE_UP_AFTER;
-        let member = view.topology.node(*node).filter(|member| !member.is_up);
-        member.is_some_and(|member| has_waited || view.was_restarted(member))
+    let has_heir = || {
+        view.topology.nodes.iter().any(|node| node.is_up && !node.is_witness)
+            || view.live().any(|heartbeat| view.topology.claimed_by(heartbeat).is_some())
     };
-    let has_heir = || view.topology.nodes.iter().any(|node| node.is_up && !node.is_witness);
     let is_lost = |group: &Group| {
         view.can_be_replaced(group.primary)
-            && group.in_sync.iter().chain([&group.primary]).all(is_lost)
+            && group.in_sync.iter().chain([&group.primary]).all(|it| is_lost(view, group, *it))
             && has_heir()
     };
     let lost: Vec<_> =
         next.groups.iter().filter(|group| is_lost(group)).map(|group| group.id).collect();
     lost.iter().for_each(|id| remove_group(next, *id));
     !lost.is_empty()
+}
+
+/// Whether a group no longer waits for the records of its primary or of an in-sync replica.
+pub(super) fn is_lost(view: &View<'_>, group: &Group, node: NodeId) -> bool {
+    let Some(member) = view.topology.node(node).filter(|member| !member.is_up) else {
+        return false;
+    };
+    let is_marked = member.fields.stop_mark() != StopMark::None;
+    let may_resume = view.is_claimed(node) || is_marked && restarts::is_expected(view, member);
+    if may_resume && restarts::could_serve(view, group, member) {
+        return false;
+    }
+    // While there was no majority, no node could be marked as up.
+    let could_return = view.observations.time_as_judge(view.now) >= timing::RETURN_TIME;
+    could_return && view.time_in_state(node) >= timing::GIVE_UP_AFTER || view.was_restarted(member)
 }
 
 pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {

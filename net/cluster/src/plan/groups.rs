@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::failures::remove_group;
-use super::{View, forming, handovers, spreading};
+use super::{View, forming, handovers, restarts, spreading};
 use crate::ids::{Epoch, GroupId, NodeId};
 use crate::topology::{Balancing, Group, Member, Topology};
 
@@ -71,6 +71,8 @@ fn is_gone(view: &View<'_>, group: &Group, replica: NodeId) -> bool {
     let has_spare = view.spares().any(|spare| view.are_linked(spare.id, group.primary));
     let is_replaceable = |node: &Member| match node.is_up {
         true => has_spare && !view.are_linked(replica, group.primary),
+        false if view.is_claimed(replica) => false,
+        false if node.fields.is_stopped() && restarts::is_expected(view, node) => false,
         false => has_spare || is_old || view.was_restarted(node),
     };
     view.topology.node(replica).is_none_or(is_replaceable)

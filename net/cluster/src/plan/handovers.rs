@@ -99,6 +99,19 @@ fn applies(
 
 /// Begins all useful hand-overs. No group takes part in two, so none can block another.
 pub(super) fn begin(view: &View<'_>, next: &mut Topology) -> bool {
+    begin_each(view, next, choose)
+}
+
+/// Begins only the hand-overs of slots without a group.
+pub(super) fn begin_for_free_slots(view: &View<'_>, next: &mut Topology) -> bool {
+    begin_each(view, next, shares::assign_free_slots)
+}
+
+fn begin_each(
+    view: &View<'_>,
+    next: &mut Topology,
+    choose: fn(&View<'_>, &Topology) -> Option<Transfer>,
+) -> bool {
     let count = next.handovers.len();
     while next.handovers.len() < NODES_MAX
         && let Some(transfer) = choose(view, next)

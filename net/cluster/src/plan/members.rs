@@ -8,13 +8,14 @@ use crate::topology::limits::NODES_MAX;
 use crate::topology::{Member, Topology};
 
 /// Adds unknown nodes that send heartbeats. If the cluster is full, each takes the place of a node
-/// that is down and has no role.
+/// that is down and has no role. A node with an open claim waits for `resume`.
 pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
     let mut has_changed = false;
     let is_new = |heartbeat: &&Heartbeat| {
         heartbeat.report.intent != Intent::Exit
             && !heartbeat.fields.condition().is_blocked
             && view.topology.node(heartbeat.node).is_none()
+            && view.topology.claimed_by(heartbeat).is_none()
             && !has_copied_directory(view, heartbeat)
     };
     for heartbeat in view.live().filter(is_new) {
@@ -26,21 +27,27 @@ pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
         }
         let is_free = |number: &u16| next.nodes.iter().all(|node| node.number != *number);
         let Some(number) = (0..NODES_MAX as u16).find(is_free) else { break };
-        let mut member = Member {
-            id: heartbeat.node,
-            address: heartbeat.address.clone(),
-            client_port: heartbeat.client_port,
-            number,
-            is_witness: heartbeat.is_witness,
-            is_up: true,
-            term: next.epoch,
-            fields: OptionalFields::default(),
-        };
-        adopt(&mut member, heartbeat, next.format);
+        let member = new_member(heartbeat, number, next);
         next.nodes.push(member);
         has_changed = true;
     }
     has_changed
+}
+
+pub(super) fn new_member(heartbeat: &Heartbeat, number: u16, next: &Topology) -> Member {
+    let mut member = Member {
+        id: heartbeat.node,
+        address: heartbeat.address.clone(),
+        client_port: heartbeat.client_port,
+        number,
+        is_witness: heartbeat.is_witness,
+        is_up: true,
+        term: next.epoch,
+        fields: OptionalFields::default(),
+    };
+    adopt(&mut member, heartbeat, next.format);
+    member.fields.set_claimed(heartbeat.fields.claimed().filter(|_| next.format >= format::WIDE));
+    member
 }
 
 /// Whether a node at another address has the same voter file. If that one is the predecessor, it is

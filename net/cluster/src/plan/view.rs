@@ -96,16 +96,25 @@ impl<'a> View<'a> {
         !self.topology.is_up(node) && self.time_in_state(node) >= wait
     }
 
-    /// Whether the node is down and another process has its address or its directory.
+    /// Whether another process has the records of this member, and waits for its place.
+    pub fn is_claimed(&self, node: NodeId) -> bool {
+        let mut claimed = self.observations.all_heartbeats().map(|it| self.topology.claimed_by(it));
+        claimed.any(|former| former.is_some_and(|former| former.id == node))
+    }
+
+    /// Whether the node is down, another process has its address, its directory or its memory file,
+    /// and no claim is open.
     pub fn was_restarted(&self, node: &Member) -> bool {
         let is_successor = |other: &Member| {
             let directory = node.fields.directory();
             other.is_up
                 && (other.address == node.address
+                    || other.fields.claimed() == Some(node.id)
                     || directory.is_some() && other.fields.directory() == directory)
         };
         !node.is_up
             && !self.is_live(node.id)
+            && !self.is_claimed(node.id)
             && (self.topology.nodes.iter().any(is_successor)
                 || self.observations.has_successor(node))
     }

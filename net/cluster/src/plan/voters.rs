@@ -109,6 +109,7 @@ fn wanted_count(view: &View<'_>) -> usize {
     let counts = |node: &&Member| {
         let may_return = view.time_in_state(node.id) < patience;
         view.is_staying(node.id) && (node.is_up || may_return && !view.was_restarted(node))
+            || view.is_claimed(node.id)
     };
     let nodes = view.topology.nodes.iter().filter(counts);
     voter_count(nodes.map(|node| &node.address).collect::<BTreeSet<_>>().len())

@@ -2,6 +2,7 @@
 
 use super::ClusterHealth::Degraded;
 use super::{ClusterProblem, Sight, list};
+use crate::restart::SavedRecords;
 use crate::topology::VoterEntry;
 use crate::topology::limits::NODES_MAX;
 
@@ -13,9 +14,9 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     all.into_iter().flatten().collect()
 }
 
-/// Whether the topology cannot change while this problem lasts.
+/// Whether nothing heals while this problem lasts.
 pub(super) fn stops_changes(problem: &ClusterProblem) -> bool {
-    problem.kind == "no_majority" || problem.kind.starts_with("etcd_")
+    ["no_majority", "cluster_stopped"].contains(&problem.kind) || problem.kind.starts_with("etcd_")
 }
 
 fn store(sight: &Sight<'_>) -> Option<ClusterProblem> {
@@ -79,6 +80,7 @@ fn membership(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let (text, advice) = match topology.node(me) {
         Some(member) if member.is_up || sight.is_blocked(me) => return None,
         Some(_) => ("this node is marked as down".to_owned(), "check its network"),
+        None if matches!(sight.node.saved_records(), SavedRecords::Claimed { .. }) => return None,
         None if has_room() => (
             "this node has not joined yet".to_owned(),
             "it joins when a majority of voters hears it",

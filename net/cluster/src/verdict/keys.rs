@@ -38,6 +38,7 @@ pub(super) fn is_serving(sight: &Sight<'_>, group: &Group) -> bool {
             && !sight.misses(*replica, group.primary)
     };
     sight.is_working(group.primary)
+        && sight.topology.node(group.primary).is_some_and(|it| !it.fields.is_stopped())
         && !lacks_lease(sight, group.primary)
         && !sight.topology.lacks_replicas(group)
         && (!sight.topology.settings.is_semi_sync || group.in_sync.iter().all(confirms))

@@ -1,7 +1,7 @@
 //! Problems of single nodes, of the links between them, and of their groups.
 
 use super::ClusterHealth::{Degraded, Failing, Healthy};
-use super::{ClusterProblem, Sight, keys, list, share_of_keys};
+use super::{ClusterProblem, Sight, keys, list, restarts, share_of_keys};
 use crate::ids::NodeId;
 use crate::topology::{Group, Member};
 
@@ -57,7 +57,10 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
     let restore =
         if is_store_at_fault { "repair etcd first" } else { "restore the majority first" };
     let wait = if sight.has_majority() { "wait a moment" } else { restore };
-    let (kind, cause, advice) = if !sight.is_working(group.primary) {
+    let restart = restarts::outage(sight, group);
+    let (kind, cause, advice) = if let Some((cause, advice)) = &restart {
+        ("primary_restarts", cause.clone(), advice.as_str())
+    } else if !sight.is_working(group.primary) {
         let advice = match (sight.has_majority(), has_successor) {
             (false, _) => restore,
             (true, true) => "wait a moment: its replica takes over",

@@ -393,6 +393,7 @@ impl World {
                     self.note_primary(id, &topology);
                 }
                 Effect::SameDirectory(other) => self.machines[at].twin = Some(other),
+                Effect::KeepRecords | Effect::DropRecords(_) | Effect::Stop => {}
                 Effect::Publish => process.publish(),
                 Effect::SetRole(number, role) => process.threads.assign(number, role),
                 Effect::ForeignCluster { ours, theirs } => {

@@ -187,6 +187,7 @@ impl Member {
                 }
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::SameDirectory(other) => self.handle_same_directory(other),
+                Effect::KeepRecords | Effect::DropRecords(_) | Effect::Stop => {}
                 Effect::Publish => self.publish(),
                 Effect::SetRole(number, role) => self.outboxes.assignments.put((number, role)),
                 Effect::ForeignCluster { ours, theirs } => {

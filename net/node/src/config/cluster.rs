@@ -244,7 +244,7 @@ fn read_formats(limit: Option<&str>, own: FormatRange) -> Result<FormatRange, Co
 
 fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
-    for name in settings::NAMES {
+    for &name in settings::FLAG_NAMES {
         if let Some(value) = flags.text(name) {
             settings::set(&mut settings, name, value)
                 .map_err(|error| failure(format!("--{error}")))?;

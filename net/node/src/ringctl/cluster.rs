@@ -28,7 +28,8 @@ pub enum ClusterCommand {
     },
     /// Change a setting of the whole cluster
     Set {
-        /// replicas, replication-mode, min-replicas, without-majority, balance or move-rate
+        /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate or
+        /// restart-wait
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,

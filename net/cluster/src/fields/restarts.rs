@@ -1,0 +1,107 @@
+//! The optional fields for restarts that keep the records.
+
+use std::time::Duration;
+
+use crate::format::OptionalFields;
+use crate::ids::{Epoch, NodeId};
+use crate::timing;
+
+const RESTART_FLAGS: u16 = 23;
+const CLAIMED: u16 = 24;
+const STOP_REQUEST: u16 = 25;
+const STOP_MARK: u16 = 26;
+const RESUMED: u16 = 27;
+const RESTART_WAIT: u16 = 28;
+
+/// The part of a heartbeat that concerns restarts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RestartReport {
+    pub has_memory_file: bool,
+    pub will_save: bool,
+    /// The process whose records the sender has.
+    pub claimed: Option<NodeId>,
+    /// Whether the sender could serve these records.
+    pub is_loaded: bool,
+    /// The term of the settings in which an operator has asked to stop the cluster.
+    pub stop_request: Option<Epoch>,
+}
+
+/// Why a member is expected to exit, and to return with its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StopMark {
+    None,
+    /// It has announced that itself.
+    Suspended,
+    /// An operator has stopped the cluster.
+    Stopped,
+}
+
+impl OptionalFields {
+    /// `None`: the sender of the heartbeat knows no claims and no stops.
+    pub(crate) fn restart_report(&self) -> Option<RestartReport> {
+        let bits = *self.get(RESTART_FLAGS)?.first()?;
+        let [has_memory_file, will_save, is_loaded] = [1, 2, 4].map(|bit| bits & bit != 0);
+        let (claimed, stop_request) = (self.claimed(), self.number(STOP_REQUEST));
+        Some(RestartReport { has_memory_file, will_save, claimed, is_loaded, stop_request })
+    }
+
+    pub(crate) fn set_restart_report(&mut self, report: RestartReport) {
+        let flags = [report.is_loaded, report.will_save, report.has_memory_file];
+        let bits = flags.into_iter().fold(0, |bits, flag| bits << 1 | u8::from(flag));
+        self.set(RESTART_FLAGS, Some(&[bits]));
+        self.set_claimed(report.claimed);
+        self.set_number(STOP_REQUEST, report.stop_request);
+    }
+
+    /// The process whose records a node claims, or had claimed when it became a member.
+    pub(crate) fn claimed(&self) -> Option<NodeId> {
+        self.number(CLAIMED).map(NodeId)
+    }
+
+    pub(crate) fn set_claimed(&mut self, former: Option<NodeId>) {
+        self.set_number(CLAIMED, former.map(|node| node.0));
+    }
+
+    /// The process whose place a member has taken, with its records.
+    pub fn resumed(&self) -> Option<NodeId> {
+        self.get(RESUMED).and_then(|_| self.claimed())
+    }
+
+    pub(crate) fn set_resumed(&mut self) {
+        self.set(RESUMED, Some(&[]));
+    }
+
+    pub(crate) fn stop_mark(&self) -> StopMark {
+        match self.get(STOP_MARK) {
+            Some([1]) => StopMark::Suspended,
+            Some([2]) => StopMark::Stopped,
+            _ => StopMark::None,
+        }
+    }
+
+    pub(crate) fn set_stop_mark(&mut self, mark: StopMark) {
+        self.set(STOP_MARK, (mark != StopMark::None).then_some(&[mark as u8]));
+    }
+
+    /// Whether `ringctl cluster stop` has ordered a member to save its records and exit.
+    pub fn is_stopped(&self) -> bool {
+        self.stop_mark() == StopMark::Stopped
+    }
+
+    /// The setting `restart-wait`: how long a group waits for a node that has saved its records.
+    pub fn restart_wait(&self) -> Duration {
+        self.number(RESTART_WAIT).map_or(timing::RESTART_WAIT, Duration::from_secs)
+    }
+
+    /// The default is not stored, so that format 2 can hold it.
+    pub(crate) fn set_restart_wait(&mut self, seconds: u64) {
+        self.set_number(
+            RESTART_WAIT,
+            Some(seconds).filter(|it| *it != timing::RESTART_WAIT.as_secs()),
+        );
+    }
+
+    fn set_number(&mut self, tag: u16, number: Option<u64>) {
+        self.set(tag, number.map(u64::to_le_bytes).as_ref().map(|bytes| &bytes[..]));
+    }
+}

@@ -1,0 +1,107 @@
+//! Describes nodes that restart with their records, and a cluster that was stopped.
+
+use super::ClusterHealth::{Degraded, Failing};
+use super::{ClusterProblem, Sight, list};
+use crate::fields::StopMark;
+use crate::ids::NodeId;
+use crate::restart::SavedRecords;
+use crate::topology::{Group, Member};
+
+/// How far a member has come in a restart that keeps its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RestartStage {
+    Suspended,
+    Stopped,
+    /// Its successor has claimed its place.
+    Loading,
+    Loaded,
+}
+
+impl RestartStage {
+    pub fn of(sight: &Sight<'_>, node: NodeId) -> Option<Self> {
+        let own = match sight.node.saved_records() {
+            SavedRecords::Claimed { claim, is_loaded } if claim.node == node => Some(is_loaded),
+            _ => None,
+        };
+        let claims = sight.heard.values().filter(|it| sight.topology.claimed_by(it).is_some());
+        let mut claims = claims.filter_map(|heard| heard.fields.restart_report());
+        let heard = claims.find(|it| it.claimed == Some(node)).map(|it| it.is_loaded);
+        match (own.or(heard), sight.topology.node(node)?.fields.stop_mark()) {
+            (Some(true), _) => Some(Self::Loaded),
+            (Some(false), _) => Some(Self::Loading),
+            (None, StopMark::Stopped) => Some(Self::Stopped),
+            (None, StopMark::Suspended) => Some(Self::Suspended),
+            (None, StopMark::None) => None,
+        }
+    }
+
+    /// The word for JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Suspended => "suspended",
+            Self::Stopped => "stopped",
+            Self::Loading => "loading",
+            Self::Loaded => "loaded",
+        }
+    }
+}
+
+pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
+    [stopped(sight), own_records(sight)].into_iter().flatten().collect()
+}
+
+fn stopped(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    if !sight.topology.is_stopped() {
+        return None;
+    }
+    let is_waiting = |it: &&Member| RestartStage::of(sight, it.id) == Some(RestartStage::Stopped);
+    let has_role = |it: &&Member| it.is_up || sight.topology.group_of(it.id).is_some();
+    let waiting = sight.topology.nodes.iter().filter(is_waiting).filter(has_role);
+    let (state, advice) = match list(waiting.map(|member| &member.address)) {
+        names if names.is_empty() => {
+            ("its nodes are returning".to_owned(), "run `ringctl cluster wait`".to_owned())
+        }
+        names => (
+            format!("these nodes have not restarted: {names}"),
+            format!("start them again when they have exited. {}", patience(sight)),
+        ),
+    };
+    let text = format!("the cluster was stopped with `ringctl cluster stop`, and {state}");
+    Some(ClusterProblem::new(Failing, "cluster_stopped", text, advice))
+}
+
+fn patience(sight: &Sight<'_>) -> String {
+    let seconds = sight.topology.settings.fields.restart_wait().as_secs();
+    format!(
+        "With a majority, the cluster waits for {seconds} s and then gives up the saved records; \
+         `ringctl cluster set restart-wait 0` ends the wait"
+    )
+}
+
+fn own_records(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let text = match sight.node.saved_records() {
+        SavedRecords::None | SavedRecords::Kept => return None,
+        SavedRecords::Claimed { is_loaded: false, .. } => "this node is loading its saved records",
+        SavedRecords::Claimed { .. } => {
+            "this node has loaded its saved records, and waits for a majority and for its group"
+        }
+        SavedRecords::Dropping => "this node is dropping its saved records, which are outdated",
+    };
+    let advice = "start all other nodes, and run `ringctl cluster wait`";
+    Some(ClusterProblem::new(Degraded, "restarting", text, advice))
+}
+
+/// The cause and the advice for a group whose primary is expected back with its records.
+pub(super) fn outage(sight: &Sight<'_>, group: &Group) -> Option<(String, String)> {
+    let has_successor = group.in_sync.iter().any(|replica| sight.is_working(*replica));
+    let wait = || "run `ringctl cluster wait`".to_owned();
+    let start = || format!("start it again with the same -e. {}", patience(sight));
+    let (state, advice) = match RestartStage::of(sight, group.primary)? {
+        RestartStage::Stopped => ("was stopped", start()),
+        _ if has_successor || sight.is_working(group.primary) => return None,
+        RestartStage::Suspended => ("is suspended", start()),
+        RestartStage::Loading => ("is loading its saved records", wait()),
+        RestartStage::Loaded => ("is about to serve its saved records", wait()),
+    };
+    Some((format!("its primary {} {state}", sight.address(group.primary)), advice))
+}
