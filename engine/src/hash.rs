@@ -213,12 +213,17 @@ impl HashRange {
 
     /// Divides all keys into `count` ranges of equal size, at least one.
     pub fn parts(count: u32) -> impl Iterator<Item = HashRange> {
-        let count = u64::from(count.max(1));
-        let first = move |part| Order::first_of(part, count).map(|order| order.0);
-        (0..count).map(move |part| HashRange {
-            first: first(part).expect("`part` is below `count`"),
-            last: first(part + 1).map_or(u64::MAX, |next| next - 1),
-        })
+        let count = count.max(1);
+        (0..count).map(move |number| Self::part(number, count))
+    }
+
+    /// One of the ranges of [`HashRange::parts`]. Panics unless `number` is below `count`.
+    pub fn part(number: u32, count: u32) -> HashRange {
+        let first = |number| Order::first_of(number, count.into()).map(|order| order.0);
+        HashRange {
+            first: first(number.into()).expect("`number` is below `count`"),
+            last: first(u64::from(number) + 1).map_or(u64::MAX, |next| next - 1),
+        }
     }
 
     /// Divides the range into two halves; `None` if it contains a single hash.

@@ -3,6 +3,9 @@
 //! Between steps it stores only a hash and no reference into the shard. So it stays valid while the
 //! index grows and records are moved or evicted, however slowly its output is consumed.
 
+use std::sync::Arc;
+
+use crate::SlotSet;
 use crate::hash::{HashRange, HashSeed, KeyHasher, Order, Slot};
 use crate::log::LargeRecord;
 use crate::reader::{RecordRef, RecordState, state};
@@ -21,6 +24,7 @@ pub struct SlotCursor {
     first: Slot,
     last: Slot,
     range: HashRange,
+    only: Option<Arc<SlotSet>>,
     /// The hasher of the node that the slots and ranges refer to, if its seed differs from this
     /// node's.
     other: Option<KeyHasher>,
@@ -34,12 +38,18 @@ impl SlotCursor {
             first <= last && usize::from(last.0) < crate::limits::SLOTS,
             "invalid range of slots"
         );
-        Self { next: Some(Order(0)), first, last, range: HashRange::WHOLE, other: None }
+        Self { next: Some(Order(0)), first, last, range: HashRange::WHOLE, only: None, other: None }
     }
 
     /// A cursor over the keys of a hash range in all slots. It scans only that part of the index.
     pub fn within(range: HashRange) -> Self {
         Self { next: Some(Order(range.first)), range, ..Self::all() }
+    }
+
+    /// Skips all slots that are not in `slots`, without reading their records.
+    #[must_use]
+    pub fn only(self, slots: Arc<SlotSet>) -> Self {
+        Self { only: Some(slots), ..self }
     }
 
     /// Interprets slots and ranges by the hashes of a node with this seed. If this node's seed
@@ -153,9 +163,10 @@ impl SlotCursor {
     ) {
         let (owner, shared) = (&shard.owner, &*shard.shared);
         let index = &owner.part(shared).index;
-        let Self { next, first, last, range, other } = self;
+        let Self { next, first, last, range, only, other } = self;
         let (slots, range, other) = (*first..=*last, *range, other.as_ref());
-        let accepts = |slot| slots.contains(&slot) && accepts(slot);
+        let is_listed = |slot| only.as_ref().is_none_or(|only| only.has(slot));
+        let accepts = |slot| slots.contains(&slot) && is_listed(slot) && accepts(slot);
         let is_wanted = |view: RecordView<'_>| match other {
             None => range.last == u64::MAX || range.has(view.hash()),
             Some(hasher) => {

@@ -3,6 +3,7 @@
 //! loaded. Killing the server never leads to a wrong restore.
 
 mod later_changes;
+mod parts;
 
 use std::collections::HashMap;
 use std::fs;

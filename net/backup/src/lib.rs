@@ -142,3 +142,6 @@ impl Damage {
         FileFault::Damaged { offset, damage: self }
     }
 }
+
+#[cfg(test)]
+mod tests;

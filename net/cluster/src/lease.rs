@@ -83,6 +83,10 @@ impl Lease {
         self.heard_at
     }
 
+    pub(crate) fn renewed_at(&self) -> Option<Time> {
+        self.renewed_at
+    }
+
     /// Time at which the lease ends or has ended. `None`: there was never one.
     pub(crate) fn ends_at(&self) -> Option<Time> {
         self.renewed_at.map(|sent_at| sent_at + timing::LEASE)

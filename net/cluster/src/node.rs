@@ -200,6 +200,11 @@ impl ClusterNode {
         needs_lease.then(|| self.lease.ends_at().unwrap_or(Time::ZERO))
     }
 
+    /// The latest time at which the cluster is known to have counted this node as up.
+    pub fn confirmed_at(&self) -> Option<Time> {
+        self.lease.renewed_at()
+    }
+
     /// Replicas that must have a write before it is acknowledged (`semi-sync`) or counts as
     /// replicated (`async`).
     pub fn counted_replicas(&self) -> BTreeSet<NodeId> {

@@ -193,6 +193,11 @@ impl AdminRequest {
         serde_json::from_slice(line)
     }
 
+    /// Whether the request is one of those that a backup over the network consists of.
+    pub fn is_for_backup(&self) -> bool {
+        matches!(self, Self::BackupLayout {} | Self::BackupPart { .. })
+    }
+
     /// Whether the request changes nothing, so that other nodes of the cluster may send it.
     pub fn is_read_only(&self) -> bool {
         matches!(

@@ -84,6 +84,10 @@ pub const BACKUP_STEP_BYTES: usize = 64 * 1024;
 pub const BACKUP_EXTENT_BYTES: usize = 1 << 20;
 /// Bytes of a backup that may be in the page cache before they are synced.
 pub const BACKUP_UNSYNCED_BYTES_MAX: u64 = 64 << 20;
+/// Parts of backups that a node sends at a time. Other commands get the remaining connections.
+pub const BACKUP_PARTS_MAX: usize = ADMIN_CLIENTS_MAX / 2;
+/// Pieces into which a backup may divide the keys.
+pub const BACKUP_PIECES_MAX: u32 = 1 << 20;
 /// Threads that check a backup.
 pub const BACKUP_CHECK_THREADS_MAX: usize = 4;
 /// Files of one restore: a full backup and its incremental ones.

@@ -9,6 +9,8 @@ use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use serde_json::{Value, json};
 
+use super::backup::parts::{self, PartRequest};
+use super::backup::scope::ScopeContext;
 use super::cluster::{self, ClusterContext};
 use super::memory::MemorySurvey;
 use super::replication::ReplicationCommands;
@@ -27,12 +29,13 @@ fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Op
         _ if origin == Origin::Member && !request.is_read_only() => {
             "other nodes may only send requests that change nothing"
         }
-        Backup { .. } | Restore { .. } if origin == Origin::Remote => {
-            "backups are files on the node's machine: run ringctl there to write or restore one"
-        }
         Restore { .. } if is_in_cluster => {
             "a node of a cluster cannot restore a backup: it would also store records that belong \
-             to other nodes. Import it with ringcache-bridge: see docs/backups.md"
+             to other nodes. Run `ringcache-bridge restore BACKUP --to HOST:PORT`"
+        }
+        Backup { .. } | Restore { .. } if origin == Origin::Remote => {
+            "backups are files on the node's machine: run ringctl there to write or restore one, \
+             or use `ringcache-bridge backup` and `ringcache-bridge restore`"
         }
         Restore { .. } if role == Some(Role::Replica) => {
             "a replica cannot restore a backup, because it would differ from its primary: restore \
@@ -55,9 +58,9 @@ pub(super) fn execute(
     if let Some(reason) = refusal(&request, origin, context) {
         return Err(AdminError(reason.to_owned()));
     }
-    if matches!(request, AdminRequest::Backup { .. } | AdminRequest::Restore { .. }) {
-        // Backups and restores are long and not urgent. All other commands must respond quickly,
-        // especially on an overloaded machine.
+    if matches!(request, AdminRequest::Restore { .. }) {
+        // Restores are long and not urgent. All other commands must respond quickly, especially on
+        // an overloaded machine.
         sys::set_idle_priority();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
@@ -71,11 +74,22 @@ pub(super) fn execute(
         AdminRequest::Verify { with } => {
             context.replication_commands()?.verify(with.as_deref(), sink)
         }
-        AdminRequest::Backup { path, slots, since, compress } => {
-            backup::take(&context.backup_source(), sink, path, slots, since, compress)
+        AdminRequest::Backup { path, slots, since, compress } => backup::take(
+            &context.backup_source(),
+            context.scope(),
+            sink,
+            path,
+            slots,
+            since,
+            compress,
+        ),
+        AdminRequest::BackupLayout {} => {
+            Ok(json!(parts::layout(&context.backup_source(), context.cluster.as_deref())?))
         }
-        AdminRequest::BackupLayout {} | AdminRequest::BackupPart { .. } => {
-            Err(AdminError("this node cannot send a backup".to_owned()))
+        AdminRequest::BackupPart { slots, piece, compress } => {
+            let (part, source) =
+                (PartRequest::new(&slots, piece, compress)?, context.backup_source());
+            Ok(json!(context.parts.send(&part, &source, context.scope(), sink)?))
         }
         AdminRequest::Restore { paths, salvage } => {
             backup::restore(&context.tasks, sink, &paths, salvage)
@@ -149,6 +163,11 @@ impl AdminContext {
     pub(super) fn memory_survey(&self) -> MemorySurvey {
         let Self { shared, tasks, members, .. } = self.clone();
         MemorySurvey { shared, tasks, members, shows_keys: self.monitor.shows_keys() }
+    }
+
+    fn scope(&self) -> ScopeContext<'_> {
+        let (cluster, replication) = (self.cluster.as_ref(), self.replication_commands.as_deref());
+        ScopeContext { shared: &self.shared, cluster, replication }
     }
 
     fn backup_source(&self) -> BackupSource<'_> {

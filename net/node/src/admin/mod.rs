@@ -59,6 +59,7 @@ use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
 };
 use crate::threads;
+pub use backup::parts::RunningParts;
 use members::MemberDialler;
 use replication::ReplicationCommands;
 
@@ -66,6 +67,8 @@ use replication::ReplicationCommands;
 const NICE: i32 = 10;
 /// A command that ends within this time does not say what it waits for.
 const SILENT_WAIT: Duration = Duration::from_millis(500);
+const NEEDS_CREDENTIALS: &str = "commands from other machines need a node with \
+                                 --replication-secret or --replication-tls-cert";
 
 /// Why a command failed, as text for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,6 +100,8 @@ pub struct AdminContext {
     pub replication_commands: Option<Arc<ReplicationCommands>>,
     /// The data of the live page and of `ringctl top`.
     pub monitor: Arc<monitor::Monitor>,
+    /// The parts of backups that are being sent.
+    pub parts: Arc<RunningParts>,
     /// Connects to other nodes.
     pub members: MemberDialler,
 }
@@ -116,6 +121,9 @@ enum Origin {
     Local,
     /// The replication port: usually another machine, without access to the node's files.
     Remote,
+    /// A replication port without a secret or certificates. It sends all records to any replica,
+    /// so it also sends backups, but nothing else.
+    Anonymous,
     /// Another node of the cluster, which may only read.
     Member,
 }
@@ -169,7 +177,11 @@ fn refuse(stream: &mut dyn Write, reason: &str) {
 }
 
 /// Answers the requests of one connection in order. The caller sets the stream's timeouts.
-fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> io::Result<()> {
+fn serve(
+    stream: impl Read + Write + Send,
+    origin: Origin,
+    context: &AdminContext,
+) -> io::Result<()> {
     let mut input = BufReader::new(stream);
     let mut line = Vec::new();
     loop {
@@ -185,12 +197,19 @@ fn serve(stream: impl Read + Write, origin: Origin, context: &AdminContext) -> i
             );
             return Ok(());
         }
+        let mut sink = ProgressSink::of(input.get_mut());
         let reply = match AdminRequest::decode(&line) {
-            Ok(request) => {
-                dispatch::execute(request, origin, context, &mut ProgressSink::of(input.get_mut()))
+            Ok(request) if origin == Origin::Anonymous && !request.is_for_backup() => {
+                refuse(input.get_mut(), NEEDS_CREDENTIALS);
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, NEEDS_CREDENTIALS));
             }
+            Ok(request) => dispatch::execute(request, origin, context, &mut sink),
             Err(error) => Err(AdminError(format!("not a request: {error}"))),
         };
+        if sink.owes_data {
+            // The operator would mistake a reply for the rest of the data.
+            return Ok(());
+        }
         let reply = match reply {
             Ok(result) => AdminReply::Done { result },
             Err(AdminError(reason)) => AdminReply::Failed { reason },
@@ -205,7 +224,9 @@ fn send_reply(stream: &mut dyn Write, reply: &AdminReply) -> io::Result<()> {
 
 /// Sends progress reports of a command to its operator, at most one per [`ADMIN_PROGRESS_MILLIS`].
 pub struct ProgressSink<'a> {
-    stream: &'a mut dyn Write,
+    stream: &'a mut (dyn Write + Send),
+    /// Data was announced, but not all of it was sent.
+    owes_data: bool,
     sent_at: Option<Instant>,
     began: Instant,
     /// The last reason for waiting, and when it was sent.
@@ -223,8 +244,8 @@ impl From<ReceiverGone> for AdminError {
 }
 
 impl<'a> ProgressSink<'a> {
-    fn of(stream: &'a mut dyn Write) -> Self {
-        Self { stream, sent_at: None, began: Instant::now(), reason: None }
+    fn of(stream: &'a mut (dyn Write + Send)) -> Self {
+        Self { stream, owes_data: false, sent_at: None, began: Instant::now(), reason: None }
     }
 
     /// Sends a progress report unless the last one was sent less than [`ADMIN_PROGRESS_MILLIS`]
@@ -253,6 +274,29 @@ impl<'a> ProgressSink<'a> {
         self.reason = Some((reason.to_owned(), Instant::now()));
         let (phase, waits_for) = ("waiting".to_owned(), Some(reason.to_owned()));
         self.send(&AdminReply::Progress(ProgressLine { phase, waits_for, ..Default::default() }))
+    }
+
+    /// Sends bytes of a file.
+    ///
+    /// Errors: the operator has disconnected, or has not read them within [`ADMIN_IDLE_SECONDS`].
+    fn send_data(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(ADMIN_IDLE_SECONDS);
+        let too_slow = || io::Error::new(io::ErrorKind::TimedOut, "the operator reads too slowly");
+        self.owes_data = true;
+        send_reply(self.stream, &AdminReply::Data { bytes: bytes.len() as u32 })?;
+        while !bytes.is_empty() {
+            match self.stream.write(bytes) {
+                Ok(count) if count < bytes.len() && Instant::now() >= deadline => {
+                    return Err(too_slow());
+                }
+                Ok(count) => bytes = &bytes[count..],
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(too_slow()),
+                Err(error) => return Err(error),
+            }
+        }
+        self.owes_data = false;
+        Ok(())
     }
 
     fn send(&mut self, reply: &AdminReply) -> Result<(), ReceiverGone> {

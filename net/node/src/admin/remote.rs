@@ -1,6 +1,6 @@
 //! Operators on other machines. They connect to the replication port, authenticate in its
 //! handshake, and then use the same protocol as on the Unix socket. A node without a replication
-//! secret or certificates refuses them.
+//! secret or certificates only sends them backups.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,21 +14,14 @@ use crate::peer::PeerStream;
 /// Reserves one of the [`ADMIN_CLIENTS_MAX`] connections for operators on other machines.
 /// `operators` counts those in use; [`answer`] releases the connection.
 ///
-/// `is_authenticated`: the handshake required a secret or a certificate.
-///
 /// Errors: the reason why the operator was refused. It has already been sent, which can take up to
 /// [`LINK_GREETING_TIME`].
 pub fn admit(
     stream: &mut PeerStream,
-    is_authenticated: bool,
     socket: &AdminSocket,
     operators: &AtomicUsize,
 ) -> io::Result<()> {
-    let reason = if !is_authenticated {
-        "commands from other machines need a node with --replication-secret or \
-         --replication-tls-cert"
-            .to_owned()
-    } else if *socket == AdminSocket::Off {
+    let reason = if *socket == AdminSocket::Off {
         "this node takes no commands: --admin-socket is off".to_owned()
     } else if operators.fetch_add(1, Ordering::Relaxed) >= ADMIN_CLIENTS_MAX {
         operators.fetch_sub(1, Ordering::Relaxed);
@@ -44,10 +37,24 @@ pub fn admit(
 
 /// Answers the requests of an admitted operator until it disconnects or has been silent for
 /// [`ADMIN_IDLE_SECONDS`].
-pub fn answer(mut stream: PeerStream, context: &AdminContext, operators: &AtomicUsize) {
+///
+/// `is_authenticated`: the handshake required a secret or a certificate.
+///
+/// Errors: the reason why the operator was refused. It has already been sent.
+pub fn answer(
+    mut stream: PeerStream,
+    is_authenticated: bool,
+    context: &AdminContext,
+    operators: &AtomicUsize,
+) -> io::Result<()> {
+    let origin = if is_authenticated { Origin::Remote } else { Origin::Anonymous };
     let timeout_set = stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS)));
-    // The operator has disconnected, so nobody needs the error.
-    let _ = timeout_set.and_then(|()| serve(&mut stream, Origin::Remote, context));
+    let served = timeout_set.and_then(|()| serve(&mut stream, origin, context));
     stream.hang_up();
     operators.fetch_sub(1, Ordering::Relaxed);
+    match served {
+        Err(refusal) if refusal.kind() == io::ErrorKind::PermissionDenied => Err(refusal),
+        // The operator has disconnected, so nobody needs an error.
+        _ => Ok(()),
+    }
 }

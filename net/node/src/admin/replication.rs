@@ -58,6 +58,11 @@ impl ReplicationCommands {
         Ok(json!({ "done": done }))
     }
 
+    /// Whether this node is a replica whose full copy is incomplete, or has not begun.
+    pub(super) fn lacks_full_copy(&self) -> bool {
+        self.local.replication.role() == Role::Replica && !self.state().is_complete()
+    }
+
     /// How far this node has followed each shard of its primary, or of its last one. A position is
     /// zero if the full copy of the shard is incomplete. The history is [`HistoryId::NONE`] if the
     /// node follows none.

@@ -2,7 +2,8 @@
 //! number of workers.
 //!
 //! - `format`: encodes and decodes the file format; from `net/backup`.
-//! - `take` and `writer`: create a backup; `output` and `direct` get it to the disk.
+//! - `walk`: copies the records into a backup.
+//! - `take`: creates a backup file; `replace`, `output` and `direct` get it to the disk.
 //! - `file`: checks a backup.
 //! - `restore`: restores its records.
 //! - `caveats`: what a restore cannot do in a node with later changes.
@@ -14,6 +15,7 @@ mod output;
 mod replace;
 pub mod restore;
 pub mod take;
+pub mod walk;
 
 use std::path::{Path, PathBuf};
 
@@ -42,6 +44,12 @@ pub enum BackupError {
         /// The problem with the file.
         fault: FileFault,
     },
+    /// Records cannot be written.
+    #[error(transparent)]
+    Records(FileFault),
+    /// The node does not have all records that the backup should contain, for this reason.
+    #[error("nothing was backed up: {0}")]
+    Incomplete(String),
     /// Another backup is running.
     #[error("another backup is running")]
     Busy,

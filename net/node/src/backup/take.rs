@@ -6,29 +6,23 @@
 //! before the walk, so the next incremental backup, which reads the log from these positions,
 //! includes them.
 
-use std::mem;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
-use ringcache_engine::{
-    Engine, LargeRecord, LogCursor, LogStep, ShardId, Slot, SlotCursor, Version, head_to_unix_time,
-    records_to_unix_time,
-};
+use ringcache_engine::{Engine, LogCursor, ShardId, Slot, SlotCursor, SlotSet, Version};
 use ringcache_uring::driver::IoInterface;
 use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity;
-use ringcache_worker::tasks::{PendingResult, ShardContext, TaskSender};
+use ringcache_worker::tasks::{ShardContext, TaskSender};
 use serde_json::{Value, json};
 
 use super::file::{Backup, CheckMode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
-use super::output::BackupOutput;
+use super::walk::{self, Walk};
 use super::{BackupError, BackupProgress, BackupSummary, BackupWriter, FileFault, replace};
-use crate::limits::BACKUP_STEP_BYTES;
 
 /// The parts of a node that a backup needs.
 pub struct BackupSource<'a> {
@@ -48,6 +42,13 @@ pub struct BackupSource<'a> {
     pub io: IoInterface,
 }
 
+impl BackupSource<'_> {
+    /// Size of all records of the node.
+    pub fn record_bytes(&self) -> u64 {
+        (0..self.tasks.workers()).map(|id| self.engine.stats(ShardId(id)).bytes).sum()
+    }
+}
+
 /// The request for a backup.
 #[derive(Clone, Debug)]
 pub struct BackupRequest {
@@ -55,6 +56,11 @@ pub struct BackupRequest {
     pub path: PathBuf,
     /// Which records to include.
     pub kind: BackupKind,
+    /// The slots that a full backup reads. A node of a cluster may have outdated records of others.
+    pub slots: Arc<SlotSet>,
+    /// Whether an incremental backup may continue this one. It would miss the records of slots
+    /// that are moving here.
+    pub is_base: bool,
     /// Whether to compress with LZ4 where that saves space.
     pub compresses: bool,
 }
@@ -71,36 +77,40 @@ pub enum BackupKind {
 }
 
 /// Takes a backup. The result contains the path and totals. `on_progress` receives the progress,
-/// and returns false to cancel the backup.
+/// and `confirm` is called before the file gets its name.
 ///
 /// Errors: another backup is running; the file cannot be written; the log no longer contains all
-/// changes since the earlier backup; the node is stopping; `on_progress` has returned false. After
-/// an error, no file is left.
+/// changes since the earlier backup; the node is stopping; those of `on_progress` and `confirm`.
+/// After an error, no file is left.
 pub fn take(
     request: &BackupRequest,
     source: &BackupSource<'_>,
-    on_progress: &mut dyn FnMut(BackupProgress) -> bool,
+    mut on_progress: impl FnMut(BackupProgress) -> Result<(), BackupError> + Send,
+    confirm: impl FnOnce() -> Result<(), BackupError>,
 ) -> Result<Value, BackupError> {
     let (started, tasks) = (Instant::now(), source.tasks);
     let permit = source.backups.begin().ok_or(BackupError::Busy)?;
     let plan = Plan::make(request, source)?;
     let at = BackupError::at(&request.path);
     let output = replace::create(&request.path, plan.header.identity, source.io).map_err(&at)?;
-    let writer = BackupWriter::new(output, &plan.header, request.compresses)
+    let mut writer = BackupWriter::new(output, &plan.header, request.compresses)
         .map_err(|error| at(error.into()))?;
-    let mut backup = RunningBackup {
-        tasks,
-        on_progress,
-        writer,
-        path: &request.path,
-        total_bytes: plan.expected_bytes,
-    };
-    let mut positions = Vec::new();
-    for shard in 0..tasks.workers() {
-        positions.push(backup.walk(shard, plan.walk_of(shard))?);
-    }
+    let walks = (0..tasks.workers()).map(|shard| plan.walk_of(shard, &request.slots)).collect();
+    let written = walk::write_all(tasks, walks, &mut writer, |writer| {
+        let (totals, total_bytes) = (writer.totals(), plan.expected_bytes);
+        on_progress(BackupProgress {
+            done_bytes: totals.bytes,
+            total_bytes,
+            records: totals.records,
+        })
+    });
+    let positions = written.map_err(|error| match error {
+        BackupError::Records(fault) => at(fault),
+        other => other,
+    })?;
+    confirm()?;
     let now = source.clock.now().unix_millis;
-    let (written, output) = backup.writer.close(positions.clone(), now).map_err(&at)?;
+    let (written, output) = writer.close(positions.clone(), now).map_err(&at)?;
     output.commit().map_err(|error| at(error.into()))?;
     if plan.header.kind != BackupFileKind::Slots {
         keep_log_since(source, &positions)?;
@@ -182,8 +192,7 @@ impl Plan {
             BackupKind::Slots(first, last) => (BackupFileKind::Slots, first, last),
             BackupKind::Since(_) => (BackupFileKind::Changes, Slot(0), last),
         };
-        let live_bytes: u64 =
-            (0..source.tasks.workers()).map(|id| source.engine.stats(ShardId(id)).bytes).sum();
+        let live_bytes = source.record_bytes();
         let expected_bytes = match kind {
             BackupFileKind::Whole => live_bytes,
             BackupFileKind::Slots => {
@@ -197,7 +206,11 @@ impl Plan {
             kind,
             identity: identity::random_word(),
             base,
-            history: source.backups.history(),
+            history: if request.is_base {
+                source.backups.history()
+            } else {
+                identity::random_word()
+            },
             unix_millis: source.clock.now().unix_millis,
             first,
             last,
@@ -206,12 +219,12 @@ impl Plan {
         Ok(Self { header, start_positions, expected_bytes })
     }
 
-    fn walk_of(&self, shard: u16) -> Walk {
+    fn walk_of(&self, shard: u16, slots: &Arc<SlotSet>) -> Walk {
         let (start, since) =
             (self.start_positions[usize::from(shard)], self.header.since[usize::from(shard)]);
         match self.header.kind {
             BackupFileKind::Changes => Walk::Log(Box::new(LogCursor::new(since))),
-            _ => Walk::Slots(SlotCursor::new(self.header.first, self.header.last), start),
+            _ => Walk::Slots(SlotCursor::all().only(Arc::clone(slots)), start),
         }
     }
 }
@@ -234,146 +247,4 @@ fn earlier(path: &Path, source: &BackupSource<'_>) -> Result<(u64, Vec<Version>)
         return Ok((header.identity, positions));
     };
     Err(BackupError::at(path)(fault))
-}
-
-/// How the records of a shard are read.
-enum Walk {
-    /// From the index. The version is the shard's position before the walk.
-    Slots(SlotCursor, Version),
-    /// From the log.
-    Log(Box<LogCursor>),
-}
-
-/// One step of a walk. It is sent to the worker empty and returns with records.
-struct WalkStep {
-    walk: Walk,
-    records: Vec<u8>,
-    large: Vec<LargeRecord>,
-    end: Option<WalkEnd>,
-}
-
-/// How a walk ended.
-#[derive(Clone, Copy)]
-enum WalkEnd {
-    /// All changes up to this position were read.
-    At(Version),
-    /// The log no longer contains all requested changes.
-    Lost,
-}
-
-impl WalkStep {
-    fn run(mut self, context: &mut ShardContext<'_>) -> Self {
-        self.read(context);
-        let (flush, now) = (context.shard.pending_flush(), context.now);
-        records_to_unix_time(&mut self.records, flush, now);
-        self.large.iter_mut().for_each(|large| head_to_unix_time(&mut large.head, flush, now));
-        self
-    }
-
-    fn read(&mut self, context: &mut ShardContext<'_>) {
-        self.end = match &mut self.walk {
-            Walk::Slots(cursor, start) => {
-                cursor.read_pinned(
-                    context.shard,
-                    context.now,
-                    BACKUP_STEP_BYTES,
-                    &mut self.records,
-                    &mut self.large,
-                );
-                cursor.is_done().then_some(WalkEnd::At(*start))
-            }
-            Walk::Log(cursor) if cursor.has_lost(context.shard) => Some(WalkEnd::Lost),
-            Walk::Log(cursor) => {
-                match cursor.read(context.shard, context.now, BACKUP_STEP_BYTES, &mut self.records)
-                {
-                    LogStep::Full => None,
-                    LogStep::Large(record) => {
-                        self.large.push(record);
-                        None
-                    }
-                    LogStep::CaughtUp(position) => Some(WalkEnd::At(position)),
-                }
-            }
-        };
-    }
-}
-
-/// A running backup.
-struct RunningBackup<'a> {
-    tasks: &'a TaskSender,
-    on_progress: &'a mut dyn FnMut(BackupProgress) -> bool,
-    writer: BackupWriter<BackupOutput>,
-    path: &'a Path,
-    total_bytes: u64,
-}
-
-impl RunningBackup<'_> {
-    /// Reads all records of one shard and returns its position. The worker prepares the next step
-    /// while this thread writes the previous one.
-    fn walk(&mut self, shard: u16, walk: Walk) -> Result<Version, BackupError> {
-        let mut pending = self.start(shard, walk, Vec::new());
-        let mut spare = Vec::new();
-        loop {
-            let WalkStep { walk, mut records, large, end } = pending.wait()?;
-            let next = match end {
-                None => ControlFlow::Continue(self.start(shard, walk, mem::take(&mut spare))),
-                Some(WalkEnd::At(position)) => ControlFlow::Break(position),
-                Some(WalkEnd::Lost) => {
-                    return Err(BackupError::NotInLog("the log has lost changes since then"));
-                }
-            };
-            self.write(shard, &records, &large)?;
-            records.clear();
-            spare = records;
-            match next {
-                ControlFlow::Continue(next) => pending = next,
-                ControlFlow::Break(position) => return Ok(position),
-            }
-        }
-    }
-
-    fn start(&self, shard: u16, walk: Walk, records: Vec<u8>) -> PendingResult<WalkStep> {
-        let step = WalkStep { walk, records, large: Vec::new(), end: None };
-        self.tasks.start(shard, move |context| step.run(context))
-    }
-
-    fn write(
-        &mut self,
-        shard: u16,
-        records: &[u8],
-        large: &[LargeRecord],
-    ) -> Result<(), BackupError> {
-        if let Err(fault) = self.write_records(shard, records, large) {
-            if let FileFault::Memory { key } = &fault {
-                // Removes the corrupted record, so that the next attempt succeeds.
-                let key = key.clone();
-                self.tasks.run_on(shard, move |context| context.shard.verify_key(&key))?;
-            }
-            return Err(BackupError::at(self.path)(fault));
-        }
-        let (totals, total_bytes) = (self.writer.totals(), self.total_bytes);
-        let progress =
-            BackupProgress { done_bytes: totals.bytes, total_bytes, records: totals.records };
-        if (self.on_progress)(progress) { Ok(()) } else { Err(BackupError::Cancelled) }
-    }
-
-    fn write_records(
-        &mut self,
-        shard: u16,
-        records: &[u8],
-        large: &[LargeRecord],
-    ) -> Result<(), FileFault> {
-        const PADDING: [u8; 8] = [0; 8];
-        if !records.is_empty() {
-            self.writer.records(shard, records)?;
-        }
-        for record in large {
-            if !record.is_intact() {
-                return Err(FileFault::Memory { key: record.key().into() });
-            }
-            let padding = &PADDING[..usize::from(record.padding)];
-            self.writer.large_record(shard, &[&record.head, record.value.bytes(), padding])?;
-        }
-        Ok(())
-    }
 }

@@ -162,6 +162,7 @@ impl Member {
 
     fn apply(&mut self, topology: &Topology) {
         log_topology(topology);
+        self.cluster.holdings.review(topology);
         if self.node.is_past_format_limit()
             && !std::mem::replace(&mut self.has_warned_of_format, true)
         {

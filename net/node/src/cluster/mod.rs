@@ -19,6 +19,7 @@
 //! - `roles`: makes the node a primary or a replica.
 //! - `group`: executes the steps that keep replicas in sync and hand the role over.
 //! - `moves`: executes the steps that receive slots from other nodes, and hand them over.
+//! - `holding`: tells backups whether the node has kept their slots.
 //! - `load`: measures how busy the node and its slots are.
 //! - `node_list`: the list of nodes for clients.
 //! - `latest`: passes the newest value to another thread.
@@ -29,6 +30,7 @@ mod addressing;
 mod etcd;
 mod group;
 mod health_log;
+mod holding;
 mod latest;
 mod load;
 mod location;
@@ -64,6 +66,7 @@ use crate::threads;
 use addressing::Addressing;
 pub use addressing::DialMember;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
+pub use holding::{Holding, Holdings, NotHeld};
 use latest::Latest;
 pub use location::NodeLocation;
 use member::{Member, Outboxes};
@@ -191,6 +194,8 @@ pub struct Cluster {
     events: SyncSender<Event>,
     /// The routes and the lease, which the cluster thread publishes for the workers.
     pub routing: Arc<Routing>,
+    /// The slots that backups are reading.
+    pub holdings: Holdings,
     /// Why the node must end.
     failure: Mutex<Option<ClusterError>>,
 }
@@ -198,7 +203,13 @@ pub struct Cluster {
 impl Cluster {
     fn new(address: Address, events: SyncSender<Event>) -> Self {
         let address = Mutex::new(address);
-        Self { address, events, routing: Arc::default(), failure: Mutex::default() }
+        Self {
+            address,
+            events,
+            routing: Arc::default(),
+            holdings: Holdings::default(),
+            failure: Mutex::default(),
+        }
     }
 
     /// The address under which other nodes know this one. It can change while the node runs.

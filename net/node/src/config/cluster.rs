@@ -151,7 +151,8 @@ impl Config {
         } else if !self.restore.paths.is_empty() {
             Err(usage(
                 "--restore cannot be combined with --cluster: no node has all records of the \
-                 cluster",
+                 cluster. Start without it, then run `ringcache-bridge restore BACKUP --to \
+                 HOST:PORT`",
             ))
         } else if !cluster.listed.iter().all(|address| is_loopback_host(host(address)))
             && self.replication.secret_file.is_none()

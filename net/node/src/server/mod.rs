@@ -340,6 +340,7 @@ fn admin_context(
         tasks: tasks.clone(),
         replication_commands: replication_commands.map(Arc::new),
         monitor: Arc::new(monitor),
+        parts: Arc::default(),
         members,
     }
 }

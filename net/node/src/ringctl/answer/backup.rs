@@ -21,8 +21,14 @@ pub(super) fn backup(result: &Value, since: Option<&Path>, background: &Backgrou
     };
     let (size, time) = (bytes(&result["file_bytes"]), duration(&result["seconds"]));
     let mut answer = Answer::new(format!("Backed up {what} to {path} ({size} in {time})."));
+    for warning in items(&result["warnings"]) {
+        answer.line(format!("Warning: {}", sentence(text(warning))));
+    }
     if !background.cluster.is_null() {
-        answer.next_step("back up the other primaries: this file has only the records of one node");
+        answer.next_step(
+            "`ringcache-bridge backup` saves the whole cluster; this file has only the records of \
+             one node",
+        );
     } else if since.is_some() {
         answer.next_step("keep the earlier backups: a restore needs all of them, in order");
     } else {

@@ -133,8 +133,7 @@ impl ThreadContext {
         )?;
         if peer.purpose == Purpose::Administration {
             // Refuse here, where the connection still counts towards the limit on handshakes.
-            let is_authenticated = self.dialler.credentials.requires_authentication();
-            remote::admit(&mut stream, is_authenticated, &self.admin.socket, &self.operators)?;
+            remote::admit(&mut stream, &self.admin.socket, &self.operators)?;
         }
         Ok((stream, peer))
     }
@@ -169,7 +168,11 @@ impl PortServices for ThreadContext {
     fn serve_operator(&self, AcceptedPeer { stream, address, .. }: AcceptedPeer) {
         sys::set_nice(NICE);
         tracing::info!(operator = address, "an operator has connected");
-        remote::answer(stream, &self.admin, &self.operators);
+        let is_authenticated = self.dialler.credentials.requires_authentication();
+        if let Err(refusal) = remote::answer(stream, is_authenticated, &self.admin, &self.operators)
+        {
+            self.log_refusal(&address, &refusal);
+        }
     }
 
     fn serve_member(&self, AcceptedPeer { stream, address, .. }: AcceptedPeer) {
