@@ -23,7 +23,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ: StoreRequest = StoreRequest { number: 1, write: None };
 
 /// An etcd with one member.
-struct EtcdServer {
+pub struct EtcdServer {
     child: Option<Child>,
     port: u16,
     peer_port: u16,
@@ -49,7 +49,7 @@ impl EtcdServer {
         })
     }
 
-    fn started() -> Option<Self> {
+    pub fn started() -> Option<Self> {
         let mut server = Self::prepare()?;
         server.start();
         Some(server)
@@ -112,7 +112,7 @@ impl EtcdServer {
         format!("etcd://127.0.0.1:{}/test", self.port)
     }
 
-    fn nodes(&self, count: usize, flags: &[&str]) -> Nodes {
+    pub fn nodes(&self, count: usize, flags: &[&str]) -> Nodes {
         let mut nodes = Nodes::new(count, flags);
         nodes.etcd = Some(self.cluster());
         nodes

@@ -21,6 +21,8 @@ mod binary;
 mod clocks;
 /// Nodes that form a cluster.
 mod cluster;
+/// Nodes of a cluster that restart with their records.
+mod cluster_restarts;
 /// The memory limit for unfinished requests and unread replies.
 mod connection_memory;
 /// The choice between io_uring and epoll, and nodes that have chosen differently.

@@ -16,10 +16,10 @@ use crate::wait::await_value;
 const CONTROLS: &str = "\x1b]0;title\x07\u{9b}2J";
 const SHOWN_CONTROLS: &str = r"\x1b]0;title\x07\xc2\x9b2J";
 
-struct Terminal(PathBuf);
+pub struct Terminal(PathBuf);
 
 impl Terminal {
-    fn open() -> Option<Self> {
+    pub fn open() -> Option<Self> {
         peer_program("script").map(Self)
     }
 
@@ -40,7 +40,7 @@ impl Terminal {
 
     /// Runs a command that succeeds with a short answer, which has this start.
     #[track_caller]
-    fn expect(&self, node: &ServerWithAdmin, arguments: &[&str], start: &str) -> String {
+    pub fn expect(&self, node: &ServerWithAdmin, arguments: &[&str], start: &str) -> String {
         let (code, screen) = self.run("", node, arguments);
         let lines = screen.lines().filter(|line| !line.starts_with("waiting: "));
         let answer = lines.collect::<Vec<_>>().join("\n");

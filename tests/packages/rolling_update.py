@@ -2,7 +2,8 @@
 
 Arguments, variables, volumes, probes and the disruption budget come from the manifest. Each new pod has
 a new IP address, and a shared hosts file is the DNS. Every eviction happens as soon as the budget allows
-it, so only the readiness probe protects the records. tests/packages/container runs this in its namespaces.
+it, so only the readiness probe protects the records. At the end, all pods stop and return with their memory
+files. tests/packages/container runs this in its namespaces.
 """
 
 import http.client
@@ -20,8 +21,8 @@ from pathlib import Path
 import yaml
 
 MANIFEST, PROFILE = sys.argv[1:]
-# With the line that users enable for zones.
-TEXT = Path(MANIFEST).read_text().replace("# - --zone=", "- --zone=")
+# With the lines that users enable for zones and memory files.
+TEXT = Path(MANIFEST).read_text().replace("# - --", "- --")
 OBJECTS = {one["kind"]: one for one in yaml.safe_load_all(TEXT)}
 SET, BUDGET = OBJECTS["StatefulSet"], OBJECTS["PodDisruptionBudget"]
 POD = SET["spec"]["template"]["spec"]
@@ -51,7 +52,7 @@ def create_network(name):
     HOSTS.write_text("".join(f"{ip} {pod}.{service}\n{ip} {service}\n" for pod, ip in addresses.items()))
 
 
-def arguments(name):
+def arguments(name, has_memory_file):
     number = NAMES.index(name)
     fields = {
         "metadata.name": name,
@@ -59,20 +60,23 @@ def arguments(name):
         "metadata.labels['topology.kubernetes.io/zone']": f"zone-{number % 3}",
     }
     values = {one["name"]: fields[one["valueFrom"]["fieldRef"]["fieldPath"]] for one in CONTAINER["env"]}
-    return [re.sub(r"\$\((\w+)\)", lambda found: values[found[1]], one) for one in CONTAINER["args"]]
+    args = [one for one in CONTAINER["args"] if has_memory_file or not one.startswith("--memory-file")]
+    return [re.sub(r"\$\((\w+)\)", lambda found: values[found[1]], one) for one in args]
 
 
 def volume_flag(name, mount):
     folder = Path("/run/volumes", name, mount["name"])
+    is_new = not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
     if mount["name"] == "secret":
         (folder / "secret").write_text("the secret of a cluster in a test")
-    run(f"chgrp -R {POD['securityContext']['fsGroup']} {folder}")
-    run(f"chmod -R g+rwX,o= {folder}")
+    if is_new or POD["securityContext"].get("fsGroupChangePolicy") != "OnRootMismatch":
+        run(f"chgrp -R {POD['securityContext']['fsGroup']} {folder}")
+        run(f"chmod -R g+rwX,o= {folder}")
     return f"--volume={folder}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
 
 
-def start(name):
+def start(name, has_memory_file=True):
     create_network(name)
     # Every other pod has our profile and thus io_uring, as while an operator introduces it.
     assert CONTAINER["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
@@ -84,7 +88,7 @@ def start(name):
         f"{profile}",
         *(volume_flag(name, mount) for mount in CONTAINER["volumeMounts"]),
         "ringcache",
-        *arguments(name),
+        *arguments(name, has_memory_file),
     )
 
 
@@ -155,19 +159,35 @@ def replace(name, client):
         writing.result()
 
 
+def restart_all():
+    run(f"podman exec {NAMES[0]} ringctl cluster wait --timeout 120")
+    # The container may end before podman has the exit code of ringctl. The caller counts the records.
+    subprocess.run(["podman", "exec", NAMES[0], "ringctl", "cluster", "stop"], check=False)
+    for name in NAMES:
+        run(f"timeout 60 podman wait {name}")
+        stop(name)
+    for name in NAMES:
+        start(name)
+    await_ready()
+
+
 def main():
     # The controller's own updates bypass the budget, and with Parallel they do not wait for all pods.
     assert SET["spec"]["updateStrategy"]["type"] == "OnDelete"
     run("ip link add pods up address 02:00:00:00:00:01 type bridge")
     run("ip address add 10.0.0.1/24 dev pods")
     for name in NAMES:
-        start(name)
+        start(name, has_memory_file=False)
     await_ready()
     client = Client()
     while client.sent < FIRST_RECORDS:
         client.write(NAMES[0])
     for name in reversed(NAMES):
         replace(name, client)
+    # This pod already has a memory file, which only the stop signal of the image saves.
+    replace(NAMES[0], client)
+    assert "loaded the records" in subprocess.getoutput(f"podman logs {NAMES[0]}")
+    restart_all()
     lost = client.count_lost(NAMES[0])
     print(f"{client.sent} writes, {len(client.stored)} acknowledged, {lost} lost")
     assert lost == 0 and len(client.stored) > FIRST_RECORDS

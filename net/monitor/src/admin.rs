@@ -2,6 +2,7 @@
 
 mod part;
 mod results;
+mod stop;
 
 use std::path::PathBuf;
 
@@ -16,6 +17,7 @@ pub use part::{
 pub use results::{
     HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
+pub use stop::{SaveOutcome, StopSummary, StoppedNode};
 
 /// A command from an operator. Unknown fields are errors, so that no option is silently ignored;
 /// serde checks that only for variants with braces.
@@ -178,6 +180,15 @@ pub enum AdminRequest {
     ClusterRecover {},
     /// Exchanges replicas until each group is spread over machines and zones as well as possible.
     ClusterRepair {},
+    /// Makes all nodes save their records and exit, and returns a [`StopSummary`].
+    ClusterStop {
+        /// Also stops if records are lost, or if a node does not answer.
+        #[serde(default)]
+        force: bool,
+    },
+    /// Waits until this node of a cluster stops, and returns its [`SaveOutcome`]. Until then it
+    /// sends a status with only the field `stopping`.
+    AwaitSave {},
 }
 
 impl AdminRequest {
@@ -204,6 +215,7 @@ impl AdminRequest {
             self,
             Self::Status {}
                 | Self::ClusterStatus {}
+                | Self::AwaitSave {}
                 | Self::Report { .. }
                 | Self::Hot { .. }
                 | Self::Keys { .. }

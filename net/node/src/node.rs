@@ -55,6 +55,7 @@ pub(crate) struct NodeParts {
     pub auth: Arc<Auth>,
     pub tls: Arc<Tls>,
     pub clock: Clock,
+    pub reload: Arc<Reload>,
     pub replication: Option<Arc<Replication>>,
     pub cluster: Option<Arc<Cluster>>,
 }
@@ -66,6 +67,7 @@ impl NodeParts {
             auth: Arc::new(Auth::new(config.auth_file.as_deref(), config.sasl_file.as_deref())),
             tls: Arc::new(Tls::new(config.tls.clone(), config.has_mutual_listener())),
             clock: Clock::new(config.debug_clock),
+            reload: Arc::default(),
             replication: None,
             cluster: None,
         }
@@ -116,7 +118,7 @@ impl Node {
             auth: parts.auth,
             tls: parts.tls,
             cluster: parts.cluster,
-            reload: Arc::default(),
+            reload: parts.reload,
             shared,
             config,
         }

@@ -104,6 +104,13 @@ pub enum RoleCommand {
         /// By shard: the last version that this node has written, if it was a primary.
         written: Vec<Version>,
     },
+    /// Follow another node with the records of an earlier process, which are unchanged.
+    Resume {
+        /// HOST:PORT of its replication port.
+        address: String,
+        /// The state that was saved with the records.
+        saved: ReplicationState,
+    },
 }
 
 /// The new role, or the reason why it was refused. Both are texts for the operator.
@@ -352,7 +359,7 @@ impl Roles {
             (RoleCommand::Promote { .. } | RoleCommand::TakeOver, Role::Primary | Role::Peer) => {
                 Some(format!("this node is already a {}", self.role.name()))
             }
-            (RoleCommand::Replicate { .. }, Role::Peer) => {
+            (RoleCommand::Replicate { .. } | RoleCommand::Resume { .. }, Role::Peer) => {
                 Some("a peer can only follow its peers".to_owned())
             }
             _ => None,
@@ -386,11 +393,16 @@ impl Roles {
                     // its position there.
                     _ => ReplicationState::of_own(self.histories.current, written),
                 };
-                let text = format!("replica of {address}");
-                self.change_role(Role::Replica, vec![Source::new(address, state, at)]);
-                self.actions.push_back(RoleAction::Answer(Ok(text)));
+                self.follow(address, state, at);
             }
+            RoleCommand::Resume { address, saved } => self.follow(address, saved, at),
         }
+    }
+
+    fn follow(&mut self, address: String, state: ReplicationState, at: Duration) {
+        let text = format!("replica of {address}");
+        self.change_role(Role::Replica, vec![Source::new(address, state, at)]);
+        self.actions.push_back(RoleAction::Answer(Ok(text)));
     }
 
     fn promote(&mut self, followed: ReplicationState, force: bool, at: Duration) {

@@ -393,6 +393,13 @@ impl Connection {
         String::from_utf8_lossy(line.strip_suffix(b"\r\n").unwrap_or(&line)).into_owned()
     }
 
+    /// Like [`Connection::receive_line`], for a server that may stop.
+    pub fn try_receive_line(&mut self) -> io::Result<String> {
+        let mut line = String::new();
+        self.stream.read_line(&mut line)?;
+        line.strip_suffix("\r\n").map(str::to_owned).ok_or(io::ErrorKind::UnexpectedEof.into())
+    }
+
     /// The value of `name` in the reply to a statistics command (`stats`, `stats settings`).
     pub fn stat(&mut self, command: &str, name: &str) -> Option<String> {
         self.send(format!("{command}\r\n"));

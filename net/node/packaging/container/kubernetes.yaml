@@ -59,6 +59,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      terminationGracePeriodSeconds: 120
       # The budget allows one missing pod, so no machine may have two.
       affinity:
         podAntiAffinity:
@@ -78,6 +79,8 @@ spec:
       securityContext:
         runAsNonRoot: true
         fsGroup: 11211
+        # Otherwise each start opens all files to the group, and the node discards a memory file that others can read.
+        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: ringcached
           image: registry.example/ringcache:0.1.0
@@ -96,6 +99,9 @@ spec:
             - --machine=$(NODE_NAME)
             # Enable this if the machines have zones and Kubernetes is 1.35 or later. An empty zone is refused.
             # - --zone=$(ZONE)
+            # Enable this to keep the records when all pods stop. The volume must be a local disk larger than
+            # --memory-limit, and terminationGracePeriodSeconds must allow the time to write it.
+            # - --memory-file=/var/lib/ringcache/memory
           env:
             - name: POD_NAME
               valueFrom:
@@ -120,12 +126,17 @@ spec:
             httpGet: { path: "/readyz?scope=node", port: http }
             periodSeconds: 2
             timeoutSeconds: 2
-          # Patient, because a restart empties the pod.
+          # A pod answers no probe while it loads a memory file.
+          startupProbe:
+            httpGet: { path: /healthz, port: http }
+            periodSeconds: 2
+            failureThreshold: 900
+          # Patient, because the pod may lose its records.
           livenessProbe:
             httpGet: { path: /healthz, port: http }
             timeoutSeconds: 5
             failureThreshold: 6
-          # The pod first leaves the Service. At SIGTERM, a primary then hands its role to its replica.
+          # The pod first leaves the Service. At the image's stop signal, a primary then hands its role to its replica.
           lifecycle:
             preStop:
               sleep: { seconds: 5 }
@@ -145,7 +156,7 @@ spec:
           emptyDir: { medium: Memory, sizeLimit: 1Mi }
         - name: secret
           secret: { secretName: ringcache, defaultMode: 0440 }
-  # The node's votes, 4 MiB. Records are only in memory.
+  # The node's votes, 4 MiB. Request 2Gi for --memory-file.
   volumeClaimTemplates:
     - metadata:
         name: state

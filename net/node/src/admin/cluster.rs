@@ -4,6 +4,7 @@ mod formats;
 mod hot;
 mod placement;
 mod repair;
+mod stop;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,6 +25,7 @@ use crate::cluster::{Cluster, ClusterStopped};
 pub(super) use hot::hot;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
 pub(super) use repair::repair;
+pub(super) use stop::{await_save, stop};
 
 /// How long a change of the topology may take before the operator is told that it has failed.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);

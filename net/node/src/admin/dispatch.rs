@@ -129,6 +129,8 @@ pub(super) fn execute(
         }
         AdminRequest::ClusterRecover {} => cluster::recover(context.cluster()?, sink),
         AdminRequest::ClusterRepair {} => cluster::repair(context.cluster()?, sink),
+        AdminRequest::ClusterStop { force } => cluster::stop(context.cluster()?, sink, force),
+        AdminRequest::AwaitSave {} => cluster::await_save(context.cluster()?.cluster, sink),
     }
 }
 

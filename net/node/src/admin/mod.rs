@@ -53,7 +53,7 @@ use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{Stopped, TaskSender};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, SaveWatch};
 use crate::config::AdminSocket;
 use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
@@ -214,7 +214,7 @@ fn serve(
             Ok(result) => AdminReply::Done { result },
             Err(AdminError(reason)) => AdminReply::Failed { reason },
         };
-        send_reply(input.get_mut(), &reply)?;
+        send_reply(sink.stream, &reply)?;
     }
 }
 
@@ -231,6 +231,7 @@ pub struct ProgressSink<'a> {
     began: Instant,
     /// The last reason for waiting, and when it was sent.
     reason: Option<(String, Instant)>,
+    exit_delay: Option<SaveWatch>,
 }
 
 /// The operator has disconnected.
@@ -245,7 +246,19 @@ impl From<ReceiverGone> for AdminError {
 
 impl<'a> ProgressSink<'a> {
     fn of(stream: &'a mut (dyn Write + Send)) -> Self {
-        Self { stream, owes_data: false, sent_at: None, began: Instant::now(), reason: None }
+        Self {
+            stream,
+            owes_data: false,
+            sent_at: None,
+            began: Instant::now(),
+            reason: None,
+            exit_delay: None,
+        }
+    }
+
+    /// Keeps the process from ending before the result of the command has been sent.
+    fn delay_exit(&mut self, watch: SaveWatch) {
+        self.exit_delay = Some(watch);
     }
 
     /// Sends a progress report unless the last one was sent less than [`ADMIN_PROGRESS_MILLIS`]

@@ -10,7 +10,7 @@ use ringcache_cluster::{
     VoterWrite, status,
 };
 use ringcache_replication::state::Replication;
-use ringcache_uring::sys;
+use ringcache_uring::sys::{self, Signal};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::TaskSender;
 
@@ -18,7 +18,7 @@ use super::health_log::HealthLog;
 use super::latest::Latest;
 use super::node_list::{self, IpAddresses};
 use super::peers::Peers;
-use super::roles::NumberedAssignment;
+use super::roles::RoleTask;
 use super::{Cluster, ClusterError, Event};
 
 /// Time between two calls of [`ClusterNode::tick`].
@@ -33,7 +33,7 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(5);
 pub(super) struct Outboxes {
     pub writes: Arc<Latest<VoterWrite>>,
     pub requests: Arc<Latest<StoreRequest>>,
-    pub assignments: Arc<Latest<NumberedAssignment>>,
+    pub roles: Arc<Latest<RoleTask>>,
     pub host_names: Arc<Latest<HashSet<String>>>,
 }
 
@@ -43,7 +43,8 @@ pub(super) struct Member {
     peers: Peers,
     cluster: Arc<Cluster>,
     replication: Arc<Replication>,
-    tasks: TaskSender,
+    /// `None` while the records are loaded.
+    tasks: Option<TaskSender>,
     outboxes: Outboxes,
     ip_addresses: IpAddresses,
     /// The node whose message has caused the pending effects.
@@ -60,7 +61,6 @@ impl Member {
         node: ClusterNode,
         cluster: Arc<Cluster>,
         replication: Arc<Replication>,
-        tasks: TaskSender,
         peers: Peers,
         outboxes: Outboxes,
     ) -> Self {
@@ -70,7 +70,7 @@ impl Member {
             peers,
             cluster,
             replication,
-            tasks,
+            tasks: None,
             outboxes,
             ip_addresses: IpAddresses::default(),
             sender: None,
@@ -131,6 +131,10 @@ impl Member {
             Event::Persisted(number) => self.node.persisted(number, now),
             Event::StoreReplied(reply) => self.node.receive_from_store(reply, now),
             Event::Call(run) => run(&mut self.node, now),
+            Event::WorkersStarted(tasks) => {
+                self.tasks = Some(tasks);
+                self.publish();
+            }
             Event::RoleAssigned(number) => self.node.role_assumed(number),
             Event::NamesResolved(addresses) => {
                 self.ip_addresses = addresses;
@@ -142,7 +146,7 @@ impl Member {
     /// Publishes to the workers which replicas must acknowledge writes, and which slots this node
     /// serves.
     fn publish(&mut self) {
-        let Some(topology) = self.node.topology() else { return };
+        let (Some(topology), Some(tasks)) = (self.node.topology(), &self.tasks) else { return };
         let (node, settings) = (&self.node, &topology.settings);
         let group = topology.led_by(node.id());
         let control = self.replication.control.cluster().expect("the node is in a cluster");
@@ -156,7 +160,7 @@ impl Member {
         routes.node_list = node_list::encode(topology, &self.ip_addresses);
         if self.cluster.routing.set_routes(routes) || has_other_replicas {
             // Workers may have replies or commands that wait for this change.
-            self.tasks.wake_all();
+            tasks.wake_all();
         }
     }
 
@@ -188,9 +192,19 @@ impl Member {
                 }
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::SameDirectory(other) => self.handle_same_directory(other),
-                Effect::KeepRecords | Effect::DropRecords(_) | Effect::Stop => {}
                 Effect::Publish => self.publish(),
-                Effect::SetRole(number, role) => self.outboxes.assignments.put((number, role)),
+                Effect::SetRole(number, role) => {
+                    self.outboxes.roles.put(RoleTask::Assume(number, role))
+                }
+                Effect::KeepRecords => tracing::info!("the cluster has accepted the saved records"),
+                Effect::DropRecords(reason) => {
+                    tracing::warn!("the saved records are dropped: {reason}");
+                    self.outboxes.roles.put(RoleTask::DropRecords);
+                }
+                Effect::Stop => {
+                    tracing::info!("an operator has stopped the cluster");
+                    sys::request_by_signal(Signal::StopAndKeep);
+                }
                 Effect::ForeignCluster { ours, theirs } => {
                     self.handle_foreign_cluster(ours, theirs, sender.as_deref())
                 }

@@ -14,6 +14,7 @@
 //! - `addressing`: follows changes of that address, and of a name that all nodes share.
 //! - `location`: the zone and the machine of this node.
 //! - `peers`: connections to other nodes.
+//! - `startup`: opens the storage, and starts the threads.
 //! - `member`: the cluster thread.
 //! - `health_log`: logs lasting changes of the verdict.
 //! - `roles`: makes the node a primary or a replica.
@@ -22,11 +23,13 @@
 //! - `holding`: tells backups whether the node has kept their slots.
 //! - `load`: measures how busy the node and its slots are.
 //! - `node_list`: the list of nodes for clients.
+//! - `claim`, `save_report`: the start and the stop of a node that keeps its records (`-e`).
 //! - `latest`: passes the newest value to another thread.
 //!
 //! No worker waits for any of these threads.
 
 mod addressing;
+mod claim;
 mod etcd;
 mod group;
 mod health_log;
@@ -42,46 +45,38 @@ mod node_list;
 mod own_address;
 pub mod peers;
 mod roles;
+mod save_report;
+mod startup;
 mod voter_disk;
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::{
-    Address, ClusterNode, Envelope, FormatRange, Intent, NodeId, NodeOptions, Settings, SharedName,
-    StoreReply, StoreRequest, Time, VoterState, VoterWrite,
+    Address, Claim, ClusterNode, Envelope, FormatRange, Intent, Settings, SharedName, StoreReply,
+    Time,
 };
-use ringcache_uring::sys;
-use ringcache_worker::identity::random_word;
-use ringcache_worker::routing::{DialForwarding, Routing};
-use ringcache_worker::tasks;
+use ringcache_monitor::admin::SaveOutcome;
+use ringcache_worker::routing::Routing;
+use ringcache_worker::tasks::{self, TaskSender};
 
 use crate::peer::PeerStream;
-use crate::threads;
-use addressing::Addressing;
 pub use addressing::DialMember;
+pub use claim::WrongClaim;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
 pub use holding::{Holding, Holdings, NotHeld};
-use latest::Latest;
 pub use location::NodeLocation;
-use member::{Member, Outboxes};
-use moves::MoveContext;
 use node_list::IpAddresses;
 pub use node_list::PORT_OFFSET;
-use own_address::ListKind;
-use peers::Peers;
-use roles::RoleManager;
-use voter_disk::VoterDisk;
+pub use save_report::{SaveReport, SaveWatch};
+pub use startup::{JoinedCluster, OpenedCluster};
 pub use voter_disk::VoterDiskError;
 
-/// Capacity of the cluster thread's event queue. If it is full, messages are dropped; other nodes
-/// retransmit those that still matter.
-const EVENTS_MAX: usize = 1024;
 /// How long a node that is shutting down waits for a replica to take over.
 const RETIRE_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long it waits for its last message to be sent; also the poll interval of that wait.
@@ -137,6 +132,9 @@ pub enum ClusterError {
          the copy, delete the files in its --cluster-dir, and start it again"
     )]
     SameDirectory(Address),
+    /// The records of the memory file must not be used in this cluster.
+    #[error(transparent)]
+    Claim(#[from] WrongClaim),
     /// The topology in etcd cannot be used.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
@@ -169,6 +167,8 @@ enum Event {
     StoreReplied(StoreReply),
     /// A function that another thread runs on this one.
     Call(Call),
+    /// The workers run, and can forward commands.
+    WorkersStarted(TaskSender),
     /// The node has the role of the assignment with this number.
     RoleAssigned(u64),
     /// The IP addresses of the cluster's hosts.
@@ -196,6 +196,10 @@ pub struct Cluster {
     pub routing: Arc<Routing>,
     /// The slots that backups are reading.
     pub holdings: Holdings,
+    /// What has become of the records at the stop.
+    pub saves: Arc<SaveReport>,
+    has_memory_file: AtomicBool,
+    is_retiring: AtomicBool,
     /// Why the node must end.
     failure: Mutex<Option<ClusterError>>,
 }
@@ -208,6 +212,9 @@ impl Cluster {
             events,
             routing: Arc::default(),
             holdings: Holdings::default(),
+            saves: Arc::default(),
+            has_memory_file: AtomicBool::new(false),
+            is_retiring: AtomicBool::new(false),
             failure: Mutex::default(),
         }
     }
@@ -241,11 +248,15 @@ impl Cluster {
     }
 
     /// Hands the role and the vote of this node over, as far as others can take them, and tells
-    /// them that the node is about to exit. Waits for 2 seconds at most.
-    pub fn retire(&self) {
+    /// them that the node is about to exit. If it `keeps_records` in a memory file, the cluster
+    /// then waits for its return. Takes 2 seconds at most.
+    pub fn retire(&self, keeps_records: bool) {
+        self.is_retiring.store(true, Ordering::Relaxed);
+        let returns = keeps_records && self.has_memory_file.load(Ordering::Relaxed);
+        let intent = if returns { Intent::Suspend } else { Intent::Restart };
         let deadline = Instant::now() + RETIRE_TIME_MAX;
         // If the cluster thread has ended, nobody has to be told.
-        let _ = self.call(|node, now| node.announce(Intent::Restart, now));
+        let _ = self.call(move |node, now| node.announce(intent, now));
         while Instant::now() < deadline
             && self.call(|node, now| node.is_needed_before_exit(now)) == Ok(true)
         {
@@ -253,6 +264,24 @@ impl Cluster {
         }
         let _ = self.call(|node, now| node.announce(Intent::Exit, now));
         thread::sleep(SEND_DELAY);
+    }
+
+    /// Whether [`Cluster::retire`] has been called.
+    pub fn is_retiring(&self) -> bool {
+        self.is_retiring.load(Ordering::Relaxed)
+    }
+
+    /// Returns the claim to save with the records, after the workers have ended.
+    ///
+    /// Errors: the reason why the next start could not use the records.
+    pub fn leave_claim(&self) -> Result<Claim, SaveOutcome> {
+        let claim = self.call(|node, _| claim::leave(node));
+        claim.map_err(|stopped| SaveOutcome::Failed { reason: stopped.to_string() })?
+    }
+
+    /// Checks the claim of saved records. Returns `None` until the node knows its cluster.
+    pub fn check_claim(&self, saved: Claim) -> Option<Result<(), WrongClaim>> {
+        self.call(move |node, _| claim::check(node, saved)).ok().flatten()
     }
 
     /// Ends the node with an error.
@@ -286,127 +315,3 @@ impl Cluster {
         })
     }
 }
-
-/// The resources of a cluster member that are opened before the process becomes a daemon, so that
-/// errors are reported. [`OpenedCluster::start`] starts the threads.
-pub struct OpenedCluster {
-    /// The handle for other threads.
-    pub cluster: Arc<Cluster>,
-    options: NodeOptions,
-    addressing: Addressing,
-    saved: Option<VoterState>,
-    storage: Storage,
-    received_events: mpsc::Receiver<Event>,
-}
-
-/// The storage that keeps the topology while this node is not running.
-enum Storage {
-    Disk(VoterDisk),
-    Etcd(Box<Etcd>),
-}
-
-impl OpenedCluster {
-    /// Opens the voter file unless etcd stores the topology. `node` is the random ID of this node,
-    /// `listening` has the addresses of its replication port, and `client_port` is the port for
-    /// clients or 0.
-    ///
-    /// Errors: the file is damaged, belongs to another user or is in use; no address is known.
-    pub fn open(
-        cluster: &ClusterOptions,
-        node: NodeId,
-        listening: &[SocketAddr],
-        client_port: u16,
-    ) -> Result<Self, ClusterError> {
-        let (storage, saved) = match &cluster.etcd {
-            Some(options) => (Storage::Etcd(Box::new(Etcd::new(options))), None),
-            None => {
-                let (disk, saved) = VoterDisk::open(&cluster.directory, FormatRange::RELEASED)?;
-                (Storage::Disk(disk), saved)
-            }
-        };
-        let addressing = Addressing::new(cluster, listening, saved.as_ref())?;
-        let (address, rules) = (addressing.address.clone(), &addressing.rules);
-        let options = NodeOptions {
-            node,
-            client_port: node_list::mapped_client_port(client_port, rules.port, &address),
-            address,
-            is_witness: cluster.is_witness,
-            profile: cluster.location.profile(),
-            listed: cluster.listed.clone(),
-            shared_name: cluster.shared_name.filter(|_| rules.kind == ListKind::SharedName),
-            settings: cluster.settings.clone(),
-            formats: cluster.formats,
-            seed: random_word(),
-        };
-        let (events, received_events) = mpsc::sync_channel(EVENTS_MAX);
-        let cluster = Arc::new(Cluster::new(options.address.clone(), events));
-        Ok(Self { cluster, options, addressing, saved, storage, received_events })
-    }
-
-    /// Starts the threads. They run until the process ends. `dial` opens connections for cluster
-    /// messages, and `dial_forwarding` those on which workers forward commands.
-    ///
-    /// Errors: a thread cannot be started; a name of the list covers several machines.
-    pub fn start(
-        self,
-        dial: DialMember,
-        dial_forwarding: DialForwarding,
-        moves: MoveContext,
-    ) -> Result<(), ClusterError> {
-        let Self { cluster, mut options, mut addressing, saved, storage, received_events } = self;
-        addressing.resolve()?;
-        options.address = addressing.address.clone();
-        cluster.set_address(addressing.address.clone());
-        let (rules, watched) = (Arc::clone(&addressing.rules), Arc::clone(&cluster));
-        threads::spawn("addresses", move || _ = addressing.watch(&watched))?;
-        let dial = addressing::reporting(dial, Arc::clone(&rules), Arc::clone(&cluster));
-        let MoveContext { replication, tasks, .. } = moves.clone();
-        cluster.routing.set_dial(dial_forwarding);
-        let (writes, requests) = storage.start(&cluster)?;
-        let assignments = Arc::new(Latest::default());
-        let roles = RoleManager::new(Arc::clone(&replication), tasks.clone());
-        let (events, wanted) = (cluster.events.clone(), Arc::clone(&assignments));
-        threads::spawn("roles", move || {
-            roles.run(&wanted, |number| events.send(Event::RoleAssigned(number)).is_ok())
-        })?;
-        let host_names = Arc::new(Latest::default());
-        let (events, names) = (cluster.events.clone(), Arc::clone(&host_names));
-        let report = move |addresses| events.send(Event::NamesResolved(addresses)).is_ok();
-        threads::spawn("names", move || node_list::watch(&names, &rules, report))?;
-        // Both return only when the node stops.
-        let kept = moves.clone();
-        threads::spawn("group", move || _ = group::keep(&kept))?;
-        let measured = moves.clone();
-        threads::spawn("load", move || load::report_load(&measured))?;
-        threads::spawn("moves", move || _ = moves::import(&moves))?;
-        let peers = Peers::new(dial);
-        let node = ClusterNode::new(options, saved, sys::boot_time());
-        let outboxes = Outboxes { writes, requests, assignments, host_names };
-        let member = Member::new(node, cluster, replication, tasks, peers, outboxes);
-        threads::spawn("cluster", move || member.run(&received_events))?;
-        Ok(())
-    }
-}
-
-impl Storage {
-    /// Starts the thread that writes to the disk or sends requests to etcd, and returns the inboxes
-    /// of both. The state machine uses only one of them.
-    fn start(self, cluster: &Arc<Cluster>) -> io::Result<StorageInboxes> {
-        let events = cluster.events.clone();
-        match self {
-            Self::Disk(disk) => {
-                let writes =
-                    disk.start(move |number| events.send(Event::Persisted(number)).is_ok());
-                Ok((writes?, Arc::default()))
-            }
-            Self::Etcd(etcd) => {
-                let failed = Arc::clone(cluster);
-                let on_reply = move |reply| events.send(Event::StoreReplied(reply)).is_ok();
-                let requests = etcd.start(on_reply, move |error| failed.fail(error.into()))?;
-                Ok((Arc::default(), requests))
-            }
-        }
-    }
-}
-
-type StorageInboxes = (Arc<Latest<VoterWrite>>, Arc<Latest<StoreRequest>>);

@@ -27,7 +27,7 @@ use ringcache_worker::tasks::TaskSender;
 use super::Cluster;
 use crate::peer::PeerStream;
 pub use export::export;
-pub(super) use import::import;
+pub(super) use import::{clear, import};
 
 /// Server operations needed to move slots: connections to other nodes, and requests to the
 /// workers.

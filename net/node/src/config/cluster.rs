@@ -40,7 +40,7 @@ const CLUSTER_FLAGS: [&str; 11] = [
 ];
 
 /// Flags that contradict `--cluster`, each with the reason.
-const REFUSED_FLAGS: [(&str, &str); 9] = [
+const REFUSED_FLAGS: [(&str, &str); 8] = [
     ("replica-of", "the cluster decides which node follows which"),
     ("peer", "the cluster decides which node follows which"),
     ("node-number", "the cluster numbers its nodes"),
@@ -49,7 +49,6 @@ const REFUSED_FLAGS: [(&str, &str); 9] = [
     ("max-lag-ms", "the cluster decides which replicas are in sync"),
     ("hash-seed", "all nodes derive the seed from --replication-secret"),
     ("warm-from", "a node gets its records from the cluster"),
-    ("memory-file", "a restarted node gets its records from the cluster"),
 ];
 
 impl Config {
@@ -68,10 +67,7 @@ impl Config {
                 None => Ok(()),
             };
         };
-        let is_given = |flag: &str| match flag {
-            "memory-file" => flags.path(flag).is_some(),
-            _ => flags.texts(flag).next().is_some(),
-        };
+        let is_given = |flag: &str| flags.texts(flag).next().is_some();
         if let Some((flag, reason)) = REFUSED_FLAGS.iter().find(|(flag, _)| is_given(flag)) {
             return Err(usage(format!("--{flag} cannot be combined with --cluster: {reason}")));
         }
@@ -284,7 +280,7 @@ mod tests {
         let config = read(
             "-p 7 --replication-port 9 --cluster a:9 --replication-secret s --replicas 2 \
              --min-replicas 1 --replication-mode semi-sync --without-majority stop --witness \
-             --cluster-dir /x --advertise b:9",
+             --cluster-dir /x --advertise b:9 -e /dev/shm/x",
         )
         .unwrap();
         let cluster = config.cluster.expect("it was given");
@@ -344,7 +340,6 @@ mod tests {
             (cluster, "--replication-secret"),
             (&format!("{cluster} -l localhost,10.0.0.1"), "--replication-secret"),
             (&format!("{cluster} --replica-of a:1"), "--replica-of"),
-            (&format!("{cluster} -e /dev/shm/x"), "--memory-file"),
             (&format!("{cluster} --warm-from a:1"), "--warm-from"),
             (&format!("{cluster} --restore x"), "--restore"),
             (&format!("{cluster} -U 7"), "-U"),

@@ -6,6 +6,7 @@ mod backup;
 mod cluster;
 mod replication;
 mod status;
+mod stop;
 #[cfg(test)]
 mod tests;
 

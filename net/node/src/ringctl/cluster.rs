@@ -20,6 +20,12 @@ pub enum ClusterCommand {
         #[arg(long, default_value_t = 600, value_name = "SECONDS")]
         timeout: u32,
     },
+    /// Make all nodes save their records (-e) and exit; exit code 1 unless all have done so
+    Stop {
+        /// Stop even if nodes lack -e, are down or do not answer
+        #[arg(long)]
+        force: bool,
+    },
     /// Show which node serves a key
     Explain {
         /// The key; \xNN is any byte
@@ -93,6 +99,7 @@ impl ClusterCommand {
                 options: *options,
             },
             ClusterCommand::Unpin { slots } => AdminRequest::ClusterUnpin { slots: pairs(slots) },
+            ClusterCommand::Stop { force } => AdminRequest::ClusterStop { force: *force },
             ClusterCommand::Cancel => AdminRequest::ClusterCancel {},
             ClusterCommand::Repair => AdminRequest::ClusterRepair {},
             ClusterCommand::Hot => AdminRequest::ClusterHot {},

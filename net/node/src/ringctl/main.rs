@@ -335,6 +335,9 @@ fn exit_code(command: &Command, result: &Value) -> ExitCode {
         Command::Inspect(InspectCommand::Memory(_)) if result["errors"][0].is_string() => {
             ExitCode::from(EXIT_FAILED)
         }
+        Command::Cluster(ClusterCommand::Stop { .. }) if result["is_complete"] != true => {
+            ExitCode::from(EXIT_FAILED)
+        }
         _ if result["equal"] == false => ExitCode::from(EXIT_DIFFERS),
         _ => ExitCode::SUCCESS,
     }

@@ -72,6 +72,9 @@ pub enum ServeError {
         /// The problem with the file.
         source: MemoryFileError,
     },
+    /// A node of a cluster was asked to keep its records, and has failed.
+    #[error("-e: the records were not saved, so the next start is empty: {0}")]
+    Save(String),
     /// The backups of `--restore` cannot be used.
     #[error("--restore: {0}")]
     Restore(#[from] BackupError),

@@ -3,17 +3,18 @@
 //!
 //! ```text
 //! FILE           the records, mapped into memory; locked while a process uses it
-//! FILE.meta      replication state and engine metadata; exists only between a graceful stop and
-//!                the next start
+//! FILE.meta      replication state, claim and engine metadata; exists only between a graceful stop
+//!                and the next start
 //! FILE.meta.new  metadata that is being written
 //! ```
 //!
 //! A start reads the metadata and deletes it durably before it touches the first record. If this
 //! process later crashes, the next one therefore finds no metadata and starts empty. Only a
-//! graceful stop preserves the records. Files of a newer or unknown format prevent the start, and
-//! are not changed.
+//! graceful stop preserves the records. Files of a newer or unknown format, and those of another
+//! owner, prevent the start and are not changed.
 
 mod formats;
+mod owner;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -21,6 +22,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use ringcache_cluster::Claim;
 use ringcache_engine::{
     Engine, EngineOptions, HashSeed, MemoryFile, Shard, StartOutcome, UnsupportedFormat,
 };
@@ -30,7 +32,7 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::identity::random_word;
 use ringcache_worker::shared::WorkerShared;
 
-use super::{ServeError, hash_seed, saved_state};
+use super::{ServeError, hash_seed, saved_claim, saved_state};
 use crate::files::{self, PRIVATE_MODE, PrivateFileError, Replacement, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
 
@@ -62,6 +64,18 @@ pub enum MemoryFileError {
     Format {
         /// The format that was found, and those that this release reads.
         reason: UnsupportedFormat,
+        /// The memory file.
+        file: PathBuf,
+    },
+    /// The saved records must not be loaded by this node.
+    #[error(
+        "{reason}. The file was not changed: to give up its records and start empty, delete \
+         {file}{METADATA_SUFFIX}",
+        file = file.display()
+    )]
+    Refused {
+        /// Whose records they are, and how to use them.
+        reason: String,
         /// The memory file.
         file: PathBuf,
     },
@@ -97,6 +111,8 @@ pub(super) struct InitialState {
     pub shards: Vec<Shard>,
     /// The replication state that belongs to the loaded records; the default if there are none.
     pub replication_state: ReplicationState,
+    /// Whether the records of an earlier process were loaded.
+    pub is_loaded: bool,
     /// The memory file of the records; `None` without `-e`.
     pub memory_file: Option<OpenMemoryFile>,
 }
@@ -107,25 +123,42 @@ pub(super) struct LockedMemoryFile {
     path: PathBuf,
     metadata: PathBuf,
     file: File,
+    /// The claim that a node of a cluster has saved with the records.
+    pub claim: Option<Claim>,
+    /// A node of a cluster loads no records without a claim.
+    may_load: bool,
 }
 
 impl LockedMemoryFile {
-    /// Opens and locks the file at `path`.
+    /// Opens and locks the file at `path`. `cluster_seed` is the hash seed of the node's cluster,
+    /// if it has one.
     ///
     /// Errors: the path does not exist or is not a regular file; another process or user owns the
-    /// file; it has a newer or unknown format; the file system has less than `needed` bytes free.
-    pub(super) fn lock(path: &Path, needed: u64) -> Result<Self, ServeError> {
+    /// file; it has a newer or unknown format; the file system has less than `needed` bytes free;
+    /// its records belong to another kind of node.
+    pub(super) fn lock(
+        path: &Path,
+        needed: u64,
+        cluster_seed: Option<HashSeed>,
+    ) -> Result<Self, ServeError> {
         let lock = || -> Result<Self, MemoryFileError> {
             // A daemon changes its working directory before it writes the metadata.
             let absolute = std::path::absolute(path)?;
             let file = open_locked(&absolute, needed)?;
-            Ok(Self {
-                path: path.to_owned(),
-                metadata: with_suffix(&absolute, METADATA_SUFFIX),
-                file,
-            })
+            let metadata = with_suffix(&absolute, METADATA_SUFFIX);
+            // The start reports unreadable metadata when it loads the records.
+            let saved = read_metadata(&metadata, file.metadata()?.len()).unwrap_or_default();
+            let claim = owner::check(&saved, cluster_seed).map_err(|it| refusal(path, it))?;
+            let may_load = claim.is_some() || cluster_seed.is_none();
+            Ok(Self { path: path.to_owned(), metadata, file, claim, may_load })
         };
         lock().map_err(|source| ServeError::MemoryFile { path: path.display().to_string(), source })
+    }
+
+    /// The error for records that the node's cluster does not accept.
+    pub(super) fn refuse(&self, reason: impl ToString) -> ServeError {
+        let path = self.path.display().to_string();
+        ServeError::MemoryFile { path, source: refusal(&self.path, reason) }
     }
 
     /// Opens an engine on the file and loads the records of an earlier process if possible. This
@@ -136,7 +169,7 @@ impl LockedMemoryFile {
         seed: Option<HashSeed>,
         clock: &Clock,
     ) -> Result<InitialState, ServeError> {
-        let Self { path, metadata, file } = self;
+        let Self { path, metadata, file, claim, may_load } = self;
         let take = || -> Result<_, MemoryFileError> {
             let saved = take_metadata(&metadata, &file)?;
             Ok((saved, MemoryFile { file: file.try_clone()?.into(), identity: random_identity() }))
@@ -145,6 +178,9 @@ impl LockedMemoryFile {
         let (saved, memory) = take().map_err(failed)?;
         let (replication_state, saved) =
             saved.as_deref().map(|saved| saved_state::split(clock.resume(saved))).unzip();
+        let saved = saved.map(saved_claim::split).map(|(found, metadata)| {
+            if may_load && found == claim { metadata } else { saved_claim::TRUNCATED }
+        });
         hash_seed::set(seed, saved);
         let (engine, shards, outcome) =
             Engine::open_in_file(options, options.shards, memory, saved, clock.now())?;
@@ -156,6 +192,7 @@ impl LockedMemoryFile {
             engine,
             shards,
             replication_state,
+            is_loaded,
             memory_file: Some(OpenMemoryFile { metadata, file }),
         })
     }
@@ -164,15 +201,22 @@ impl LockedMemoryFile {
 impl OpenMemoryFile {
     /// Saves the records for the next start. On failure it logs an error, and the next start is
     /// empty.
-    pub(super) fn save(&self, shared: &WorkerShared, shards: Vec<Shard>) {
+    pub(super) fn save(
+        &self,
+        shared: &WorkerShared,
+        claim: Option<Claim>,
+        shards: Vec<Shard>,
+    ) -> io::Result<()> {
         let now = shared.clock.now();
         let node_state = [
             shared.clock.save(),
             saved_state::to_bytes(saved_state::of(shared.replication.as_deref(), &shards)),
+            claim.map(saved_claim::to_bytes).unwrap_or_default(),
         ]
         .concat();
         let saved = shared.engine.save(shards, now).map_err(io::Error::other);
-        match saved.and_then(|metadata| write_metadata(&self.metadata, &node_state, &metadata)) {
+        let saved = saved.and_then(|it| write_metadata(&self.metadata, &node_state, &it));
+        match &saved {
             Ok(()) => {
                 tracing::info!(
                     metadata = %self.metadata.display(),
@@ -187,7 +231,12 @@ impl OpenMemoryFile {
                 )
             }
         }
+        saved
     }
+}
+
+fn refusal(file: &Path, reason: impl ToString) -> MemoryFileError {
+    MemoryFileError::Refused { reason: reason.to_string(), file: file.to_owned() }
 }
 
 fn log_outcome(path: &Path, outcome: StartOutcome, evictions: u64) {

@@ -6,8 +6,8 @@
 //! - Threads: `worker_threads` for the workers, `handshakes` for TLS, `replication`, `upstream`,
 //!   `scrubbing` for corrupted memory, `signals`, `reload` (files, at SIGHUP), `watchdog` for
 //!   blocked workers, `http`.
-//! - Records at the start: `memory_file` (`-e`), `saved_state` (the replication state in it),
-//!   `restoring` (`--restore`), `hash_seed`.
+//! - Records at the start: `records`, with `memory_file` (`-e`), `saved_state` and `saved_claim`
+//!   (the replication state and a cluster's claim in it), `restoring` (`--restore`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
 //!   `permissions` (warnings about unprotected files).
 
@@ -20,9 +20,11 @@ mod http;
 mod memory_file;
 mod open_files;
 mod permissions;
+mod records;
 mod reload;
 mod replication;
 mod restoring;
+mod saved_claim;
 mod saved_state;
 mod scrubbing;
 mod signals;
@@ -34,13 +36,12 @@ mod worker_threads;
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringcache_engine::{Engine, EngineOptions, Shard, ShardId};
+use ringcache_engine::{EngineOptions, Shard, ShardId};
+use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::limits::ITEM_CAS_BYTES;
 use ringcache_replication::credential_text::secret_warning;
-use ringcache_replication::history::ReplicationState;
-use ringcache_uring::sys::{self, Resource};
+use ringcache_uring::sys::{self, Daemon, Resource};
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::mesh;
@@ -66,7 +67,9 @@ pub use error::ServeError;
 use handshakes::Handshakes;
 use memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
 use open_files::{DescriptorNeeds, DescriptorShares};
+use records::{RecordSources, Records};
 use restoring::VerifiedBackups;
+use signals::StopRequest;
 use sockets::Sockets;
 use start_report::StartReport;
 use worker_threads::{RunningWorker, WorkerThread};
@@ -102,7 +105,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         None => hash_seed::of_sources(&config.replication.links, config.workers, &credentials),
     };
     config.replication.hash_seed = config.replication.hash_seed.or_else(sources_seed);
-    let opened = replication::open(
+    let mut opened = replication::open(
         &config.replication,
         config.cluster.as_ref(),
         &config.sockets,
@@ -113,8 +116,53 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     )?;
     parts.auth.load()?;
     permissions::warn(&config.secret_files(), config.process.user.as_deref());
+    let (records, sources) = prepare_records(&config, &parts.clock)?;
+    let start_report = StartReport::of(&sockets, become_daemon(&config)?);
+    let worker_parts = WorkerParts::new(&config, sockets, http_access)?;
+    let stop = signals::start(Arc::clone(&parts.reload))?;
+    parts.replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
+    parts.cluster = opened.as_ref().and_then(|opened| opened.cluster());
+    if let (Some(opened), Some(cluster)) = (&mut opened, &parts.cluster) {
+        // The other nodes may need this one's vote, and loading can take minutes.
+        opened.join_cluster(&records)?;
+        if !records.await_cluster(cluster, &stop)? {
+            return Ok(());
+        }
+    }
+    let InitialState { engine, shards, replication_state, is_loaded, memory_file } =
+        records.open(sources)?;
+    if let Some(opened) = &mut opened {
+        let mut stats = (0..config.workers).map(|id| engine.stats(ShardId(id)));
+        opened.begin(replication_state, is_loaded, stats.all(|shard| shard.items == 0));
+    }
+    let started = parts.clock.now().seconds;
+    let node = Arc::new(Node::from_parts(parts, config, engine, started));
+    register_reloads(&node);
+    let end = EndParts { stop, memory_file };
+    run(&node, shards, worker_parts, start_report, opened, admin_listener, end)
+}
+
+/// Performs the steps that can fail, while the process is still in the foreground and can report
+/// errors.
+fn prepare_records<'a>(
+    config: &Config,
+    clock: &'a Clock,
+) -> Result<(Records, RecordSources<'a>), ServeError> {
+    let (options, seed) = (engine_options(config), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
-    let records = Records::prepare(&config, &backups, &parts.clock)?;
+    let sources = RecordSources { options, seed, backups, clock };
+    let cluster_seed = seed.filter(|_| config.cluster.is_some());
+    let records = match &config.memory.file {
+        Some(path) => {
+            Records::File(LockedMemoryFile::lock(path, config.memory.bytes, cluster_seed)?)
+        }
+        None => Records::anonymous(&sources)?,
+    };
+    Ok((records, sources))
+}
+
+/// Executes `-d`, and then `-k`, which a child process does not inherit.
+fn become_daemon(config: &Config) -> Result<Option<Daemon>, ServeError> {
     // A core dump is written to the current directory, so a daemon with core dumps keeps it.
     let daemonize = || sys::daemonize(config.process.core_dumps, config.process.verbosity > 0);
     let daemon = config.process.daemonize.then(daemonize).transpose();
@@ -125,20 +173,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     {
         tracing::warn!(%error, "-k: cannot lock memory");
     }
-    let start_report = StartReport::of(&sockets, daemon);
-    let worker_parts = WorkerParts::new(&config, sockets, http_access)?;
-    let InitialState { engine, shards, replication_state, memory_file } =
-        records.open(&config, &backups, &parts.clock)?;
-    let started = parts.clock.now().seconds;
-    parts.replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
-    parts.cluster = opened.as_ref().and_then(|opened| opened.cluster());
-    if let Some(replication) = &parts.replication {
-        let mut stats = (0..config.workers).map(|id| engine.stats(ShardId(id)));
-        replication.begin(replication_state, stats.all(|shard| shard.items == 0));
-    }
-    let node = Arc::new(Node::from_parts(parts, config, engine, started));
-    register_reloads(&node);
-    run(&node, shards, worker_parts, start_report, opened, admin_listener, memory_file)
+    Ok(daemon)
 }
 
 /// Removes from the configuration what this machine cannot provide, and warns about what it may
@@ -184,55 +219,10 @@ fn register_reloads(node: &Node) {
     }
 }
 
-/// Where the records are stored.
-enum Records {
-    /// In anonymous memory, which is lost when the process ends.
-    Anonymous(Engine, Vec<Shard>),
-    /// In the memory file of `-e`.
-    File(LockedMemoryFile),
-}
-
-impl Records {
-    /// Performs the steps that can fail, while the process is still in the foreground and can
-    /// report errors.
-    fn prepare(
-        config: &Config,
-        backups: &VerifiedBackups,
-        clock: &Clock,
-    ) -> Result<Self, ServeError> {
-        let options = engine_options(config);
-        let Some(path) = &config.memory.file else {
-            hash_seed::set(config.replication.hash_seed, None);
-            let (engine, mut shards) = Engine::open(&options, config.workers)?;
-            backups.install(&engine, &mut shards, clock)?;
-            return Ok(Records::Anonymous(engine, shards));
-        };
-        Ok(Records::File(LockedMemoryFile::lock(path, options.memory_bytes)?))
-    }
-
-    /// Opens the engine. This consumes the records of an earlier process: if the start fails after
-    /// this call, they are lost.
-    fn open(
-        self,
-        config: &Config,
-        backups: &VerifiedBackups,
-        clock: &Clock,
-    ) -> Result<InitialState, ServeError> {
-        match self {
-            Records::Anonymous(engine, shards) => Ok(InitialState {
-                engine,
-                shards,
-                replication_state: ReplicationState::default(),
-                memory_file: None,
-            }),
-            Records::File(file) => {
-                let mut state =
-                    file.open(&engine_options(config), config.replication.hash_seed, clock)?;
-                backups.install(&state.engine, &mut state.shards, clock)?;
-                Ok(state)
-            }
-        }
-    }
+/// The parts that decide how the process ends.
+struct EndParts {
+    stop: Arc<StopRequest>,
+    memory_file: Option<OpenMemoryFile>,
 }
 
 /// Runs the workers of a node until all of them have ended. Then it saves their records if that was
@@ -244,7 +234,7 @@ fn run(
     start_report: StartReport,
     opened: Option<replication::OpenedReplication>,
     admin_listener: Option<AdminListener>,
-    memory_file: Option<OpenMemoryFile>,
+    EndParts { stop, memory_file }: EndParts,
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
@@ -258,18 +248,10 @@ fn run(
     }
     let RunningWorkers { workers, wakers, tasks, requests } =
         start_workers(node, shards, worker_parts)?;
-    let (shared, saves_memory) = (&node.shared, Arc::new(AtomicBool::new(false)));
+    let (shared, cluster) = (&node.shared, node.cluster.as_deref());
     reload::start(Arc::clone(&node.reload), Arc::clone(&node.tls), requests.clone())?;
-    signals::start(
-        Arc::clone(shared),
-        node.cluster.clone(),
-        Arc::clone(&node.reload),
-        Arc::clone(&saves_memory),
-        Arc::clone(&wakers),
-    );
     let admin = admin_context(node, &tasks, opened.as_ref());
-    let dial_sources =
-        opened.as_ref().map(|opened| opened.dialler(config.workers).for_comparisons());
+    let dial_sources = opened.as_ref().map(|opened| opened.dialler().for_comparisons());
     if let Some(opened) = opened {
         opened.start(&admin, &node.reload, requests.clone())?;
     }
@@ -277,7 +259,7 @@ fn run(
         upstream::start(address.clone(), state, requests)?;
     }
     scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
-    watchdog::start(node, wakers)?;
+    watchdog::start(node, Arc::clone(&wakers))?;
     Arc::clone(&admin.monitor)
         .start(admin.tasks.clone())
         .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
@@ -287,6 +269,7 @@ fn run(
     let admin_socket_file = admin_listener.map(|listener| listener.start(admin)).transpose()?;
     let pid_file = start_report.publish(&config.process)?;
     tracing::info!(workers = config.workers, io = config.process.io_interface().name(), "serving");
+    signals::stop_workers_at(Arc::clone(&stop), Arc::clone(shared), node.cluster.clone(), wakers)?;
     let mut shards = Vec::new();
     for worker in workers {
         shards.extend(worker.join()?);
@@ -295,17 +278,18 @@ fn run(
     let _ = retry::until_released(|| shared.backups.begin().ok_or(()), |()| true);
     drop(admin_socket_file);
     drop(socket_file);
-    if let Some(memory_file) = &memory_file
-        && saves_memory.load(Ordering::SeqCst)
-    {
-        memory_file.save(shared, shards);
-    }
+    let outcome = records::save(memory_file.as_ref(), &stop, shared, cluster, shards);
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
     drop(memory_file);
     drop(pid_file);
-    let failure = node.cluster.as_ref().and_then(|cluster| cluster.take_failure());
-    failure.map_or(Ok(()), |error| Err(error.into()))
+    let Some(cluster) = cluster else { return Ok(()) };
+    cluster.saves.publish(outcome.clone());
+    match (cluster.take_failure(), outcome) {
+        (Some(error), _) => Err(error.into()),
+        (None, SaveOutcome::Failed { reason }) => Err(ServeError::Save(reason)),
+        (None, _) => Ok(()),
+    }
 }
 
 /// Collects the parts of the node that the commands of operators use.
@@ -319,7 +303,7 @@ fn admin_context(
     if let Some(opened) = opened {
         let replication = Arc::clone(&opened.replication);
         let here = LocalNode::new(Arc::clone(&node.shared), replication, tasks.clone());
-        let (dialler, has_tls) = (opened.dialler(config.workers), config.replication.tls.is_some());
+        let (dialler, has_tls) = (opened.dialler(), config.replication.tls.is_some());
         replication_commands =
             Some(ReplicationCommands::new(here, opened.port(), has_tls, dialler.for_comparisons()));
         members = dialler.for_members();

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 mod accepting;
 mod coordinating;
@@ -13,8 +13,10 @@ mod dialling;
 mod forwarding;
 mod moving;
 mod node_file;
+mod refusal_log;
 
 use ringcache_cluster::{NodeId, host};
+use ringcache_replication::history::ReplicationState;
 use ringcache_replication::links::{GreetedLink, LinkEnd};
 use ringcache_replication::role::SourceId;
 use ringcache_replication::state::Replication;
@@ -28,17 +30,19 @@ use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, Work
 use super::ServeError;
 use super::addresses::AddressGroup;
 use super::error::start_thread;
+use super::records::Records;
 use crate::admin::AdminContext;
-use crate::cluster::{self, Cluster, ClusterOptions};
+use crate::cluster::{self, Cluster, ClusterOptions, JoinedCluster};
 use crate::config::{Listen, ReplicationConfig, SocketOptions};
 use crate::node::reload::Reload;
 use crate::peer::PeerStream;
 use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::credentials::Credentials;
-use accepting::RefusalLog;
+use accepting::PortAcceptor;
 use coordinating::NewConnection;
 use dialling::Dialler;
 use node_file::{random_u128, update_node_file};
+use refusal_log::RefusalLog;
 
 /// Nice value of these threads, so that workers run first.
 const NICE: i32 = 5;
@@ -48,9 +52,13 @@ pub struct OpenedReplication {
     /// Replication state that all threads share.
     pub replication: Arc<Replication>,
     listeners: Vec<TcpListener>,
-    credentials: Arc<Credentials>,
-    admission: Arc<Admission>,
-    cluster: Option<cluster::OpenedCluster>,
+    port: Option<u16>,
+    acceptor: Arc<PortAcceptor>,
+    /// The cluster, until the node has joined it.
+    opened_cluster: Option<cluster::OpenedCluster>,
+    joined_cluster: Option<JoinedCluster>,
+    /// The replication state of the records that were loaded, if any were.
+    loaded: Option<ReplicationState>,
 }
 
 /// The state that the replication threads share.
@@ -65,8 +73,6 @@ struct ThreadContext {
     /// Executes the commands of operators on other machines.
     admin: AdminContext,
     dialler: Dialler,
-    /// Limits the accepted connections.
-    admission: Arc<Admission>,
     refusal_log: Arc<RefusalLog>,
     /// Number of comparisons that other nodes are running with this one.
     comparisons: Arc<AtomicUsize>,
@@ -117,7 +123,6 @@ pub(super) fn open(
         incarnation,
         random_u128(),
     ));
-    let admission = Admission::new(descriptors_max);
     let cluster = cluster.map(|cluster| {
         if let (Some(certificates), Some(_)) = (&credentials.tls, cluster.shared_name) {
             certificates.accept_shared_name(host(&cluster.listed[0]));
@@ -125,13 +130,24 @@ pub(super) fn open(
         let listening: Vec<_> = listeners.iter().flat_map(TcpListener::local_addr).collect();
         cluster::OpenedCluster::open(cluster, NodeId(node as u64), &listening, client_port)
     });
+    let opened_cluster = cluster.transpose()?;
     let credentials = Arc::new(credentials);
+    let acceptor = Arc::new(PortAcceptor {
+        dialler: Dialler { replication: Arc::clone(&replication), credentials, workers },
+        cluster: opened_cluster.as_ref().map(|opened| Arc::clone(&opened.cluster)),
+        admission: Admission::new(descriptors_max),
+        refusal_log: Arc::default(),
+        services: OnceLock::new(),
+    });
+    let port = listeners.first().and_then(|it| it.local_addr().ok()).map(|it| it.port());
     Ok(Some(OpenedReplication {
         replication,
         listeners,
-        credentials,
-        admission,
-        cluster: cluster.transpose()?,
+        port,
+        acceptor,
+        opened_cluster,
+        joined_cluster: None,
+        loaded: None,
     }))
 }
 
@@ -168,27 +184,48 @@ fn groups(
 impl OpenedReplication {
     /// Returns the port that replicas connect to.
     pub fn port(&self) -> Option<u16> {
-        self.listeners
-            .first()
-            .and_then(|listener| listener.local_addr().ok())
-            .map(|address| address.port())
+        self.port
     }
 
     /// Returns the handle to the cluster thread.
     pub fn cluster(&self) -> Option<Arc<Cluster>> {
-        self.cluster.as_ref().map(|opened| Arc::clone(&opened.cluster))
+        self.acceptor.cluster.clone()
     }
 
-    /// Creates a dialler for this node, which has `workers` workers.
-    pub(super) fn dialler(&self, workers: u16) -> Dialler {
-        let (replication, credentials) =
-            (Arc::clone(&self.replication), Arc::clone(&self.credentials));
-        Dialler { replication, credentials, workers }
+    /// Returns the dialler of this node.
+    pub(super) fn dialler(&self) -> Dialler {
+        self.acceptor.dialler.clone()
+    }
+
+    /// Begins to exchange heartbeats and votes, which needs neither records nor workers.
+    ///
+    /// Errors: the voter file contradicts the claim of the records; a thread cannot be started.
+    pub(super) fn join_cluster(&mut self, records: &Records) -> Result<(), ServeError> {
+        let Some(opened) = self.opened_cluster.take() else { return Ok(()) };
+        let dialler = self.dialler();
+        let dial = Box::new(move |address: &str| dialler.dial(address, 0, Purpose::Cluster));
+        let has_file = matches!(records, Records::File(_));
+        let joined = opened.join(dial, Arc::clone(&self.replication), has_file, records.claim());
+        self.joined_cluster = Some(joined.map_err(|error| records.explain(error))?);
+        self.start_accepting()
+    }
+
+    /// Sets the replication state of the records with which the node starts.
+    pub(super) fn begin(&mut self, saved: ReplicationState, is_loaded: bool, is_empty: bool) {
+        self.replication.begin(saved.clone(), is_empty);
+        self.loaded = is_loaded.then_some(saved);
+    }
+
+    fn start_accepting(&mut self) -> Result<(), ServeError> {
+        self.listeners.drain(..).try_for_each(|listener| {
+            let acceptor = Arc::clone(&self.acceptor);
+            start_thread("replicas", move || acceptor.accept(&listener))
+        })
     }
 
     /// Starts the threads. They run until the process ends.
     pub(super) fn start(
-        self,
+        mut self,
         admin: &AdminContext,
         reload: &Reload,
         requests: RequestSender,
@@ -200,48 +237,41 @@ impl OpenedReplication {
             tasks: admin.tasks.clone(),
             requests,
             admin: admin.clone(),
-            dialler: self.dialler(admin.tasks.workers()),
-            admission: Arc::clone(&self.admission),
-            refusal_log: Arc::default(),
+            dialler: self.dialler(),
+            refusal_log: Arc::clone(&self.acceptor.refusal_log),
             comparisons: Arc::default(),
             operators: Arc::default(),
             members: Arc::default(),
             dialled: Arc::default(),
         };
-        let OpenedReplication { listeners, credentials, cluster, .. } = self;
-        if let Some(certificates) = credentials.tls.clone() {
+        if let Some(certificates) = context.dialler.credentials.tls.clone() {
             reload.register(move || certificates.reload());
         }
         let (events, received) = mpsc::channel();
         context.replication.roles.connect(events);
-        for listener in listeners {
-            let context = context.clone();
-            start_thread("replicas", move || context.accept(&listener))?;
-        }
-        if let Some(cluster) = cluster {
-            let (context, workers) = (context.clone(), context.clone());
-            let moves = context.move_context(Arc::clone(&cluster.cluster));
-            let dial = move |address: &str| context.dialler.dial(address, 0, Purpose::Cluster);
-            let dial_forwarding =
-                move |worker, owner: &SlotOwner| workers.dial_forwarding(worker, owner);
-            cluster.start(Box::new(dial), Box::new(dial_forwarding), moves)?;
+        self.acceptor.services.get_or_init(|| context.clone());
+        self.start_accepting()?;
+        if let Some(joined) = self.joined_cluster {
+            let (moves, workers) = (context.move_context(joined.cluster()), context.clone());
+            let dial = move |worker, owner: &SlotOwner| workers.dial_forwarding(worker, owner);
+            joined.start(Box::new(dial), moves, self.loaded)?;
         }
         start_thread("replication", move || {
-            context.lower_priority();
+            lower_priority(context.cluster.is_some());
             context.coordinate(&received);
         })
     }
 }
 
-impl ThreadContext {
-    /// Lowers the priority of this thread and of those that it starts, except in a cluster. There
-    /// they handle heartbeats and failovers, and a delay makes a healthy node count as down.
-    fn lower_priority(&self) {
-        if self.cluster.is_none() {
-            sys::set_nice(NICE);
-        }
+/// Lowers the priority of this thread and of those that it starts, except in a cluster. There they
+/// handle heartbeats and failovers, and a delay makes a healthy node count as down.
+fn lower_priority(is_in_cluster: bool) {
+    if !is_in_cluster {
+        sys::set_nice(NICE);
     }
+}
 
+impl ThreadContext {
     fn close_links(&self, to_replicas: bool, to_sources: bool) {
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::CloseLinks { to_replicas, to_sources });

@@ -26,7 +26,7 @@ use ringcache_replication::state::Replication;
 /// priority, and without its state the next start needs a full copy.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// The magic and the version with which metadata of format 1 starts.
-const FIRST_METADATA: &[u8] = b"RINGBOOK\x01\0\0\0";
+pub(super) const FIRST_METADATA: &[u8] = b"RINGBOOK\x01\0\0\0";
 const ZERO_BYTES: usize = 9;
 /// The seed of a state whose keys were hashed by an earlier function. It differs from the seed of
 /// every node, so that the offsets of its shards are never applied to today's shards.

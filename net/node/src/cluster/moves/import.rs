@@ -68,7 +68,7 @@ fn log_end(ImportEnd { slots, time, result }: ImportEnd) {
 /// Removes all records of these slots, on this node and its replicas. The workers serve clients
 /// between the steps. Ends early if this node becomes a replica: it then receives the records of
 /// its primary, which must stay.
-fn clear(slots: SlotRange, context: &MoveContext) -> Result<(), Stopped> {
+pub(in crate::cluster) fn clear(slots: SlotRange, context: &MoveContext) -> Result<(), Stopped> {
     let (MoveContext { host, tasks, .. }, slots) = (context, span(slots));
     // Records of an earlier copy that are in flight between workers would be installed afterwards.
     while !host.finish_writes(timing::FENCE_TIMEOUT) {}

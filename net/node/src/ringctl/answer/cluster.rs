@@ -18,6 +18,7 @@ pub(super) fn describe(
         ClusterCommand::Status | ClusterCommand::Wait { .. } | ClusterCommand::Hot => return None,
         ClusterCommand::Explain { key } => return Some(explain(key, result, background)),
         ClusterCommand::Set { name, .. } => return Some(set(name, result, background)),
+        ClusterCommand::Stop { .. } => return super::stop::describe(result, background),
         _ if result["moves"].is_array() => return Some(Answer(plan_with_summary_first(result))),
         ClusterCommand::Drain { node, cancel, .. } => {
             drain(node.as_deref().unwrap_or(text(&result["this_node"])), *cancel, background)

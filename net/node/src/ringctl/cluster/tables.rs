@@ -41,7 +41,8 @@ fn join(paragraphs: Vec<String>) -> String {
 pub fn end_of_wait(status: &Value) -> String {
     let mut costs = items(&status["verdict"]["next_failures"]);
     let is_lossy = costs.any(|cost| cost["unit"] == "node" && cost["lost_slots"] != 0);
-    let warning = " Without replicas it loses its records, unless you drain it first.";
+    let warning = " Without replicas it loses its records, unless you drain it first, or it has -e \
+                   and gets SIGUSR1.";
     format!("The next node may be restarted.{}\n", if is_lossy { warning } else { "" })
 }
 

@@ -10,7 +10,7 @@ use memchr::memmem;
 use ringcache_engine::Engine;
 use ringcache_worker::clock::Clock;
 
-use super::{METADATA_SUFFIX, MemoryFileError, open_metadata, saved_state};
+use super::{METADATA_SUFFIX, MemoryFileError, open_metadata, saved_claim, saved_state};
 use crate::files::with_suffix;
 
 /// Enough of the metadata file to contain the start of the engine's part.
@@ -46,7 +46,7 @@ fn engine_part(head: &[u8]) -> Option<&[u8]> {
     }
     // What precedes the engine's part may be damaged, or have another layout in a newer release.
     if let Some(at) = memmem::find(head, ENGINE_MAGIC) {
-        return Some(&head[at..]);
+        return Some(saved_claim::split(&head[at..]).1);
     }
     let after_clock = Clock::new(None).resume(head);
     let (_, after_state) = saved_state::split(after_clock);

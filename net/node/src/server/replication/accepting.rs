@@ -1,54 +1,50 @@
 //! Accepts connections to the replication port. Each one gets a thread for its handshake. Links
 //! then move to a worker; comparisons and operators stay on that thread.
 
-use std::collections::HashMap;
-use std::fmt::Display;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::OncePerSecond;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::verify::remote::{RemoteNode, serve};
-use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
+use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
 
-use super::{NICE, ThreadContext};
+use super::dialling::Dialler;
+use super::refusal_log::RefusalLog;
+use super::{NICE, ThreadContext, lower_priority};
 use crate::admin::local_node::LocalNode;
 use crate::admin::{members, remote};
-use crate::cluster::peers::FormatConflict;
+use crate::cluster::Cluster;
 use crate::limits::{VERIFY_PEERS_MAX, VERIFY_SILENCE};
 use crate::peer::PeerStream;
-use crate::peer::admission::AdmittedNode;
+use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::port::{self, AcceptedPeer, PortServices};
-use crate::threads;
+use crate::{retry, threads};
 
-/// A conflict of versions lasts until an upgrade, so it is logged only once in this time.
-const CONFLICT_INTERVAL: Duration = Duration::from_secs(60);
-/// Conflicts that are remembered. Further ones are limited like other refusals.
-const CONFLICTS_MAX: usize = 256;
-
-/// Limits log lines about refused connections.
-#[derive(Default)]
-pub(super) struct RefusalLog {
-    limit: OncePerSecond,
-    last: Mutex<Option<String>>,
-    /// When each conflict of versions was logged, by host and reason.
-    conflicts: Mutex<HashMap<(String, String), Instant>>,
+/// The replication port. In a cluster it opens before the records are loaded, and then accepts only
+/// the messages of other nodes until it has its `services`.
+pub(super) struct PortAcceptor {
+    pub dialler: Dialler,
+    pub cluster: Option<Arc<Cluster>>,
+    /// Limits the accepted connections.
+    pub admission: Arc<Admission>,
+    pub refusal_log: Arc<RefusalLog>,
+    pub services: OnceLock<ThreadContext>,
 }
 
-impl ThreadContext {
+impl PortAcceptor {
     /// Accepts connections of other nodes until the process ends.
-    pub(super) fn accept(&self, listener: &TcpListener) {
-        self.lower_priority();
+    pub(super) fn accept(self: &Arc<Self>, listener: &TcpListener) {
+        lower_priority(self.cluster.is_some());
         for stream in listener.incoming() {
             let stream = match stream {
                 Ok(stream) => stream,
                 Err(error) => {
-                    self.log_refusal("unknown", &error);
+                    self.refusal_log.refusal("unknown", &error);
                     thread::sleep(Duration::from_millis(100));
                     continue;
                 }
@@ -56,86 +52,64 @@ impl ThreadContext {
             let address =
                 stream.peer_addr().map_or_else(|_| "unknown".to_owned(), |peer| peer.to_string());
             let admitted = self.admission.admit(&stream).and_then(|admitted| {
-                let (context, address) = (self.clone(), address.clone());
-                threads::spawn("greeting", move || context.serve_peer(stream, admitted, address))
+                let (port, address) = (Arc::clone(self), address.clone());
+                threads::spawn("greeting", move || port.serve_peer(stream, admitted, address))
             });
             if let Err(error) = admitted {
-                self.log_refusal(&address, &error);
+                self.refusal_log.refusal(&address, &error);
             }
         }
-    }
-
-    /// Logs why a connection was refused, at most once per second. The line also names the last
-    /// refusal that was not logged, so that frequent refusals of one node do not hide those of
-    /// another.
-    pub(super) fn log_refusal(&self, address: &str, reason: &dyn Display) {
-        self.try_log_refusal(address, reason);
-    }
-
-    /// Like [`Self::log_refusal`], but does not repeat a conflict of versions with the same host.
-    fn log_failure(&self, address: &str, error: &io::Error) {
-        let is_conflict = error.get_ref().is_some_and(|cause| {
-            cause.is::<FormatConflict>()
-                || matches!(cause.downcast_ref(), Some(GreetingError::Version(_)))
-        });
-        if !is_conflict {
-            return self.log_refusal(address, error);
-        }
-        let conflict = (ringcache_cluster::host(address).to_owned(), error.to_string());
-        let mut logged = self.refusal_log.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
-        logged.retain(|_, at| at.elapsed() < CONFLICT_INTERVAL);
-        if !logged.contains_key(&conflict)
-            && self.try_log_refusal(address, error)
-            && logged.len() < CONFLICTS_MAX
-        {
-            logged.insert(conflict, Instant::now());
-        }
-    }
-
-    /// Returns whether the refusal got a line of its own.
-    fn try_log_refusal(&self, address: &str, reason: &dyn Display) -> bool {
-        let now = self.shared.clock.now();
-        let mut last = self.refusal_log.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let admitted = self.refusal_log.limit.admit(now.seconds);
-        match admitted {
-            Some(unlogged) => {
-                tracing::warn!(
-                    replica = address,
-                    unlogged,
-                    last = last.take(),
-                    "link refused: {reason}"
-                );
-            }
-            None => *last = Some(format!("{address}: {reason}")),
-        }
-        admitted.is_some()
     }
 
     /// Performs the handshake and serves the connection according to its purpose.
     fn serve_peer(&self, stream: TcpStream, admitted: AdmittedNode, address: String) {
         let began = Instant::now();
-        match self.greet_peer(stream) {
-            Ok((stream, hello)) => {
-                port::dispatch(self, AcceptedPeer { stream, hello, address, began }, admitted)
-            }
-            Err(error) => self.log_failure(&address, &error),
+        let mut peer = match self.greet_peer(stream) {
+            Ok((stream, hello)) => AcceptedPeer { stream, hello, address, began },
+            Err(error) => return self.refusal_log.failure(&address, &error),
+        };
+        if peer.hello.purpose == Purpose::Cluster {
+            admitted.finish_handshake();
+            return receive_messages(self.cluster.as_deref(), &self.refusal_log, peer);
         }
+        // Without records to load, the services follow within milliseconds.
+        let Ok(services) = retry::until_released(|| self.services.get().ok_or(()), |()| true)
+        else {
+            return tracing::debug!(
+                node = peer.address,
+                "connection closed: still loading records"
+            );
+        };
+        if peer.hello.purpose == Purpose::Administration {
+            // Refuse here, where the connection still counts towards the limit on handshakes.
+            let (socket, operators) = (&services.admin.socket, &services.operators);
+            if let Err(error) = remote::admit(&mut peer.stream, socket, operators) {
+                return self.refusal_log.failure(&peer.address, &error);
+            }
+        }
+        port::dispatch(services, peer, admitted);
     }
 
     fn greet_peer(&self, stream: TcpStream) -> io::Result<(PeerStream, Hello)> {
-        if self.shared.stopping.load(Ordering::Relaxed) {
+        if self.services.get().is_some_and(|it| it.shared.stopping.load(Ordering::Relaxed)) {
             return Err(io::Error::other("the node is stopping"));
         }
-        let (mut stream, peer) = PeerStream::accept(
-            stream,
-            self.dialler.hello(0, Purpose::Link).with_worker(0),
-            &self.dialler.credentials,
-        )?;
-        if peer.purpose == Purpose::Administration {
-            // Refuse here, where the connection still counts towards the limit on handshakes.
-            remote::admit(&mut stream, &self.admin.socket, &self.operators)?;
-        }
-        Ok((stream, peer))
+        let hello = self.dialler.hello(0, Purpose::Link).with_worker(0);
+        PeerStream::accept(stream, hello, &self.dialler.credentials)
+    }
+}
+
+/// Passes the messages of another node to the cluster thread.
+fn receive_messages(cluster: Option<&Cluster>, log: &RefusalLog, peer: AcceptedPeer) {
+    let AcceptedPeer { stream, address, .. } = peer;
+    let Some(cluster) = cluster else {
+        return log.refusal(&address, &"it belongs to a cluster, and this node has no --cluster");
+    };
+    match cluster.receive(stream) {
+        Ok(()) => {}
+        // Usually the other node runs an incompatible version, which the operator must know.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => log.failure(&address, &error),
+        Err(error) => tracing::info!(node = address, "cluster connection closed: {error}"),
     }
 }
 
@@ -161,7 +135,7 @@ impl PortServices for ThreadContext {
         });
         self.comparisons.fetch_sub(1, Ordering::Relaxed);
         if let Err(error) = served {
-            self.log_refusal(&address, &format_args!("comparison failed: {error}"));
+            self.refusal_log.refusal(&address, &format_args!("comparison failed: {error}"));
         }
     }
 
@@ -171,25 +145,12 @@ impl PortServices for ThreadContext {
         let is_authenticated = self.dialler.credentials.requires_authentication();
         if let Err(refusal) = remote::answer(stream, is_authenticated, &self.admin, &self.operators)
         {
-            self.log_refusal(&address, &refusal);
+            self.refusal_log.refusal(&address, &refusal);
         }
     }
 
-    fn serve_member(&self, AcceptedPeer { stream, address, .. }: AcceptedPeer) {
-        let Some(cluster) = &self.cluster else {
-            return self
-                .log_refusal(&address, &"it belongs to a cluster, and this node has no --cluster");
-        };
-        match cluster.receive(stream) {
-            Ok(()) => {}
-            // Usually the other node runs an incompatible version, which the operator must know.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                self.log_failure(&address, &error)
-            }
-            Err(error) => {
-                tracing::info!(node = address, "cluster connection closed: {error}")
-            }
-        }
+    fn serve_member(&self, peer: AcceptedPeer) {
+        receive_messages(self.cluster.as_deref(), &self.refusal_log, peer);
     }
 
     fn serve_monitor(&self, peer: AcceptedPeer) {

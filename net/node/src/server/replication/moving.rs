@@ -79,7 +79,8 @@ impl ThreadContext {
     pub(super) fn export_slots(&self, mut stream: PeerStream, peer: &Hello, address: &str) {
         let Some(cluster) = &self.cluster else {
             return self
-                .log_refusal(address, &"it belongs to a cluster, and this node has no --cluster");
+                .refusal_log
+                .refusal(address, &"it belongs to a cluster, and this node has no --cluster");
         };
         let context = self.move_context(Arc::clone(cluster));
         let timeout_set = stream.set_timeout(Some(MOVE_SILENCE_MAX));

@@ -1,0 +1,199 @@
+//! Starts a member of a cluster in three steps: open its storage, join the other nodes, and take
+//! roles once the workers run.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+
+use ringcache_cluster::{
+    Claim, ClusterNode, FormatRange, NodeId, NodeOptions, StoreRequest, VoterState, VoterWrite,
+};
+use ringcache_replication::history::ReplicationState;
+use ringcache_replication::state::Replication;
+use ringcache_uring::sys;
+use ringcache_worker::identity::random_word;
+use ringcache_worker::routing::DialForwarding;
+
+use super::addressing::{self, Addressing, DialMember};
+use super::etcd::Etcd;
+use super::latest::Latest;
+use super::member::{Member, Outboxes};
+use super::moves::{self, MoveContext};
+use super::own_address::ListKind;
+use super::peers::Peers;
+use super::roles::{RoleManager, RoleTask};
+use super::voter_disk::VoterDisk;
+use super::{Cluster, ClusterError, ClusterOptions, Event, claim, group, load, node_list};
+use crate::threads;
+
+/// Capacity of the cluster thread's event queue. If it is full, messages are dropped; other nodes
+/// retransmit those that still matter.
+const EVENTS_MAX: usize = 1024;
+
+/// The resources of a cluster member that are opened before the process becomes a daemon, so that
+/// errors are reported. [`OpenedCluster::join`] starts the first threads.
+pub struct OpenedCluster {
+    /// The handle for other threads.
+    pub cluster: Arc<Cluster>,
+    options: NodeOptions,
+    addressing: Addressing,
+    saved: Option<VoterState>,
+    storage: Storage,
+    received_events: mpsc::Receiver<Event>,
+}
+
+/// A member that votes and sends heartbeats, but takes no role before [`JoinedCluster::start`].
+pub struct JoinedCluster {
+    cluster: Arc<Cluster>,
+    role_tasks: Arc<Latest<RoleTask>>,
+    has_claim: bool,
+}
+
+/// The storage that keeps the topology while this node is not running.
+enum Storage {
+    Disk(VoterDisk),
+    Etcd(Box<Etcd>),
+}
+
+impl OpenedCluster {
+    /// Opens the voter file unless etcd stores the topology. `node` is the random ID of this node,
+    /// `listening` has the addresses of its replication port, and `client_port` is the port for
+    /// clients or 0.
+    ///
+    /// Errors: the file is damaged, belongs to another user or is in use; no address is known.
+    pub fn open(
+        cluster: &ClusterOptions,
+        node: NodeId,
+        listening: &[SocketAddr],
+        client_port: u16,
+    ) -> Result<Self, ClusterError> {
+        let (storage, saved) = match &cluster.etcd {
+            Some(options) => (Storage::Etcd(Box::new(Etcd::new(options))), None),
+            None => {
+                let (disk, saved) = VoterDisk::open(&cluster.directory, FormatRange::RELEASED)?;
+                (Storage::Disk(disk), saved)
+            }
+        };
+        let addressing = Addressing::new(cluster, listening, saved.as_ref())?;
+        let (address, rules) = (addressing.address.clone(), &addressing.rules);
+        let options = NodeOptions {
+            node,
+            client_port: node_list::mapped_client_port(client_port, rules.port, &address),
+            address,
+            is_witness: cluster.is_witness,
+            profile: cluster.location.profile(),
+            listed: cluster.listed.clone(),
+            shared_name: cluster.shared_name.filter(|_| rules.kind == ListKind::SharedName),
+            settings: cluster.settings.clone(),
+            formats: cluster.formats,
+            seed: random_word(),
+        };
+        let (events, received_events) = mpsc::sync_channel(EVENTS_MAX);
+        let cluster = Arc::new(Cluster::new(options.address.clone(), events));
+        Ok(Self { cluster, options, addressing, saved, storage, received_events })
+    }
+
+    /// Starts the threads that need no workers. They run until the process ends. `dial` opens
+    /// connections for cluster messages. `saved_claim` is that of the memory file, whose records
+    /// are loaded next.
+    ///
+    /// Errors: a thread cannot be started; a name of the list covers several machines; the voter
+    /// file contradicts the claim.
+    pub fn join(
+        self,
+        dial: DialMember,
+        replication: Arc<Replication>,
+        has_memory_file: bool,
+        saved_claim: Option<Claim>,
+    ) -> Result<JoinedCluster, ClusterError> {
+        let Self { cluster, mut options, mut addressing, saved, storage, received_events } = self;
+        addressing.resolve()?;
+        options.address = addressing.address.clone();
+        cluster.set_address(addressing.address.clone());
+        let mut node = match saved_claim {
+            Some(claim) => ClusterNode::resuming(options, saved, claim, sys::boot_time()),
+            None => ClusterNode::new(options, saved, sys::boot_time()),
+        };
+        // Before the first heartbeat, so that a wrong file has no effect on the cluster.
+        saved_claim.and_then(|saved| claim::check(&node, saved)).transpose()?;
+        node.set_memory_file(has_memory_file);
+        cluster.has_memory_file.store(has_memory_file, Ordering::Relaxed);
+        let (rules, watched) = (Arc::clone(&addressing.rules), Arc::clone(&cluster));
+        threads::spawn("addresses", move || _ = addressing.watch(&watched))?;
+        let dial = addressing::reporting(dial, Arc::clone(&rules), Arc::clone(&cluster));
+        let (writes, requests) = storage.start(&cluster)?;
+        let host_names = Arc::new(Latest::default());
+        let (events, names) = (cluster.events.clone(), Arc::clone(&host_names));
+        let report = move |addresses| events.send(Event::NamesResolved(addresses)).is_ok();
+        threads::spawn("names", move || node_list::watch(&names, &rules, report))?;
+        let role_tasks = Arc::new(Latest::default());
+        let outboxes = Outboxes { writes, requests, roles: Arc::clone(&role_tasks), host_names };
+        let member =
+            Member::new(node, Arc::clone(&cluster), replication, Peers::new(dial), outboxes);
+        threads::spawn("cluster", move || member.run(&received_events))?;
+        Ok(JoinedCluster { cluster, role_tasks, has_claim: saved_claim.is_some() })
+    }
+}
+
+impl JoinedCluster {
+    /// The handle for other threads.
+    pub fn cluster(&self) -> Arc<Cluster> {
+        Arc::clone(&self.cluster)
+    }
+
+    /// Starts the threads that need the workers. They run until the process ends.
+    /// `dial_forwarding` opens the connections on which workers forward commands. `loaded` is the
+    /// replication state of the claimed records, if they could be loaded.
+    ///
+    /// Errors: a thread cannot be started.
+    pub fn start(
+        self,
+        dial_forwarding: DialForwarding,
+        moves: MoveContext,
+        loaded: Option<ReplicationState>,
+    ) -> Result<(), ClusterError> {
+        let Self { cluster, role_tasks, has_claim } = self;
+        cluster.routing.set_dial(dial_forwarding);
+        // Both fail only if the cluster thread has ended.
+        let _ = cluster.events.send(Event::WorkersStarted(moves.tasks.clone()));
+        let is_loaded = loaded.is_some();
+        let _ = cluster.call(move |node, now| match (has_claim, is_loaded) {
+            (true, true) => node.records_loaded(now),
+            (true, false) => node.records_dropped(now),
+            (false, _) => {}
+        });
+        let roles = RoleManager::new(moves.clone(), loaded);
+        threads::spawn("roles", move || _ = roles.run(&role_tasks))?;
+        // Both return only when the node stops.
+        let kept = moves.clone();
+        threads::spawn("group", move || _ = group::keep(&kept))?;
+        let measured = moves.clone();
+        threads::spawn("load", move || load::report_load(&measured))?;
+        threads::spawn("moves", move || _ = moves::import(&moves))?;
+        Ok(())
+    }
+}
+
+impl Storage {
+    /// Starts the thread that writes to the disk or sends requests to etcd, and returns the inboxes
+    /// of both. The state machine uses only one of them.
+    fn start(self, cluster: &Arc<Cluster>) -> io::Result<StorageInboxes> {
+        let events = cluster.events.clone();
+        match self {
+            Self::Disk(disk) => {
+                let writes =
+                    disk.start(move |number| events.send(Event::Persisted(number)).is_ok());
+                Ok((writes?, Arc::default()))
+            }
+            Self::Etcd(etcd) => {
+                let failed = Arc::clone(cluster);
+                let on_reply = move |reply| events.send(Event::StoreReplied(reply)).is_ok();
+                let requests = etcd.start(on_reply, move |error| failed.fail(error.into()))?;
+                Ok((Arc::default(), requests))
+            }
+        }
+    }
+}
+
+type StorageInboxes = (Arc<Latest<VoterWrite>>, Arc<Latest<StoreRequest>>);

@@ -1,0 +1,135 @@
+//! The records with which a node starts, and what becomes of them when it stops.
+
+use std::thread;
+use std::time::Duration;
+
+use ringcache_cluster::Claim;
+use ringcache_engine::{Engine, EngineOptions, HashSeed, Shard};
+use ringcache_monitor::admin::SaveOutcome;
+use ringcache_replication::history::ReplicationState;
+use ringcache_worker::clock::Clock;
+use ringcache_worker::shared::WorkerShared;
+
+use super::memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
+use super::restoring::VerifiedBackups;
+use super::signals::StopRequest;
+use super::{ServeError, hash_seed};
+use crate::cluster::{Cluster, ClusterError};
+
+/// How often a node that waits for its cluster checks whether it has found one.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Where the records are stored.
+pub(super) enum Records {
+    /// In anonymous memory, which is lost when the process ends.
+    Anonymous(Engine, Vec<Shard>),
+    /// In the memory file of `-e`.
+    File(LockedMemoryFile),
+}
+
+/// The inputs from which the records of a new node come.
+pub(super) struct RecordSources<'a> {
+    pub options: EngineOptions,
+    /// The hash seed, if flags or other nodes determine it.
+    pub seed: Option<HashSeed>,
+    pub backups: VerifiedBackups,
+    pub clock: &'a Clock,
+}
+
+impl Records {
+    /// Creates the engine in anonymous memory, and restores the backups.
+    pub fn anonymous(sources: &RecordSources<'_>) -> Result<Self, ServeError> {
+        hash_seed::set(sources.seed, None);
+        let (engine, mut shards) = Engine::open(&sources.options, sources.options.shards)?;
+        sources.backups.install(&engine, &mut shards, sources.clock)?;
+        Ok(Records::Anonymous(engine, shards))
+    }
+
+    /// The claim that an earlier process of a cluster has saved with its records.
+    pub fn claim(&self) -> Option<Claim> {
+        match self {
+            Records::Anonymous(..) => None,
+            Records::File(file) => file.claim,
+        }
+    }
+
+    /// Waits until the claim, if there is one, is known to belong to the node's cluster. Without a
+    /// voter file, that takes an answer of another node or of etcd. Returns false if the node is
+    /// stopped before.
+    ///
+    /// Errors: the claim is wrong, or the node cannot take part in its cluster.
+    pub fn await_cluster(&self, cluster: &Cluster, stop: &StopRequest) -> Result<bool, ServeError> {
+        let Some(claim) = self.claim() else { return Ok(true) };
+        loop {
+            let checked = cluster.check_claim(claim);
+            let failure = checked.and_then(Result::err).map(ClusterError::from);
+            if let Some(error) = failure.or_else(|| cluster.take_failure()) {
+                cluster.retire(false);
+                return Err(self.explain(error));
+            }
+            if checked.is_some() || stop.is_received() {
+                return Ok(checked.is_some());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Names the memory file in an error that concerns it.
+    pub fn explain(&self, error: ClusterError) -> ServeError {
+        match (self, error) {
+            (Records::File(file), ClusterError::Claim(reason)) => file.refuse(reason),
+            (_, error) => error.into(),
+        }
+    }
+
+    /// Opens the engine. This consumes the records of an earlier process: if the start fails after
+    /// this call, they are lost.
+    pub fn open(self, sources: RecordSources<'_>) -> Result<InitialState, ServeError> {
+        match self {
+            Records::Anonymous(engine, shards) => Ok(InitialState {
+                engine,
+                shards,
+                replication_state: ReplicationState::default(),
+                is_loaded: false,
+                memory_file: None,
+            }),
+            Records::File(file) => {
+                let mut state = file.open(&sources.options, sources.seed, sources.clock)?;
+                sources.backups.install(&state.engine, &mut state.shards, sources.clock)?;
+                Ok(state)
+            }
+        }
+    }
+}
+
+/// Saves the records for the next start, if the node has a memory file and was asked to. Call this
+/// after the workers have ended.
+pub(super) fn save(
+    file: Option<&OpenMemoryFile>,
+    stop: &StopRequest,
+    shared: &WorkerShared,
+    cluster: Option<&Cluster>,
+    shards: Vec<Shard>,
+) -> SaveOutcome {
+    let skipped = |reason: &str| SaveOutcome::Skipped { reason: reason.to_owned() };
+    let Some(file) = file else { return skipped("it was started without -e") };
+    // A node that ends because of a wrong --cluster must not lose the records that it has loaded.
+    if !stop.keeps_records() && !cluster.is_some_and(Cluster::has_failed) {
+        return skipped("it was stopped with SIGTERM");
+    }
+    let claim = match cluster.map(Cluster::leave_claim).transpose() {
+        Ok(claim) => claim,
+        Err(outcome) => {
+            if let SaveOutcome::Skipped { reason } = &outcome {
+                tracing::info!("no records are saved: {reason}");
+            }
+            return outcome;
+        }
+    };
+    let stats = shards.iter().map(|shard| shared.engine.stats(shard.id()));
+    let records = stats.map(|shard| shard.items).sum();
+    match file.save(shared, claim, shards) {
+        Ok(()) => SaveOutcome::Saved { records },
+        Err(error) => SaveOutcome::Failed { reason: error.to_string() },
+    }
+}

@@ -1,0 +1,262 @@
+//! Nodes of a cluster that restart with their records (`-e`), alone or after `ringctl cluster
+//! stop`.
+
+mod bad_files;
+mod campaign;
+mod ledger;
+
+use std::path::PathBuf;
+use std::process::Output;
+
+use serde_json::Value;
+
+use crate::admin::text;
+use crate::cluster::{Nodes, status};
+use crate::etcd::EtcdServer;
+use crate::ports::free_port;
+use crate::server::{Directory, run_ringcached};
+use crate::terminal::Terminal;
+use crate::wait::await_value;
+use ledger::Ledger;
+
+/// The nodes of a cluster, each with a memory file.
+struct WarmNodes {
+    nodes: Nodes,
+    flags: Vec<String>,
+    files: Directory,
+}
+
+impl WarmNodes {
+    fn formed(count: usize, flags: &[&str]) -> Self {
+        Self::form(Nodes::new(count, flags))
+    }
+
+    fn form(nodes: Nodes) -> Self {
+        let own = ["-t", "2", "-m", "64", "--balance", "memory"].map(str::to_owned);
+        let flags = [&own[..], &nodes.flags].concat();
+        let mut warm = Self { nodes, flags, files: Directory::create() };
+        (0..warm.count()).for_each(|at| warm.start(at));
+        warm.nodes.await_that("the cluster has format 3", |status| status["format"] == 3);
+        warm.await_settled();
+        warm
+    }
+
+    fn count(&self) -> usize {
+        self.nodes.ports.len()
+    }
+
+    fn file(&self, at: usize) -> PathBuf {
+        self.files.path().join(format!("memory{at}"))
+    }
+
+    fn metadata(&self, at: usize) -> PathBuf {
+        self.file(at).with_extension("meta")
+    }
+
+    fn start(&mut self, at: usize) {
+        self.start_with(at, &[]);
+    }
+
+    /// Starts a node with flags that override the usual ones.
+    fn start_with(&mut self, at: usize, flags: &[&str]) {
+        self.nodes.flags = self.flags.clone();
+        self.nodes.flags.extend(["-e".to_owned(), self.file(at).display().to_string()]);
+        self.nodes.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        self.nodes.start(at);
+    }
+
+    /// Runs a node whose start must fail, and returns its error.
+    fn refused_start(&self, at: usize, flags: &[&str]) -> String {
+        let (list, port) = (self.nodes.list(self.count()), self.nodes.ports[at].to_string());
+        let [directory, file] =
+            [self.nodes.voter_directory(at), self.file(at)].map(|path| path.display().to_string());
+        let own = ["--cluster", &list, "--replication-port", &port, "--cluster-dir", &directory];
+        refusal(&[&own[..], &["-e", &file], flags].concat())
+    }
+
+    /// Waits for the end of a node, and returns its exit code and its log.
+    fn await_exit(&mut self, at: usize) -> (Option<i32>, String) {
+        let mut node = self.nodes.nodes[at].take().expect("the node was started");
+        (node.server.wait().code(), node.server.stderr())
+    }
+
+    fn suspend(&mut self, at: usize) {
+        self.nodes.node(at).server.signal("USR1");
+        let (code, log) = self.await_exit(at);
+        assert!(code == Some(0) && log.contains("saved the records"), "{code:?}: {log}");
+    }
+
+    /// Runs `cluster stop` on a node, and waits for the end of all of them.
+    fn stop_all(&mut self, at: usize) -> Value {
+        let output = self.nodes.node(at).ringctl(&["cluster", "stop", "--json"]);
+        assert!(output.status.success(), "{}", printed(&output));
+        for at in 0..self.count() {
+            let (code, log) = self.await_exit(at);
+            assert_eq!(code, Some(0), "{log}");
+        }
+        serde_json::from_slice(&output.stdout).expect("JSON")
+    }
+
+    fn ringctl(&self, at: usize, arguments: &[&str]) {
+        let output = self.nodes.node(at).ringctl(arguments);
+        assert!(output.status.success(), "{arguments:?}: {}", printed(&output));
+    }
+
+    /// Like `cluster wait`, without its pause.
+    fn await_settled(&self) {
+        self.nodes.await_that("the next node may restart", |status| {
+            status["verdict"]["restart_waits_for"].is_null()
+        });
+    }
+
+    /// Waits until the cluster has given up the group of a node's former process.
+    fn await_replacement(&self, at: usize) {
+        let is_running = self.nodes.nodes[at].is_some();
+        self.nodes.await_that("the slots of the former process are served", |status| {
+            let all = status["nodes"].as_array().expect("a list").iter();
+            let own: Vec<_> = all.filter(|it| it["address"] == self.nodes.address(at)).collect();
+            let is_replaced = match is_running {
+                true => own.len() == 1,
+                false => own.iter().all(|node| node["role"] != "primary"),
+            };
+            is_replaced && status["verdict"]["failing_slots"] == 0
+        });
+    }
+
+    fn await_log(&self, at: usize, line: &str) {
+        await_value(|| self.nodes.node(at).server.stderr(), |log| log.contains(line));
+    }
+
+    fn stored_records(&self) -> u64 {
+        self.nodes.running().map(|node| node.server.stat_number("curr_items")).sum()
+    }
+
+    fn fill(&self) -> Ledger {
+        let mut ledger = Ledger::new(1);
+        self.change(0, &mut ledger);
+        ledger
+    }
+
+    /// Overwrites or deletes most keys.
+    fn change(&self, at: usize, ledger: &mut Ledger) {
+        let mut connection = self.nodes.node(at).server.connect();
+        (0..100).for_each(|_| ledger.run_batch(&mut connection).expect("the node runs"));
+    }
+
+    /// The number of records that are missing. Panics if any has an outdated value.
+    fn count_lost(&self, at: usize, ledger: &Ledger) -> usize {
+        ledger.count_lost(&mut self.nodes.node(at).server.connect())
+    }
+}
+
+/// Runs `ringcached`, which must refuse its memory file, and returns the error.
+fn refusal(flags: &[&str]) -> String {
+    let sockets = ["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off"];
+    let output = run_ringcached(&[&sockets[..], flags].concat());
+    let error = printed(&output);
+    assert!(output.status.code() == Some(71) && error.contains("was not changed"), "{error}");
+    error
+}
+
+fn printed(output: &Output) -> String {
+    text(&output.stdout) + &text(&output.stderr)
+}
+
+/// Goal: without replicas, records survive the restart of one node and of all, whatever else
+/// changes with it.
+#[test]
+fn records_survive_restarts_with_other_flags_and_addresses() {
+    let mut warm = WarmNodes::formed(3, &[]);
+    let mut ledger = warm.fill();
+    warm.suspend(1);
+    let early = warm.nodes.node(0).ringctl(&["cluster", "wait", "--timeout", "1"]);
+    assert!(!early.status.success() && printed(&early).contains("is suspended"), "{early:?}");
+    warm.nodes.ports[1] = free_port();
+    warm.start_with(1, &["-t", "1"]);
+    warm.ringctl(0, &["cluster", "wait"]);
+    assert_eq!(warm.count_lost(0, &ledger), 0);
+
+    warm.change(1, &mut ledger);
+    let records = warm.stored_records();
+    let summary = warm.stop_all(2);
+    let saved = summary["nodes"].as_array().expect("a list").iter();
+    assert_eq!(saved.filter_map(|node| node["records"].as_u64()).sum::<u64>(), records);
+    // Without a majority its claim stays open, and must survive another restart.
+    warm.start(0);
+    warm.suspend(0);
+    (0..3).for_each(|at| warm.start_with(at, &["-m", "128"]));
+    warm.await_settled();
+    assert_eq!(warm.count_lost(2, &ledger), 0);
+}
+
+/// Goal: neither a restart of a replica nor one of the whole cluster needs a full copy, and the
+/// replica that took no copy has everything.
+#[test]
+fn replicas_resume_from_their_saved_positions() {
+    let mut warm = WarmNodes::formed(2, &["--replicas", "1"]);
+    let mut ledger = warm.fill();
+    let copies = |warm: &WarmNodes, at: usize| {
+        let mut connection = warm.nodes.node(at).server.connect();
+        ["new", "foreign", "ahead", "forgotten"].map(|cause| {
+            connection.stat("stats replication", &format!("full_copies_{cause}")).expect("a count")
+        })
+    };
+    warm.stop_all(0);
+    (0..2).for_each(|at| warm.start(at));
+    warm.await_settled();
+    let (former, next) = (warm.nodes.primary(), 1 - warm.nodes.primary());
+    assert_eq!(copies(&warm, former), ["0"; 4]);
+
+    warm.suspend(former);
+    warm.change(next, &mut ledger);
+    warm.start(former);
+    warm.await_settled();
+    assert_eq!(copies(&warm, next), ["0"; 4]);
+    warm.suspend(next);
+    assert_eq!(warm.count_lost(former, &ledger), 0);
+}
+
+/// Goal: exit code 0 means that every node has stopped with its records.
+#[test]
+fn a_stop_that_would_lose_records_is_refused_or_reported() {
+    let mut warm = WarmNodes::formed(3, &[]);
+    let fails_with = |warm: &WarmNodes, flags: &[&str], reason: &str| {
+        let output = warm.nodes.node(0).ringctl(&[&["cluster", "stop"], flags].concat());
+        let (code, printed) = (output.status.code(), printed(&output));
+        assert!(code == Some(1) && printed.contains(reason), "{code:?}: {printed}");
+        printed
+    };
+    warm.suspend(2);
+    warm.nodes.await_that("it is down", |status| status["verdict"]["health"] == "failing");
+    assert!(fails_with(&warm, &[], "nothing was stopped").contains(&warm.nodes.address(2)));
+    warm.nodes.flags = warm.flags.clone();
+    warm.nodes.start(2);
+    warm.ringctl(0, &["cluster", "set", "balance", "off"]);
+    warm.await_replacement(2);
+    warm.ringctl(0, &["cluster", "move", "0-9", &warm.nodes.address(2)]);
+    fails_with(&warm, &[], &format!("the records of {} would be lost", warm.nodes.address(2)));
+    assert_eq!(status(warm.nodes.node(1))["is_stopped"], false);
+
+    std::fs::create_dir(warm.file(1).with_extension("meta.new")).expect("it prevents the save");
+    let printed = fails_with(&warm, &["--force", "--json"], "without -e");
+    assert!(printed.contains(r#""outcome":"failed""#) && printed.contains(r#""saved""#));
+    let ends = [0, 1, 2].map(|at| warm.await_exit(at));
+    assert_eq!(ends.each_ref().map(|end| end.0), [Some(0), Some(71), Some(0)], "{ends:?}");
+    assert!(ends[1].1.contains("the records were not saved"), "{}", ends[1].1);
+}
+
+/// Goal: nodes without voter files keep their records too, and a terminal shows how many.
+#[test]
+fn a_cluster_in_etcd_is_stopped_from_a_terminal() {
+    let (Some(etcd), Some(terminal)) = (EtcdServer::started(), Terminal::open()) else { return };
+    let mut warm = WarmNodes::form(etcd.nodes(2, &[]));
+    warm.nodes.await_that("both have joined", |status| status["nodes"][1].is_object());
+    warm.await_settled();
+    let ledger = warm.fill();
+    let answer = format!("Stopped the cluster, and saved {} records.", warm.stored_records());
+    terminal.expect(warm.nodes.node(1), &["cluster", "stop"], &answer);
+    assert_eq!([0, 1].map(|at| warm.await_exit(at).0), [Some(0); 2]);
+    (0..2).for_each(|at| warm.start(at));
+    warm.await_settled();
+    assert_eq!(warm.count_lost(0, &ledger), 0);
+}

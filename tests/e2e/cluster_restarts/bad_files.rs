@@ -1,0 +1,131 @@
+//! Memory files whose records must not be served.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::{WarmNodes, refusal};
+use crate::server::{Server, run};
+
+/// Copies a memory file, which is sparse, and its metadata.
+fn copy(from: &Path, to: &Path) {
+    for extension in ["", "meta"] {
+        let paths = [from, to].map(|path| path.with_extension(extension));
+        assert!(run(Command::new("cp").arg("--sparse=always").args(paths)).status.success());
+    }
+}
+
+fn utf8(path: &Path) -> &str {
+    path.to_str().expect("UTF-8")
+}
+
+/// Goal: a file that is valuable elsewhere prevents the start, and neither it nor the records that
+/// the cluster waits for are harmed.
+#[test]
+fn files_of_others_and_of_older_stops_are_refused_and_kept() {
+    let (mut warm, mut foreign) = (WarmNodes::formed(3, &[]), WarmNodes::formed(1, &[]));
+    let (mut ledger, foreign_ledger) = (warm.fill(), foreign.fill());
+    let [older, single, secret] =
+        ["older", "single", "secret"].map(|it| warm.files.path().join(it));
+    warm.suspend(1);
+    copy(&warm.file(1), &older);
+    warm.start(1);
+    warm.await_settled();
+    warm.change(0, &mut ledger);
+    warm.suspend(1);
+    foreign.suspend(0);
+    let mut server = Server::ringcached(&["-e", utf8(&single)]);
+    assert_eq!(server.connect().ask("set own 0 0 1\r\nx"), "STORED");
+    server.signal("USR1");
+    assert!(server.wait().success());
+    fs::write(&secret, "a secret that this cluster has never had").expect("a new file");
+
+    let (foreign_file, no_votes) = (foreign.file(0), warm.files.path().join("votes"));
+    for (flags, reason) in [
+        (&["-e", utf8(&older)][..], "from an older stop"),
+        (&["-e", utf8(&single)], "a node outside a cluster"),
+        (&["-e", utf8(&foreign_file)], "but this node is in cluster"),
+        // Only the other nodes can tell it which cluster this is.
+        (&["-e", utf8(&foreign_file), "--cluster-dir", utf8(&no_votes)], "but this node is in"),
+        (&["--replication-secret", utf8(&secret)], "another --replication-secret"),
+    ] {
+        let error = warm.refused_start(1, flags);
+        assert!(error.contains(reason), "{flags:?}: {error}");
+    }
+    assert!(refusal(&["-e", utf8(&warm.file(1))]).contains("this node has no --cluster"));
+
+    warm.start(1);
+    foreign.start(0);
+    warm.await_settled();
+    foreign.await_settled();
+    assert_eq!((warm.count_lost(0, &ledger), foreign.count_lost(0, &foreign_ledger)), (0, 0));
+    assert_eq!(Server::ringcached(&["-e", utf8(&single)]).connect().ask("mg own"), "HD");
+}
+
+/// Goal: a node whose records are useless returns without an operator, and none of them is served.
+#[test]
+fn outdated_and_copied_records_are_dropped() {
+    let mut warm = WarmNodes::formed(3, &[]);
+    warm.ringctl(0, &["cluster", "set", "balance", "off"]);
+    let mut ledger = warm.fill();
+    let expect_drop = |warm: &WarmNodes, at: usize| {
+        warm.await_log(at, "the saved records are dropped");
+        warm.await_log(at, "cleared slots");
+        assert_eq!(warm.nodes.node(at).server.stat_number("curr_items"), 0);
+    };
+    warm.suspend(1);
+    let kept = warm.files.path().join("copy");
+    copy(&warm.file(1), &kept);
+    warm.start(1);
+    warm.await_settled();
+    warm.change(0, &mut ledger);
+
+    // A crash leaves no metadata, so nothing shows that the copy is older.
+    warm.nodes.kill(1);
+    copy(&kept, &warm.file(1));
+    warm.start(1);
+    expect_drop(&warm, 1);
+    warm.await_replacement(1);
+    assert!(warm.count_lost(1, &ledger) > 0);
+
+    ledger.allow_loss();
+    warm.change(0, &mut ledger);
+    warm.suspend(2);
+    warm.ringctl(0, &["cluster", "set", "restart-wait", "0"]);
+    warm.await_replacement(2);
+    assert!(warm.count_lost(0, &ledger) > 0);
+    ledger.allow_loss();
+    warm.change(0, &mut ledger);
+    warm.start(2);
+    expect_drop(&warm, 2);
+    assert_eq!(warm.count_lost(2, &ledger), 0);
+}
+
+/// Goal: if a primary returns without its records, its replica's are used.
+#[test]
+fn a_replica_replaces_a_primary_whose_file_is_unusable() {
+    let mut warm = WarmNodes::formed(2, &["--replicas", "1", "--replication-mode", "semi-sync"]);
+    let mut ledger = warm.fill();
+    let truncate = |path: &Path, bytes: u64| {
+        let file = fs::File::options().write(true).open(path).expect("the node has saved it");
+        file.set_len(bytes).expect("a file can shrink");
+    };
+    for damage in ["memory", "metadata", "crash"] {
+        let primary = warm.nodes.primary();
+        warm.stop_all(primary);
+        match damage {
+            "memory" => truncate(&warm.file(primary), 4096),
+            "metadata" => truncate(&warm.metadata(primary), 200),
+            _ => {
+                warm.start(primary);
+                warm.nodes.kill(primary);
+            }
+        }
+        warm.start(primary);
+        warm.await_log(primary, "the cache starts empty");
+        warm.start(1 - primary);
+        warm.await_settled();
+        assert_eq!(warm.count_lost(primary, &ledger), 0, "{damage}");
+        warm.change(primary, &mut ledger);
+    }
+}
