@@ -9,11 +9,13 @@
 //!    |        |-> guarantees -> disturbance              one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
 //!    |----> operations, link, zone -> site               machines, zones, addresses and names
+//!    |----> backups                                      backups and restores with the bridge
 //!    |----> zero_copy -> faults                          zero-copy sends between namespaces
 //!    |----> upgrade                                      the command `ringbench upgrade`
 //!    '----> nodes -> faults                              starts nodes, finds primaries
 //! ```
 
+mod backups;
 mod disturbance;
 mod failover;
 mod false_failovers;
@@ -90,6 +92,9 @@ pub struct ClusterArgs {
     /// Duration of the row `false-failovers`, in minutes
     #[arg(long, default_value_t = 3.0)]
     minutes: f64,
+    /// Size of the values in the row `backup-speed`, in MB; it also measures a tenth of this
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    backup_mb: u32,
     /// Seed that determines which nodes are disturbed, and for how long
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -120,6 +125,8 @@ pub struct ClusterSetup {
     untested_note: Option<String>,
     /// Duration of the row `false-failovers`.
     saturation_time: Duration,
+    /// Size of the values in the row `backup-speed`.
+    backup_mb: u32,
     seed: u64,
     /// Folder for logs.
     log_folder: PathBuf,
@@ -184,6 +191,7 @@ impl ClusterArgs {
             moves: self.moves,
             valkey: find_program(&self.valkey),
             saturation_time: checked_duration(self.minutes * 60.0)?,
+            backup_mb: self.backup_mb,
             seed: self.seed,
             log_folder: self.keep.clone(),
         })
@@ -204,6 +212,7 @@ impl ClusterSetup {
             valkey: None,
             untested_note: None,
             saturation_time: Duration::ZERO,
+            backup_mb: 0,
             seed,
             log_folder,
         }
@@ -234,6 +243,7 @@ const ROW_TABLES: &[&[Row<ClusterSetup>]] = &[
     moves::ROWS,
     move_speed::ROWS,
     growth::ROWS,
+    backups::ROWS,
     start::ROWS,
     false_failovers::ROWS,
     forward::ROWS,

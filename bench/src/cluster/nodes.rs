@@ -1,6 +1,7 @@
 //! Starts the nodes of a cluster on this machine, and queries their topology. A node is identified
 //! by its index in the list of `--cluster`.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -79,7 +80,9 @@ impl ClusterNodes {
                 free_ports(plan.count)?.iter().map(|port| format!("127.0.0.1:{port}")).collect()
             }
         };
-        let folder = TempFolder::new("cluster")?;
+        static CLUSTERS: AtomicU32 = AtomicU32::new(0);
+        let folder =
+            TempFolder::new(&format!("cluster{}", CLUSTERS.fetch_add(1, Ordering::Relaxed)))?;
         Ok(ClusterNodes { nodes: Vec::new(), network, folder, plan, addresses })
     }
 

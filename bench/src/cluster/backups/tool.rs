@@ -1,0 +1,131 @@
+//! Runs the backup commands of `ringcache-bridge`, and measures their time and memory.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::cluster::ClusterSetup;
+use crate::cluster::nodes::{ClusterNodes, ClusterPlan};
+use crate::compare::row::RowOutcome;
+use crate::error::BenchError;
+use crate::folder::TempFolder;
+use crate::process::peak_resident_bytes;
+
+const RUN_TIME_MAX: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(4);
+
+/// The bridge, and a folder for one backup.
+pub struct BackupTool {
+    program: PathBuf,
+    folder: TempFolder,
+}
+
+/// A running command. Dropping it kills the process.
+pub struct ToolProcess {
+    child: Child,
+    log: PathBuf,
+    started: Instant,
+}
+
+/// What a successful command has cost.
+#[derive(Clone, Copy)]
+pub struct ToolCost {
+    pub seconds: f64,
+    pub peak_mib: f64,
+}
+
+impl BackupTool {
+    /// Calls `measure` with the bridge next to the measured ringcached, or skips the row.
+    pub fn with(
+        setup: &ClusterSetup,
+        measure: impl FnOnce(&Self) -> Result<RowOutcome, BenchError>,
+    ) -> Result<RowOutcome, BenchError> {
+        let program = setup.ringcached.with_file_name("ringcache-bridge");
+        if !program.is_file() {
+            return Ok(RowOutcome::Skipped(format!("{} is not built", program.display())));
+        }
+        measure(&Self { program, folder: TempFolder::new("backups")? })
+    }
+
+    /// A path in the same folder as the backup.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// The folder of the backup.
+    pub fn saved(&self) -> PathBuf {
+        self.path("backup")
+    }
+
+    pub fn remove_backup(&self) {
+        // The first backup has no predecessor.
+        let _ = fs::remove_dir_all(self.saved());
+    }
+
+    /// Starts an empty cluster whose secret differs from that of [`ClusterNodes::start`].
+    pub fn start_target(
+        &self,
+        setup: &ClusterSetup,
+        plan: ClusterPlan,
+    ) -> Result<ClusterNodes, BenchError> {
+        let secret = self.path("secret");
+        fs::write(&secret, "the secret of the target")
+            .map_err(BenchError::os_error("cannot write a secret"))?;
+        let flags = format!("{} --replication-secret {}", plan.flags, secret.display());
+        ClusterNodes::start(setup, ClusterPlan { flags, has_ports: true, ..plan })
+    }
+
+    /// Starts or resumes the backup.
+    pub fn back_up(&self, nodes: &ClusterNodes, flags: &[&str]) -> Result<ToolProcess, BenchError> {
+        let secret = nodes.folder().path().join("secret").display().to_string();
+        let source = ["--nodes", &nodes.addresses.join(","), "--secret", &secret];
+        self.start("backup", &[&source[..], flags].concat())
+    }
+
+    pub fn verify(&self) -> Result<ToolCost, BenchError> {
+        self.start("verify", &[])?.finish()
+    }
+
+    pub fn restore(&self, target: &ClusterNodes) -> Result<ToolCost, BenchError> {
+        self.start("restore", &["--to", &target.nodes[0].target().to_string()])?.finish()
+    }
+
+    fn start(&self, command: &str, flags: &[&str]) -> Result<ToolProcess, BenchError> {
+        let log = self.path("bridge.log");
+        let stderr = File::create(&log).map_err(BenchError::os_error("cannot write a log"))?;
+        let (mut process, started) = (Command::new(&self.program), Instant::now());
+        process.arg(command).arg(self.saved()).args(flags).stdout(Stdio::null()).stderr(stderr);
+        let failed = |source| BenchError::Start { path: self.program.clone(), source };
+        Ok(ToolProcess { child: process.spawn().map_err(failed)?, log, started })
+    }
+}
+
+impl ToolProcess {
+    pub fn is_running(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// Waits for the end. Errors: the command has failed, or takes too long.
+    pub fn finish(mut self) -> Result<ToolCost, BenchError> {
+        let mut peak = 0;
+        while self.is_running() && self.started.elapsed() < RUN_TIME_MAX {
+            // A process that is exiting has no such figure.
+            peak = peak_resident_bytes(self.child.id()).unwrap_or(peak);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let seconds = self.started.elapsed().as_secs_f64();
+        if matches!(self.child.try_wait(), Ok(Some(status)) if status.success()) {
+            return Ok(ToolCost { seconds, peak_mib: peak as f64 / f64::from(1 << 20) });
+        }
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        Err(BenchError::Violation(format!("the bridge has failed after {seconds:.1} s: {log}")))
+    }
+}
+
+impl Drop for ToolProcess {
+    fn drop(&mut self) {
+        // Fails only if the process has ended.
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
