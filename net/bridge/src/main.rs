@@ -12,7 +12,7 @@
 //! progress pipeline cancel backoff                the traits and shared parts of all endpoints
 //! prefetch database                               the shared parts of files and databases
 //! cache files postgres sql queues subscription    the sources and targets
-//! endpoints config                                the configuration file
+//! endpoints config server_url                     the configuration file, and URLs in arguments
 //! checkpoint runner metrics supervisor            the commands `run` and `check`
 //! migrate tunnel                                  the commands `migrate` and `tunnel`
 //! ```
@@ -39,6 +39,7 @@ mod progress;
 mod queues;
 mod rows;
 mod runner;
+mod server_url;
 mod socket;
 mod sql;
 mod subscription;

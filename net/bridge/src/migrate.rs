@@ -16,7 +16,6 @@ mod new_cache;
 mod old_server;
 mod pass_progress;
 mod redis;
-mod server_url;
 mod session;
 mod survey;
 mod totals;
@@ -33,12 +32,12 @@ use crate::backoff::Backoff;
 use crate::error::{Error, Result, with_timeout};
 use crate::metrics;
 use crate::pipeline::PipelineContext;
+use crate::server_url::{self, ServerUrl};
 use crate::supervisor::{StopSignals, log_progress};
 use crate::tls::TlsConfig;
 use journal::CopyJournal;
 use leftovers::{Leftover, LeftoverReason};
 use new_cache::NewCacheState;
-use server_url::ServerUrl;
 use session::{PassResult, Session};
 
 #[derive(clap::Args)]

@@ -10,11 +10,11 @@ use tokio::task::JoinSet;
 use super::changed_keys::ChangedKeys;
 use super::key_dump::{KeyDump, key_field};
 use super::old_server::{KeyList, OldServer, Original};
-use super::server_url::ServerUrl;
 use super::survey::{OldPrimary, Survey};
 use crate::cache::{CacheConfig, CacheConnection};
 use crate::change::{Action, Change};
 use crate::error::Result;
+use crate::server_url::ServerUrl;
 
 pub(super) struct Memcached {
     config: CacheConfig,

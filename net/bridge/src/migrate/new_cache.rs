@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::memcached::read_stats;
-use super::server_url::ServerUrl;
 use crate::cache::{CacheConnection, DUMP_PROBE};
 use crate::error::{Result, with_timeout};
+use crate::server_url::ServerUrl;
 
 /// The state of all primaries of the new cache together.
 #[derive(Clone, Copy, Default)]

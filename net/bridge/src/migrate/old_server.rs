@@ -10,11 +10,11 @@ use super::changed_keys::ChangedKeys;
 use super::leftovers::LeftoverReason;
 use super::memcached::Memcached;
 use super::redis::Redis;
-use super::server_url::ServerUrl;
 use super::survey::Survey;
 use crate::cache::is_valid_key;
 use crate::change::Action;
 use crate::error::{Result, with_timeout};
+use crate::server_url::ServerUrl;
 
 /// The number of keys that are listed, read and written together, if their values are small.
 pub(super) const PAGE_KEYS: usize = 256;

@@ -18,10 +18,10 @@ use tokio::task::JoinSet;
 use super::changed_keys::ChangedKeys;
 use super::leftovers::LeftoverReason;
 use super::old_server::{KeyList, OldServer, Original, PAGE_KEYS};
-use super::server_url::ServerUrl;
 use super::survey::Survey;
 use crate::change::{Action, expires_after};
 use crate::error::{Error, Result};
+use crate::server_url::ServerUrl;
 use crate::tls::connect;
 
 /// The reply of `PTTL` for a key that never expires.

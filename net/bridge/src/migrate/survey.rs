@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 
 use super::leftovers::{Leftover, LeftoverReason};
 use super::old_server;
-use super::server_url::ServerUrl;
 use crate::error::with_timeout;
+use crate::server_url::ServerUrl;
 
 /// For counting the keys of a primary that is not named, and may be out of reach.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use crate::tls::TlsConfig;
 
 /// A parsed argument of `--from` or `--to`.
 #[derive(Clone)]
-pub(super) struct ServerUrl {
+pub(crate) struct ServerUrl {
     /// The addresses and credentials. An old server has exactly one address.
     pub access: CacheConfig,
     /// The database of a Redis or Valkey. `None` for memcached.
@@ -81,7 +81,7 @@ impl ServerUrl {
 }
 
 /// Parses the arguments of `--to`. The credentials of the first node are used for all nodes.
-pub(super) fn parse_nodes(nodes: &[String], tls: &TlsConfig) -> Result<ServerUrl> {
+pub(crate) fn parse_nodes(nodes: &[String], tls: &TlsConfig) -> Result<ServerUrl> {
     let nodes: Vec<_> =
         nodes.iter().map(|text| ServerUrl::parse(text, tls)).collect::<Result<_>>()?;
     let servers = nodes.iter().map(|node| node.address().to_owned()).collect();
