@@ -46,6 +46,13 @@ impl<'a> RecordHead<'a> {
         Self { total, version, expiry, kind, crc, key }
     }
 
+    /// The CAS unique of the record at the start of `bytes`: the one that a client has set, or else
+    /// its version. Cost and errors are those of [`RecordHead::read`].
+    pub fn cas_unique(bytes: &[u8]) -> Result<u64, RecordError> {
+        let draft = parse_without_checksum(bytes)?.draft;
+        Ok(draft.explicit_cas.unwrap_or(draft.version.0))
+    }
+
     /// The key's hash, which determines the shard.
     pub fn hash(&self) -> KeyHash {
         KeyHash::of(self.key)

@@ -11,6 +11,9 @@ use crate::blocks::{self, BlockSummary, Sequence};
 use crate::format::{BACKUP_LZ4_BYTES_MAX, BackupHeader, BackupTotals, BlockKind, HEAD_BYTES};
 use crate::{Damage, FileFault};
 
+/// The buffer of a decoder shrinks to this size after a large record.
+const KEPT_INPUT_BYTES: usize = 4 << 20;
+
 /// Decodes and checks a backup whose bytes arrive in chunks of any size.
 ///
 /// After each [`push`](Self::push), call [`next_block`](Self::next_block) until it returns `None`.
@@ -64,7 +67,12 @@ impl BackupDecoder {
 
     /// Appends the next bytes of the file.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.compacted().extend_from_slice(bytes);
+        let has_consumed = self.consumed > 0;
+        let input = self.compacted();
+        if has_consumed {
+            input.shrink_to(KEPT_INPUT_BYTES);
+        }
+        input.extend_from_slice(bytes);
     }
 
     /// The header, once [`next_block`](Self::next_block) has seen all of it.
@@ -75,6 +83,7 @@ impl BackupDecoder {
     /// Returns the decompressed [`records`] of the next block, or `None` if the bytes so far
     /// contain no further one.
     pub fn next_block(&mut self) -> Result<Option<&[u8]>, FileFault> {
+        self.unpacked = Vec::new();
         Ok(self.decode()?.map(|decoded| self.records_of(decoded)))
     }
 
@@ -117,8 +126,8 @@ impl BackupDecoder {
         }
     }
 
-    /// Returns whether the header is complete.
-    fn decode_header(&mut self) -> Result<bool, FileFault> {
+    /// Decodes the header if it has arrived. Returns whether it is complete.
+    pub fn decode_header(&mut self) -> Result<bool, FileFault> {
         if self.header.is_none() && self.has(BackupHeader::bytes_needed(&self.input)) {
             let (header, bytes) = BackupHeader::decode(&self.input)?;
             self.sequence = Sequence::after(&header);

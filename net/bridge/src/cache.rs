@@ -1,20 +1,26 @@
 //! A client for a Ringcache node, a cluster or a memcached, and the target that writes to it.
 //!
-//! - `connection`: pipelined meta commands.
+//! - `connection`: pipelined meta commands. `binary`: the keys that they cannot name.
 //! - `conditional`: applies changes only if their conditions hold.
 //! - `markers`, `buckets`: remember the versions of deleted keys.
 //! - `clear`: deletes the keys with a prefix.
 //! - `server`, `workload`: what a server supports, and what a pipeline needs of it.
 //! - `journal`, `audit`: find the records of a load that the cache has not kept.
+//! - `saved_record`, `bulk`: store and compare the records of a backup.
+//! - `inventory`: what a cache holds, and what it has room for.
 //! - `target`: implements [`Target`] with these parts.
 
 mod audit;
+mod binary;
 mod buckets;
+mod bulk;
 mod clear;
 mod conditional;
 mod connection;
+mod inventory;
 mod journal;
 mod markers;
+mod saved_record;
 mod server;
 mod target;
 mod workload;
@@ -24,10 +30,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::Deserialize;
 
+pub(crate) use self::bulk::{CacheSession, ExistingKeys, StoreCounts};
 pub(crate) use self::connection::{
     CacheConnection, INVALID_KEY, dumped_key, is_valid_key, push_command, push_number, push_store,
 };
+pub(crate) use self::inventory::CacheInventory;
 pub(crate) use self::markers::MARKER_PREFIX;
+pub(crate) use self::saved_record::{Comparison, SavedRecord};
 pub(crate) use self::server::DUMP_PROBE;
 pub(crate) use self::workload::{CacheWorkload, Likelihood};
 use crate::error::{Error, Result};

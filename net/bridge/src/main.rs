@@ -14,12 +14,14 @@
 //! cache files postgres sql queues subscription    the sources and targets
 //! endpoints config server_url                     the configuration file, and URLs in arguments
 //! checkpoint runner metrics supervisor            the commands `run` and `check`
+//! backup                                          the commands `backup`, `verify` and `restore`
 //! migrate tunnel                                  the commands `migrate` and `tunnel`
 //! ```
 
 #![forbid(unsafe_code)]
 
 mod backoff;
+mod backup;
 mod cache;
 mod cancel;
 mod change;
@@ -75,6 +77,12 @@ enum Command {
         /// The configuration (TOML)
         file: PathBuf,
     },
+    /// Save the records of a cluster or a node to a folder or an object store, or resume that
+    Backup(backup::BackupOptions),
+    /// Check that a backup is complete and undamaged, and compare it with a cache
+    Verify(backup::VerifyOptions),
+    /// Check a backup, and load it into a cluster of any size or into a node
+    Restore(backup::RestoreOptions),
     /// Copy running memcached, Redis or Valkey servers into a cache, and follow their changes
     Migrate(migrate::MigrateOptions),
     /// Carry replication links between distant sites over QUIC
@@ -84,7 +92,8 @@ enum Command {
 fn main() -> ExitCode {
     let command = Command::parse();
     // These libraries log each error that they also return.
-    let muted = ["lapin", "quinn", "rdkafka"].map(|library| (library, LevelFilter::OFF));
+    let muted = ["lapin", "object_store", "quinn", "rdkafka", "rustls_platform_verifier"]
+        .map(|library| (library, LevelFilter::OFF));
     let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
     log.finish().with(filter).init();
@@ -94,7 +103,7 @@ fn main() -> ExitCode {
         result
     });
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(error) => {
             tracing::error!("{error}");
             ExitCode::FAILURE
@@ -102,11 +111,15 @@ fn main() -> ExitCode {
     }
 }
 
-async fn execute(command: Command) -> Result<()> {
-    match command {
+async fn execute(command: Command) -> Result<ExitCode> {
+    let result = match command {
         Command::Run { file, options } => supervisor::run(Config::read(&file)?, options).await,
         Command::Check { file } => supervisor::check(&Config::read(&file)?).await,
+        Command::Backup(options) => backup::take(&options).await,
+        Command::Verify(options) => return backup::verify(&options).await,
+        Command::Restore(options) => backup::restore(&options).await,
         Command::Migrate(options) => migrate::run(options).await,
         Command::Tunnel(options) => tunnel::run(options).await,
-    }
+    };
+    result.map(|()| ExitCode::SUCCESS)
 }

@@ -29,6 +29,7 @@ use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
 use crate::backoff::Backoff;
+use crate::backup::{self, BackupOptions, StoreOptions};
 use crate::error::{Error, Result, with_timeout};
 use crate::metrics;
 use crate::pipeline::PipelineContext;
@@ -76,6 +77,20 @@ pub(crate) struct MigrateOptions {
     /// Give up after failures have lasted this long
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     retry_for: u32,
+    /// First save the new cache to this folder or s3://BUCKET/PATH, as `backup` does
+    #[arg(long, value_name = "DESTINATION", requires = "backup_nodes", conflicts_with = "verify")]
+    backup: Option<String>,
+    /// For --backup: replication ports of the new cache
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', requires = "backup")]
+    backup_nodes: Vec<String>,
+    /// For --backup: the --replication-secret of the new cache
+    #[arg(long, value_name = "FILE", requires = "backup")]
+    secret: Option<PathBuf>,
+    /// For --backup: the replication ports use TLS
+    #[arg(long, requires = "backup")]
+    backup_tls: bool,
+    #[command(flatten)]
+    store: StoreOptions,
     /// Serve metrics on this address
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
@@ -105,9 +120,13 @@ struct Migration<'m> {
 
 /// Migrates all servers at the same time.
 pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
-    let mut signals = StopSignals::new()?;
     let (end, is_switching_over) = watch::channel(false);
     let migrations = options.migrations(&is_switching_over)?;
+    if let Some(options) = options.backup_options() {
+        let context = "nothing was migrated (omit --backup if the new cache is saved already)";
+        backup::take(&options).await.map_err(|error| error.context(context))?;
+    }
+    let mut signals = StopSignals::new()?;
     let contexts: Vec<_> = migrations.iter().map(|migration| migration.cx.clone()).collect();
     if let Some(address) = &options.http {
         metrics::serve(address, contexts.clone())?;
@@ -185,7 +204,7 @@ async fn find_unnamed(migrations: &[Migration<'_>]) -> Result<Vec<Leftover>> {
 
 impl MigrateOptions {
     fn migrations(&self, is_switching_over: &watch::Receiver<bool>) -> Result<Vec<Migration<'_>>> {
-        let tls = TlsConfig { ca: self.ca.clone(), cert: self.cert.clone(), key: self.key.clone() };
+        let tls = self.tls();
         let to = server_url::parse_nodes(&self.to, &tls).map_err(|error| error.context("--to"))?;
         let migration = |text: &String| {
             let from = ServerUrl::parse(text, &tls).map_err(|error| error.context("--from"))?;
@@ -204,6 +223,31 @@ impl MigrateOptions {
             })
         };
         self.from.iter().map(migration).collect()
+    }
+
+    fn tls(&self) -> TlsConfig {
+        TlsConfig { ca: self.ca.clone(), cert: self.cert.clone(), key: self.key.clone() }
+    }
+
+    fn backup_options(&self) -> Option<BackupOptions> {
+        let tls = if self.backup_tls { self.tls() } else { TlsConfig::default() };
+        Some(BackupOptions {
+            destination: self.backup.clone()?,
+            nodes: self.backup_nodes.clone(),
+            secret: self.secret.clone(),
+            no_compress: false,
+            transfer: backup::TransferOptions {
+                part: backup::Share::ALL,
+                parallel: backup::PARALLEL_DEFAULT,
+                timeout: self.timeout,
+                retry_for: self.retry_for,
+                store: self.store.clone(),
+                tls: self.backup_tls,
+                ca: tls.ca,
+                cert: tls.cert,
+                key: tls.key,
+            },
+        })
     }
 
     fn follows(&self) -> bool {

@@ -32,7 +32,7 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::Source;
 use crate::tls::TlsConfig;
 use bookmark::Bookmark;
-use connection::NodeDialler;
+pub(crate) use connection::{NodeConnection, NodeDialler};
 use link::{GroupLinks, LinkEvent};
 use slots::SlotSet;
 use topology::{Layout, Primary};

@@ -19,7 +19,7 @@ pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
 pub(crate) const INVALID_KEY: &str =
     "a key has 1 to 250 bytes, or up to 186 with spaces or line ends";
 /// The protocol reads expiry times up to this one as relative.
-const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
+pub(super) const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The number of keys that `primaries` reads: enough to reach each of 64 equally large groups.
 const PROBES: u16 = 1024;

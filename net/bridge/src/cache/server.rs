@@ -19,7 +19,7 @@ pub(super) struct ServerTraits {
     pub(super) memory_bytes: u64,
     /// Why the server cannot store versions, and the remedy.
     pub(super) no_versions: Option<String>,
-    is_ringcache: bool,
+    pub(super) is_ringcache: bool,
 }
 
 /// The reply to a `stats` command. It is empty if the server refuses the command.
@@ -113,7 +113,7 @@ impl ServerStats {
         self.text(name)?.parse().ok()
     }
 
-    fn text(&self, name: &str) -> Option<&str> {
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 }

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const READ_BYTES: usize = 64 << 10;
 
 /// Connects to nodes with the credentials of one source.
-pub(super) struct NodeDialler {
+pub(crate) struct NodeDialler {
     secret: Option<Vec<u8>>,
     tls: Option<TlsConfig>,
     /// The ID of this subscriber. A node closes an older link with the same ID.
@@ -28,7 +28,7 @@ pub(super) struct NodeDialler {
 }
 
 /// A connection whose handshake is complete.
-pub(super) struct NodeConnection {
+pub(crate) struct NodeConnection {
     pub stream: BufReader<Box<dyn Stream>>,
     /// The number of shards of the node, at least 1.
     pub shards: u16,

@@ -11,6 +11,7 @@ pub mod rounds;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 pub use bridge::Bridge;
@@ -53,7 +54,23 @@ pub fn peer(name: &str) -> Option<PathBuf> {
     or_skip(name, folder.and_then(|folder| folder.canonicalize().ok()))
 }
 
-fn or_skip(program: &str, found: Option<PathBuf>) -> Option<PathBuf> {
+/// A command that runs the shell script `setup` and then its further arguments, with mounts and
+/// processes of their own and with the built programs in `PATH`. `kinds` adds other namespaces, such
+/// as `--net`. Like [`installed`] if this machine does not allow that.
+pub fn namespace(folder: &Folder, kinds: &[&str], setup: &str) -> Option<Command> {
+    let command = || {
+        let mut unshare = Command::new("unshare");
+        unshare.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        unshare.args(["--mount", "--pid", "--kill-child"]).args(kinds).args(["sh", "-ec"]);
+        unshare.arg(format!("{setup}; PATH=$0:$PATH; exec \"$@\""));
+        unshare.arg(Bridge::program().parent().unwrap()).current_dir(folder.path());
+        unshare
+    };
+    let works = command().arg("true").output().is_ok_and(|output| output.status.success());
+    or_skip("support for namespaces", works.then(command))
+}
+
+fn or_skip<T>(program: &str, found: Option<T>) -> Option<T> {
     if found.is_none() {
         assert!(std::env::var("CI").as_deref() != Ok("true"), "{program} is not installed");
         // Unlike `eprintln!`, this is not captured.

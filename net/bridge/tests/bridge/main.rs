@@ -3,6 +3,7 @@
 //! The tests need `ringcached` and `ringctl` next to the bridge: run `cargo test --workspace`, or
 //! `cargo build` first.
 
+mod backup;
 mod cache_losses;
 mod cache_markers;
 mod cache_servers;

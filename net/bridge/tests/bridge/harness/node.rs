@@ -33,7 +33,11 @@ impl Node {
 
     /// Starts three nodes as a cluster. Their secret is in the file `secret`.
     pub fn cluster(folder: &Folder, flags: &[&str]) -> Vec<Self> {
-        folder.write_secret("secret", "a secret that only these tests use");
+        Self::cluster_with_secret(folder, "a secret that only these tests use", flags)
+    }
+
+    pub fn cluster_with_secret(folder: &Folder, secret: &str, flags: &[&str]) -> Vec<Self> {
+        folder.write_secret("secret", secret);
         let ports = [free_port(), free_port(), free_port()];
         let list = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
         let nodes = ports.map(|port| {

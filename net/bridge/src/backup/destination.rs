@@ -1,0 +1,114 @@
+//! The order in which the files of a backup are written, so that any number of machines can work on
+//! it, and a crash loses only the parts in progress.
+//!
+//! 1. `unfinished.json` has the plan. The first run writes it, and all others adopt it.
+//! 2. Each part gets a new random name. Its receipt, `PART.json`, follows when it is durable.
+//! 3. The run that finds receipts for everything writes `manifest.json`.
+//! 4. That run deletes the receipts, the parts that the manifest does not list, and the plan.
+//!
+//! No file is ever replaced, and none is deleted before the manifest exists.
+
+use std::collections::HashSet;
+
+use super::manifest::{
+    BackupPlan, Coverage, MANIFEST, Manifest, PartEntry, decode_versioned, encode, is_part_file,
+};
+use super::store::{FileStore, PARTIAL_PREFIX};
+use crate::change::unix_time;
+use crate::error::{Error, Result};
+
+pub(super) const UNFINISHED: &str = "unfinished.json";
+
+/// Returns the plan of the unfinished backup in `store`, or `None` if the place is empty.
+///
+/// Errors: it holds a complete backup, or other files.
+pub(super) async fn find_plan(store: &dyn FileStore) -> Result<Option<BackupPlan>> {
+    let listing = store.list().await?;
+    if listing.contains_key(MANIFEST) {
+        return Err(Error::fatal("it already holds a backup: choose a new name"));
+    }
+    if let Some(plan) = read_plan(store).await? {
+        return Ok(Some(plan));
+    }
+    let is_foreign = |name: &&String| *name != "lost+found" && !name.starts_with(PARTIAL_PREFIX);
+    match listing.keys().find(is_foreign) {
+        Some(name) => Err(Error::fatal(format!(
+            "it holds other files, such as {name:?}: name a new or empty folder"
+        ))),
+        None => Ok(None),
+    }
+}
+
+async fn read_plan(store: &dyn FileStore) -> Result<Option<BackupPlan>> {
+    store.read(UNFINISHED).await?.map(|text| decode_versioned(UNFINISHED, &text)).transpose()
+}
+
+/// Starts a backup. Returns the plan of another run if that was faster.
+pub(super) async fn begin(store: &dyn FileStore, plan: &BackupPlan) -> Result<BackupPlan> {
+    store.write_new(UNFINISHED, encode(plan)).await?;
+    read_plan(store).await?.ok_or_else(|| Error::transient(format!("{UNFINISHED} has disappeared")))
+}
+
+/// Records that a part is durable.
+pub(super) async fn write_receipt(store: &dyn FileStore, part: &PartEntry) -> Result<()> {
+    store.write_new(&format!("{}.json", part.file), encode(part)).await
+}
+
+/// Returns the parts that all runs have stored so far. Omits those that are gone or have another
+/// size, so that they are taken again. The receipts of `known` are not read.
+pub(super) async fn survey(store: &dyn FileStore, known: &Coverage) -> Result<Coverage> {
+    let (listing, mut coverage) = (store.list().await?, known.emptied());
+    let is_intact = |part: &PartEntry| listing.get(&part.file) == Some(&part.file_bytes);
+    for part in known.parts().filter(|part| is_intact(part)) {
+        coverage.add(part.clone());
+    }
+    let known: HashSet<_> = known.parts().map(|part| part.file.as_str()).collect();
+    for name in listing.keys() {
+        if part_of_receipt(name).is_some_and(|file| !known.contains(file))
+            && let Some(text) = store.read(name).await?
+            && let Ok(part) = serde_json::from_slice(&text)
+            && is_intact(&part)
+        {
+            coverage.add(part);
+        }
+    }
+    Ok(coverage)
+}
+
+fn part_of_receipt(name: &str) -> Option<&str> {
+    name.strip_suffix(".json").filter(|file| is_part_file(file))
+}
+
+/// Writes the manifest if `coverage` is complete. Returns the manifest that exists afterwards,
+/// which may be that of another run.
+pub(super) async fn commit(
+    store: &dyn FileStore,
+    plan: &BackupPlan,
+    coverage: &Coverage,
+) -> Result<Option<Manifest>> {
+    let is_complete = coverage.open_pieces().next().is_none();
+    if is_complete {
+        let (plan, parts) = (plan.clone(), coverage.parts().cloned().collect());
+        let manifest = Manifest { plan, finished_unix_seconds: unix_time().as_secs(), parts };
+        store.write_new(MANIFEST, encode(&manifest)).await?;
+    }
+    match store.read(MANIFEST).await?.map(|text| Manifest::decode(&text)).transpose()? {
+        Some(manifest) if manifest.plan.id != plan.id => {
+            Err(Error::fatal("another backup was written here meanwhile: choose a new name"))
+        }
+        None if is_complete => Err(Error::transient(format!("{MANIFEST} has disappeared"))),
+        manifest => Ok(manifest),
+    }
+}
+
+/// Deletes the bridge's own files that the complete backup does not need.
+pub(super) async fn clean_up(store: &dyn FileStore, manifest: &Manifest) -> Result<()> {
+    let needed: HashSet<_> = manifest.parts.iter().map(|part| &part.file).collect();
+    for name in store.list().await?.keys() {
+        let is_spare_part = is_part_file(name) && !needed.contains(name);
+        if is_spare_part || part_of_receipt(name).is_some() || name.starts_with(PARTIAL_PREFIX) {
+            store.delete(name).await?;
+        }
+    }
+    store.delete(UNFINISHED).await
+}

@@ -1,0 +1,107 @@
+//! What the primaries of a cache hold, and what they have room for.
+
+use std::time::Duration;
+
+use super::connection::Primaries;
+use super::server::{ServerStats, ServerTraits};
+use super::{CacheConfig, CacheConnection};
+use crate::error::{Result, with_timeout};
+
+/// What `-I` counts for a CAS unique, which a server with `-C` does not store.
+const CAS_BYTES: u64 = 8;
+
+/// The statistics of all primaries together.
+pub(crate) struct CacheInventory {
+    /// Their client ports.
+    pub(crate) primaries: Vec<String>,
+    pub(crate) records: u64,
+    pub(crate) used_bytes: u64,
+    pub(crate) memory_bytes: u64,
+    pub(crate) evictions: u64,
+    /// The smallest `-I`, for records with a CAS unique.
+    pub(crate) item_bytes_max: u64,
+    /// Whether CAS uniques are versions, which say which of two records is newer.
+    pub(crate) has_versions: bool,
+    topology: Primaries,
+    /// For each primary: its process ID, and the number of flushes.
+    processes: Vec<[Option<u64>; 2]>,
+    /// For each primary, in seconds.
+    uptimes: Vec<Option<u64>>,
+}
+
+impl CacheInventory {
+    /// Asks each primary. `timeout` applies to each node.
+    pub(crate) async fn read(config: &CacheConfig, timeout: Duration) -> Result<Self> {
+        let finding = async {
+            let (mut connection, server) = ServerTraits::connect(config).await?;
+            Ok((connection.primaries().await?, server))
+        };
+        let (topology, server) = with_timeout(timeout, "the cache", finding).await?;
+        let mut inventory = Self {
+            primaries: topology.addresses.clone(),
+            records: 0,
+            used_bytes: 0,
+            memory_bytes: 0,
+            evictions: 0,
+            item_bytes_max: u64::MAX,
+            has_versions: server.is_ringcache && server.no_versions.is_none(),
+            topology,
+            processes: Vec::new(),
+            uptimes: Vec::new(),
+        };
+        for address in inventory.primaries.clone() {
+            with_timeout(timeout, &address, inventory.add_node(config, &address)).await?;
+        }
+        Ok(inventory)
+    }
+
+    async fn add_node(&mut self, config: &CacheConfig, address: &str) -> Result<()> {
+        let mut node = CacheConnection::open(config, address).await?;
+        let stats = ServerStats::read(&mut node, "stats").await?;
+        let settings = ServerStats::read(&mut node, "stats settings").await?;
+        let number = |name| stats.number(name).unwrap_or(0);
+        self.records += number("curr_items");
+        self.used_bytes += number("bytes");
+        self.evictions += number("evictions");
+        // A proxy reports no limit.
+        let memory_bytes = stats.number("limit_maxbytes").filter(|bytes| *bytes > 0);
+        self.memory_bytes = self.memory_bytes.saturating_add(memory_bytes.unwrap_or(u64::MAX));
+        if let Some(bytes) = settings.number("item_size_max") {
+            let unused = if settings.text("cas_enabled") == Some("no") { CAS_BYTES } else { 0 };
+            self.item_bytes_max = self.item_bytes_max.min(bytes.saturating_add(unused));
+        }
+        self.processes.push(["pid", "cmd_flush"].map(|name| stats.number(name)));
+        self.uptimes.push(stats.number("uptime"));
+        Ok(())
+    }
+
+    /// Counts the cache as empty if no primary lists a key. The statistics include flushed and
+    /// expired records until their memory is reclaimed.
+    pub(crate) async fn discount_dead_records(
+        &mut self,
+        config: &CacheConfig,
+        timeout: Duration,
+    ) -> Result<()> {
+        for address in self.primaries.iter().filter(|_| self.records > 0) {
+            let first_line = async {
+                let mut node = CacheConnection::open(config, address).await?;
+                match node.request(b"lru_crawler metadump all\r\n").await? {
+                    line if line == "OK" => node.line().await,
+                    line => Ok(line),
+                }
+            };
+            if with_timeout(timeout, address, first_line).await? != "END" {
+                return Ok(());
+            }
+        }
+        (self.records, self.used_bytes) = (0, 0);
+        Ok(())
+    }
+
+    /// Whether there was no failover, move, restart or flush since `earlier`.
+    pub(crate) fn is_continuation_of(&self, earlier: &Self) -> bool {
+        // In a container, a restarted node has the same process ID.
+        let is_older = self.uptimes.iter().zip(&earlier.uptimes).all(|(now, then)| now >= then);
+        self.topology == earlier.topology && self.processes == earlier.processes && is_older
+    }
+}
