@@ -53,7 +53,7 @@ impl OptionalFields {
         self.set_number(STOP_REQUEST, report.stop_request);
     }
 
-    /// The process whose records a node claims, or had claimed when it became a member.
+    /// The process whose records a node claims. A member keeps it if that process was a member too.
     pub(crate) fn claimed(&self) -> Option<NodeId> {
         self.number(CLAIMED).map(NodeId)
     }

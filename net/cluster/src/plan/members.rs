@@ -46,7 +46,8 @@ pub(super) fn new_member(heartbeat: &Heartbeat, number: u16, next: &Topology) ->
         fields: OptionalFields::default(),
     };
     adopt(&mut member, heartbeat, next.format);
-    member.fields.set_claimed(heartbeat.fields.claimed().filter(|_| next.format >= format::WIDE));
+    let former = heartbeat.fields.claimed().filter(|former| next.node(*former).is_some());
+    member.fields.set_claimed(former.filter(|_| next.format >= format::WIDE));
     member
 }
 

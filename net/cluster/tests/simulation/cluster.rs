@@ -3,11 +3,12 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use ringcache_cluster::{Settings, WithoutMajority};
+use ringcache_cluster::{Settings, WithoutMajority, settings};
 
 use crate::machine::MS;
 use crate::random::Random;
 use crate::records::KEYS;
+use crate::restart_faults::RESTART_WAIT;
 use crate::world::{World, WorldOptions};
 
 pub fn random_options(random: &mut Random) -> WorldOptions {
@@ -38,35 +39,47 @@ pub fn random_options(random: &mut Random) -> WorldOptions {
 }
 
 /// Goal: no guarantee of section 2 breaks, no records are lost needlessly, the status tells the
-/// truth, and the cluster heals without an operator. One seed in three uses an external store.
+/// truth, and the cluster heals without an operator. One seed in three uses an external store, and
+/// one in three restarts nodes with their records.
 #[test]
 fn clusters_survive_random_faults() {
-    let totals = Mutex::new([0; 3]);
+    let totals = Mutex::new([0; 4]);
     crate::run_seeds(200, |seed| {
         let mut random = Random(seed);
-        let options = random_options(&mut random);
+        let mut options = random_options(&mut random);
+        let has_restarts = seed / 6 % 3 == 1;
+        if has_restarts {
+            settings::set(&mut options.settings, "restart-wait", RESTART_WAIT).expect("valid");
+        }
         let options = if seed % 3 == 2 { crate::store::with_store(options) } else { options };
         let mut world = World::new(random.next(), options);
         world.trace(format_args!("{:?}", world.options));
         world.confuse_names();
         world.start_in_any_order();
         world.await_healing();
-        world.storm(seed % 2 == 1);
+        world.storm(seed % 2 == 1, has_restarts);
         world.end_faults();
         world.await_healing();
         (world.options.loss, world.options.late) = (0, 0);
-        world.lasting_fault();
+        if has_restarts {
+            world.restart_without_loss();
+        } else {
+            world.lasting_fault();
+        }
         world.end_faults();
         world.await_healing();
         (0..KEYS).for_each(|key| world.use_key(key));
         world.await_good_verdicts();
         assert!(world.machines.iter().all(|machine| machine.twin.is_none()));
-        let counts = [world.oracle.failovers, world.oracle.moves, world.oracle.cancelled_moves];
+        let oracle = &world.oracle;
+        let counts = [oracle.failovers, oracle.moves, oracle.cancelled_moves, oracle.resumed];
         let mut totals = totals.lock().expect("no panic with the lock");
         totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
     });
-    let [primaries, moves, cancelled] = totals.into_inner().expect("no panic with the lock");
+    let [primaries, moves, cancelled, resumed] =
+        totals.into_inner().expect("no panic with the lock");
     println!("{primaries} new primaries, {moves} completed moves, {cancelled} cancelled moves");
+    println!("{resumed} accepted claims");
 }
 
 impl World {
@@ -81,14 +94,17 @@ impl World {
     }
 
     /// Runs for ten seconds, with about 30 faults that overlap.
-    fn storm(&mut self, with_moves: bool) {
+    fn storm(&mut self, with_moves: bool, has_restarts: bool) {
         for _ in 0..1_000 {
             let pause = self.random.next() % (20 * MS);
             self.run_for(pause);
             let key = self.random.index(KEYS);
             self.use_key(key);
             if let Some(victim) = self.choose_victim() {
-                self.inject_fault(victim);
+                match has_restarts && self.random.percent(50) {
+                    true => self.inject_restart(victim),
+                    false => self.inject_fault(victim),
+                }
             }
             if with_moves && self.random.percent(3) {
                 self.move_slots();

@@ -137,6 +137,7 @@ impl World {
         (self.store.down_until, self.store.read_only_until) = (0, 0);
         for machine in &mut self.machines {
             (machine.blocked_until, machine.nameless_until) = (0, 0);
+            machine.process.iter_mut().for_each(|process| process.node.withdraw_stop());
         }
         self.start_in_any_order();
         (0..self.machines.len()).for_each(|at| self.announce(at, Intent::Stay));

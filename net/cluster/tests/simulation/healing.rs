@@ -22,6 +22,7 @@ impl World {
                 (self.options.loss, self.options.late) = (0, 0);
             }
             self.revoke_orders();
+            self.start_exited();
             self.run_for(100 * MS);
         }
         (self.options.loss, self.options.late) = noise;
@@ -40,6 +41,7 @@ impl World {
             let process = machine.process.as_ref().ok_or("a machine is stopped")?;
             require(process.epoch() == topology.epoch, "a node has an old topology")?;
             require(topology.is_up(process.id), "a node is not up")?;
+            require(process.file_work.is_done(), "a node is loading, or is about to exit")?;
             let group = topology.group_of(process.id).map(|group| group.id);
             let is_foreign = |key: &usize| topology.slots.owner(SLOTS_WITH_KEY[*key]) != group;
             let is_clean =

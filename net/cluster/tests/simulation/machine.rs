@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use ringcache_cluster::{Address, ClusterNode, NodeId, ServedSlots, Time, VoterState};
+use ringcache_cluster::{
+    Address, ClusterNode, DropReason, NodeId, NodeLoad, NodeOptions, ServedSlots, Time, VoterState,
+};
 
 use crate::programs::Program;
 use crate::random::Random;
 use crate::records::{KEYS, Records, SLOTS_WITH_KEY};
+use crate::saving::{FileWork, MemoryFile};
 use crate::threads::Threads;
 
 /// Microseconds since the run began, in real time.
@@ -32,6 +35,9 @@ pub struct Process {
     pub failure: Option<(Failure, Micros, Micros)>,
     /// When its workers last ran.
     pub worked_at: Option<Micros>,
+    pub file_work: FileWork,
+    /// The decision on its claim.
+    pub fate_of_records: Option<Result<(), DropReason>>,
 }
 
 impl Process {
@@ -47,6 +53,8 @@ impl Process {
             has_left: false,
             failure: None,
             worked_at: None,
+            file_work: FileWork::default(),
+            fate_of_records: None,
         }
     }
 
@@ -77,6 +85,10 @@ pub struct Machine {
     pub twin: Option<Address>,
     pub process: Option<Process>,
     pub disk: Option<VoterState>,
+    /// The next process consumes it.
+    pub memory_file: Option<MemoryFile>,
+    /// Whether its last process was suspended or stopped, and none has started since.
+    pub has_exited: bool,
     /// `None`: the released program, and nothing is encoded, which is faster.
     pub program: Option<Program>,
     /// A suspended process receives nothing until this time, and then everything.
@@ -108,6 +120,8 @@ impl Machine {
             twin: None,
             process: None,
             disk: None,
+            memory_file: None,
+            has_exited: false,
             program: None,
             suspended_until: 0,
             blocked_until: 0,
@@ -124,6 +138,20 @@ impl Machine {
 
     pub fn clock(&self, now: Micros) -> Time {
         Duration::from_micros(self.clock_offset + now + now * self.clock_error / 1_000_000)
+    }
+
+    /// Starts a process with the voter file and the memory file.
+    pub fn boot(&mut self, options: NodeOptions, now: Micros) {
+        let (saved, clock, file) = (self.disk.clone(), self.clock(now), self.memory_file.take());
+        let mut node = match &file {
+            Some(file) => ClusterNode::resuming(options, saved, file.claim, clock),
+            None => ClusterNode::new(options, saved, clock),
+        };
+        node.set_memory_file(true);
+        node.report_load(NodeLoad { memory_bytes: 1 << 30, ..NodeLoad::default() }, &[]);
+        let file_work = file.map(|file| FileWork::load(file, now)).unwrap_or_default();
+        self.process = Some(Process { file_work, ..Process::new(node) });
+        (self.suspended_until, self.blocked_until, self.has_exited) = (0, 0, false);
     }
 
     pub fn id(&self) -> Option<NodeId> {

@@ -4,12 +4,13 @@
 //!   writes.
 //! - `scenarios`: single faults, each with its expected outcome.
 //! - `operations` and `zones`: the same for restarts, addresses, links, placement and the status.
+//! - `restarts`: the same for nodes that keep their records, which `saving` models.
 //! - `races`: faults at moments that random runs rarely hit.
 //! - `store`: clusters with an external store instead of the register.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
-//! - `cluster`: whole nodes under random faults: short `faults`, then `lasting` ones. `oracle`
-//!   checks the guarantees, `losses` that no records are given up needlessly, `truth` the status,
-//!   and `healing` that the cluster is whole afterwards.
+//! - `cluster`: whole nodes under random faults: short `faults`, then `lasting` ones, and
+//!   `restart_faults` among both. `oracle` checks the guarantees, `losses` that no records are
+//!   given up needlessly, `truth` the status, and `healing` that the cluster is whole afterwards.
 //!
 //! A `world` has machines and a `network`. On each `machine`, `threads` execute the steps of the
 //! shipped state machines on a model of the `records`.
@@ -38,6 +39,9 @@ mod races;
 mod random;
 mod records;
 mod register;
+mod restart_faults;
+mod restarts;
+mod saving;
 mod scenarios;
 mod store;
 mod threads;

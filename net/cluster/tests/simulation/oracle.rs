@@ -31,6 +31,10 @@ pub struct Oracle {
     removed: BTreeMap<GroupId, u64>,
     keys: [KeyHistory; SLOTS_WITH_KEY.len()],
     last_version: u64,
+    /// The last version of each key that any node has written.
+    pub written: [u64; SLOTS_WITH_KEY.len()],
+    /// Claims that were accepted.
+    pub resumed: usize,
     pub writes: usize,
     pub failovers: usize,
     pub moves: usize,
@@ -46,6 +50,8 @@ impl Oracle {
             removed: BTreeMap::new(),
             keys: Default::default(),
             last_version: 0,
+            written: Default::default(),
+            resumed: 0,
             writes: 0,
             failovers: 0,
             moves: 0,
@@ -85,6 +91,8 @@ impl Oracle {
                 last.group(group.id).is_some_and(|old| old.primary != group.primary)
             };
             self.failovers += topology.groups.iter().filter(promoted).count();
+            let new = topology.nodes.iter().filter(|node| last.node(node.id).is_none());
+            self.resumed += new.filter(|node| node.fields.resumed().is_some()).count();
             for ended in last.handovers.iter().filter(|old| !topology.handovers.contains(old)) {
                 if let Transfer::Slots { range, source: Some(_), target, .. } = ended.transfer {
                     let is_done = topology.slots.owner(range.first) == Some(target);
@@ -170,6 +178,7 @@ impl World {
         }
         self.oracle.last_version += 1;
         self.oracle.writes += 1;
+        self.oracle.written[key] = self.oracle.last_version;
         records.write(key, self.oracle.last_version, now);
     }
 

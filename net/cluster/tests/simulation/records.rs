@@ -27,6 +27,10 @@ pub struct Entry {
     change: Option<(usize, u64)>,
 }
 
+/// The records in a memory file.
+#[derive(Clone, Default)]
+pub struct SavedLog(Vec<Entry>);
+
 /// Messages on the connections between two nodes.
 #[derive(Clone, Debug)]
 pub enum DataMessage {
@@ -122,6 +126,16 @@ impl Records {
             pending: vec![],
             counted: None,
         }
+    }
+
+    pub fn save(&self) -> SavedLog {
+        SavedLog(self.log.iter().map(|(entry, _)| *entry).collect())
+    }
+
+    /// Replaces all records.
+    pub fn load(&mut self, saved: SavedLog, now: Time) {
+        (self.log, self.versions) = (vec![], [0; KEYS]);
+        saved.0.into_iter().for_each(|entry| self.append(entry, now));
     }
 
     pub fn is_primary(&self) -> bool {

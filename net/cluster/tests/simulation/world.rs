@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use ringcache_cluster::{
-    ClusterNode, Effect, Envelope, FormatRange, Intent, MachineId, NodeId, NodeLoad, NodeOptions,
-    NodeProfile, PlacementCommand, RecoveryError, Settings, SettingsRequest, SharedName,
-    StoreReply, StoreRequest, Topology, VoterState, VoterWrite,
+    Effect, Envelope, FormatRange, Intent, MachineId, NodeId, NodeOptions, NodeProfile,
+    PlacementCommand, RecoveryError, Settings, SettingsRequest, SharedName, StoreReply,
+    StoreRequest, Topology, VoterState, VoterWrite,
 };
 
 use crate::losses::LossCheck;
@@ -152,10 +152,7 @@ impl World {
             formats,
             seed,
         };
-        let mut node = ClusterNode::new(options, machine.disk.clone(), machine.clock(self.now));
-        node.report_load(NodeLoad { memory_bytes: 1 << 30, ..NodeLoad::default() }, &[]);
-        machine.process = Some(Process::new(node));
-        (machine.suspended_until, machine.blocked_until) = (0, 0);
+        machine.boot(options, self.now);
         self.schedule(0, Event::Tick(at, id));
         self.run_effects(at);
     }
@@ -198,7 +195,8 @@ impl World {
 
     pub fn announce(&mut self, at: usize, intent: Intent) {
         let now = self.machines[at].clock(self.now);
-        if let Some(process) = &mut self.machines[at].process {
+        let process = self.machines[at].process.as_mut();
+        if let Some(process) = process.filter(|process| !process.file_work.is_leaving()) {
             process.node.announce(intent, now);
             process.has_left |= intent == Intent::Exit;
         }
@@ -318,6 +316,7 @@ impl World {
             self.record_replicated(at);
         }
         self.check_truth(at);
+        self.work_on_file(at);
     }
 
     fn turn(&mut self, at: usize) {
@@ -393,7 +392,12 @@ impl World {
                     self.note_primary(id, &topology);
                 }
                 Effect::SameDirectory(other) => self.machines[at].twin = Some(other),
-                Effect::KeepRecords | Effect::DropRecords(_) | Effect::Stop => {}
+                Effect::KeepRecords => process.fate_of_records = Some(Ok(())),
+                Effect::DropRecords(reason) => {
+                    process.fate_of_records = Some(Err(reason));
+                    process.file_work.drop_records(self.now);
+                }
+                Effect::Stop => process.file_work.suspend(self.now),
                 Effect::Publish => process.publish(),
                 Effect::SetRole(number, role) => process.threads.assign(number, role),
                 Effect::ForeignCluster { ours, theirs } => {
