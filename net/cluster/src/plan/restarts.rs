@@ -124,6 +124,11 @@ fn take_place(view: &View<'_>, group: &mut Group, former: &Member, successor: No
     }
     group.replicas.remove(&former.id);
     group.in_sync.remove(&former.id);
+    if group.primary == successor {
+        // Their files miss the next write, even if the primary never gets to report that.
+        let is_saved = |member: &Member| !member.is_up && member.fields.is_stopped();
+        group.in_sync.retain(|replica| !view.topology.node(*replica).is_some_and(is_saved));
+    }
     true
 }
 
