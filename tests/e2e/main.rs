@@ -117,6 +117,7 @@ mod verify;
 /// `-e`: records that survive a restart.
 mod warm_restart;
 /// Streams of events, and counts per prefix of keys.
+mod warming;
 mod watch;
 
 use ringcache_test_support::{certificates, frames, ports, server, wait};

@@ -26,7 +26,7 @@ fn await_stat(server: &Server, name: &str, value: u64) {
 }
 
 /// Sends a request, and receives the reply up to `end`.
-fn exchange(connection: &mut Connection, send: impl AsRef<[u8]>, end: &str) -> String {
+pub fn exchange(connection: &mut Connection, send: impl AsRef<[u8]>, end: &str) -> String {
     connection.send(send);
     receive(connection, end)
 }
@@ -309,17 +309,17 @@ fn invalid_replies_of_the_upstream_end_its_connection() {
 }
 
 /// A server that answers the first requests like memcached, and leaves the rest to the test.
-struct Stub {
-    port: u16,
+pub struct Stub {
+    pub port: u16,
     requests: mpsc::Receiver<(TcpStream, Vec<u8>)>,
 }
 
 impl Stub {
-    const SPEAKS_META: &str = "EN\r\n";
+    pub const SPEAKS_META: &str = "EN\r\n";
     /// An empty reply closes the connection, as some servers without meta commands do.
     const SPEAKS_CLASSIC: &str = "";
 
-    fn start(meta_probe_reply: &'static str) -> Self {
+    pub fn start(meta_probe_reply: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
         let port = listener.local_addr().expect("the socket is bound").port();
         let (sender, requests) = mpsc::channel();
@@ -333,7 +333,7 @@ impl Stub {
     }
 
     /// Waits until the node has sent `expected` on one connection.
-    fn await_request(&self, expected: &str) -> TcpStream {
+    pub fn await_request(&self, expected: &str) -> TcpStream {
         let mut all = String::new();
         loop {
             let (stream, piece) = self.requests.recv_timeout(REPLY_TIMEOUT).expect("the node asks");
@@ -358,6 +358,7 @@ fn serve(
             probe if probe.starts_with(b"mg ringcached:") && meta_probe_reply.is_empty() => return,
             probe if probe.starts_with(b"mg ringcached:") => meta_probe_reply,
             probe if probe.starts_with(b"get ringcached:") => "END\r\n",
+            b"stats\r\n" => "END\r\n",
             request => {
                 let stream = stream.try_clone().expect("a socket can be duplicated");
                 if requests.send((stream, request.to_vec())).is_err() {

@@ -16,8 +16,10 @@
 //! | 26 | members | one byte: [`StopMark`] |
 //! | 27 | members | empty: the claim was accepted |
 //! | 28 | settings | `restart-wait`, in seconds |
+//! | 33 to 36 | settings, heartbeats | see `fields/warming.rs` |
 
 mod restarts;
+mod warming;
 
 pub(crate) use restarts::{RestartReport, StopMark};
 

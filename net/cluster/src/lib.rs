@@ -25,6 +25,7 @@
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
 //! contacts standing               the addresses that answer it, and whether it may vote
 //! restart                         its claim on the role whose records it has saved
+//! warming                         the slots whose missing keys it may read from other servers
 //! plan command                    changes of the topology: by the leader, by an operator
 //! node                            the state machine that combines all of the above
 //! duties                          in-sync sets and moves: what the topology asks of the records
@@ -61,6 +62,7 @@ mod store;
 pub mod timing;
 mod topology;
 pub mod verdict;
+mod warming;
 
 pub use command::{PlacementCommand, PlacementError};
 pub use encoding::{
@@ -91,3 +93,4 @@ pub use topology::{
     Balancing, ControlPlane, Group, Handover, HandoverToken, Member, MoveReason, Placement,
     Settings, SlotMap, SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority, limits,
 };
+pub use warming::WarmingReport;

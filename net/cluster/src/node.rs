@@ -12,6 +12,7 @@ mod messages;
 mod options;
 mod recovering;
 mod restarts;
+mod warming;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use crate::restart::{Claim, Restart};
 use crate::standing::Standing;
 use crate::timing;
 use crate::topology::{HandoverToken, SlotRange, Topology, WithoutMajority};
+use crate::warming::WarmableSlots;
 
 /// The state machine of a node.
 ///
@@ -57,6 +59,7 @@ pub struct ClusterNode {
     /// is sent to other nodes.
     unannounced: Option<(u64, Arc<Topology>)>,
     ownership: Ownership,
+    warmable: WarmableSlots,
     lease: Lease,
     backend: Backend,
     observations: Observations,
@@ -122,6 +125,7 @@ impl ClusterNode {
             next_probe: now,
             unannounced: None,
             ownership: Ownership::new(options.node),
+            warmable: WarmableSlots::default(),
             lease: Lease::default(),
             backend,
             observations: Observations::new(now),
@@ -273,6 +277,9 @@ impl ClusterNode {
     /// Runs the timers: failure detection, heartbeats and planning.
     pub fn tick(&mut self, now: Time) {
         if let Some(topology) = self.topology().cloned() {
+            if self.warmable.tick(&self.observations, now) {
+                self.effects.push(Effect::Publish);
+            }
             self.standing.tick(now);
             self.observations.tick(&topology, now);
             self.contacts.tick(self.options.node, &topology, &self.observations, now);
@@ -430,6 +437,7 @@ impl ClusterNode {
             self.joined_at = now;
         }
         self.observations.learn(old.as_deref(), topology, now);
+        self.learn_warmable(old.as_deref(), topology, now);
         self.contacts.learn(topology, now);
         let own = topology.voter(self.voter()).filter(|_| !self.options.listed.is_empty());
         let recorded = own.map(|own| &own.address).filter(|it| **it != self.options.address);

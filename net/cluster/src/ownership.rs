@@ -28,7 +28,7 @@ impl Assignment {
 
 /// The slots whose commands a node executes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServedSlots(Vec<SlotRange>);
+pub struct ServedSlots(pub(crate) Vec<SlotRange>);
 
 impl ServedSlots {
     /// Whether the slot is among them.
@@ -164,6 +164,11 @@ impl Ownership {
             self.fence = Some((token, now));
         }
         true
+    }
+
+    /// The hand-over for which this node has stopped serving slots.
+    pub(crate) fn fence_token(&self) -> Option<HandoverToken> {
+        self.fence.map(|(token, _)| token)
     }
 
     /// The fence, if it has lasted for at least [`timing::FENCE_TIMEOUT`]. The node reports it, so

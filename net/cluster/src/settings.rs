@@ -3,25 +3,29 @@
 
 use serde_json::{Value, json};
 
-use crate::topology::limits::NODES_MAX;
+use crate::ids::Address;
+use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
-pub const NAMES: [&str; 7] = [
+pub const NAMES: [&str; 8] = [
     "replicas",
     "replication-mode",
     "min-replicas",
     "without-majority",
     "balance",
     "move-rate",
+    "warm-from",
     "restart-wait",
 ];
 /// The settings that also have a flag, with which a cluster is formed.
-pub const FLAG_NAMES: &[&str] = NAMES.split_at(6).0;
+pub const FLAG_NAMES: &[&str] = NAMES.split_at(7).0;
 /// Highest limit for moves, in megabytes per second.
 const MOVE_RATE_MAX: u64 = 100_000;
 /// Longest `restart-wait`, in seconds.
 const RESTART_WAIT_MAX: u64 = 86_400;
+/// Most servers of `warm-from`. Each miss is a request to every one of them.
+pub const WARM_SERVERS_MAX: usize = 32;
 
 /// Changes one setting.
 ///
@@ -47,6 +51,8 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
         ("balance", "memory") => settings.balance = Balancing::Memory,
         ("balance", "off") => settings.balance = Balancing::Off,
         ("balance", _) => return Err(format!("{name} takes on, memory or off, not {value}")),
+        ("warm-from", "off") => settings.fields.set_warm_from(&[]),
+        ("warm-from", _) => settings.fields.set_warm_from(&warm_servers(value)?),
         ("move-rate", _) => {
             let rate = value.parse().ok().filter(|rate| *rate <= MOVE_RATE_MAX);
             let wrong = || {
@@ -73,6 +79,34 @@ fn parse_restart_wait(value: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("restart-wait takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
 }
 
+/// Reads the servers of `warm-from`.
+///
+/// Errors: an entry is not an address, or there are too many.
+pub fn warm_servers(list: &str) -> Result<Vec<Address>, String> {
+    let mut servers: Vec<Address> = vec![];
+    for entry in list.split(',').map(str::trim) {
+        let is_address = entry.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+        });
+        let is_plain = entry.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
+        if !is_address || !is_plain || entry.len() > ADDRESS_BYTES_MAX {
+            return Err(format!(
+                "warm-from takes HOST:PORT of each server, with commas between them, not {entry:?}"
+            ));
+        }
+        if !servers.contains(&entry.into()) {
+            servers.push(entry.into());
+        }
+        if servers.len() > WARM_SERVERS_MAX {
+            return Err(format!(
+                "warm-from takes at most {WARM_SERVERS_MAX} servers, because each miss asks all of \
+                 them: name one proxy that divides the keys as your clients did"
+            ));
+        }
+    }
+    Ok(servers)
+}
+
 /// Checks settings that depend on each other.
 pub fn check(settings: &Settings) -> Result<(), String> {
     let Settings { replicas, min_replicas, .. } = *settings;
@@ -86,6 +120,7 @@ pub fn check(settings: &Settings) -> Result<(), String> {
 
 /// The settings with the names and values that [`set`] accepts.
 pub fn describe(settings: &Settings) -> Value {
+    let warm_from = settings.fields.warm_from().join(",");
     json!({
         "replicas": settings.replicas,
         "replication-mode": if settings.is_semi_sync { "semi-sync" } else { "async" },
@@ -101,6 +136,7 @@ pub fn describe(settings: &Settings) -> Value {
         },
         "move-rate": settings.move_rate,
         "restart-wait": settings.fields.restart_wait().as_secs(),
+        "warm-from": if warm_from.is_empty() { "off" } else { &warm_from },
     })
 }
 
@@ -114,7 +150,7 @@ mod tests {
     fn settings_are_read_as_they_are_shown() {
         let mut settings = Settings::default();
         for (name, value) in
-            NAMES.into_iter().zip(["2", "semi-sync", "1", "stop", "off", "100", "30"])
+            NAMES.into_iter().zip(["2", "semi-sync", "1", "stop", "off", "100", "a:1,b:2", "30"])
         {
             set(&mut settings, name, value).expect("a valid value");
         }
@@ -135,6 +171,9 @@ mod tests {
             ("restart-wait", "86401"),
             ("restart-wait", "2m"),
             ("balance", "1"),
+            ("warm-from", "a:1,b"),
+            ("warm-from", "a:1 b:2"),
+            ("warm-from", ""),
             ("x", "1"),
         ] {
             assert!(set(&mut settings, name, value).is_err(), "{name} {value}");

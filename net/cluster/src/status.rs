@@ -46,6 +46,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         "rejected": rejection(node),
         "this_node": address(topology, node.id()),
         "settings": settings::describe(&topology.settings),
+        "warming": describe_warming(node, topology, &sight),
         "nodes": topology.nodes.iter().map(|member| {
             let load = node.observations().activity(member.id).load;
             describe_member(topology, &sight, member, lags.get(&member.id).copied(), load)
@@ -74,6 +75,23 @@ pub fn rejection(node: &ClusterNode) -> Option<String> {
              requests: drain and stop another node to let it join"
         )
     })
+}
+
+/// The slots that are still warmed, and those of them whose primaries cannot fetch at the moment.
+/// `None`: warming is off.
+fn describe_warming(node: &ClusterNode, topology: &Topology, sight: &Sight<'_>) -> Option<Value> {
+    let servers = Some(topology.settings.fields.warm_from()).filter(|all| !all.is_empty())?;
+    let (mut slots, mut paused_slots, mut paused_nodes) = (0, 0, vec![]);
+    for group in topology.groups.iter().filter(|group| sight.is_working(group.primary)) {
+        let Some(heard) = node.observations().heartbeat(group.primary) else { continue };
+        let count = heard.fields.warmable_slots().min(topology.slots.count(Some(group.id)));
+        slots += count;
+        if count > 0 && !heard.fields.is_answered_by(&servers) {
+            paused_slots += count;
+            paused_nodes.push(address(topology, group.primary));
+        }
+    }
+    Some(json!({ "slots": slots, "paused_slots": paused_slots, "paused_nodes": paused_nodes }))
 }
 
 fn describe_formats(formats: NodeFormats) -> Value {

@@ -193,7 +193,7 @@ impl Config {
             text_login: self.auth_file.is_some(),
             binary_login: self.sasl_file.is_some(),
             debug_clock: self.debug_clock.is_some(),
-            has_upstream: self.upstream.address.is_some(),
+            has_upstream: !self.upstream.servers.is_empty() || self.cluster.is_some(),
             ..self.sessions.clone()
         }
     }

@@ -7,6 +7,7 @@
 //! limits retry machine log threads      limits, and modules that use no others
 //! files socket_file                     files that other processes may use too
 //! auth certificates peer                who may connect
+//! upstream                              connects to a server of `--warm-from`
 //! backup                                backup files of a running node
 //! cluster                               the threads of a member of a cluster
 //! config                                the command line, as the options of the other modules
@@ -41,3 +42,4 @@ pub mod server;
 pub mod socket_file;
 pub mod stats;
 mod threads;
+mod upstream;

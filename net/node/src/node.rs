@@ -104,7 +104,10 @@ impl Node {
             allowances: Allowances::new(config.sockets.udp_bytes_per_second),
             backups: Arc::new(Backups::new(workers)),
             replication: parts.replication,
-            upstream: config.upstream.address.is_some().then(Arc::default),
+            upstream: match &parts.cluster {
+                Some(cluster) => Some(Arc::clone(&cluster.routing.upstream)),
+                None => (!config.upstream.servers.is_empty()).then(Arc::default),
+            },
             routing: parts.cluster.as_ref().map(|cluster| Arc::clone(&cluster.routing)),
         });
         Self {

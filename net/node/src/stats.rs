@@ -21,6 +21,7 @@ use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::sys;
 use ringcache_worker::counters::{Baseline, CounterSums};
+use ringcache_worker::routes::Routes;
 use ringcache_worker::shared::WorkerShared;
 
 use crate::certificates::{Tls, TlsCounts};
@@ -103,6 +104,8 @@ struct Snapshot<'n> {
     tls: TlsCounts,
     /// Number of shards that read from the upstream; `None`: there is no upstream.
     warm_open: Option<usize>,
+    /// The routes of a node in a cluster.
+    routes: Option<Arc<Routes>>,
     unix_seconds: u32,
     uptime_seconds: u32,
     cpu_user: Duration,
@@ -130,6 +133,7 @@ impl<'n> Snapshot<'n> {
             watch: stats.shared.sessions.observers.watch_counts(),
             tls: stats.tls.counts(),
             warm_open: stats.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
+            routes: stats.shared.routing.as_ref().map(|routing| routing.routes()),
             unix_seconds: now.wall.0,
             uptime_seconds: now.seconds.0.saturating_sub(stats.shared.started.0),
             cpu_user,

@@ -99,8 +99,8 @@ counters! {
     forward_errors,
     relayed,
     /// Reads from the upstream: requested keys, hits, misses, sessions that joined another one's
-    /// request, timeouts, failed connections, bytes of values, and values that are too large to
-    /// store.
+    /// request, timeouts, failed connections, bytes of values, values that are too large to
+    /// store, and keys for which the servers have different values.
     warm_asked,
     warm_hits,
     warm_misses,
@@ -109,6 +109,7 @@ counters! {
     warm_errors,
     warm_bytes,
     warm_too_large,
+    warm_conflicts,
 }
 
 /// A worker's counters on their own cache lines.

@@ -13,8 +13,8 @@ pub enum Endpoint {
     Client(u32),
     /// A replication link.
     Link(u32),
-    /// The connection to the upstream.
-    Upstream,
+    /// The connection to a server of the upstream.
+    Upstream(u32),
     /// A connection for forwarded commands.
     Forward(u32),
     /// The session of a datagram.
@@ -31,7 +31,7 @@ impl Endpoint {
         match connection_id.connection >> KIND_SHIFT {
             0 => Endpoint::Client(index),
             1 => Endpoint::Link(index),
-            2 => Endpoint::Upstream,
+            2 => Endpoint::Upstream(index),
             3 => Endpoint::Forward(index),
             4 => Endpoint::Datagram(index),
             5 => Endpoint::Relay(index),
@@ -45,7 +45,7 @@ impl Endpoint {
         let (kind, index) = match self {
             Endpoint::Client(index) => (0, index),
             Endpoint::Link(index) => (1, index),
-            Endpoint::Upstream => (2, 0),
+            Endpoint::Upstream(index) => (2, index),
             Endpoint::Forward(index) => (3, index),
             Endpoint::Datagram(index) => (4, index),
             Endpoint::Relay(index) => (5, index),
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn every_endpoint_survives_encoding() {
         let last = (1 << KIND_SHIFT) - 1;
-        for endpoint in [Client(last), Link(1), Upstream, Forward(2), Datagram(0), Relay(last)] {
+        for endpoint in [Client(last), Link(1), Upstream(3), Forward(2), Datagram(0), Relay(last)] {
             assert_eq!(Endpoint::of(endpoint.id(7)), endpoint);
             assert!(endpoint.id(7).connection < 1 << 28, "the driver has 28 bits for it");
         }

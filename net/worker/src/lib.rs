@@ -12,8 +12,8 @@
 //! clock allowance backup_state       the time, limits of UDP replies, positions of backups
 //! counters clients traffic           data for `stats` and for monitoring
 //! tls                                encryption of byte buffers
+//! upstream                           reads from the servers of `--warm-from`
 //! routes routing forwarding          commands for other nodes of a cluster
-//! upstream                           reads from the server of `--warm-from`
 //! shared                             the state that all workers share
 //! worker                             the event loop
 //! ```

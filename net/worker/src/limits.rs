@@ -191,6 +191,8 @@ pub const WARM_TIMEOUT_DEFAULT: Duration = Duration::from_millis(100);
 pub const WARM_FETCHES_MAX: usize = 1024;
 /// Reads of sessions that wait for these keys.
 pub const WARM_WAITING_MAX: usize = 1 << 16;
+/// Replies that a server may have buffered while a fetch waits for another server.
+pub const WARM_AHEAD_BYTES_MAX: usize = 256 * 1024;
 /// Longest line from an upstream: a key, and space for flags that were not requested.
 pub const WARM_LINE_BYTES_MAX: usize = 2048;
 /// Time to live, in seconds, of a value whose upstream does not report one.

@@ -1,6 +1,8 @@
 //! The routing table of a cluster: an immutable snapshot that workers read without a lock.
 
-use ringcache_cluster::{Address, NodeId, Topology};
+use std::sync::Arc;
+
+use ringcache_cluster::{Address, ClusterId, NodeId, Topology};
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
 
@@ -14,10 +16,16 @@ const LOST: u8 = u8::MAX - 2;
 /// Maps each slot to the node that serves it.
 #[derive(PartialEq, Eq)]
 pub struct Routes {
+    /// The cluster, once this node has a topology.
+    pub cluster: Option<ClusterId>,
     /// Epoch of the topology.
     pub epoch: u64,
     /// The slots that this node serves.
     pub served: SlotSet,
+    /// The served slots whose missing keys are read from `warm_from`.
+    pub warmed: SlotSet,
+    /// The servers of the setting `warm-from`. Empty if this node has no slots to warm.
+    pub warm_from: Arc<[Address]>,
     /// Whether this node serves all slots of its group, that is, no hand-over has fenced any.
     pub is_whole: bool,
     /// Other nodes that serve slots.
@@ -59,8 +67,11 @@ impl Default for Routes {
     fn default() -> Self {
         let destinations = vec![UNKNOWN; SLOTS].into();
         Self {
+            cluster: None,
             epoch: 0,
             served: SlotSet::default(),
+            warmed: SlotSet::default(),
+            warm_from: Arc::default(),
             is_whole: true,
             owners: Vec::new(),
             live: Vec::new(),
@@ -75,7 +86,8 @@ impl Routes {
     /// Computes the routes of the node `me`. `serves` returns whether the node currently serves a
     /// slot that the topology assigns to it.
     pub fn of(topology: &Topology, me: NodeId, serves: impl Fn(u16) -> bool) -> Self {
-        let mut routes = Self { epoch: topology.epoch, ..Self::default() };
+        let mut routes =
+            Self { cluster: Some(topology.cluster), epoch: topology.epoch, ..Self::default() };
         routes.live.extend(topology.nodes.iter().filter(|node| node.is_up).map(|node| node.id));
         let mut groups = Vec::new();
         for (range, group) in topology.slots.ranges() {
@@ -106,6 +118,15 @@ impl Routes {
             }
         }
         routes
+    }
+
+    /// Reads missing keys from `servers`, in the slots that `is_warmable` accepts.
+    pub fn warm(&mut self, servers: Vec<Address>, is_warmable: impl Fn(u16) -> bool) {
+        if !servers.is_empty() {
+            let slots = (0..SLOTS as u16).filter(|slot| is_warmable(*slot));
+            slots.for_each(|slot| self.warmed.insert(Slot(slot)));
+            self.warm_from = servers.into();
+        }
     }
 
     fn add(&mut self, owner: SlotOwner) -> u8 {

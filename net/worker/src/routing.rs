@@ -8,6 +8,7 @@ use ringcache_cluster::Time;
 use ringcache_uring::sys;
 
 use crate::routes::{Routes, SlotOwner};
+use crate::upstream::UpstreamState;
 
 /// The newest routes and the lease of this node. The cluster thread sets them, and each worker
 /// checks them once per turn. At first no slot is served.
@@ -20,6 +21,8 @@ pub struct Routing {
     /// When this node must stop serving, in microseconds of [`sys::boot_time`]. `u64::MAX`: never.
     serves_until: AtomicU64,
     dial: OnceLock<DialForwarding>,
+    /// What the workers report about the warming.
+    pub upstream: Arc<UpstreamState>,
 }
 
 /// Connects a worker to a node that serves slots, for forwarded commands.

@@ -54,7 +54,7 @@ pub struct WorkerShared {
     pub backups: Arc<Backups>,
     /// Replication state, if the node replicates.
     pub replication: Option<Arc<Replication>>,
-    /// State of the upstream, with `--warm-from`.
+    /// State of the upstream, with `--warm-from` or `--cluster`.
     pub upstream: Option<Arc<UpstreamState>>,
     /// Routes and lease, with `--cluster`.
     pub routing: Option<Arc<Routing>>,

@@ -7,6 +7,7 @@
 
 mod accepting;
 mod datagrams;
+mod deliveries;
 mod forwarding;
 pub mod handshakes;
 mod host;
@@ -30,8 +31,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Outcome, Shard, ShardId};
-use ringcache_protocol::fetch::FetchRequest;
+use ringcache_engine::{Shard, ShardId};
 use ringcache_protocol::session::Session;
 use ringcache_replication::log_receiver::shard_job::LinkId;
 use ringcache_uring::connection::ConnectionId;
@@ -43,6 +43,7 @@ use crate::mesh::Message;
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
 use datagrams::DatagramServer;
+use deliveries::Deliveries;
 use forwarding::{ForwardHost, Forwarding};
 use host::{Host, host};
 use links::Links;
@@ -54,7 +55,6 @@ pub use start::{WorkerInit, WorkerIo};
 use stopping::Shutdown;
 pub use tasks::ThreadQueues;
 use upstream::WorkerUpstream;
-use writes::PendingOutcome;
 
 /// Longest sleep while a message waits for space in the queue to another worker.
 const FULL_MESH_PAUSE: Duration = Duration::from_micros(100);
@@ -84,7 +84,7 @@ pub struct Worker {
     datagrams: Option<Box<DatagramServer>>,
     /// Replication links, if the node replicates.
     links: Option<Box<Links>>,
-    /// The connection to the upstream, with `--warm-from`.
+    /// The connections to the upstream, with `--warm-from` or `--cluster`.
     upstream: Option<Box<WorkerUpstream>>,
     /// Forwarded commands, with `--cluster`.
     forwarding: Option<Box<Forwarding>>,
@@ -228,8 +228,13 @@ impl Worker {
                 let link = LinkId { index, generation: id.generation };
                 links.as_mut().expect(PART).handle_received(link, received, more, local, driver);
             }
-            Endpoint::Upstream => {
-                upstream.as_mut().expect(PART).handle_received(received, more, local, driver);
+            Endpoint::Upstream(server) => {
+                upstream.as_mut().expect(PART).handle_received(
+                    server,
+                    (received, more),
+                    local,
+                    driver,
+                );
             }
             Endpoint::Forward(_) => {
                 self.forward(|part, host| part.handle_received(id, received, more, host))
@@ -246,32 +251,13 @@ impl Worker {
                 let link = LinkId { index, generation: id.generation };
                 links.as_mut().expect(PART).handle_sent(link, sent, result, local, driver);
             }
-            Endpoint::Upstream => upstream.as_mut().expect(PART).handle_sent(sent, result, driver),
+            Endpoint::Upstream(server) => {
+                upstream.as_mut().expect(PART).handle_sent(server, sent, result, driver)
+            }
             Endpoint::Forward(_) => {
                 self.forward(|part, host| part.handle_sent(id, sent, result, host.driver))
             }
             Endpoint::Datagram(_) | Endpoint::Relay(_) => unreachable!("they have no connection"),
-        }
-    }
-
-    /// Passes the outcome of a write to the session that sent it.
-    fn handle_outcome(&mut self, id: ConnectionId, shard: ShardId, outcome: &Outcome) {
-        match Endpoint::of(id) {
-            Endpoint::Client(_) => {
-                self.clients.resume(id, host!(self), |session, context, output| {
-                    session.handle_outcome(shard, outcome, context, output)
-                })
-            }
-            Endpoint::Datagram(index) => {
-                let datagrams = self.datagrams.as_mut().expect(PART);
-                datagrams.handle_outcome(index, id, shard, outcome, host!(self));
-            }
-            Endpoint::Relay(index) => {
-                self.forward(|part, host| part.handle_outcome(index, shard, outcome, host))
-            }
-            Endpoint::Link(_) | Endpoint::Upstream | Endpoint::Forward(_) => {
-                unreachable!("they have no session")
-            }
         }
     }
 
@@ -290,7 +276,7 @@ impl Worker {
                     Some(Message::Outcomes(batch)) => {
                         observing::note_executed(&self.local, &batch);
                         for (connection_id, outcome) in batch.outcomes() {
-                            self.handle_outcome(connection_id, ShardId(worker), outcome);
+                            self.deliveries().outcome(connection_id, ShardId(worker), outcome);
                         }
                         self.local.outbox.recycle(worker, batch);
                     }
@@ -301,7 +287,7 @@ impl Worker {
     }
 
     fn handle_message(&mut self, worker: u16, message: WorkerMessage) {
-        let Self { local, driver, links, upstream, .. } = self;
+        let Self { local, driver, links, upstream, forwarding, .. } = self;
         match message {
             WorkerMessage::Dump(id, mut step) => {
                 local.outbox.borrowed.return_all();
@@ -317,21 +303,18 @@ impl Worker {
                 links.as_mut().expect(PART).handle_message(worker, message, local, driver);
             }
             WorkerMessage::Fetch(request) => {
-                upstream.as_mut().expect(PART).request((worker, request), local);
+                upstream.as_mut().expect(PART).request(
+                    (worker, request),
+                    local,
+                    forwarding.as_deref(),
+                );
             }
-            WorkerMessage::Fetched(request) => self.handle_fetched(&request),
+            WorkerMessage::Fetched(request) => self.deliveries().fetched(&request),
             WorkerMessage::Connection(socket, settings) => {
                 self.clients.open(socket, settings, host!(self))
             }
             WorkerMessage::WritesFinished(done) => drop(done),
         }
-    }
-
-    fn handle_fetched(&mut self, request: &FetchRequest) {
-        let id = ConnectionId::from_bits(request.session_id.0);
-        self.clients.resume(id, host!(self), |session, context, output| {
-            session.handle_fetched(request, context, output)
-        });
     }
 
     /// Continues to accept connections, and opens those whose TLS handshakes are complete.
@@ -375,7 +358,7 @@ impl Worker {
                 links.iter_mut().for_each(|links| links.close(to_replicas, to_sources));
             }
             WorkerRequest::ConnectUpstream(new) => {
-                upstream.as_mut().expect(PART).connect(new, driver)
+                upstream.as_mut().expect(PART).connect(new, local, driver)
             }
             WorkerRequest::OpenForwardLink(new) => {
                 self.forward(|part, host| part.open(*new, host.local, host.driver))
@@ -429,21 +412,26 @@ impl Worker {
         while let Some(links) = &mut self.links
             && let Some(reply) = links.next_reply(&mut self.local, &mut self.driver)
         {
-            match reply {
-                PendingOutcome::Session(id, outcome) => {
-                    self.handle_outcome(id, ShardId(self.local.number), &outcome);
-                }
-                PendingOutcome::Batch(worker, batch) => {
-                    self.local.outbox.return_batch(worker, batch)
-                }
-            }
+            self.deliveries().release(reply);
         }
     }
 
     fn poll_upstream(&mut self) {
-        let Some(upstream) = &mut self.upstream else { return };
-        upstream.poll(&mut self.local).iter().for_each(|(_, request)| self.handle_fetched(request));
-        self.upstream.as_mut().expect(PART).end_turn(&mut self.local, &mut self.driver);
+        let Self { local, upstream: Some(upstream), forwarding, .. } = self else { return };
+        if upstream.is_idle(local) {
+            return;
+        }
+        for reply in upstream.poll(local, forwarding.as_deref()) {
+            self.deliveries().release(reply);
+        }
+        let Self { local, driver, upstream, forwarding, .. } = self;
+        upstream.as_mut().expect(PART).end_turn(local, forwarding.as_deref(), driver);
+    }
+
+    #[inline]
+    fn deliveries(&mut self) -> Deliveries<'_> {
+        let Self { local, driver, clients, datagrams, forwarding, .. } = self;
+        Deliveries { local, driver, clients, datagrams, forwarding }
     }
 
     /// Whether work is left that does not wait for an event.
@@ -452,7 +440,7 @@ impl Worker {
             || self.clients.has_work()
             || self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_work())
             || self.links.as_ref().is_some_and(|links| links.has_work())
-            || self.upstream.as_ref().is_some_and(|upstream| upstream.has_work())
+            || self.upstream.as_ref().is_some_and(|upstream| upstream.has_work(&self.local))
             || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_work())
             || self.queues.has_work()
     }

@@ -55,6 +55,7 @@ impl ClusterNode {
 
     fn own_fields(&self, now: Time) -> OptionalFields {
         let mut fields = self.profile_fields.clone();
+        self.warmable.describe(&mut fields);
         fields.set_condition(self.condition(now));
         fields.set_unreachable(self.contacts.unreachable().iter().copied());
         fields

@@ -6,6 +6,7 @@
 //! - `operations` and `zones`: the same for restarts, addresses, links, placement and the status.
 //! - `restarts`: the same for nodes that keep their records, which `saving` models.
 //! - `races`: faults at moments that random runs rarely hit.
+//! - `warming`: fetches from old servers, while keys are deleted, slots move and nodes fail.
 //! - `store`: clusters with an external store instead of the register.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
 //! - `cluster`: whole nodes under random faults: short `faults`, then `lasting` ones, and
@@ -47,6 +48,7 @@ mod store;
 mod threads;
 mod trace;
 mod truth;
+mod warming;
 mod world;
 mod zones;
 

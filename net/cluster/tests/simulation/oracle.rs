@@ -166,7 +166,7 @@ impl World {
     }
 
     /// `epoch` is that of the node when it accepted the request.
-    fn read_and_write(&mut self, at: usize, key: usize, epoch: u64) {
+    pub fn read_and_write(&mut self, at: usize, key: usize, epoch: u64) {
         let (now, is_guaranteed) =
             (self.machines[at].clock(self.now), self.guarantees_apply(epoch));
         let records = &mut self.machines[at].process.as_mut().expect("an owner is alive").records;
@@ -184,7 +184,7 @@ impl World {
 
     /// Whether the guarantees hold for the answers of a node with this epoch. Without leases, a
     /// node that was replaced serves until it learns of it.
-    fn guarantees_apply(&self, epoch: u64) -> bool {
+    pub fn guarantees_apply(&self, epoch: u64) -> bool {
         self.oracle.has_leases || self.oracle.newest().is_some_and(|newest| newest.epoch == epoch)
     }
 

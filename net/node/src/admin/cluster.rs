@@ -5,6 +5,7 @@ mod hot;
 mod placement;
 mod repair;
 mod stop;
+mod warming;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -90,6 +91,9 @@ pub(super) fn set(
     name: &str,
     value: &str,
 ) -> Result<Value, AdminError> {
+    if name == "warm-from" {
+        return warming::set_warm_from(context, sink, value);
+    }
     let topology = change(context, sink, |wanted, _| {
         settings::set(&mut wanted.settings, name, value).map_err(AdminError)?;
         settings::check(&wanted.settings).map_err(AdminError)

@@ -88,6 +88,8 @@ impl Member {
             self.execute_effects();
             let event = events.recv_timeout(self.next_tick.saturating_sub(sys::boot_time()));
             let now = sys::boot_time();
+            let workers = self.tasks.as_ref().map_or(0, TaskSender::workers);
+            self.node.report_warming(self.cluster.routing.upstream.report(workers));
             match event {
                 Ok(event) => self.handle(event, now),
                 Err(RecvTimeoutError::Timeout) => {}
@@ -157,6 +159,10 @@ impl Member {
         let has_other_replicas = control.in_sync.set(group.map(|_| counted()));
         let served = node.served_slots();
         let mut routes = Routes::of(topology, node.id(), |slot| served.contains(slot));
+        if node.has_warmable_slots() {
+            let warmable = node.warmable_slots();
+            routes.warm(settings.fields.warm_from(), |slot| warmable.contains(slot));
+        }
         routes.node_list = node_list::encode(topology, &self.ip_addresses);
         if self.cluster.routing.set_routes(routes) || has_other_replicas {
             // Workers may have replies or commands that wait for this change.

@@ -40,7 +40,7 @@ const CLUSTER_FLAGS: [&str; 11] = [
 ];
 
 /// Flags that contradict `--cluster`, each with the reason.
-const REFUSED_FLAGS: [(&str, &str); 8] = [
+const REFUSED_FLAGS: [(&str, &str); 7] = [
     ("replica-of", "the cluster decides which node follows which"),
     ("peer", "the cluster decides which node follows which"),
     ("node-number", "the cluster numbers its nodes"),
@@ -48,7 +48,6 @@ const REFUSED_FLAGS: [(&str, &str); 8] = [
     ("on-new-history", "the cluster decides which records are current"),
     ("max-lag-ms", "the cluster decides which replicas are in sync"),
     ("hash-seed", "all nodes derive the seed from --replication-secret"),
-    ("warm-from", "a node gets its records from the cluster"),
 ];
 
 impl Config {
@@ -340,7 +339,7 @@ mod tests {
             (cluster, "--replication-secret"),
             (&format!("{cluster} -l localhost,10.0.0.1"), "--replication-secret"),
             (&format!("{cluster} --replica-of a:1"), "--replica-of"),
-            (&format!("{cluster} --warm-from a:1"), "--warm-from"),
+            (&format!("{cluster} --warm-from a:1 --cluster-format 2"), "--warm-from"),
             (&format!("{cluster} --restore x"), "--restore"),
             (&format!("{cluster} -U 7"), "-U"),
             (&format!("{cluster} -p -1"), "--replication-port"),

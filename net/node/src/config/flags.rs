@@ -364,9 +364,9 @@ fn upstream_flags() -> [Arg; 2] {
         long_only(
             "warm-from",
             "addr",
-            "HOST:PORT of a memcached or Ringcache server from which missing keys are fetched",
+            "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
         ),
-        long_only("warm-timeout-ms", "num", "how long a miss waits for that server (default: 100)"),
+        long_only("warm-timeout-ms", "num", "how long a miss waits for them (default: 100)"),
     ]
 }
 

@@ -2,32 +2,42 @@
 
 use std::time::Duration;
 
+use ringcache_cluster::settings;
 use ringcache_replication::guarantee::AckMode;
 
 use super::flags::Flags;
-use super::replication::is_address;
 use super::{Config, ConfigError, failure, number, usage};
-use crate::limits::WARM_TIMEOUT_MILLIS_MAX;
+use crate::cluster::ClusterOptions;
+use crate::limits::{WARM_CLUSTER_TIMEOUT_MILLIS_MAX, WARM_TIMEOUT_MILLIS_MAX};
 
 impl Config {
     /// Reads the flags. Call this after the flags for replication have been read: replicas and
     /// peers cannot have an upstream.
     pub(super) fn read_upstream(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         let options = &mut self.upstream;
-        options.address = flags.text("warm-from").map(str::to_owned);
-        if let Some(address) = options.address.as_deref().filter(|address| !is_address(address)) {
-            return Err(failure(format!("--warm-from takes HOST:PORT of a server, not {address}")));
+        if let Some(list) = flags.text("warm-from").filter(|_| self.cluster.is_none()) {
+            options.servers =
+                settings::warm_servers(list).map_err(|error| failure(format!("--{error}")))?;
         }
         if let Some(text) = flags.text("warm-timeout-ms") {
-            let message =
-                format!("--warm-timeout-ms takes 1 to {WARM_TIMEOUT_MILLIS_MAX} milliseconds");
-            let millis = number("--warm-timeout-ms", text, 1, WARM_TIMEOUT_MILLIS_MAX, &message)?;
+            let most = match self.cluster {
+                Some(_) => WARM_CLUSTER_TIMEOUT_MILLIS_MAX,
+                None => WARM_TIMEOUT_MILLIS_MAX,
+            };
+            let message = format!("--warm-timeout-ms takes 1 to {most} milliseconds");
+            let millis = number("--warm-timeout-ms", text, 1, most, &message)?;
             options.timeout = Duration::from_millis(millis);
-            if options.address.is_none() {
+            if options.servers.is_empty() && self.cluster.is_none() {
                 return Err(usage("--warm-timeout-ms needs --warm-from"));
             }
         }
-        if options.address.is_none() {
+        if let Some(ClusterOptions { settings, formats, .. }) = &self.cluster
+            && !settings.fields.warm_from().is_empty()
+            && formats.newest < settings.format_needed()
+        {
+            return Err(usage("--warm-from needs a newer format: remove --cluster-format"));
+        }
+        if options.servers.is_empty() {
             return Ok(());
         }
         if self.replication.links.replica_of.is_some() {
@@ -64,13 +74,15 @@ mod tests {
     #[test]
     fn an_upstream_is_an_address_with_a_port() {
         let config = read("--warm-from cache-1.local:11211 --warm-timeout-ms 20").unwrap();
-        assert_eq!(config.upstream.address.as_deref(), Some("cache-1.local:11211"));
+        assert_eq!(config.upstream.servers, ["cache-1.local:11211".into()]);
         assert_eq!(config.upstream.timeout, Duration::from_millis(20));
-        assert_eq!(read("").unwrap().upstream.address, None);
+        assert!(read("").unwrap().upstream.servers.is_empty());
         for line in [
             "--warm-from localhost",
             "--warm-from :11211",
             "--warm-from h:0",
+            "--warm-from h:1,i",
+            "-l 127.0.0.1 --cluster 127.0.0.1:1 --warm-timeout-ms 1001",
             "--warm-from h:1 --warm-timeout-ms 0",
         ] {
             assert_eq!(read(line).unwrap_err().exit_code, EXIT_FAILURE, "{line}");

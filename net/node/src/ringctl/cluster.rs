@@ -7,7 +7,7 @@ use clap::Subcommand;
 use ringcache_monitor::admin::{AdminRequest, MoveOptions};
 
 use crate::{Slots, keys};
-pub use tables::{end_of_wait, plan_with_summary_first, table};
+pub use tables::{end_of_wait, plan_with_summary_first, table, warming};
 
 /// The commands about a whole cluster.
 #[derive(Subcommand)]
@@ -34,8 +34,8 @@ pub enum ClusterCommand {
     },
     /// Change a setting of the whole cluster
     Set {
-        /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate or
-        /// restart-wait
+        /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
+        /// warm-from or restart-wait
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,

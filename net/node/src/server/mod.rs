@@ -255,9 +255,7 @@ fn run(
     if let Some(opened) = opened {
         opened.start(&admin, &node.reload, requests.clone())?;
     }
-    if let (Some(state), Some(address)) = (&shared.upstream, &config.upstream.address) {
-        upstream::start(address.clone(), state, requests)?;
-    }
+    upstream::start(&config.upstream.servers, shared, requests)?;
     scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
     watchdog::start(node, Arc::clone(&wakers))?;
     Arc::clone(&admin.monitor)

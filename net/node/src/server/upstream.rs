@@ -1,50 +1,58 @@
 //! The thread that connects workers to the upstream. Workers never wait for a name lookup, a
 //! connection or the first reply.
 
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use ringcache_cluster::{Address, ClusterId};
 use ringcache_uring::sys;
-use ringcache_worker::limits::WARM_LINE_BYTES_MAX;
+use ringcache_worker::routing::Routing;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::upstream::redials::Redials;
-use ringcache_worker::upstream::replies::{Dialect, ReplyReader};
-use ringcache_worker::upstream::{LostConnection, UpstreamConnection, UpstreamState};
+use ringcache_worker::upstream::replies::Dialect;
+use ringcache_worker::upstream::{LostConnection, UpstreamConnection, UpstreamConnections};
 use ringcache_worker::worker::message::{RequestSender, WorkerRequest};
 
 use super::ServeError;
 use super::error::start_thread;
-use crate::limits::WARM_DIAL_TIME;
+use crate::upstream::{dial, leads_to};
 
 /// Nice value of the thread, so that workers run first.
 const NICE: i32 = 5;
-/// A key that is assumed not to exist, to test how the upstream replies.
-const PROBE_KEY: &[u8] = b"ringcached:probe:no-such-key";
+/// Longest wait without an event.
+const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
-/// Starts the thread. It ends when the node stops.
+/// Starts the thread if the node can have an upstream. It ends when the node stops. In a cluster,
+/// the routes replace `servers`.
 pub(super) fn start(
-    upstream: String,
-    upstream_state: &UpstreamState,
+    servers: &[Address],
+    shared: &WorkerShared,
     requests: RequestSender,
 ) -> Result<(), ServeError> {
+    let Some(upstream_state) = &shared.upstream else { return Ok(()) };
     let (sender, lost) = mpsc::channel();
     upstream_state.listen(sender);
+    let (fleet, routing) = (Fleet::new(servers.into(), None), shared.routing.clone());
     let run = move || {
         sys::set_nice(NICE);
-        keep_connected(&upstream, &lost, &requests);
+        keep_connected(fleet, routing.as_deref(), &lost, &requests);
     };
     start_thread("upstream", run)
 }
 
-fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &RequestSender) {
+fn keep_connected(
+    mut fleet: Fleet,
+    routing: Option<&Routing>,
+    lost: &Receiver<LostConnection>,
+    requests: &RequestSender,
+) {
     let began = Instant::now();
     let mut redials = Redials::new(requests.workers());
-    let mut is_reachable = true;
-    let mut last_dialect = None;
     loop {
         let pause = redials.next().map(|(_, due)| due.saturating_sub(began.elapsed()));
-        match lost.recv_timeout(pause.unwrap_or(Duration::from_secs(60))) {
+        match lost.recv_timeout(pause.unwrap_or(IDLE_PAUSE)) {
             Ok(LostConnection { worker }) => {
                 redials.lost(worker, began.elapsed());
                 continue;
@@ -52,145 +60,90 @@ fn keep_connected(upstream: &str, lost: &Receiver<LostConnection>, requests: &Re
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
+        if let Some(current) = routing.and_then(|routing| fleet.successor(routing)) {
+            fleet = current;
+            redials.restart();
+        }
         let Some((worker, _)) = redials.next().filter(|(_, due)| *due <= began.elapsed()) else {
             continue;
         };
-        let was_reachable = is_reachable;
-        match dial(upstream) {
-            Ok(connected) => {
-                is_reachable = true;
-                let dialect = connected.dialect;
-                let is_same_dialect = last_dialect.replace(dialect) == Some(dialect);
-                if !(was_reachable && is_same_dialect) {
-                    tracing::info!(upstream, ?dialect, "connected to the upstream");
-                }
-                redials.connected(worker, began.elapsed());
-                if requests.send(worker, WorkerRequest::ConnectUpstream(connected)).is_err() {
-                    return;
-                }
-            }
-            Err(error) => {
-                is_reachable = false;
-                if was_reachable {
-                    tracing::warn!(
-                        upstream,
-                        %error,
-                        "cannot connect to the upstream: misses are not fetched until it answers"
-                    );
-                }
-                redials.failed(worker, began.elapsed());
-            }
-        }
-    }
-}
-
-/// Connects to the upstream and detects the protocol that it supports.
-fn dial(upstream: &str) -> io::Result<UpstreamConnection> {
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for address in upstream.to_socket_addrs()? {
-        let connect = || -> io::Result<TcpStream> {
-            let stream = TcpStream::connect_timeout(&address, WARM_DIAL_TIME)?;
-            stream.set_nodelay(true)?;
-            Ok(stream)
+        let Some(connections) = fleet.dial_all() else {
+            redials.failed(worker, began.elapsed());
+            continue;
         };
-        let reply = connect().and_then(|stream| {
-            match probe(&stream, Dialect::Meta) {
-                Ok(()) => {
-                    return Ok(UpstreamConnection {
-                        socket: stream.into(),
-                        dialect: Dialect::Meta,
-                    });
+        redials.connected(worker, began.elapsed());
+        if requests.send(worker, WorkerRequest::ConnectUpstream(connections)).is_err() {
+            return;
+        }
+    }
+}
+
+/// A list of servers, and what the last attempts to connect have shown.
+struct Fleet {
+    servers: Arc<[Address]>,
+    /// The cluster of this node, to which no server may belong.
+    cluster: Option<ClusterId>,
+    /// The protocol of each server. `None`: it was never reached, or the last attempt failed.
+    dialects: Vec<Option<Dialect>>,
+    /// The server that failed in the last attempt.
+    failed: Option<usize>,
+}
+
+impl Fleet {
+    fn new(servers: Arc<[Address]>, cluster: Option<ClusterId>) -> Self {
+        Self { dialects: vec![None; servers.len()], servers, cluster, failed: None }
+    }
+
+    /// Waits until the routes name any servers, and returns them if they are others than these.
+    fn successor(&self, routing: &Routing) -> Option<Self> {
+        let mut version = u64::MAX;
+        loop {
+            version = routing.await_change(version, IDLE_PAUSE);
+            let routes = routing.routes();
+            if !routes.warm_from.is_empty() {
+                let is_new = routes.warm_from != self.servers;
+                return is_new.then(|| Self::new(Arc::clone(&routes.warm_from), routes.cluster));
+            }
+        }
+    }
+
+    /// Connects to every server. The one that failed last comes first, so that the others are not
+    /// flooded with connections while it is down.
+    fn dial_all(&mut self) -> Option<UpstreamConnections> {
+        let (count, first) = (self.servers.len(), self.failed.unwrap_or(0));
+        let mut connections = Vec::new();
+        for number in (first..count).chain(0..first) {
+            match self.dial_one(number) {
+                Ok(connection) => connections.push(connection),
+                Err(error) => {
+                    self.dialects[number] = None;
+                    if self.failed.replace(number) != Some(number) {
+                        tracing::warn!(
+                            upstream = &*self.servers[number],
+                            %error,
+                            "cannot connect to the upstream: misses are not fetched until it answers"
+                        );
+                    }
+                    return None;
                 }
-                Err(error) if !is_unsupported(&error) => return Err(error),
-                Err(_) => {}
             }
-            // Some servers close the connection when they receive an unknown command.
-            let stream = connect()?;
-            probe(&stream, Dialect::Classic)?;
-            Ok(UpstreamConnection { socket: stream.into(), dialect: Dialect::Classic })
-        });
-        match reply {
-            Ok(connected) => return Ok(connected),
-            Err(error) => last_error = error,
         }
+        self.failed = None;
+        connections.rotate_right(first);
+        Some(UpstreamConnections { servers: Arc::clone(&self.servers), connections })
     }
-    Err(last_error)
-}
 
-/// Whether the error shows that the upstream does not support the command: it sent an unexpected
-/// reply or disconnected. A timeout does not, because a slow server may support it.
-fn is_unsupported(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData, UnexpectedEof};
-    matches!(error.kind(), InvalidData | UnexpectedEof | ConnectionReset | BrokenPipe)
-}
-
-/// Sends the same request as workers do and parses the reply in the same way: some servers support
-/// meta commands, but not these flags.
-fn probe(mut stream: &TcpStream, dialect: Dialect) -> io::Result<()> {
-    stream.set_read_timeout(Some(WARM_DIAL_TIME))?;
-    stream.set_write_timeout(Some(WARM_DIAL_TIME))?;
-    let mut request = Vec::new();
-    dialect.encode_request(PROBE_KEY, &mut request);
-    stream.write_all(&request)?;
-    let mut reader = ReplyReader::new(dialect, WARM_LINE_BYTES_MAX as u32);
-    let mut buffer = [0; 512];
-    while reader
-        .next(PROBE_KEY)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?
-        .is_none()
-    {
-        match stream.read(&mut buffer)? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            received => reader.push(&buffer[..received]),
-        }
-    }
-    stream.set_read_timeout(None)?;
-    stream.set_write_timeout(None)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{Read, Write};
-    use std::net::TcpListener;
-    use std::thread;
-
-    use ringcache_worker::upstream::replies::Dialect;
-
-    use super::dial;
-
-    /// Returns the dialect detected for a server that supports `get` and `mn` and replies to `mg`
-    /// with `reply_to_mg`. If that is empty, the server is slow.
-    fn detected_dialect(reply_to_mg: &'static [u8]) -> Option<Dialect> {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
-        let address = listener.local_addr().expect("it is bound").to_string();
-        thread::spawn(move || {
-            let mut streams = Vec::new();
-            for stream in listener.incoming() {
-                let mut stream = stream.expect("it listens");
-                let mut request = [0; 64];
-                let length = stream.read(&mut request).expect("the client sends a request");
-                let reply = match &request[..length.min(3)] {
-                    b"mn\r" => b"MN\r\n",
-                    b"mg " => reply_to_mg,
-                    _ => b"END\r\n",
-                };
-                stream.write_all(reply).expect("the client is connected");
-                streams.push(stream);
+    fn dial_one(&mut self, number: usize) -> io::Result<UpstreamConnection> {
+        let upstream = &*self.servers[number];
+        let connection = dial(upstream)?;
+        let dialect = connection.dialect;
+        if self.dialects[number] != Some(dialect) {
+            if self.cluster.is_some_and(|cluster| leads_to(upstream, cluster)) {
+                return Err(io::Error::other("it is this cluster: remove it from warm-from"));
             }
-        });
-        dial(&address).ok().map(|connected| connected.dialect)
-    }
-
-    #[test]
-    fn a_slow_upstream_does_not_count_as_an_old_version() {
-        assert_eq!(detected_dialect(b"EN\r\n"), Some(Dialect::Meta));
-        assert_eq!(detected_dialect(b"ERROR\r\n"), Some(Dialect::Classic));
-        assert_eq!(detected_dialect(b""), None);
-    }
-
-    /// Otherwise each request would end the connection, and the node would reconnect forever.
-    #[test]
-    fn classic_commands_are_used_if_the_upstream_lacks_a_meta_flag() {
-        assert_eq!(detected_dialect(b"CLIENT_ERROR invalid flag\r\n"), Some(Dialect::Classic));
+            self.dialects[number] = Some(dialect);
+            tracing::info!(upstream, ?dialect, "connected to the upstream");
+        }
+        Ok(connection)
     }
 }

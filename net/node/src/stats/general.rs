@@ -216,6 +216,11 @@ fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
 }
 
 fn write_upstream(open: usize, snapshot: &Snapshot, lines: &mut Lines) {
+    if let Some(routes) = &snapshot.routes {
+        let cluster = routes.cluster.map_or(0, |cluster| cluster.0);
+        lines.line("ringcache_cluster_id", format_args!("{cluster:016x}"));
+        lines.line("ringcache_warm_slots", routes.warmed.len());
+    }
     lines.line("ringcache_warm_open", open);
     for (name, count) in [
         ("ringcache_warm_asked", snapshot.counters.warm_asked),
@@ -226,6 +231,7 @@ fn write_upstream(open: usize, snapshot: &Snapshot, lines: &mut Lines) {
         ("ringcache_warm_errors", snapshot.counters.warm_errors),
         ("ringcache_warm_bytes", snapshot.counters.warm_bytes),
         ("ringcache_warm_too_large", snapshot.counters.warm_too_large),
+        ("ringcache_warm_conflicts", snapshot.counters.warm_conflicts),
     ] {
         lines.line(name, count);
     }

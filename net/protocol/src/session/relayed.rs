@@ -10,6 +10,7 @@ use super::{Login, Session, SessionProgress};
 use crate::command::routing::{is_forwarded_line, is_forwarded_request};
 use crate::command::{binary, text};
 use crate::context::{CommandContext, Flow, SessionContext};
+use crate::fetch::FetchRequest;
 use crate::forward::{DISCARD, ForwardError};
 use crate::reply::UNKNOWN;
 use crate::wire::frame::{BinaryHeader, FrameStatus, REQUEST, push_error};
@@ -28,7 +29,8 @@ pub struct RelayedCommand {
 /// The progress of a relayed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayStage {
-    /// The command waits for the outcome of a write: pass it to [`RelayedCommand::handle_outcome`].
+    /// The command waits for the outcome of a write or of a fetch: pass it to
+    /// [`RelayedCommand::handle_outcome`] or [`RelayedCommand::handle_fetched`].
     Outcome,
     /// The command waits for memory: call [`RelayedCommand::resume`] in a later turn.
     LaterTurn,
@@ -54,6 +56,16 @@ impl RelayedCommand {
         context: &mut SessionContext<'_>,
     ) -> RelayStage {
         let progress = self.session.handle_outcome(shard, outcome, context, &mut self.reply);
+        self.stage(progress)
+    }
+
+    /// Accepts the result of a read from the upstream.
+    pub fn handle_fetched(
+        &mut self,
+        request: &FetchRequest,
+        context: &mut SessionContext<'_>,
+    ) -> RelayStage {
+        let progress = self.session.handle_fetched(request, context, &mut self.reply);
         self.stage(progress)
     }
 

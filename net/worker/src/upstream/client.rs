@@ -3,23 +3,33 @@
 //!
 //! A request is finished when the upstream replies or the timeout expires. It is finished at once
 //! if waiting is pointless: without a connection, while an earlier reply is overdue, beyond the
-//! limits, or for a key that was written on this node. The session then reads whatever the shard
-//! has.
+//! limits, for a slot that is not warmed, or for a key that was written on this node. The session
+//! then reads whatever the shard has.
 
 use std::time::Duration;
 
 use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
-    Delete, Expiry, KeyHash, Lookup, Now, Op, Outcome, Reader, Seconds, Shard, Status, Store,
-    StoreMode, Write, WriteRefusal,
+    Delete, Expiry, KeyHash, Lookup, Now, Op, Outcome, Reader, Seconds, Shard, SlotSet, Status,
+    Store, StoreMode, Write, WriteRefusal,
 };
 use ringcache_protocol::options::SessionOptions;
 
+use super::answers::{self, Agreement, Answers};
 use super::fetches::{FetchAdmission, FetchWaiter, Fetches};
-use super::replies::{Dialect, InvalidReply, ReplyReader, UpstreamReply, ValueExpiry};
+use super::replies::{Dialect, InvalidReply, ReplyReader, ValueExpiry};
 use super::written_keys::WrittenKeys;
 use crate::counters::Counters;
-use crate::limits::{WARM_DEFAULT_TTL_SECONDS, WARM_SILENCE_MAX};
+use crate::limits::{WARM_AHEAD_BYTES_MAX, WARM_SILENCE_MAX};
+
+/// The slots of a node in a cluster, at this moment.
+#[derive(Clone, Copy)]
+pub struct ClusterSlots<'a> {
+    /// The slots whose records may change.
+    pub served: &'a SlotSet,
+    /// The served slots that may get values of the upstream.
+    pub warmed: &'a SlotSet,
+}
 
 /// The state that the client borrows for one call.
 pub struct ClientContext<'a> {
@@ -29,6 +39,8 @@ pub struct ClientContext<'a> {
     pub reader: &'a Reader,
     /// The keys of this shard that clients have written.
     pub written: &'a mut WrittenKeys,
+    /// `None` outside of a cluster.
+    pub slots: Option<ClusterSlots<'a>>,
     /// Set while the shard refuses writes.
     pub refusal: Option<WriteRefusal>,
     /// The settings that limit the size of records.
@@ -39,6 +51,15 @@ pub struct ClientContext<'a> {
     pub now: Now,
     /// The time of the current turn on a monotonic clock.
     pub at: Duration,
+}
+
+impl ClientContext<'_> {
+    /// Whether a value of the upstream may be stored for this key now.
+    fn may_store(&self, hash: KeyHash) -> bool {
+        self.refusal.is_none()
+            && self.slots.is_none_or(|slots| slots.warmed.has(hash.slot()))
+            && !self.written.may_contain(hash)
+    }
 }
 
 /// Why a connection to the upstream is closed.
@@ -55,14 +76,22 @@ pub enum UpstreamError {
     Timeout,
 }
 
+/// The replies of one server.
+struct ServerReplies {
+    reader: ReplyReader,
+    /// Whether its reply for the oldest fetch has been processed.
+    has_answered: bool,
+    /// When the last bytes were received.
+    received_at: Duration,
+}
+
 /// The upstream client of one worker, for its shard. After each call that receives data, call
 /// [`UpstreamClient::poll`], then [`UpstreamClient::take_complete`].
 pub struct UpstreamClient {
     fetches: Fetches,
-    /// `None` while there is no connection.
-    reader: Option<ReplyReader>,
-    /// When the last bytes were received.
-    received_at: Duration,
+    /// Empty while there are no connections.
+    servers: Vec<ServerReplies>,
+    answers: Answers,
     timeout: Duration,
     value_bytes_max: u32,
     complete: Vec<FetchWaiter>,
@@ -77,8 +106,8 @@ impl UpstreamClient {
     pub fn new(timeout: Duration, value_bytes_max: u32) -> Self {
         Self {
             fetches: Fetches::default(),
-            reader: None,
-            received_at: Duration::ZERO,
+            servers: Vec::new(),
+            answers: Answers::default(),
             timeout,
             value_bytes_max,
             complete: Vec::new(),
@@ -87,14 +116,20 @@ impl UpstreamClient {
         }
     }
 
-    /// Starts using a new connection.
-    pub fn connect(&mut self, dialect: Dialect) {
-        self.reader = Some(ReplyReader::new(dialect, self.value_bytes_max));
+    /// Starts using new connections, one to each server. They are numbered in this order.
+    pub fn connect(&mut self, dialects: impl IntoIterator<Item = Dialect>) {
+        let replies = |dialect| ServerReplies {
+            reader: ReplyReader::new(dialect, self.value_bytes_max),
+            has_answered: false,
+            received_at: Duration::ZERO,
+        };
+        self.servers = dialects.into_iter().map(replies).collect();
     }
 
-    /// Stops using the connection and finishes all pending requests.
+    /// Stops using the connections and finishes all pending requests.
     pub fn disconnect(&mut self, context: &mut ClientContext<'_>) {
-        self.reader = None;
+        self.servers.clear();
+        self.answers.clear();
         while let Some(fetch) = self.fetches.finish() {
             self.complete_requests(fetch.waiting, context);
         }
@@ -104,30 +139,32 @@ impl UpstreamClient {
     /// accepts writes, and fetching has not ended.
     pub fn is_open(&self, context: &ClientContext<'_>) -> bool {
         let is_silent = self.fetches.overdue_for(context.at).is_some();
-        self.reader.is_some()
+        !self.servers.is_empty()
             && !is_silent
             && context.refusal.is_none()
             && !context.written.contains_all()
     }
 
-    /// Accepts a request of a session. Appends the bytes to send to the upstream to `out`.
-    pub fn request(
+    /// Accepts a request of a session. Appends the bytes to send to `outputs`, which has a buffer
+    /// for each server.
+    pub fn request<'o>(
         &mut self,
         waiting: FetchWaiter,
         context: &mut ClientContext<'_>,
-        out: &mut Vec<u8>,
+        outputs: impl IntoIterator<Item = &'o mut Vec<u8>>,
     ) {
         let request = &waiting.1;
         let is_present =
             matches!(context.reader.get(request.hash, &request.key, context.now), Lookup::Hit(_));
-        if is_present || context.written.may_contain(request.hash) || !self.is_open(context) {
+        if is_present || !context.may_store(request.hash) || !self.is_open(context) {
             return self.complete_requests([waiting], context);
         }
         match self.fetches.add(waiting, context.at) {
             FetchAdmission::Started => {
                 let fetch = self.fetches.back().expect("it was just added");
-                let reader = self.reader.as_ref().expect("it is open");
-                reader.dialect().encode_request(&fetch.key, out);
+                for (server, out) in self.servers.iter().zip(outputs) {
+                    server.reader.dialect().encode_request(&fetch.key, out);
+                }
                 context.counters.warm_asked.add(1);
             }
             FetchAdmission::Joined => context.counters.warm_coalesced.add(1),
@@ -135,19 +172,22 @@ impl UpstreamClient {
         }
     }
 
-    /// Accepts received bytes.
-    pub fn handle_bytes(&mut self, bytes: &[u8], at: Duration) {
-        self.received_at = at;
-        if let Some(reader) = &mut self.reader {
-            reader.push(bytes);
+    /// Accepts bytes that a server has sent.
+    pub fn handle_bytes(&mut self, server: usize, bytes: &[u8], at: Duration) {
+        if let Some(server) = self.servers.get_mut(server) {
+            server.received_at = at;
+            server.reader.push(bytes);
         }
     }
 
     /// Processes received replies and timeouts. Returns true if more can be processed in the next
     /// turn.
     ///
-    /// Errors: the connection must be closed.
-    pub fn poll(&mut self, context: &mut ClientContext<'_>) -> Result<bool, UpstreamError> {
+    /// Errors: the connections must be closed, because of the server with this number.
+    pub fn poll(
+        &mut self,
+        context: &mut ClientContext<'_>,
+    ) -> Result<bool, (usize, UpstreamError)> {
         let pending_touches = std::mem::take(&mut self.pending_touches);
         self.complete_requests(pending_touches, context);
         self.is_full = false;
@@ -159,22 +199,25 @@ impl UpstreamClient {
         }
         if self.is_full {
             // This node has paused receiving, so the silence is not the upstream's fault.
-            self.received_at = context.at;
+            self.servers.iter_mut().for_each(|server| server.received_at = context.at);
         }
         while let Some(overdue) = self.fetches.release_overdue(context.at, self.timeout) {
             context.counters.warm_timeouts.add(1);
             self.complete_requests(overdue, context);
         }
         match self.silence_left(context.at) {
-            Some(Duration::ZERO) => Err(UpstreamError::Timeout),
+            Some((Duration::ZERO, server)) => Err((server, UpstreamError::Timeout)),
             _ => Ok(self.is_full || !self.pending_touches.is_empty()),
         }
     }
 
-    /// Whether received values wait for memory. Until they are stored, nothing more should be
-    /// received, because the replies are kept outside of the memory limit.
-    pub fn is_full(&self) -> bool {
-        self.is_full
+    /// Whether the replies of a server wait for memory or for a slower server. Until then, nothing
+    /// more should be received from it, because replies are kept outside of the memory limit.
+    pub fn is_full(&self, server: usize) -> bool {
+        let is_ahead = |it: &ServerReplies| {
+            it.has_answered && it.reader.waiting_bytes() > WARM_AHEAD_BYTES_MAX
+        };
+        self.is_full || self.servers.get(server).is_some_and(is_ahead)
     }
 
     /// Whether there are finished requests for [`UpstreamClient::take_complete`], or will be after
@@ -191,31 +234,46 @@ impl UpstreamClient {
     /// Returns the time until the next timeout.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
         let overdue = self.fetches.next_timeout(at, self.timeout);
-        overdue.into_iter().chain(self.silence_left(at)).min()
+        overdue.into_iter().chain(self.silence_left(at).map(|(left, _)| left)).min()
     }
 
-    /// Returns how much longer the upstream may stay silent before the connection is closed.
-    /// Applies only once a reply is overdue. While a large value is still arriving, the upstream is
-    /// not silent.
-    fn silence_left(&self, at: Duration) -> Option<Duration> {
-        let silence = self.fetches.overdue_for(at)?.min(at.saturating_sub(self.received_at));
-        Some(WARM_SILENCE_MAX.max(2 * self.timeout).saturating_sub(silence))
+    /// Returns how much longer a server may stay silent before the connections are closed, and its
+    /// number. Applies only once a reply is overdue. While a large value is still arriving, its
+    /// server is not silent.
+    fn silence_left(&self, at: Duration) -> Option<(Duration, usize)> {
+        let overdue = self.fetches.overdue_for(at)?;
+        let awaited = self.servers.iter().zip(0..).filter(|(server, _)| !server.has_answered);
+        let (received_at, number) = awaited.map(|(it, number)| (it.received_at, number)).min()?;
+        let silence = overdue.min(at.saturating_sub(received_at));
+        Some((WARM_SILENCE_MAX.max(2 * self.timeout).saturating_sub(silence), number))
     }
 
-    /// Processes the next reply. Returns `None` if it is not complete, and false if its value has
-    /// to wait for memory.
+    /// Processes the replies for the oldest fetch. Returns `None` if they are not complete, and
+    /// false if their value has to wait for memory.
     fn take_reply(
         &mut self,
         context: &mut ClientContext<'_>,
-    ) -> Result<Option<bool>, UpstreamError> {
-        let Some(reader) = &mut self.reader else { return Ok(None) };
+    ) -> Result<Option<bool>, (usize, UpstreamError)> {
         let Some(fetch) = self.fetches.front() else {
-            return if reader.is_empty() { Ok(None) } else { Err(UpstreamError::Unexpected) };
+            let talkative = self.servers.iter().position(|server| !server.reader.is_empty());
+            return talkative.map_or(Ok(None), |number| Err((number, UpstreamError::Unexpected)));
         };
-        let Some(reply) = reader.next(&fetch.key)? else { return Ok(None) };
-        if !accept_reply(reply, fetch.hash, &fetch.key, context) {
-            reader.put_back();
+        let awaited = self.servers.iter_mut().enumerate().filter(|(_, it)| !it.has_answered);
+        for (number, server) in awaited {
+            let reply = server.reader.next(&fetch.key).map_err(|error| (number, error.into()))?;
+            server.has_answered = reply.is_some();
+            reply.into_iter().for_each(|reply| self.answers.add(reply));
+        }
+        if !self.servers.iter().all(|server| server.has_answered) {
+            return Ok(None);
+        }
+        if !accept_answers(&self.answers, fetch.hash, &fetch.key, context) {
             return Ok(Some(false));
+        }
+        self.answers.clear();
+        for server in &mut self.servers {
+            // A server that was ahead may have been paused, so its silence counts from now.
+            (server.has_answered, server.received_at) = (false, context.at);
         }
         let fetch = self.fetches.finish().expect("front() returned it");
         self.complete_requests(fetch.waiting, context);
@@ -234,7 +292,10 @@ impl UpstreamClient {
                     key: &request.key,
                     op: Op::Touch { expiry, fetches: false },
                 };
+                let is_served = context.slots.is_none_or(|it| it.served.has(request.hash.slot()));
                 request.outcome = match context.refusal {
+                    // The key was missing when the command arrived, and its slot has been fenced.
+                    _ if !is_served => Outcome::bare(Status::NotFound),
                     Some(refusal) => {
                         context.counters.commands.writes_refused.add(1);
                         Outcome::bare(Status::Refused(refusal))
@@ -256,27 +317,25 @@ impl UpstreamClient {
     }
 }
 
-/// Counts a reply, and stores its value in the shard unless a client has written the key since it
-/// was requested. Returns false if nothing was done, because memory is temporarily short.
-fn accept_reply(
-    reply: UpstreamReply<'_>,
+/// Counts the replies, and stores their value in the shard unless a client has written the key or
+/// its slot was fenced since it was requested. Returns false if nothing was done, because memory is
+/// temporarily short.
+fn accept_answers(
+    answers: &Answers,
     hash: KeyHash,
     key: &[u8],
     context: &mut ClientContext<'_>,
 ) -> bool {
-    let counters = context.counters;
-    let (flags, ttl, value) = match reply {
-        UpstreamReply::Miss => {
-            counters.warm_misses.add(1);
-            return true;
+    let (counters, value) = (context.counters, &answers.value[..]);
+    let Agreement::Hit { flags, ttl } = answers.agreement else {
+        match answers.agreement {
+            Agreement::TooLarge => counters.warm_too_large.add(1),
+            Agreement::Conflict => counters.warm_conflicts.add(1),
+            _ => counters.warm_misses.add(1),
         }
-        UpstreamReply::TooLarge => {
-            counters.warm_too_large.add(1);
-            return true;
-        }
-        UpstreamReply::Value { flags, ttl, value } => (flags, ttl, value),
+        return true;
     };
-    if context.refusal.is_none() && !context.written.may_contain(hash) {
+    if context.may_store(hash) {
         if !context.options.fits(key, flags, value.len()) {
             counters.warm_too_large.add(1);
         } else if !store(flags, ttl, value, hash, key, context) {
@@ -311,11 +370,7 @@ fn store(
 
 fn expiry(ttl: ValueExpiry, now: Now) -> Expiry {
     let after = |seconds| Expiry::at(Seconds(now.seconds.0.saturating_add(seconds)));
-    match ttl {
-        ValueExpiry::Never => Expiry::NEVER,
-        ValueExpiry::Seconds(seconds) => after(seconds),
-        ValueExpiry::Unknown => after(WARM_DEFAULT_TTL_SECONDS),
-    }
+    answers::seconds(ttl).map_or(Expiry::NEVER, after)
 }
 
 #[cfg(test)]
@@ -355,7 +410,7 @@ mod tests {
         let (options, counters) = (SessionOptions::default(), Counters::default());
         let mut written = WrittenKeys::new(0, Arc::default());
         let mut client = UpstreamClient::new(Duration::from_secs(1), 1 << 20);
-        client.connect(Dialect::Classic);
+        client.connect([Dialect::Classic]);
         let request = FetchRequest::new(SessionId(0), 0, KeyHash::of(b"cold"), b"cold", None);
         let mut with =
             |shard: &mut Shard, reader: &Reader, call: &mut dyn FnMut(&mut ClientContext<'_>)| {
@@ -365,6 +420,7 @@ mod tests {
                     shard,
                     reader,
                     written,
+                    slots: None,
                     refusal: None,
                     options,
                     counters,
@@ -374,21 +430,22 @@ mod tests {
             };
         let mut request = Some((0, request));
         with(&mut shard, &reader, &mut |context| {
-            client.request(request.take().expect("called once"), context, &mut Vec::new());
+            client.request(request.take().expect("called once"), context, [&mut Vec::new()]);
             client.handle_bytes(
+                0,
                 &[b"VALUE cold 0 1000000\r\n", &value[..], b"\r\nEND\r\n"].concat(),
                 context.at,
             );
             assert_eq!(client.poll(context), Ok(true));
             assert_eq!(client.poll(context), Ok(true));
             assert!(client.take_complete().is_empty(), "the session still waits");
-            assert!(client.is_full(), "the connection receives nothing more");
+            assert!(client.is_full(0), "the connection receives nothing more");
         });
         reader.end_turn();
         shard.maintain(NOW);
         with(&mut shard, &reader, &mut |context| {
             assert_eq!(client.poll(context), Ok(false));
-            assert_eq!((client.take_complete().len(), client.is_full()), (1, false));
+            assert_eq!((client.take_complete().len(), client.is_full(0)), (1, false));
         });
         assert!(matches!(reader.get(KeyHash::of(b"cold"), b"cold", NOW), Lookup::Hit(_)));
         assert_eq!((counters.warm_hits.value(), counters.warm_bytes.value()), (1, 1_000_000));
@@ -398,6 +455,7 @@ mod tests {
     fn an_upstream_that_is_still_sending_is_not_silent() {
         let timeout = Duration::from_millis(100);
         let mut client = UpstreamClient::new(timeout, 10);
+        client.connect([Dialect::Meta]);
         client.fetches.add(
             (0, FetchRequest::new(SessionId(0), 0, KeyHash::of(b"a"), b"a", None)),
             Duration::ZERO,
@@ -405,7 +463,7 @@ mod tests {
         assert_eq!(client.next_timeout(Duration::ZERO), Some(timeout));
         client.fetches.release_overdue(timeout, timeout).expect("it is overdue");
         assert_eq!(client.next_timeout(timeout), Some(WARM_SILENCE_MAX - timeout));
-        client.handle_bytes(b"VA 5 f0 t-1 ka\r\n1", WARM_SILENCE_MAX);
+        client.handle_bytes(0, b"VA 5 f0 t-1 ka\r\n1", WARM_SILENCE_MAX);
         assert_eq!(client.next_timeout(WARM_SILENCE_MAX), Some(WARM_SILENCE_MAX));
         assert_eq!(client.next_timeout(2 * WARM_SILENCE_MAX), Some(Duration::ZERO));
     }

@@ -37,6 +37,14 @@ impl Redials {
         due.min_by_key(|(_, due)| *due)
     }
 
+    /// Ends the backoff, because other servers are wanted.
+    pub fn restart(&mut self) {
+        for connection in &mut self.connections {
+            connection.due = connection.due.map(|_| Duration::ZERO);
+            connection.pause = WARM_PAUSE_MIN;
+        }
+    }
+
     /// Records that the worker has a connection.
     pub fn connected(&mut self, worker: u16, at: Duration) {
         let connection = &mut self.connections[usize::from(worker)];

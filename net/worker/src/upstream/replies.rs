@@ -9,7 +9,7 @@
 //! ```
 //!
 //! If the upstream has stored the key as a binary one, its reply contains the flag `b` and the key
-//! in base64. A line `SERVER_ERROR ...` is also a reply and counts as a miss.
+//! in base64. A line `SERVER_ERROR ...` is also a valid reply.
 //!
 //! Replies arrive in the order of the requests, and each value includes its key. If that is not the
 //! expected one, the connection is closed, so that a key never receives another key's value.
@@ -59,8 +59,11 @@ pub enum ValueExpiry {
 /// A reply of the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamReply<'a> {
-    /// The upstream has no value, has only a stale one, or reported an error.
+    /// The server has no value.
     Miss,
+    /// The server has only a stale value, or reported an error. A value of another server may then
+    /// be outdated.
+    Unusable,
     /// The value exceeds the size limit and is skipped.
     TooLarge,
     /// The value of the key.
@@ -89,8 +92,6 @@ pub struct ReplyReader {
     buffer: Vec<u8>,
     /// Bytes at the start of `buffer` that have been processed.
     consumed: usize,
-    /// The value of `consumed` before the last value was returned.
-    consumed_before: usize,
     /// Remaining bytes of a value that is being skipped.
     skip: usize,
 }
@@ -104,14 +105,7 @@ enum Head {
 impl ReplyReader {
     /// Creates a parser. Values larger than `value_bytes_max` are skipped.
     pub fn new(dialect: Dialect, value_bytes_max: u32) -> Self {
-        Self {
-            dialect,
-            value_bytes_max,
-            buffer: Vec::new(),
-            consumed: 0,
-            consumed_before: 0,
-            skip: 0,
-        }
+        Self { dialect, value_bytes_max, buffer: Vec::new(), consumed: 0, skip: 0 }
     }
 
     /// Returns the protocol variant.
@@ -139,10 +133,9 @@ impl ReplyReader {
         self.consumed == self.buffer.len()
     }
 
-    /// Makes the next call of [`ReplyReader::next`] return the same value again. Requires that the
-    /// last one returned a value, and nothing was received since.
-    pub fn put_back(&mut self) {
-        self.consumed = self.consumed_before;
+    /// Number of received bytes that have not been processed.
+    pub fn waiting_bytes(&self) -> usize {
+        self.buffer.len() - self.consumed
     }
 
     /// Returns the next reply, which must be for `key`, or `None` while it is incomplete.
@@ -156,8 +149,11 @@ impl ReplyReader {
             return if is_long { Err(InvalidReply("line too long")) } else { Ok(None) };
         };
         let line = waiting[..end].strip_suffix(b"\r").unwrap_or(&waiting[..end]);
+        if line.starts_with(b"SERVER_ERROR ") {
+            self.consumed += end + 1;
+            return Ok(Some(UpstreamReply::Unusable));
+        }
         let head = match self.dialect {
-            _ if line.starts_with(b"SERVER_ERROR ") => Ok(Head::Miss),
             Dialect::Meta => meta_head(line, key),
             Dialect::Classic => classic_head(line, key),
         }?;
@@ -187,10 +183,9 @@ impl ReplyReader {
             return Err(InvalidReply("length mismatch"));
         }
         let at = self.consumed;
-        self.consumed_before = at;
         self.consumed += whole;
         if is_stale {
-            return Ok(Some(UpstreamReply::Miss));
+            return Ok(Some(UpstreamReply::Unusable));
         }
         Ok(Some(UpstreamReply::Value { flags, ttl, value: &self.buffer[at + from..at + to] }))
     }
@@ -317,9 +312,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_record_of_the_upstream_is_a_miss() {
+    fn a_stale_record_of_the_upstream_is_unusable() {
         let stale = b"VA 1 f0 t9 ka W X\r\nx\r\nVA 1 f0 t0 kb\r\ny\r\nVA 0 f0 t9 kc Z\r\n\r\n";
-        assert_eq!(read(Dialect::Meta, stale, &["a", "b", "c"]).unwrap(), ["Miss", "Miss", "Miss"]);
+        assert_eq!(read(Dialect::Meta, stale, &["a", "b", "c"]).unwrap(), ["Unusable"; 3]);
     }
 
     #[test]
@@ -337,17 +332,17 @@ mod tests {
     }
 
     #[test]
-    fn a_server_error_is_a_miss() {
+    fn a_server_error_is_an_unusable_reply() {
         let error = "SERVER_ERROR out of memory writing get response\r\n";
         let meta = format!("{error}VA 1 f0 t-1 kb\r\nx\r\n");
         assert_eq!(
             read(Dialect::Meta, meta.as_bytes(), &["a", "b"]).unwrap(),
-            ["Miss", "x 0 Never"]
+            ["Unusable", "x 0 Never"]
         );
         let classic = format!("{error}VALUE b 0 1\r\nx\r\nEND\r\n");
         assert_eq!(
             read(Dialect::Classic, classic.as_bytes(), &["a", "b"]).unwrap(),
-            ["Miss", "x 0 Unknown"]
+            ["Unusable", "x 0 Unknown"]
         );
     }
 

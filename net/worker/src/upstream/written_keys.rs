@@ -5,6 +5,9 @@
 //! this node was deleted, evicted or has expired. Keys are never removed from the filter. A false
 //! positive only means that a miss is not fetched. A flush counts as a write of all keys, and ends
 //! fetching for the whole node.
+//!
+//! A node of a cluster can get an upstream at any time. So it keeps the smallest filter from its
+//! start, and enlarges it when it first needs it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,21 +16,62 @@ use ringcache_engine::{KeyHash, Op};
 
 use crate::limits::{WARM_WRITTEN_BYTES_MAX, WARM_WRITTEN_BYTES_MIN, WARM_WRITTEN_SHARE};
 
+/// What the filters of all shards of a node have in common.
+#[derive(Default)]
+pub struct WriteMarks {
+    any: AtomicBool,
+    all: AtomicBool,
+}
+
+impl WriteMarks {
+    /// Whether any key was written.
+    pub fn has_any(&self) -> bool {
+        self.any.load(Ordering::SeqCst) || self.has_all()
+    }
+
+    /// Whether all keys count as written.
+    pub fn has_all(&self) -> bool {
+        self.all.load(Ordering::SeqCst)
+    }
+}
+
 /// The filter of one shard, with two bits per key. Untouched pages of it use no memory.
 pub struct WrittenKeys {
     words: Box<[u64]>,
-    /// Set when all keys count as written. Shared by all shards of the node.
-    all: Arc<AtomicBool>,
+    is_empty: bool,
+    marks: Arc<WriteMarks>,
 }
 
 impl WrittenKeys {
     /// Creates the filter for a shard with `memory_bytes` of memory for records. It has up to one
     /// bit per eight bytes, which is eight bits for a record of 64 bytes.
-    pub fn new(memory_bytes: u64, all: Arc<AtomicBool>) -> Self {
+    pub fn new(memory_bytes: u64, marks: Arc<WriteMarks>) -> Self {
+        Self { words: vec![0; Self::words_for(memory_bytes)].into(), is_empty: true, marks }
+    }
+
+    fn words_for(memory_bytes: u64) -> usize {
         let bytes = (memory_bytes / WARM_WRITTEN_SHARE)
             .clamp(WARM_WRITTEN_BYTES_MIN, WARM_WRITTEN_BYTES_MAX);
-        let words = (1 << bytes.ilog2()) / size_of::<u64>();
-        Self { words: vec![0; words].into(), all }
+        (1 << bytes.ilog2()) / size_of::<u64>()
+    }
+
+    /// Enlarges the filter to the size for `memory_bytes`. It keeps its keys and its false
+    /// positives. If most keys are false positives already, all count as written, so that the node
+    /// does not claim to warm its slots.
+    pub fn grow(&mut self, memory_bytes: u64) {
+        let (old, new) = (self.words.len(), Self::words_for(memory_bytes));
+        if new <= old {
+            return;
+        }
+        let mut words = vec![0; new].into_boxed_slice();
+        for (at, word) in self.words.iter().enumerate().filter(|(_, word)| **word != 0) {
+            words[at..].iter_mut().step_by(old).for_each(|copy| *copy = *word);
+        }
+        let ones: usize = self.words.iter().map(|word| word.count_ones() as usize).sum();
+        if 4 * ones > 3 * 64 * old {
+            self.insert_all();
+        }
+        self.words = words;
     }
 
     /// Adds the key of a write before it is executed, whatever its result. A delete that finds
@@ -41,6 +85,9 @@ impl WrittenKeys {
             | Op::Delete(_)
             | Op::Arithmetic(_)
             | Op::Vivify { .. } => {
+                if std::mem::take(&mut self.is_empty) {
+                    self.marks.any.store(true, Ordering::SeqCst);
+                }
                 for (word, bit) in self.bit_positions(hash) {
                     self.words[word] |= bit;
                 }
@@ -50,7 +97,7 @@ impl WrittenKeys {
 
     /// Marks all keys as written, as after a flush.
     pub fn insert_all(&self) {
-        self.all.store(true, Ordering::SeqCst);
+        self.marks.all.store(true, Ordering::SeqCst);
     }
 
     /// Whether the key may have been written. False positives are possible.
@@ -61,7 +108,7 @@ impl WrittenKeys {
 
     /// Whether all keys count as written, so that nothing is fetched any more.
     pub fn contains_all(&self) -> bool {
-        self.all.load(Ordering::SeqCst)
+        self.marks.has_all()
     }
 
     fn bit_positions(&self, hash: KeyHash) -> [(usize, u64); 2] {
@@ -112,6 +159,19 @@ mod tests {
         assert!(written.may_contain(hash(3)) && !written.may_contain(hash(4)));
         written.insert(hash(0), &Op::Flush { at: Some(Seconds(1)) });
         assert!(written.contains_all() && written.may_contain(hash(4)));
+    }
+
+    #[test]
+    fn a_filter_keeps_its_keys_when_it_grows() {
+        for (keys, is_too_full) in [(1_000, false), (400_000, true)] {
+            let mut written = WrittenKeys::new(0, Arc::default());
+            (0..keys).for_each(|key| written.insert(hash(key), &Op::Delete(Delete::default())));
+            written.grow(64 << 20);
+            assert_eq!(written.words.len(), (1 << 20) / size_of::<u64>());
+            assert!((0..keys).all(|key| written.may_contain(hash(key))));
+            assert_eq!(written.may_contain(hash(keys)), is_too_full);
+            assert_eq!(written.contains_all(), is_too_full);
+        }
     }
 
     #[test]

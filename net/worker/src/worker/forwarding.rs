@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{KeyHash, Outcome, Reader, ShardId, SlotSpan, Version};
+use ringcache_engine::{KeyHash, Reader, SlotSpan, Version};
+use ringcache_protocol::context::SessionContext;
 use ringcache_protocol::forward::ForwardError;
 use ringcache_protocol::session::Session;
-use ringcache_protocol::session::relayed::RelayedCommand;
+use ringcache_protocol::session::relayed::{RelayStage, RelayedCommand};
 use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
@@ -118,18 +119,14 @@ impl Forwarding {
         link.connection.handle_sent(connection_id, outgoing, result, driver);
     }
 
-    /// Passes the outcome of a write to the relayed command that sent it.
-    pub fn handle_outcome(
+    /// Continues a relayed command with the outcome of its write or its fetch.
+    pub fn resume_relay(
         &mut self,
         index: u32,
-        shard: ShardId,
-        outcome: &Outcome,
         host: &mut ForwardHost<'_>,
+        step: impl FnOnce(&mut RelayedCommand, &mut SessionContext<'_>) -> RelayStage,
     ) {
-        let done = self.relays.resume(index, host.local, |relayed, context| {
-            relayed.handle_outcome(shard, outcome, context)
-        });
-        if let Some((origin, relayed)) = done {
+        if let Some((origin, relayed)) = self.relays.resume(index, host.local, step) {
             self.finish_relay(origin, relayed, host);
         }
     }

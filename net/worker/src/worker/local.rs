@@ -35,7 +35,7 @@ pub struct Local {
     pub traffic: WorkerTraffic,
     /// Refuses writes to this shard, or delays their replies until replicas have them.
     pub gate: ReplicationGate,
-    /// Pending fetch requests and written keys, with `--warm-from`.
+    /// Pending fetch requests and written keys, with `--warm-from` or `--cluster`.
     pub fetch_context: Option<Box<FetchContext>>,
     /// Whether the worker has begun to shut down.
     pub is_stopping: bool,
@@ -58,7 +58,9 @@ impl Local {
         outbox: WorkerOutbox,
     ) -> Self {
         let now = shared.clock.now();
-        let memory_bytes = shared.engine.memory_limit() / shared.workers.len() as u64;
+        // The filter of a node in a cluster grows when the cluster begins to warm.
+        let share = shared.engine.memory_limit() / shared.workers.len() as u64;
+        let memory_bytes = if shared.routing.is_some() { 0 } else { share };
         let fetch_context = shared
             .upstream
             .as_ref()

@@ -18,7 +18,7 @@ use crate::mesh;
 use crate::options::ListenerSettings;
 use crate::tasks::WorkerSender;
 use crate::tls::ends::EstablishedChannel;
-use crate::upstream::UpstreamConnection;
+use crate::upstream::UpstreamConnections;
 
 /// A message from one worker to another.
 pub enum WorkerMessage {
@@ -52,8 +52,8 @@ pub enum WorkerRequest {
         /// Close links to sources.
         to_sources: bool,
     },
-    /// Use this connection to the upstream.
-    ConnectUpstream(UpstreamConnection),
+    /// Use these connections to the upstream.
+    ConnectUpstream(UpstreamConnections),
     /// Use this connection for forwarded commands.
     OpenForwardLink(Box<NewForwardLink>),
     /// Connecting to this node for forwarded commands has failed.

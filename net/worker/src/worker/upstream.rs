@@ -1,61 +1,64 @@
-//! Runs a worker's connection to the upstream, and forwards fetch requests and their results
+//! Runs a worker's connections to the upstream, and forwards fetch requests and their results
 //! between workers.
 //!
 //! The protocol and its policy are in `upstream/`; this module does the I/O. The fetch requests of
 //! sessions are collected once per turn, after the requests of clients, so that they are sent in
 //! the same system call.
 
+mod connections;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringcache_engine::ShardId;
+use ringcache_engine::{ShardId, Status};
 use ringcache_replication::role::Role;
-use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
 use super::Local;
+use super::forwarding::Forwarding;
 use super::message::WorkerMessage;
-use super::peer_connection::PeerConnection;
-use crate::endpoint::Endpoint;
+use super::writes::PendingOutcome;
 use crate::shared::WorkerShared;
 use crate::upstream::client::{ClientContext, UpstreamClient};
 use crate::upstream::fetches::FetchWaiter;
-use crate::upstream::{LostConnection, UpstreamConnection, UpstreamState};
+use crate::upstream::{LostConnection, UpstreamConnections, UpstreamState};
+use connections::ServerConnections;
 
-/// A worker's connection to the upstream.
+/// A worker's use of the upstream. Its methods take the worker's part in a cluster, if it has one.
 pub(super) struct WorkerUpstream {
     client: UpstreamClient,
     upstream_state: Arc<UpstreamState>,
-    connection: Option<PeerConnection>,
-    /// Distinguishes a connection from earlier ones.
+    connections: Option<ServerConnections>,
+    /// Distinguishes connections from earlier ones.
     generation: u32,
-    /// Data that is sent next.
-    output: Box<Outgoing>,
     /// There is more work than fits into one turn.
     has_more: bool,
 }
 
 impl WorkerUpstream {
-    /// Creates the state, or returns `None` if the node has no upstream.
+    /// Creates the state, or returns `None` if the node can have no upstream.
     pub fn of(shared: &WorkerShared) -> Option<Box<Self>> {
         let upstream_state = Arc::clone(shared.upstream.as_ref()?);
         let client = UpstreamClient::new(
             shared.options.upstream_timeout,
             shared.sessions.options.item_bytes_max,
         );
-        Some(Box::new(Self {
-            client,
-            upstream_state,
-            connection: None,
-            generation: 0,
-            output: Box::default(),
-            has_more: false,
-        }))
+        let (connections, generation, has_more) = (None, 0, false);
+        Some(Box::new(Self { client, upstream_state, connections, generation, has_more }))
     }
 
     /// Whether there is work that does not wait for an event.
-    pub fn has_work(&self) -> bool {
-        self.has_more
+    pub fn has_work(&self, local: &Local) -> bool {
+        self.has_more || local.fetch_context.as_ref().is_some_and(|it| !it.requests.is_empty())
+    }
+
+    /// Whether this turn needs no [`WorkerUpstream::poll`], as in a cluster that is not warming.
+    #[inline]
+    pub fn is_idle(&self, local: &Local) -> bool {
+        local.shared.routing.is_some()
+            && self.connections.is_none()
+            && !self.client.has_complete()
+            && !self.has_work(local)
     }
 
     /// Time until the next timeout.
@@ -63,123 +66,139 @@ impl WorkerUpstream {
         self.client.next_timeout(at)
     }
 
-    fn connection_id(&self) -> ConnectionId {
-        Endpoint::Upstream.id(self.generation)
-    }
-
     /// Starts a fetch for a key of this worker's shard.
-    pub fn request(&mut self, waiting: FetchWaiter, local: &mut Local) {
-        self.client.request(waiting, &mut client_context(local), &mut self.output.output.bytes);
+    pub fn request(&mut self, waiting: FetchWaiter, local: &mut Local, part: Option<&Forwarding>) {
+        let outputs = self.connections.iter_mut().flat_map(ServerConnections::outputs);
+        self.client.request(waiting, &mut client_context(local, part), outputs);
     }
 
-    /// Runs the client for this turn, and starts to close a connection that has failed.
-    fn poll_client(&mut self, local: &mut Local) {
-        let mut context = client_context(local);
-        self.has_more = false;
-        match self.client.poll(&mut context) {
-            Ok(has_more) => self.has_more = has_more,
-            Err(error) => {
-                if let Some(connection) = &mut self.connection {
-                    connection.start_closing(error.to_string());
-                }
+    /// Runs the client for this turn, and starts to close connections that have failed or that
+    /// lead to a former list of servers.
+    fn poll_client(&mut self, local: &mut Local, part: Option<&Forwarding>) {
+        let mut context = client_context(local, part);
+        let result = self.client.poll(&mut context);
+        self.has_more = result == Ok(true);
+        if let Some(connections) = &mut self.connections {
+            if let Err((server, error)) = result {
+                connections.get(server).1.start_closing(error.to_string());
             }
+            connections.is_obsolete |=
+                part.is_some_and(|part| *part.cluster.warm_from() != connections.servers);
         }
-        if self.connection.as_ref().is_none_or(PeerConnection::is_closing) {
+        if self.connections.as_ref().is_none_or(ServerConnections::is_closing) {
             self.client.disconnect(&mut context);
-            self.output.clear();
         }
-        let (open, shard) = (self.client.is_open(&context), context.shard.id());
+        let open = self.client.is_open(&context);
+        self.set_open(open, local);
+    }
+
+    /// Tells the sessions and the cluster whether this worker fetches.
+    fn set_open(&self, open: bool, local: &Local) {
         let fetchable = local.shared.sessions.fetchable.as_ref().expect("the node has an upstream");
-        if open != fetchable.has(shard) {
-            fetchable.set(shard, open);
+        if open != fetchable.has(local.shard.id()) {
+            fetchable.set(local.shard.id(), open);
+            let servers = self.connections.as_ref().map(|it| Arc::clone(&it.servers));
+            self.upstream_state.set_answering(local.number, servers.filter(|_| open));
         }
     }
 
-    /// Sends the output. Closes a failed connection once its kernel requests have completed.
-    fn update_connection(&mut self, local: &Local, driver: &mut Driver) {
-        let connection_id = self.connection_id();
-        let Some(connection) = &mut self.connection else { return };
-        if !connection.is_closing() {
-            connection.apply_backpressure(connection_id, self.client.is_full(), driver);
-            return connection.send(connection_id, &mut self.output, driver);
+    /// Sends the output. Closes failed connections once their kernel requests have completed.
+    fn update_connections(&mut self, local: &Local, driver: &mut Driver) {
+        let Some(connections) = &mut self.connections else { return };
+        if !connections.is_closing() {
+            return connections.send(|server| self.client.is_full(server), driver);
         }
-        if !connection.cancel_requests(connection_id, driver) {
+        if !connections.cancel_requests(driver) {
             return;
         }
-        let reason = self.connection.take().expect("checked above").close(driver);
-        local.counters().warm_errors.add(1);
-        tracing::warn!(worker = local.number, "connection to the upstream closed: {reason}");
+        if let Some((server, reason)) = self.connections.take().and_then(|all| all.close(driver)) {
+            local.counters().warm_errors.add(1);
+            let (worker, upstream) = (local.number, &*server);
+            tracing::warn!(worker, upstream, "connection to the upstream closed: {reason}");
+        }
         self.upstream_state.report_lost(LostConnection { worker: local.number });
     }
 
-    /// Starts to use a new connection to the upstream.
-    pub fn connect(&mut self, new: UpstreamConnection, driver: &mut Driver) {
-        if self.connection.is_some() {
-            return driver.close(new.socket);
+    /// Starts to use new connections to the upstream.
+    pub fn connect(&mut self, new: UpstreamConnections, local: &mut Local, driver: &mut Driver) {
+        if self.connections.is_some() {
+            return new.connections.into_iter().for_each(|new| driver.close(new.socket));
+        }
+        let memory_bytes = local.shared.engine.memory_limit() / local.shared.workers.len() as u64;
+        if let Some(context) = local.fetch_context.as_mut().filter(|_| self.generation == 0) {
+            context.written.grow(memory_bytes);
         }
         self.generation = self.generation.wrapping_add(1);
-        self.client.connect(new.dialect);
-        self.connection =
-            Some(PeerConnection::open(new.socket, None, self.connection_id(), driver));
+        self.client.connect(new.connections.iter().map(|new| new.dialect));
+        self.connections = Some(ServerConnections::open(new, self.generation, driver));
     }
 
-    /// Handles the result of a receive from the upstream.
+    /// Handles the result of a receive from a server.
     pub fn handle_received(
         &mut self,
-        received: Received,
-        more: bool,
+        server: u32,
+        (received, more): (Received, bool),
         local: &Local,
         driver: &mut Driver,
     ) {
-        let connection_id = self.connection_id();
-        let connection = self.connection.as_mut().expect("it stays until its receive has ended");
-        connection.handle_received(connection_id, received, more, driver, |bytes| {
-            self.client.handle_bytes(bytes, local.at);
+        let connections = self.connections.as_mut().expect("they stay until a receive has ended");
+        let (id, connection) = connections.get(server as usize);
+        connection.handle_received(id, received, more, driver, |bytes| {
+            self.client.handle_bytes(server as usize, bytes, local.at);
             Ok(())
         });
     }
 
-    /// Handles the completion of a send to the upstream.
+    /// Handles the completion of a send to a server.
     pub fn handle_sent(
         &mut self,
+        server: u32,
         outgoing: Box<Outgoing>,
         result: Result<usize, i32>,
         driver: &mut Driver,
     ) {
-        let connection_id = self.connection_id();
-        let connection = self.connection.as_mut().expect("it stays until its send has ended");
-        connection.handle_sent(connection_id, outgoing, result, driver);
+        let connections = self.connections.as_mut().expect("they stay until a send has ended");
+        let (id, connection) = connections.get(server as usize);
+        connection.handle_sent(id, outgoing, result, driver);
     }
 
-    /// Runs the client for one turn. Returns the completed fetches of this worker's sessions; pass
-    /// them on, and then call [`WorkerUpstream::end_turn`].
-    pub fn poll(&mut self, local: &mut Local) -> Vec<FetchWaiter> {
-        self.collect_requests(local);
-        stop_fetching_unless_primary(local);
-        self.poll_client(local);
-        let mut complete = self.client.take_complete();
-        let number = local.number;
-        for (worker, request) in complete.extract_if(.., |(worker, _)| *worker != number) {
-            local.outbox.send(worker, WorkerMessage::Fetched(request));
+    /// Runs the client for one turn. Returns the completed fetches; pass them on, and then call
+    /// [`WorkerUpstream::end_turn`]. Like other writes, a touch may first wait for replicas.
+    pub fn poll(&mut self, local: &mut Local, part: Option<&Forwarding>) -> Vec<PendingOutcome> {
+        self.collect_requests(local, part);
+        if part.is_none() {
+            stop_fetching_unless_primary(local);
         }
-        complete
+        self.poll_client(local, part);
+        let complete = self.client.take_complete();
+        // The replication links must send what was stored.
+        self.has_more |= !complete.is_empty() && local.shared.replication.is_some();
+        let admit = |(worker, request): FetchWaiter| {
+            let has_changes = request.outcome.status == Status::Touched;
+            let reply = PendingOutcome::Fetch(worker, request);
+            match has_changes {
+                true => local.gate.writes.admit_reply(&local.shard, true, reply, local.at),
+                false => Some(reply),
+            }
+        };
+        complete.into_iter().filter_map(admit).collect()
     }
 
     /// Sends the requests of this turn, including those of sessions that have just resumed.
-    pub fn end_turn(&mut self, local: &mut Local, driver: &mut Driver) {
-        self.collect_requests(local);
+    pub fn end_turn(&mut self, local: &mut Local, part: Option<&Forwarding>, driver: &mut Driver) {
+        self.collect_requests(local, part);
         self.has_more |= self.client.has_complete();
-        self.update_connection(local, driver);
+        self.update_connections(local, driver);
     }
 
     /// Collects the fetch requests of this worker's sessions and sends each to the worker that owns
     /// its key.
-    fn collect_requests(&mut self, local: &mut Local) {
+    fn collect_requests(&mut self, local: &mut Local, part: Option<&Forwarding>) {
         let Some(fetch_context) = &mut local.fetch_context else { return };
         for request in std::mem::take(&mut fetch_context.requests) {
             let ShardId(owner) = request.hash.shard(local.reader.shards());
             if owner == local.number {
-                self.request((owner, request), local);
+                self.request((owner, request), local, part);
             } else {
                 local.outbox.send(owner, WorkerMessage::Fetch(request));
             }
@@ -188,12 +207,13 @@ impl WorkerUpstream {
 }
 
 /// Borrows the state that the upstream client needs.
-fn client_context(local: &mut Local) -> ClientContext<'_> {
+fn client_context<'a>(local: &'a mut Local, part: Option<&'a Forwarding>) -> ClientContext<'a> {
     let fetch_context = local.fetch_context.as_mut().expect("the node has an upstream");
     ClientContext {
         shard: &mut local.shard,
         reader: &local.reader,
         written: &mut fetch_context.written,
+        slots: part.map(|part| part.cluster.slots()),
         refusal: local.gate.writes.refusal(),
         options: &local.shared.sessions.options,
         counters: &local.shared.workers[usize::from(local.number)],

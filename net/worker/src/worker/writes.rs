@@ -2,6 +2,7 @@
 
 use ringcache_engine::{Outcome, Shard, Status, Write, WriteRefusal};
 use ringcache_protocol::context::WriteGate;
+use ringcache_protocol::fetch::FetchRequest;
 use ringcache_protocol::node_control::SessionId;
 use ringcache_replication::links::WriteAdmission;
 use ringcache_replication::state::Replication;
@@ -17,6 +18,8 @@ pub enum PendingOutcome {
     Session(ConnectionId, Outcome),
     /// To another worker, for a whole batch of writes.
     Batch(u16, Box<WriteBatch>),
+    /// To a session on the worker with this number, for a read from the upstream.
+    Fetch(u16, Box<FetchRequest>),
 }
 
 /// The [`WriteGate`] of a worker's sessions: applies the replication mode to their writes.
@@ -67,13 +70,13 @@ impl PendingOutcome {
     /// Replaces successful outcomes by `WriteRefusal::InDoubt`, after the wait for replicas has
     /// timed out. Returns their number.
     pub fn mark_in_doubt(&mut self) -> u64 {
-        match self {
-            PendingOutcome::Session(_, outcome) => {
-                outcome.status = Status::Refused(WriteRefusal::InDoubt);
-                1
-            }
-            PendingOutcome::Batch(_, batch) => batch.mark_in_doubt(),
-        }
+        let outcome = match self {
+            PendingOutcome::Session(_, outcome) => outcome,
+            PendingOutcome::Fetch(_, request) => &mut request.outcome,
+            PendingOutcome::Batch(_, batch) => return batch.mark_in_doubt(),
+        };
+        outcome.status = Status::Refused(WriteRefusal::InDoubt);
+        1
     }
 }
 

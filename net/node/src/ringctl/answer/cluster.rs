@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{Answer, Background, items, quoted, sentence, text};
 use crate::Slots;
-use crate::cluster::{ClusterCommand, plan_with_summary_first};
+use crate::cluster::{ClusterCommand, plan_with_summary_first, warming};
 
 pub(super) fn describe(
     command: &ClusterCommand,
@@ -96,6 +96,7 @@ fn set(name: &str, result: &Value, background: &Background) -> Answer {
         value => shown(value),
     };
     let mut answer = Answer::new(format!("Set {name} to {value} in the whole cluster."));
+    warming(&result["warming"]).iter().flat_map(|it| it.lines()).for_each(|it| answer.line(it));
     answer.next_step(format!("{} shows the effect", background.command("cluster status")));
     answer
 }

@@ -3,6 +3,7 @@
 use std::iter::once;
 
 use console::{Alignment, measure_text_width, pad_str};
+use ringcache_cluster::limits::SLOTS;
 use ringcache_monitor::key_text::printable;
 use serde_json::Value;
 
@@ -110,8 +111,32 @@ fn status(status: &Value) -> Vec<String> {
         node_table(&status["nodes"]),
         columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
     ]);
+    paragraphs.extend(warming(&status["warming"]));
     paragraphs.extend(items(&status["handovers"]).map(describe_handover));
     paragraphs
+}
+
+/// Describes how many slots are still warmed. `None`: warming is off.
+pub fn warming(warming: &Value) -> Option<String> {
+    let slots = warming["slots"].as_u64()?;
+    let mut lines = vec![format!("Warming {slots} of {SLOTS} slots.")];
+    if slots < u64::from(SLOTS) {
+        lines.push(
+            "The others have failed over, restarted, moved after a write or been flushed, so old \
+             values could return there."
+                .to_owned(),
+        );
+    }
+    if warming["paused_slots"] != 0 {
+        let nodes: Vec<_> = items(&warming["paused_nodes"]).map(text).collect();
+        lines.push(format!(
+            "Paused for {} of them: a server of warm-from does not answer {}, or writes are refused \
+             there. The log names the server: start it, or remove it from the list.",
+            warming["paused_slots"],
+            nodes.join(", ")
+        ));
+    }
+    Some(lines.join("\n"))
 }
 
 fn node_table(nodes: &Value) -> String {

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringcache_cluster::Address;
 use ringcache_engine::SlotSet;
 use ringcache_protocol::forward::ClusterContext;
 
 use crate::forwarding::proxy::Proxy;
 use crate::routes::Routes;
 use crate::routing::Routing;
+use crate::upstream::client::ClusterSlots;
 
 /// A worker's view of the cluster, which its sessions borrow: routes, lease and proxy.
 pub struct LocalCluster {
@@ -50,6 +52,19 @@ impl LocalCluster {
     /// Whether the lease has expired since the turn began.
     pub(super) fn has_lost_lease(&self) -> bool {
         self.has_lease && !self.routing.has_lease()
+    }
+
+    /// The servers from which this node reads missing keys.
+    pub fn warm_from(&self) -> &Arc<[Address]> {
+        &self.routes.warm_from
+    }
+
+    /// The slots in which a fetch may end now. A fence waits until each worker has its routes.
+    pub fn slots(&self) -> ClusterSlots<'_> {
+        match self.has_lease {
+            true => ClusterSlots { served: &self.routes.served, warmed: &self.routes.warmed },
+            false => ClusterSlots { served: &self.no_slots, warmed: &self.no_slots },
+        }
     }
 
     /// Lends the cluster to a session.
