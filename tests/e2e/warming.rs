@@ -90,7 +90,7 @@ fn read_as_text(client: &mut Connection, first: usize) {
 
 #[test]
 fn a_cluster_reads_through_to_an_old_fleet() {
-    let Some((fleet, list)) = old_fleet(600) else { return };
+    let Some((fleet, list)) = old_fleet(3_000) else { return };
     let semi_sync = ["--replicas", "1", "--replication-mode", "semi-sync"];
     let nodes = Nodes::formed(4, &[&FLAGS[..], &semi_sync].concat());
     let mut client = nodes.node(3).server.connect();
@@ -100,6 +100,9 @@ fn a_cluster_reads_through_to_an_old_fleet() {
     await_warmed(&nodes, 16384, 0);
     assert_eq!(sum(&nodes, "slots"), 16384);
     assert_eq!(hits(&mut client, 0..50).len(), 30, "20 were deleted before the setting");
+    let primary = nodes.running().find(|it| it.server.stat_number("ringcache_warm_slots") > 0);
+    let mut mixed = primary.expect("two nodes have slots").server.connect();
+    assert_eq!(hits(&mut mixed, 1_000..3_000).len(), 2_000, "local and forwarded reads together");
     for (at, node) in nodes.running().enumerate() {
         read_as_text(&mut node.server.connect(), 100 + 50 * at);
         let mut binary = node.server.connect();

@@ -240,10 +240,11 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     }
 
     /// Delays a read until this session's earlier write to the same key is done. Later commands are
-    /// not delayed.
+    /// not delayed, unless the key needs a fetch, which a delayed read cannot start.
     fn defer(&mut self, hash: KeyHash, key: &[u8], reply: ReadReply<'_>) -> bool {
         if !self.finish_reads()
             || !self.pending_replies.may_defer()
+            || self.needs_fetch(hash, key)
             || reply.has_value() && self.has_to_wait(hash, key)
         {
             return false;

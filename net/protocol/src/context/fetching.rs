@@ -21,6 +21,14 @@ pub enum FetchProgress {
 }
 
 impl<'i> CommandContext<'_, 'i, '_> {
+    /// Whether the key is missing here, and the upstream may have it. This also matters if an
+    /// earlier write of the session seems to concern the key: that test has false positives.
+    pub(super) fn needs_fetch(&self, hash: KeyHash, key: &[u8]) -> bool {
+        let context = self.read_context();
+        context.should_fetch(hash, key)
+            && !matches!(context.reader.get(hash, key, context.now), Lookup::Hit(_))
+    }
+
     /// Requests the missing key of a read from the upstream. Returns false if the read has to wait;
     /// nothing has been requested then.
     pub(super) fn fetch_missing(&mut self, read: &BatchedRead<'i>) -> bool {
@@ -43,17 +51,12 @@ impl<'i> CommandContext<'_, 'i, '_> {
         text: &[u8],
     ) -> FetchProgress {
         let hash = KeyHash::of(key);
-        let read_context = self.read_context();
         // A touch with an expiry in the past removes the record, so fetching it would be useless.
-        let is_wanted = read_context.should_fetch(hash, key)
-            && !expiry.is_past(read_context.now)
-            && self.may_read(hash);
-        if !is_wanted
-            || matches!(read_context.reader.get(hash, key, read_context.now), Lookup::Hit(_))
-        {
+        if !self.needs_fetch(hash, key) || expiry.is_past(self.session.now) {
             return FetchProgress::Unneeded;
         }
-        if !self.pending_replies.may_fetch()
+        if !self.may_read(hash)
+            || !self.pending_replies.may_fetch()
             || !self.pending_replies.may_write(self.shard_of(hash), Keys::One(hash))
         {
             return FetchProgress::Wait;

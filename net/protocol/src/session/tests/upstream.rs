@@ -134,6 +134,23 @@ fn replies_equal_those_of_a_node_with_all_records() {
     }
 }
 
+/// Goal: a key is fetched although the filter of the session's pending writes seems to contain it.
+#[test]
+fn pending_writes_of_other_keys_prevent_no_fetch() {
+    let deletes: String = (0..200).map(|key| format!("delete other{key} noreply\r\n")).collect();
+    for verb in ["get", "gat 50"] {
+        let (mut world, mut expected) = (World::with_upstream(2), String::new());
+        for number in 0..200 {
+            let records = &mut world.upstream.as_mut().expect("there is an upstream").records;
+            records.insert(format!("cold{number}").into_bytes(), b"x".to_vec());
+            world.send_at_once(format!("{deletes}{verb} cold{number}\r\n").as_bytes());
+            world.complete_all();
+            expected += &format!("VALUE cold{number} 7 1\r\nx\r\nEND\r\n");
+        }
+        assert_eq!(String::from_utf8_lossy(&world.received), expected);
+    }
+}
+
 #[test]
 fn the_number_of_pending_fetches_is_limited() {
     let mut world = World::with_upstream(2);
