@@ -117,6 +117,7 @@ impl Restart {
             will_save: self.will_save,
             claimed: self.open_claim().map(|claim| claim.node),
             is_loaded: matches!(self.records, SavedRecords::Claimed { is_loaded: true, .. }),
+            has_unaccepted_records: !self.may_take_role(),
             stop_request: self.stop_request,
         }
     }

@@ -22,6 +22,8 @@ pub(crate) struct RestartReport {
     pub claimed: Option<NodeId>,
     /// Whether the sender could serve these records.
     pub is_loaded: bool,
+    /// Whether it still has records that the leader has not accepted.
+    pub has_unaccepted_records: bool,
     /// The term of the settings in which an operator has asked to stop the cluster.
     pub stop_request: Option<Epoch>,
 }
@@ -40,13 +42,26 @@ impl OptionalFields {
     /// `None`: the sender of the heartbeat knows no claims and no stops.
     pub(crate) fn restart_report(&self) -> Option<RestartReport> {
         let bits = *self.get(RESTART_FLAGS)?.first()?;
-        let [has_memory_file, will_save, is_loaded] = [1, 2, 4].map(|bit| bits & bit != 0);
+        let [has_memory_file, will_save, is_loaded, has_unaccepted_records] =
+            [1, 2, 4, 8].map(|bit| bits & bit != 0);
         let (claimed, stop_request) = (self.claimed(), self.number(STOP_REQUEST));
-        Some(RestartReport { has_memory_file, will_save, claimed, is_loaded, stop_request })
+        Some(RestartReport {
+            has_memory_file,
+            will_save,
+            claimed,
+            is_loaded,
+            has_unaccepted_records,
+            stop_request,
+        })
     }
 
     pub(crate) fn set_restart_report(&mut self, report: RestartReport) {
-        let flags = [report.is_loaded, report.will_save, report.has_memory_file];
+        let flags = [
+            report.has_unaccepted_records,
+            report.is_loaded,
+            report.will_save,
+            report.has_memory_file,
+        ];
         let bits = flags.into_iter().fold(0, |bits, flag| bits << 1 | u8::from(flag));
         self.set(RESTART_FLAGS, Some(&[bits]));
         self.set_claimed(report.claimed);

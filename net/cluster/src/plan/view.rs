@@ -56,6 +56,12 @@ impl<'a> View<'a> {
         reaches(first, second) && reaches(second, first)
     }
 
+    /// Whether a member still has the records of a refused claim, which no replica may copy.
+    fn is_dropping_records(&self, node: NodeId) -> bool {
+        let report = self.observations.heartbeat(node).and_then(|it| it.fields.restart_report());
+        report.is_some_and(|report| report.has_unaccepted_records)
+    }
+
     pub fn has_settled(&self, node: NodeId) -> bool {
         self.time_in_state(node) >= self.topology.settings.settling_time
     }
@@ -127,6 +133,7 @@ impl<'a> View<'a> {
                 && !node.is_witness
                 && self.topology.group_of(node.id).is_none()
                 && (self.topology.format < format::WIDE || node.fields.machine().is_some())
+                && !self.is_dropping_records(node.id)
         };
         self.topology.nodes.iter().filter(is_free).filter(|node| self.is_staying(node.id))
     }

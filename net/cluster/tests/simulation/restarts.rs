@@ -113,7 +113,11 @@ fn a_claim_after_the_wait_is_refused() {
         set_restart_wait(&mut world, (owner + 1) % 3, "0");
         world.run_until(6_000 * MS, is_served);
         world.write_for(200);
+        world.machines[owner].memory_file.iter_mut().for_each(|it| it.load_time = 2_000 * MS);
         world.start(owner);
+        world.write_for(1_900);
+        let id = world.machines[owner].id().expect("it runs");
+        assert!(newest(&world).is_up(id) && newest(&world).group_of(id).is_none(), "it has a role");
         world.write_for(12_000);
         assert_eq!(fate(&world, owner), Some(Err(DropReason::Replaced)));
         assert_nothing_is_lost(&mut world);
