@@ -49,6 +49,15 @@ pub struct RecordDigest {
     pub is_damaged: bool,
 }
 
+/// Which checksums of records a digest uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checksums {
+    /// Those in the headers. No value is read, so a corrupted one goes unnoticed.
+    Stored,
+    /// Those of the bytes in memory.
+    Recomputed,
+}
+
 /// A point in the history of a node: one position per shard. With it, another node can determine
 /// which of its own records were written before that point, even if it has a different number of
 /// shards.
@@ -88,10 +97,11 @@ impl Cut {
         self.hasher.seed()
     }
 
-    /// The highest version of `key` that was written before the cut.
-    fn up_to(&self, key: &[u8]) -> Version {
-        let shard = self.hasher.hash(key).shard(self.positions.len() as u16);
-        self.positions[usize::from(shard.0)]
+    /// The highest version of `key` that was written before the cut. `hash` is its hash under
+    /// `seed`.
+    fn up_to(&self, key: &[u8], hash: KeyHash, seed: HashSeed) -> Version {
+        let hash = if seed == self.seed() { hash } else { self.hasher.hash(key) };
+        self.positions[usize::from(hash.shard(self.positions.len() as u16).0)]
     }
 }
 
@@ -188,10 +198,10 @@ impl FromIterator<SlotDigest> for SlotDigests {
 }
 
 impl RecordDigest {
-    fn of(view: RecordView<'_>, hasher: &KeyHasher) -> Self {
-        let is_damaged = !view.is_intact();
+    fn of(view: RecordView<'_>, hash: KeyHash, checksums: Checksums) -> Self {
+        let is_damaged = checksums == Checksums::Recomputed && !view.is_intact();
         Self {
-            hash: hasher.hash(view.key()),
+            hash,
             version: view.version(),
             crc: if is_damaged { !view.crc() } else { view.crc() },
             expiry: view.expiry(),
@@ -211,7 +221,7 @@ impl RecordDigest {
 }
 
 impl Shard {
-    /// Adds the live records written before `cut` in the cursor's slots, up to 2,048 records or 256
+    /// Adds the live records written before `cut` in the cursor's slots, about 2,048 records or 256
     /// KiB per call. Returns true at the end. A key that exists throughout the scan is counted
     /// exactly once, however long the scan takes. Cost: a checksum of each record.
     pub fn digest_step(
@@ -221,17 +231,28 @@ impl Shard {
         cut: &Cut,
         now: Now,
     ) -> bool {
-        let hasher = cursor.hasher();
-        self.digest(
-            cursor,
-            |_| true,
-            |view, record_state| {
-                if record_state == RecordState::Alive && view.version() <= cut.up_to(view.key()) {
-                    digests.add(&RecordDigest::of(view, &hasher));
-                }
-            },
-            now,
-        )
+        self.digest_step_with(cursor, digests, cut, Checksums::Recomputed, now)
+    }
+
+    /// Like [`Shard::digest_step`], with a choice of checksums. Cost with stored ones: a header and
+    /// a key for each record.
+    pub fn digest_step_with(
+        &self,
+        cursor: &mut SlotCursor,
+        digests: &mut SlotDigests,
+        cut: &Cut,
+        checksums: Checksums,
+        now: Now,
+    ) -> bool {
+        let seed = cursor.hasher().seed();
+        let add = |view: RecordView<'_>, hash, record_state| {
+            if record_state == RecordState::Alive
+                && view.version() <= cut.up_to(view.key(), hash, seed)
+            {
+                digests.add(&RecordDigest::of(view, hash, checksums));
+            }
+        };
+        self.digest(cursor, |_| true, checksums, add, now)
     }
 
     /// Appends the live records and tombstones of `slots` to `out`. Limits, result and cost are
@@ -243,13 +264,13 @@ impl Shard {
         now: Now,
         out: &mut Vec<RecordDigest>,
     ) -> bool {
-        let hasher = cursor.hasher();
         self.digest(
             cursor,
             |slot| slots.has(slot),
-            |view, record_state| {
+            Checksums::Recomputed,
+            |view, hash, record_state| {
                 if matches!(record_state, RecordState::Alive | RecordState::Deleted) {
-                    out.push(RecordDigest::of(view, &hasher));
+                    out.push(RecordDigest::of(view, hash, Checksums::Recomputed));
                 }
             },
             now,
@@ -274,7 +295,7 @@ impl Shard {
             let view = RecordView::at(&shared.arena, place.location);
             if matches!(state(view, self.flushed(), now), RecordState::Alive | RecordState::Deleted)
             {
-                out.push(RecordDigest::of(view, KeyHasher::own()));
+                out.push(RecordDigest::of(view, *hash, Checksums::Recomputed));
                 bytes += view.total();
             }
         }
@@ -285,16 +306,18 @@ impl Shard {
         &self,
         cursor: &mut SlotCursor,
         accepts: impl Fn(Slot) -> bool,
-        mut take: impl FnMut(RecordView<'_>, RecordState),
+        checksums: Checksums,
+        mut take: impl FnMut(RecordView<'_>, KeyHash, RecordState),
         now: Now,
     ) -> bool {
         let flushed = self.flushed();
         let (mut records, mut bytes) = (0, 0);
-        cursor.walk_slots(self, accepts, |view| {
+        let reads_values = checksums == Checksums::Recomputed;
+        cursor.walk_batches(self, accepts, reads_values, |view, hash| {
             // A record with impossible lengths is skipped, as if it were missing.
             if let Some(view) = self.owner.plausible_record(&self.shared, view.location()) {
-                take(view, state(view, flushed, now));
-                bytes += view.total();
+                take(view, hash, state(view, flushed, now));
+                bytes += if reads_values { view.total() } else { 0 };
             }
             records += 1;
             records < DIGEST_RECORDS && bytes < DIGEST_BYTES

@@ -75,7 +75,7 @@ pub use clear::ClearCursor;
 pub use copy::{Authority, SweepCursor};
 #[allow(deprecated)]
 pub use deprecated::*;
-pub use digest::{Cut, RecordDigest, SlotDigest, SlotDigests, SlotSet};
+pub use digest::{Checksums, Cut, RecordDigest, SlotDigest, SlotDigests, SlotSet};
 pub use engine::{Engine, OpenError};
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;

@@ -6,15 +6,23 @@
 use std::sync::Arc;
 
 use crate::SlotSet;
-use crate::hash::{HashRange, HashSeed, KeyHasher, Order, Slot};
+use crate::hash::{HashRange, HashSeed, KeyHash, KeyHasher, Order, Slot};
 use crate::log::LargeRecord;
+use crate::memory::LINE_BYTES;
 use crate::reader::{RecordRef, RecordState, state};
-use crate::record::RecordView;
+use crate::record::{Location, RecordView};
 use crate::shard::Shard;
 use crate::time::Now;
 
 /// Maximum number of home buckets per step of a cursor. It limits the step if few keys match.
 const HOMES_PER_READ: usize = 4096;
+/// Home buckets whose records are prefetched together.
+const HOMES_PER_BATCH: u64 = 32;
+/// A batch is read as a whole, so one with more bytes than this is divided.
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// Values are prefetched this number of records ahead, up to [`VALUE_PREFETCH_BYTES`] each.
+const VALUES_AHEAD: usize = 2;
+const VALUE_PREFETCH_BYTES: usize = 2048;
 
 /// Reads the live records in a range of slots. It scans the whole index, 64 bytes per six keys, but
 /// reads only matching records; so request many slots at once.
@@ -152,6 +160,53 @@ impl SlotCursor {
     /// Visits one home bucket after another until `visit` returns false.
     pub(crate) fn walk(&mut self, shard: &Shard, visit: impl FnMut(RecordView<'_>) -> bool) {
         self.walk_slots(shard, |_| true, visit);
+    }
+
+    /// Like [`SlotCursor::walk_slots`], but overlaps the cache misses of about 100 records, and
+    /// ends only after such a batch. `visit` also receives the key's hash under the cursor's seed.
+    pub(crate) fn walk_batches(
+        &mut self,
+        shard: &Shard,
+        accepts: impl Fn(Slot) -> bool,
+        reads_values: bool,
+        mut visit: impl FnMut(RecordView<'_>, KeyHash) -> bool,
+    ) {
+        if let Some(hasher) = self.other.clone() {
+            return self.walk_slots(shard, accepts, |view| visit(view, hasher.hash(view.key())));
+        }
+        let (owner, shared) = (&shard.owner, &*shard.shared);
+        let (index, slots, range) = (&owner.part(shared).index, self.first..=self.last, self.range);
+        let is_listed = |slot| self.only.as_ref().is_none_or(|only| only.has(slot));
+        let view = |location| RecordView::at(&shared.arena, location);
+        let prefetch = |location: Location, lines: std::ops::Range<u64>| {
+            lines.for_each(|line| shared.arena.prefetch(location.offset() + line * LINE_BYTES));
+        };
+        let (mut found, mut homes, mut wants_more) = (Vec::new(), HOMES_PER_BATCH, true);
+        for _ in 0..HOMES_PER_READ as u64 / HOMES_PER_BATCH {
+            let Some(from) = self.next.filter(|_| wants_more) else { return };
+            let next = owner.index.collect_homes(
+                index,
+                (from, homes),
+                |slot| slots.contains(&slot) && is_listed(slot) && accepts(slot),
+                |location| prefetch(location, 0..2),
+                |location| view(location).hash(),
+                &mut found,
+            );
+            found.retain(|(at, hash)| shared.has_plausible_length(view(*at)) && range.has(*hash));
+            let bytes = || found.iter().map(|(at, _)| view(*at).total()).sum::<usize>();
+            if reads_values && homes > 1 && bytes() > BATCH_BYTES_MAX {
+                homes = homes.div_ceil(4);
+                continue;
+            }
+            for (at, (location, hash)) in found.iter().enumerate() {
+                if let Some((ahead, _)) = found.get(at + VALUES_AHEAD).filter(|_| reads_values) {
+                    let bytes = view(*ahead).total().min(VALUE_PREFETCH_BYTES) as u64;
+                    prefetch(*ahead, 2..bytes.div_ceil(LINE_BYTES) + 1);
+                }
+                wants_more &= visit(view(*location), *hash);
+            }
+            self.next = next.filter(|next| next.0 <= range.last);
+        }
     }
 
     /// Like [`SlotCursor::walk`], but skips the slots for which `accepts` returns false.

@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt;
 use harness::memory::{in_file, record_offsets};
 use harness::{Model, Node, Random, WriteMix, seeds};
 use ringcache_engine::{
-    Cut, EngineOptions, Expiry, HashRange, HashSeed, KeyHash, KeyHasher, Op, Seconds, Slot,
-    SlotCursor, SlotDigests, SlotSet, Store,
+    Checksums, Cut, EngineOptions, Expiry, HashRange, HashSeed, KeyHash, KeyHasher, Op, Seconds,
+    Slot, SlotCursor, SlotDigests, SlotSet, Store,
 };
 
 fn digests(node: &Node, cut: &Cut) -> SlotDigests {
@@ -226,4 +226,46 @@ fn a_node_lists_its_records_by_the_hashes_of_another() {
     let mut hashes: Vec<KeyHash> = (0..KEYS).map(|key| hasher.hash(&key.to_le_bytes())).collect();
     hashes.sort_unstable();
     assert!(listed.iter().map(|record| record.hash).eq(hashes));
+}
+
+/// Goal: the digest of moving slots counts each record once while the index grows, and stored
+/// checksums give the same digest as recomputed ones.
+#[test]
+fn digests_of_some_slots_are_exact_while_the_index_grows() {
+    let mut node = Node::open(&options(1, 1));
+    let mut keys = (0u64..).map(u64::to_le_bytes);
+    let mut store = |node: &mut Node, count| {
+        for key in keys.by_ref().take(count) {
+            node.apply(&key, Op::Store(Store::set(b"x", 0, Expiry::NEVER)));
+        }
+    };
+    store(&mut node, 20_000);
+    let cut = Cut::at(HashSeed::own(), vec![node.shards[0].position()]);
+    let mut expected = SlotDigests::default();
+    let all = digests(&node, &cut);
+    all.iter().skip(100).take(8_000).for_each(|(slot, digest)| expected.add_slot(slot, digest));
+    assert_eq!(all.records(), 20_000);
+    for checksums in [Checksums::Stored, Checksums::Recomputed] {
+        let (mut cursor, mut found) = (SlotCursor::new(Slot(100), Slot(8_099)), <_>::default());
+        while !node.shards[0].digest_step_with(&mut cursor, &mut found, &cut, checksums, node.now) {
+            store(&mut node, 1_500);
+        }
+        assert!(found == expected, "{checksums:?}");
+    }
+}
+
+/// Goal: a step does not read all large records of the buckets that it has prefetched.
+#[test]
+fn a_digest_step_is_bounded_by_bytes() {
+    let mut node = Node::open(&options(1, 1));
+    for key in 0..200u64 {
+        node.apply(&key.to_le_bytes(), Op::Store(Store::set(&vec![7; 100_000], 0, Expiry::NEVER)));
+    }
+    let (mut cursor, mut found) = (SlotCursor::all(), SlotDigests::default());
+    while !cursor.is_done() {
+        let before = found.records();
+        node.shards[0].digest_step(&mut cursor, &mut found, &Cut::never(), node.now);
+        assert!(found.records() - before <= 16, "{} records", found.records() - before);
+    }
+    assert_eq!(found.records(), 200);
 }
