@@ -112,6 +112,8 @@ mod upgrades;
 mod upstream;
 /// The health of a cluster in `ringctl`, the probes, the metrics and the log.
 mod verdict;
+/// The comparison that precedes the end of each move.
+mod verified_moves;
 /// Comparing the records of two nodes with `ringctl verify`.
 mod verify;
 /// `-e`: records that survive a restart.

@@ -12,13 +12,13 @@ use crate::proxy::Proxy;
 
 impl Nodes {
     /// The output of `ringctl cluster` at the first node, or its error.
-    fn command(&self, words: &str) -> Result<String, String> {
+    pub fn command(&self, words: &str) -> Result<String, String> {
         let output =
             self.node(0).ringctl(&format!("cluster {words}").split(' ').collect::<Vec<_>>());
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    fn json(&self, words: &str) -> Value {
+    pub fn json(&self, words: &str) -> Value {
         serde_json::from_str(&self.command(&format!("{words} --json")).expect(words)).expect("JSON")
     }
 
@@ -28,7 +28,7 @@ impl Nodes {
     }
 
     /// Stores records of 10 kB.
-    fn fill_megabytes(&self, megabytes: u64) {
+    pub fn fill_megabytes(&self, megabytes: u64) {
         let (mut connection, value) = (self.node(0).server.connect(), "x".repeat(10_000));
         for key in 0..100 * megabytes {
             assert_eq!(connection.ask(&format!("set large{key} 0 0 10000\r\n{value}")), "STORED");

@@ -121,7 +121,7 @@ fn a_node_without_a_primary_needs_an_address_to_compare() {
 }
 
 /// Sets a flag at the end of its scope, also after a panic.
-struct SetOnDrop<'a>(&'a AtomicBool);
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {

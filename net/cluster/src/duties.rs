@@ -13,6 +13,7 @@
 //!   clears the slots
 //!   Begin ------------------------------------->
 //!   follows each shard  <======= links =========   sends the records of the slots
+//!   compares the slots  <----- own connection --   digests and lists of records
 //!   Fence ------------------------------------->   stops serving the slots
 //!         <------------------------------------- positions of all shards
 //!   waits for these positions, and for its replicas
@@ -26,6 +27,7 @@ mod group;
 mod import;
 mod leftovers;
 mod steps;
+mod validation;
 
 pub use export::{ExportStep, SlotExporter, pause_length};
 pub use followers::{FollowerLink, Followers, LogPosition};
@@ -34,3 +36,4 @@ pub use import::{ImportEnd, SlotImporter};
 pub use steps::{
     ImportInput, ImportStep, MoveError, MoveReply, MoveRequest, SourceLinks, StepOutcome,
 };
+pub use validation::ComparisonState;

@@ -16,6 +16,7 @@
 //! | 26 | members | one byte: [`StopMark`] |
 //! | 27 | members | empty: the claim was accepted |
 //! | 28 | settings | `restart-wait`, in seconds |
+//! | 30 to 32 | settings, heartbeats | the validation of moves (`difference.rs`) |
 //! | 33 to 36 | settings, heartbeats | see `fields/warming.rs` |
 
 mod restarts;

@@ -83,7 +83,7 @@ pub struct NodeReport {
     pub in_sync: Option<InSyncRequest>,
     /// Hand-over that can be committed: all data has arrived, also at the in-sync replicas.
     pub ready: Option<HandoverToken>,
-    /// Hand-over whose fence has lasted for too long.
+    /// Hand-over to cancel: its fence has lasted for too long, or its copy differs.
     pub stalled: Option<HandoverToken>,
     /// Settings and placement that an operator wants.
     pub settings: Option<SettingsRequest>,

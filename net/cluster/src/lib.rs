@@ -20,7 +20,7 @@
 //! ids timing random format        identifiers, timeouts, seeded random numbers, formats
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
-//! heartbeat                       the reports that nodes send to the voters
+//! heartbeat difference            the reports that nodes send to the voters
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
 //! contacts standing               the addresses that answer it, and whether it may vote
@@ -39,6 +39,7 @@
 
 mod command;
 mod contacts;
+mod difference;
 pub mod duties;
 mod encoding;
 mod fields;
@@ -65,6 +66,7 @@ pub mod verdict;
 mod warming;
 
 pub use command::{PlacementCommand, PlacementError};
+pub use difference::MoveDifference;
 pub use encoding::{
     DecodeError, Envelope, FRAME_HEADER_BYTES, MESSAGE_HEAD_BYTES, REFUSAL_BYTES, VOTER_FILE_BYTES,
     VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite, move_message_bytes,

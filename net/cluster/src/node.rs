@@ -27,6 +27,7 @@ pub use recovering::RecoveryError;
 pub use restarts::StopError;
 
 use crate::contacts::Contacts;
+use crate::difference::MoveDifference;
 use crate::format::OptionalFields;
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeReport, SettingsRequest, Silence};
 use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
@@ -70,6 +71,7 @@ pub struct ClusterNode {
     is_blocked: bool,
     succession: Succession,
     report: NodeReport,
+    differences: Vec<MoveDifference>,
     heartbeat_number: u64,
     next_heartbeat: Time,
     /// When the nodes that do not vote get a heartbeat again.
@@ -131,6 +133,7 @@ impl ClusterNode {
             observations: Observations::new(now),
             succession: Succession::default(),
             report: NodeReport::default(),
+            differences: vec![],
             heartbeat_number: 0,
             next_heartbeat: now,
             joined_at: now,

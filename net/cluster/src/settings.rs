@@ -8,7 +8,7 @@ use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
-pub const NAMES: [&str; 8] = [
+pub const NAMES: [&str; 9] = [
     "replicas",
     "replication-mode",
     "min-replicas",
@@ -17,6 +17,7 @@ pub const NAMES: [&str; 8] = [
     "move-rate",
     "warm-from",
     "restart-wait",
+    "verify-moves",
 ];
 /// The settings that also have a flag, with which a cluster is formed.
 pub const FLAG_NAMES: &[&str] = NAMES.split_at(7).0;
@@ -47,6 +48,8 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
         ("without-majority", "serve") => settings.without_majority = WithoutMajority::Serve,
         ("without-majority", "stop") => settings.without_majority = WithoutMajority::Stop,
         ("without-majority", _) => return Err(format!("{name} takes serve or stop, not {value}")),
+        ("verify-moves", "on" | "off") => settings.set_verifies_moves(value == "on"),
+        ("verify-moves", _) => return Err(format!("{name} takes on or off, not {value}")),
         ("balance", "on") => settings.balance = Balancing::Load,
         ("balance", "memory") => settings.balance = Balancing::Memory,
         ("balance", "off") => settings.balance = Balancing::Off,
@@ -129,6 +132,7 @@ pub fn describe(settings: &Settings) -> Value {
             WithoutMajority::Serve => "serve",
             WithoutMajority::Stop => "stop",
         },
+        "verify-moves": if settings.verifies_moves() { "on" } else { "off" },
         "balance": match settings.balance {
             Balancing::Load => "on",
             Balancing::Memory => "memory",
@@ -149,9 +153,17 @@ mod tests {
     #[test]
     fn settings_are_read_as_they_are_shown() {
         let mut settings = Settings::default();
-        for (name, value) in
-            NAMES.into_iter().zip(["2", "semi-sync", "1", "stop", "off", "100", "a:1,b:2", "30"])
-        {
+        for (name, value) in NAMES.into_iter().zip([
+            "2",
+            "semi-sync",
+            "1",
+            "stop",
+            "off",
+            "100",
+            "a:1,b:2",
+            "30",
+            "off",
+        ]) {
             set(&mut settings, name, value).expect("a valid value");
         }
         let shown = describe(&settings);
@@ -175,6 +187,7 @@ mod tests {
             ("warm-from", "a:1 b:2"),
             ("warm-from", ""),
             ("x", "1"),
+            ("verify-moves", "no"),
         ] {
             assert!(set(&mut settings, name, value).is_err(), "{name} {value}");
         }

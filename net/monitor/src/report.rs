@@ -28,6 +28,7 @@ pub struct NodeReading {
     pub forward_errors: u64,
     pub rejected_connections: u64,
     pub damaged_records: u64,
+    pub differing_moves: u64,
     pub cpu_micros: u64,
     pub memory_bytes: u64,
     pub limit_bytes: u64,
@@ -136,7 +137,7 @@ pub(crate) fn advice_for(problem: &str) -> &'static str {
     known.map_or("run `ringctl status` on that node", |symptom| symptom.advice)
 }
 
-const SYMPTOMS: [Symptom; 8] = [
+const SYMPTOMS: [Symptom; 9] = [
     Symptom::problem(
         |node| node.writes_refused,
         "refused writes, because it lacks replicas or is not the primary.",
@@ -166,6 +167,11 @@ const SYMPTOMS: [Symptom; 8] = [
         |node| node.damaged_records,
         "found corrupted records. Its memory may be faulty.",
         "look for memory errors with `journalctl -k` on its machine",
+    ),
+    Symptom::problem(
+        |node| node.differing_moves,
+        "cancelled a move of slots, because its copy differed from the source.",
+        "`ringctl cluster status` names the slots and the remedy",
     ),
     Symptom::news(|node| node.evictions, 600, "is full and began to evict records."),
     Symptom::news(|node| node.flushes, 10, "received flush_all, which deletes all records."),

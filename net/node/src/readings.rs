@@ -1,6 +1,8 @@
 //! Reads the counters of a node and the topology of its cluster, for `net/monitor`. No worker is
 //! involved.
 
+use std::sync::atomic::Ordering;
+
 use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ClusterVerdict};
 use ringcache_cluster::{ClusterNode, GroupId, Handover, Member, Time, Topology, Transfer};
 use ringcache_monitor::events::Severity;
@@ -47,6 +49,10 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
         forward_errors: counters.forward_errors,
         rejected_connections: counters.rejected_connections,
         damaged_records: records.damaged,
+        differing_moves: shared
+            .replication
+            .as_ref()
+            .map_or(0, |links| links.comparisons.different.load(Ordering::Relaxed)),
         cpu_micros: (user + system).as_micros() as u64,
         memory_bytes: shared.engine.memory_used(),
         limit_bytes: shared.engine.memory_limit(),

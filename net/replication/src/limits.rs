@@ -58,6 +58,12 @@ pub const VERIFY_LISTS_MAX: u32 = 1 << 17;
 pub const VERIFY_LISTS_SPARE: u32 = 4096;
 /// Reads of a key before it is reported as changing.
 pub const VERIFY_READS_MAX: usize = 8;
+/// Reads in which a key of a moving slot must differ. With fewer, a key whose clients alternate
+/// between two states could appear to differ by chance.
+pub const VERIFY_MOVE_READS: usize = 32;
+/// Times to live above this count as equal in a move. Between nodes whose clocks differ, those of
+/// decades are shortened.
+pub const VERIFY_MOVE_TTL_SECONDS_MAX: u32 = 365 * 86_400;
 /// Pause between the first two reads; it doubles each time.
 pub const VERIFY_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Longest pause between two reads of a key.

@@ -48,6 +48,8 @@ pub struct Replication {
     pub absent_peers: AbsentPeers,
     /// The open links of all workers.
     pub links: LinkRegistry,
+    /// The comparisons of slots that have moved to this node.
+    pub comparisons: import::ComparisonCounters,
     /// The channel to the thread that decides the role.
     pub roles: RoleChannel,
     pub(crate) copy_ids: CopyIds,
@@ -79,6 +81,7 @@ impl Replication {
             sources: Sources::default(),
             absent_peers: AbsentPeers::default(),
             links: LinkRegistry::default(),
+            comparisons: import::ComparisonCounters::default(),
             roles: RoleChannel::default(),
             copy_ids: CopyIds::new((random >> 64) as u64),
             options,

@@ -13,7 +13,9 @@
 //! threads that are not workers ([`remote`]). The reasons are in
 //! docs/decisions/0017-replica-verification.md.
 
+mod lists;
 pub mod messages;
+pub mod moved;
 pub mod remote;
 pub mod verdict;
 
@@ -22,16 +24,17 @@ use std::thread;
 use std::time::Instant;
 
 use ringcache_engine::{
-    Cut, HashRange, HashSeed, KeyHash, KeyTrace, Now, RecordDigest, Seconds, SlotDigests, SlotSet,
-    Version,
+    Checksums, Cut, HashRange, HashSeed, KeyHash, KeyTrace, Now, RecordDigest, Seconds,
+    SlotDigests, SlotSet, SlotSpan, Version,
 };
 
 use crate::limits::{
-    VERIFY_ANSWER_TIME_MAX, VERIFY_LIST_RECORDS, VERIFY_LISTS_MAX, VERIFY_LISTS_SPARE,
-    VERIFY_PAUSE_MAX, VERIFY_PAUSE_MIN, VERIFY_READS_MAX, VERIFY_SHOWN_MAX, VERIFY_TIMEOUT,
+    VERIFY_ANSWER_TIME_MAX, VERIFY_PAUSE_MAX, VERIFY_PAUSE_MIN, VERIFY_READS_MAX, VERIFY_SHOWN_MAX,
+    VERIFY_TIMEOUT,
 };
 use crate::role::Role;
 use crate::wire::frame::FrameError;
+use lists::{by_key, differing, list_in_ranges, unequal};
 use verdict::{Difference, KeyStates, NodeFacts, Verdict, classify, lags};
 
 /// Why two nodes could not be compared.
@@ -145,6 +148,18 @@ pub trait ComparedNode: Send {
         cut: &Cut,
         on_progress: ProgressCallback<'_>,
     ) -> Result<SlotDigests, VerifyError>;
+
+    /// Like [`ComparedNode::digests`] for slots that move, so as fast as possible. The digests of
+    /// other slots are unspecified.
+    fn digests_of(
+        &mut self,
+        _slots: SlotSpan,
+        _checksums: Checksums,
+        cut: &Cut,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<SlotDigests, VerifyError> {
+        self.digests(cut, on_progress)
+    }
 
     /// Lists the records and tombstones in `slots` whose hashes are in `range`. Returns `None` if
     /// they are too many for one list.
@@ -277,24 +292,16 @@ impl Comparison<'_> {
             return Ok(());
         }
         self.report.slots_listed = u64::from(slots.len());
-        let parts = records.div_ceil(VERIFY_LIST_RECORDS).min(u64::from(VERIFY_LISTS_MAX)) as u32;
-        let mut ranges: Vec<HashRange> = HashRange::parts(parts).collect();
-        let mut lists_left = 4 * parts + VERIFY_LISTS_SPARE;
-        while let Some(range) = ranges.pop() {
-            lists_left = lists_left.checked_sub(1).ok_or(VerifyError::TooMany)?;
+        list_in_ranges(records, |range| {
             let Self { here, there, is_primary_here, on_progress, .. } = self;
             let lists = on_both_nodes(
                 *is_primary_here,
                 || here.list(&slots, range, &mut **on_progress),
                 || there.list(&slots, range, &mut |_| Ok(())),
             )?;
-            match lists {
-                [Some(primary), Some(replica)] => self.classify_lists([primary, replica])?,
-                // The digests do not count tombstones, so a list can be longer than expected.
-                _ => ranges.extend(range.halves().ok_or(VerifyError::TooMany)?),
-            }
-        }
-        Ok(())
+            let [Some(primary), Some(replica)] = lists else { return Ok(false) };
+            self.classify_lists([primary, replica]).map(|()| true)
+        })
     }
 
     /// Waits until the replica has applied everything that the primary has now. Peers wait for each
@@ -378,11 +385,7 @@ impl Comparison<'_> {
         )?;
         // Fetched after the keys, so that it includes flushes and evictions during those reads.
         let facts = self.facts()?;
-        let mut current: HashMap<KeyHash, KeyStates> = HashMap::with_capacity(hashes.len());
-        for (index, list) in lists.iter().enumerate() {
-            list.iter()
-                .for_each(|record| current.entry(record.hash).or_default().set(index, *record));
-        }
+        let current = by_key(&lists);
         let mut unclear = HashMap::new();
         for (hash, suspect) in suspects {
             let before = &suspect.states;
@@ -446,39 +449,6 @@ fn on_both_nodes<R: Send>(
     });
     let (here, there) = (here?, there?);
     Ok(if is_primary_here { [here, there] } else { [there, here] })
-}
-
-/// Returns the slots that differ, and the number of records in them.
-fn differing([primary, replica]: &[SlotDigests; 2]) -> (SlotSet, u64) {
-    let (mut slots, mut records) = (SlotSet::default(), 0u64);
-    for ((slot, one), (_, other)) in
-        primary.iter().zip(replica.iter()).filter(|((_, one), (_, other))| one != other)
-    {
-        slots.insert(slot);
-        records = records.saturating_add(one.records.max(other.records));
-    }
-    (slots, records)
-}
-
-/// Returns the keys that differ in two lists.
-fn unequal(mut lists: [List; 2]) -> HashMap<KeyHash, KeyStates> {
-    lists.iter_mut().for_each(|list| list.sort_unstable_by_key(|record| record.hash));
-    let mut unequal = HashMap::new();
-    let [primary, replica] = &lists;
-    let (mut at, mut replica) = (0, replica.iter().peekable());
-    let mut note = |states: KeyStates| {
-        if let Some(hash) = states.hash().filter(|_| !states.is_equal()) {
-            unequal.insert(hash, states);
-        }
-    };
-    while at < primary.len() || replica.peek().is_some() {
-        let one = primary.get(at).copied();
-        let other = replica.next_if(|other| one.is_none_or(|one| other.hash <= one.hash)).copied();
-        let is_pair = one.zip(other).is_none_or(|(one, other)| one.hash == other.hash);
-        at += usize::from(is_pair && one.is_some());
-        note(KeyStates { primary: one.filter(|_| is_pair), replica: other });
-    }
-    unequal
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::followers::LogPosition;
 use super::steps::{ImportInput, ImportStep, MoveError, MoveReply, MoveRequest, StepOutcome};
+use super::validation::{ComparisonState, CopyStage, Validation, ValidationNeed};
 use crate::heartbeat::CopyProgress;
 use crate::ids::{Address, NodeId, Time};
 use crate::node::ClusterNode;
@@ -29,10 +30,10 @@ const ESTIMATE_SLACK_BYTES: u64 = 8 << 20;
 /// A hand-over in which this node receives slots. An attempt ends when any part of it changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IncomingMove {
-    number: u64,
+    pub number: u64,
     pub slots: SlotRange,
     /// The primary that has the slots. `None`: nobody has them.
-    source: Option<(NodeId, Address)>,
+    pub source: Option<(NodeId, Address)>,
     /// A node that was a replica in between may have lost what it had copied.
     assignment: u64,
 }
@@ -90,6 +91,9 @@ struct CopyState {
     progress: CopyProgress,
     /// The token and the time of the last request.
     asked: (HandoverToken, Time),
+    validation: Validation,
+    /// Whether the last request was sent because the comparison has found a difference.
+    is_confirming: bool,
 }
 
 impl Attempt {
@@ -139,7 +143,13 @@ impl Attempt {
             (.., &StepOutcome::Replied(MoveReply::Serving { flushed, bytes, keys })) => {
                 let handover = self.incoming.number;
                 let progress = CopyProgress { handover, received_bytes: 0, expected_bytes: bytes };
-                self.phase = Phase::Copied(CopyState { flushed, progress, asked: (token, now) });
+                self.phase = Phase::Copied(CopyState {
+                    flushed,
+                    progress,
+                    asked: (token, now),
+                    validation: Validation::default(),
+                    is_confirming: false,
+                });
                 Ok(ImportStep::OpenLinks { slots: self.incoming.slots, keys, bytes })
             }
             (.., StepOutcome::Failed(reason)) => Err(MoveError::Connection(reason.clone())),
@@ -155,8 +165,7 @@ impl Attempt {
         input: &ImportInput,
         now: Time,
     ) -> Result<ImportStep, MoveError> {
-        let (Phase::Copied(copy), Some((_, address))) = (&mut self.phase, &self.incoming.source)
-        else {
+        let (Phase::Copied(copy), Some(source)) = (&mut self.phase, &self.incoming.source) else {
             return Err(MoveError::Changed);
         };
         input.links.check_complete()?;
@@ -173,11 +182,15 @@ impl Attempt {
             }
             StepOutcome::Replied(MoveReply::Serving { bytes, .. }) => {
                 copy.progress.expected_bytes = *bytes;
+                if let (true, ComparisonState::Different(records)) =
+                    (copy.is_confirming, input.comparison)
+                {
+                    return Err(MoveError::Differs(records));
+                }
             }
             StepOutcome::Done => {
-                if let Some(request) = copy.next_request(node, token, input, now) {
-                    copy.asked = (token, now);
-                    return Ok(ImportStep::Ask(address.clone(), request));
+                if let Some(step) = copy.next_step(node, source, token, input, now) {
+                    return Ok(step);
                 }
             }
             // The connection is opened again, or one of the two nodes learns of a newer topology.
@@ -227,31 +240,63 @@ impl Attempt {
 }
 
 impl CopyState {
-    /// Reports the progress, and asks for the fence when the copy has caught up.
-    fn next_request(
+    /// Asks for the fence when the copy has caught up and is validated.
+    fn next_step(
         &mut self,
         node: &mut ClusterNode,
+        (source, address): &(NodeId, Address),
         token: HandoverToken,
         input: &ImportInput,
         now: Time,
-    ) -> Option<MoveRequest> {
+    ) -> Option<ImportStep> {
+        let settings = &node.topology()?.settings;
+        let (is_limited, must_validate) = (settings.move_rate > 0, settings.verifies_moves());
+        let stage = self.report_progress(node, input, is_limited);
+        let heard = node.observations().heartbeat(*source);
+        let is_supported = heard.is_some_and(|heartbeat| heartbeat.fields.supports_validation());
+        let need = match must_validate {
+            true => self.validation.need(stage, input.comparison, is_supported, now),
+            false => ValidationNeed::Nothing,
+        };
+        self.is_confirming = need == ValidationNeed::Confirmation;
+        let is_near = |replica: &NodeId| input.followers.is_within_lag(*replica, REPLICA_LAG_MAX);
+        let may_fence =
+            || stage != CopyStage::Copying && node.counted_replicas().iter().all(is_near);
+        let request = match need {
+            ValidationNeed::Comparison => {
+                return Some(ImportStep::Compare { has_digests: is_supported });
+            }
+            ValidationNeed::CatchUp => MoveRequest::CatchUp(token),
+            ValidationNeed::Confirmation => MoveRequest::Begin(token),
+            ValidationNeed::Nothing if may_fence() => MoveRequest::Fence(token),
+            // A request also wakes the links that wait because of the limit.
+            _ if is_limited || now >= self.asked.1 + REQUEST_INTERVAL => MoveRequest::Begin(token),
+            _ => return None,
+        };
+        self.asked = (token, now);
+        Some(ImportStep::Ask(address.clone(), request))
+    }
+
+    fn report_progress(
+        &mut self,
+        node: &mut ClusterNode,
+        input: &ImportInput,
+        is_limited: bool,
+    ) -> CopyStage {
         let expected = self.progress.expected_bytes.saturating_add(ESTIMATE_SLACK_BYTES);
         let has_received = |multiple: u64| input.links.received_bytes / multiple > expected;
         if !input.links.is_following() && !has_received(NO_PROGRESS_FACTOR) {
             self.progress.received_bytes = input.links.received_bytes;
         }
-        node.report_copy(self.progress);
+        // Each step of the comparison counts as a byte, or the leader would cancel a long one.
+        let received_bytes = self.progress.received_bytes + self.validation.steps;
+        node.report_copy(CopyProgress { received_bytes, ..self.progress });
         // With a rate limit the copy is slow on purpose, which must not slow down clients.
-        let is_limited = node.topology().is_some_and(|known| known.settings.move_rate > 0);
-        let is_falling_behind =
-            has_received(if is_limited { NO_PROGRESS_FACTOR } else { FALLING_BEHIND_FACTOR });
-        let is_near = |replica: &NodeId| input.followers.is_within_lag(*replica, REPLICA_LAG_MAX);
-        if (input.links.is_following() || is_falling_behind)
-            && node.counted_replicas().iter().all(is_near)
-        {
-            return Some(MoveRequest::Fence(token));
+        let factor = if is_limited { NO_PROGRESS_FACTOR } else { FALLING_BEHIND_FACTOR };
+        match (input.links.is_following(), has_received(factor)) {
+            (true, _) => CopyStage::Following,
+            (false, true) => CopyStage::FallingBehind,
+            (false, false) => CopyStage::Copying,
         }
-        // A request also wakes the links that wait because of the limit.
-        (is_limited || now >= self.asked.1 + REQUEST_INTERVAL).then_some(MoveRequest::Begin(token))
     }
 }

@@ -21,6 +21,8 @@ const LAG_LIMIT_MAX: Duration = Duration::from_millis(50);
 const PAUSE_AFTER: Duration = Duration::from_secs(1);
 /// A pause lasts as long as the target has waited, divided by this number.
 const PAUSE_DIVISOR: u32 = 25;
+/// A request to catch up begins a new wait if there was none for this time.
+const CATCH_UP_GAP_MAX: Duration = Duration::from_secs(3);
 
 /// How the caller of [`SlotExporter::answer`] must reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,12 +50,15 @@ pub struct SlotExporter {
     target: NodeId,
     /// When the target first asked for a fence.
     waits_since: Option<Time>,
+    /// The first and the last one of the target's recent requests to catch up. They have their own
+    /// time, because a long comparison must not raise the limit for the fence.
+    catches_up: Option<(Time, Time)>,
 }
 
 impl SlotExporter {
     /// The state for a new connection of the primary `target`.
     pub fn new(target: NodeId) -> Self {
-        Self { target, waits_since: None }
+        Self { target, waits_since: None, catches_up: None }
     }
 
     /// Decides on a request. It stops serving the slots if the target is close enough.
@@ -64,10 +69,16 @@ impl SlotExporter {
         followers: &Followers,
         now: Time,
     ) -> ExportStep {
-        let (MoveRequest::Begin(token) | MoveRequest::Fence(token)) = request;
+        let token = request.token();
         let Some((slots, owned)) = outgoing(node, token) else { return ExportStep::Refuse };
         if request == MoveRequest::Begin(token) {
             return ExportStep::Describe { slots, owned, behind_since: None };
+        }
+        if request == MoveRequest::CatchUp(token) {
+            let recent = self.catches_up.filter(|(_, last)| now < *last + CATCH_UP_GAP_MAX);
+            let (since, _) = *self.catches_up.insert((recent.map_or(now, |(first, _)| first), now));
+            let behind_since = (now >= since + PAUSE_AFTER).then_some(since);
+            return ExportStep::Describe { slots, owned, behind_since };
         }
         let since = *self.waits_since.get_or_insert(now);
         let waited = now.saturating_sub(since);

@@ -6,6 +6,8 @@ use std::time::Duration;
 use super::attempt::{Attempt, IncomingMove};
 use super::leftovers::Leftovers;
 use super::steps::{ImportInput, ImportStep, MoveError};
+use super::validation::ComparisonState;
+use crate::difference::MoveDifference;
 use crate::ids::{Epoch, Time};
 use crate::node::ClusterNode;
 use crate::topology::SlotRange;
@@ -23,6 +25,8 @@ pub struct SlotImporter {
     /// After a failure: the pause, its end, and the epoch with which it ends earlier.
     retry: Option<(Duration, Time, Epoch)>,
     end: Option<ImportEnd>,
+    /// For each source whose latest copy has differed.
+    differences: Vec<MoveDifference>,
 }
 
 /// How an attempt to receive slots has ended.
@@ -34,6 +38,11 @@ pub struct ImportEnd {
     pub time: Duration,
     /// The size of the records that were received.
     pub result: Result<u64, MoveError>,
+    /// Whether the copy was compared with its source and found equal. `None`: the slots had no
+    /// source, or `verify-moves` is off.
+    pub is_validated: Option<bool>,
+    /// The report on a copy that has differed.
+    pub difference: Option<MoveDifference>,
 }
 
 impl SlotImporter {
@@ -49,14 +58,20 @@ impl SlotImporter {
             let pause = self.retry.map_or(RETRY_PAUSE_MIN, |(last, ..)| 2 * last);
             let pause = pause.min(RETRY_PAUSE_MAX);
             self.retry = result.is_err().then_some((pause, now + pause, epoch + 1));
-            let (slots, time) = (attempt.incoming.slots, now.saturating_sub(attempt.began));
-            (self.attempt, self.end) = (None, Some(ImportEnd { slots, time, result }));
+            let (incoming, time) = (attempt.incoming.clone(), now.saturating_sub(attempt.began));
+            let difference = self.note_result(node, &incoming, &result);
+            let is_on = node.topology().is_some_and(|known| known.settings.verifies_moves());
+            let is_validated = (is_on && incoming.source.is_some())
+                .then_some(input.comparison == ComparisonState::Equal);
+            let end = ImportEnd { slots: incoming.slots, time, result, is_validated, difference };
+            (self.attempt, self.end) = (None, Some(end));
             return ImportStep::CloseLinks;
         }
+        let is_refused = self.report_differences(node, now);
         if let Some(slots) = self.leftovers.take(node, &input.followers, now) {
             return ImportStep::Clear(slots);
         }
-        let Some((incoming, _)) = IncomingMove::of(node) else {
+        let Some((incoming, _)) = IncomingMove::of(node).filter(|_| !is_refused) else {
             self.retry = None;
             return ImportStep::Wait(POLL_INTERVAL);
         };
@@ -67,6 +82,48 @@ impl SlotImporter {
         let first = ImportStep::Clear(incoming.slots);
         self.attempt = Some(Attempt::new(incoming, now));
         first
+    }
+
+    /// Counts a copy that has differed, and forgets the differences of a source after a success.
+    fn note_result(
+        &mut self,
+        node: &ClusterNode,
+        incoming: &IncomingMove,
+        result: &Result<u64, MoveError>,
+    ) -> Option<MoveDifference> {
+        let (source, term) = (incoming.source.as_ref()?.0, node.topology()?.settings_term);
+        let mut forget = || self.differences.extract_if(.., |it| it.source == source).next();
+        match *result {
+            Ok(_) => forget().and(None),
+            Err(MoveError::Differs(records)) => {
+                let earlier = forget().filter(|earlier| earlier.term == term);
+                let failures = 1 + earlier.map_or(0, |earlier| earlier.failures);
+                let (handover, slots) = (incoming.number, incoming.slots);
+                let difference =
+                    MoveDifference { handover, source, slots, records, failures, term };
+                self.differences.push(difference);
+                Some(difference)
+            }
+            Err(_) => None,
+        }
+    }
+
+    /// Reports the differences that are not void. Returns whether one of them cancels the current
+    /// hand-over.
+    fn report_differences(&mut self, node: &mut ClusterNode, now: Time) -> bool {
+        let Some(topology) = node.topology() else { return false };
+        self.differences.retain(|difference| {
+            difference.term == topology.settings_term
+                && topology.led_by(difference.source).is_some()
+        });
+        let refused = IncomingMove::of(node).filter(|(incoming, _)| {
+            let source = incoming.source.as_ref().map(|(id, _)| *id);
+            let mut known = self.differences.iter().filter(|it| Some(it.source) == source);
+            known.any(|difference| difference.handover == incoming.number || difference.is_final())
+        });
+        let refused = refused.map(|(_, token)| token);
+        node.report_differences(&self.differences, refused, now);
+        refused.is_some()
     }
 
     /// Removes and returns the end of the last attempt.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::followers::{Followers, LogPosition};
+use super::validation::ComparisonState;
 use crate::ids::Address;
 use crate::topology::{HandoverToken, SlotRange};
 
@@ -13,6 +14,17 @@ pub enum MoveRequest {
     Begin(HandoverToken),
     /// Stop serving the slots as soon as the copy is nearly complete.
     Fence(HandoverToken),
+    /// Slow the clients of the slots down if the copy stays behind, but do not stop serving them.
+    /// Only a source that supports validation reads this.
+    CatchUp(HandoverToken),
+}
+
+impl MoveRequest {
+    /// The attempt that the request belongs to.
+    pub fn token(self) -> HandoverToken {
+        let (Self::Begin(token) | Self::Fence(token) | Self::CatchUp(token)) = self;
+        token
+    }
 }
 
 /// The reply of the source.
@@ -57,7 +69,13 @@ pub enum ImportStep {
         /// Approximate size of their records.
         bytes: u64,
     },
-    /// Open the links again that have ended, then wait for this time.
+    /// Begin to compare the copy with the source, in the background. The comparison ends with the
+    /// copy, or with a request for the fence.
+    Compare {
+        /// Whether the source computes digests of the slots. Otherwise it must list all records.
+        has_digests: bool,
+    },
+    /// Open the links again that have ended, then wait for this time, or until a comparison ends.
     Follow(Duration),
     /// Install nothing more, make sure that later versions are above this position, and return the
     /// position of each shard.
@@ -89,6 +107,9 @@ pub struct ImportInput {
     pub followers: Followers,
     /// The progress of the copy.
     pub links: SourceLinks,
+    /// The comparison of the copy. Read it before `links`, so that they show any gap that explains
+    /// a difference.
+    pub comparison: ComparisonState,
 }
 
 /// The state of the links from the source to the target.
@@ -123,6 +144,8 @@ pub enum MoveError {
     TimedOut,
     #[error("{0} records do not fit into the memory of this node (-m, -M)")]
     NoMemory(u64),
+    #[error("the copy differs from its source in at least {0} of its records")]
+    Differs(u64),
 }
 
 impl SourceLinks {

@@ -20,8 +20,11 @@ pub fn move_message_bytes(header: &[u8; FRAME_HEADER_BYTES]) -> usize {
 impl MoveRequest {
     /// Returns the bytes of the request.
     pub fn encode(self) -> Vec<u8> {
-        let (Self::Begin(token) | Self::Fence(token)) = self;
-        let kind = u16::from(matches!(self, Self::Fence(_)));
+        let (kind, token) = match self {
+            Self::Begin(token) => (0, token),
+            Self::Fence(token) => (1, token),
+            Self::CatchUp(token) => (2, token),
+        };
         encode(kind, &[token.number, token.source_term, token.target_term])
     }
 
@@ -30,7 +33,8 @@ impl MoveRequest {
         let (kind, words) = decode(bytes)?;
         let [number, source_term, target_term] = words[..] else { return Err(UNKNOWN) };
         let token = HandoverToken { number, source_term, target_term };
-        [Self::Begin(token), Self::Fence(token)].get(usize::from(kind)).copied().ok_or(UNKNOWN)
+        let kinds = [Self::Begin, Self::Fence, Self::CatchUp];
+        kinds.get(usize::from(kind)).map(|request| request(token)).ok_or(UNKNOWN)
     }
 }
 
@@ -84,7 +88,9 @@ mod tests {
     #[test]
     fn messages_are_read_as_they_were_written() {
         let token = HandoverToken { number: u64::MAX, source_term: 2, target_term: 3 };
-        for request in [MoveRequest::Begin(token), MoveRequest::Fence(token)] {
+        for request in
+            [MoveRequest::Begin, MoveRequest::Fence, MoveRequest::CatchUp].map(|it| it(token))
+        {
             assert_eq!(MoveRequest::decode(&request.encode()), Ok(request));
         }
         let fenced = MoveReply::Fenced { flushed: 7, positions: vec![8, 1 << 60] };

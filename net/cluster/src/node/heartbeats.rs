@@ -41,7 +41,7 @@ impl ClusterNode {
             report: NodeReport {
                 intent,
                 in_sync: self.ownership.request().cloned(),
-                stalled: self.ownership.stalled_fence(now),
+                stalled: self.ownership.stalled_fence(now).or(self.report.stalled),
                 ..self.report.clone()
             },
             silence: self.silence.clone(),
@@ -58,6 +58,7 @@ impl ClusterNode {
         self.warmable.describe(&mut fields);
         fields.set_condition(self.condition(now));
         fields.set_unreachable(self.contacts.unreachable().iter().copied());
+        fields.set_validation(&self.differences);
         fields
     }
 

@@ -3,11 +3,12 @@
 
 use super::ClusterNode;
 use super::backend::Backend;
+use crate::difference::MoveDifference;
 use crate::format;
 use crate::heartbeat::{Intent, NodeLoad, RequestRate, SettingsRequest};
 use crate::ids::{Address, NodeId, Time};
 use crate::plan::FormatTooOld;
-use crate::topology::limits;
+use crate::topology::{HandoverToken, limits};
 
 impl ClusterNode {
     /// Reports the log position of the slowest shard.
@@ -19,6 +20,33 @@ impl ClusterNode {
     pub fn report_load(&mut self, load: NodeLoad, hot_slots: &[(u16, RequestRate)]) {
         self.report.activity.load = load;
         self.report.hot_slots = hot_slots.iter().take(limits::HOT_SLOTS_MAX).copied().collect();
+    }
+
+    /// Reports the copies that have differed from their sources, and the hand-over that the leader
+    /// must cancel because of one.
+    pub(crate) fn report_differences(
+        &mut self,
+        differences: &[MoveDifference],
+        refused: Option<HandoverToken>,
+        now: Time,
+    ) {
+        if self.differences != differences || self.report.stalled != refused {
+            (self.differences, self.report.stalled) = (differences.to_vec(), refused);
+            self.expedite_heartbeat(true, now);
+            self.run_pending(now);
+        }
+    }
+
+    /// The copies that have differed since the last command of an operator, each with its target.
+    /// In format 2, a node knows only its own.
+    pub fn move_differences(&self) -> Vec<(NodeId, MoveDifference)> {
+        let Some(topology) = self.topology() else { return vec![] };
+        let others = topology.groups.iter().filter(|group| group.primary != self.id());
+        let heard = others.filter_map(|group| self.observations.heartbeat(group.primary));
+        let reported =
+            heard.flat_map(|heard| heard.fields.differences().map(|it| (heard.node, it)));
+        let own = self.differences.iter().map(|difference| (self.id(), *difference));
+        own.chain(reported).filter(|(_, it)| it.term == topology.settings_term).collect()
     }
 
     /// Announces that the node is about to exit.

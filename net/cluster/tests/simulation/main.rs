@@ -6,6 +6,7 @@
 //! - `operations` and `zones`: the same for restarts, addresses, links, placement and the status.
 //! - `restarts`: the same for nodes that keep their records, which `saving` models.
 //! - `races`: faults at moments that random runs rarely hit.
+//! - `validation`: moves whose copies lose a record.
 //! - `warming`: fetches from old servers, while keys are deleted, slots move and nodes fail.
 //! - `store`: clusters with an external store instead of the register.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
@@ -48,6 +49,7 @@ mod store;
 mod threads;
 mod trace;
 mod truth;
+mod validation;
 mod warming;
 mod world;
 mod zones;

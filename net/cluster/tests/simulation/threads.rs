@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringcache_cluster::duties::{
-    ExportStep, GroupKeeper, GroupStep, ImportInput, ImportStep, LogPosition, MoveReply,
-    MoveRequest, SlotExporter, SlotImporter, SourceLinks, StepOutcome, pause_length,
+    ComparisonState, ExportStep, GroupKeeper, GroupStep, ImportInput, ImportStep, LogPosition,
+    MoveReply, MoveRequest, SlotExporter, SlotImporter, SourceLinks, StepOutcome, pause_length,
 };
 use ringcache_cluster::{Address, Assignment, ClusterNode, NodeId, SlotRange, Time};
 
-use crate::records::{DataMessage, Records, position};
+use crate::records::{DataMessage, KEYS, Records, keys_in, position};
 
 const REPLY_TIME_MAX: Duration = Duration::from_millis(900);
 
@@ -41,6 +41,10 @@ pub struct Threads {
     fenced_for: Vec<(NodeId, u64)>,
     pause_ends_at: Option<Time>,
     role: Option<(u64, Assignment)>,
+    /// The number of further copies that lose a record: a key reads as missing.
+    pub faulty_copies: u32,
+    /// The comparisons that have found a difference.
+    pub differences: u32,
     pub outbox: Vec<(Recipient, DataMessage)>,
 }
 
@@ -52,6 +56,29 @@ struct SlotCopy {
     length: Option<usize>,
     has_gap: bool,
     is_finished: bool,
+    /// The key whose record this copy does not install.
+    lost_key: Option<usize>,
+    comparison: ComparisonState,
+}
+
+impl SlotCopy {
+    /// Installs the values that the source has at this length of its log. A running comparison ends
+    /// with them, unless they are older than the copy.
+    fn install(&mut self, records: &mut Records, length: usize, versions: [u64; KEYS], now: Time) {
+        let mut installed = versions;
+        self.lost_key.into_iter().for_each(|key| installed[key] = 0);
+        records.install(self.slots, installed, now);
+        self.length = self.length.max(Some(length));
+        if matches!(self.comparison, ComparisonState::Running { .. }) && self.length == Some(length)
+        {
+            let unequal =
+                keys_in(self.slots).filter(|key| records.versions[*key] != versions[*key]);
+            self.comparison = match unequal.count() {
+                0 => ComparisonState::Equal,
+                count => ComparisonState::Different(count as u64),
+            };
+        }
+    }
 }
 
 impl Threads {
@@ -130,8 +157,15 @@ impl Threads {
             has_gap: copy.has_gap,
             ..SourceLinks::default()
         });
-        let input = ImportInput { outcome, followers: records.followers(now), links };
-        match self.importer.step(node, &input, now) {
+        let comparison = self.copy.as_ref().map(|copy| copy.comparison).unwrap_or_default();
+        let input = ImportInput { outcome, followers: records.followers(now), links, comparison };
+        let step = self.importer.step(node, &input, now);
+        let end = self.importer.take_end();
+        if end.is_some_and(|end| end.difference.is_some()) {
+            assert!(self.copy.as_ref().is_some_and(|it| it.lost_key.is_some()), "a false alarm");
+            self.differences += 1;
+        }
+        match step {
             ImportStep::Wait(time) | ImportStep::Follow(time) => self.import_wakes_at = now + time,
             step @ (ImportStep::Clear(_) | ImportStep::Settle(_)) => self.import_step = Some(step),
             ImportStep::Ask(address, request) => {
@@ -143,6 +177,8 @@ impl Threads {
                 self.source = Some(address);
             }
             ImportStep::OpenLinks { slots, .. } => {
+                let lost_key = keys_in(slots).next().filter(|_| self.faulty_copies > 0);
+                self.faulty_copies -= u32::from(lost_key.is_some());
                 self.copy = Some(SlotCopy {
                     number: records.new_link(),
                     slots,
@@ -150,7 +186,13 @@ impl Threads {
                     length: None,
                     has_gap: false,
                     is_finished: false,
+                    lost_key,
+                    comparison: ComparisonState::Idle,
                 });
+            }
+            ImportStep::Compare { .. } => {
+                let copy = self.copy.as_mut().expect("only a copy is compared");
+                copy.comparison = ComparisonState::Running { steps: 0, is_waiting: false };
             }
             ImportStep::CloseLinks => self.copy = None,
         }
@@ -189,8 +231,7 @@ impl Threads {
                 let copy = self.copy.as_mut().filter(|it| it.number == number && !it.is_finished);
                 if let Some(copy) = copy {
                     copy.has_gap |= *copy.origin.get_or_insert((from, session)) != (from, session);
-                    copy.length = copy.length.max(Some(length));
-                    records.install(copy.slots, versions, now);
+                    copy.install(records, length, versions, now);
                 }
                 None
             }

@@ -175,6 +175,7 @@ fn each_problem_of_a_node_names_a_command() {
         forward_errors: 1,
         rejected_connections: 1,
         damaged_records: 1,
+        differing_moves: 1,
         facts: NodeSummary { unready: Some("it stops".to_owned()), ..NodeSummary::default() },
         ..NodeReading::default()
     };
@@ -183,7 +184,7 @@ fn each_problem_of_a_node_names_a_command() {
     reports.add("a", Ok(recorder.report(9, START + 1000)), START + 1000);
     let problems = reports.overview("a", None, None, &ChartQuery::default()).problems;
     let commands = texts(&problems).into_iter().filter(|text| text.matches('`').count() == 2);
-    assert_eq!((commands.count(), problems.len()), (7, 7), "{problems:?}");
+    assert_eq!((commands.count(), problems.len()), (8, 8), "{problems:?}");
 }
 
 #[test]

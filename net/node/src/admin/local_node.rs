@@ -1,13 +1,13 @@
 //! This node's side of a comparison (`ringctl verify`). It reads the shards through short tasks on
 //! the workers.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ringcache_engine::{
-    Cut, HashRange, HashSeed, KeyHash, KeyTrace, ShardId, ShardStats, SlotCursor, SlotDigests,
-    SlotSet, Version,
+    Checksums, Cut, HashRange, HashSeed, KeyHash, KeyTrace, ShardId, ShardStats, SlotCursor,
+    SlotDigests, SlotSet, SlotSpan, Version,
 };
 use ringcache_replication::limits::VERIFY_LIST_RECORDS_MAX;
 use ringcache_replication::state::{LinkInfo, Replication};
@@ -17,6 +17,9 @@ use ringcache_replication::verify::{
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{ShardContext, TaskSender};
+
+/// Steps of a digest in one task while slots move: about 512 KiB, less than a batch of their copy.
+const MOVE_DIGEST_STEPS: usize = 2;
 
 /// The local node in a comparison.
 #[derive(Clone)]
@@ -79,6 +82,29 @@ impl ComparedNode for LocalNode {
             }
             all.merge(&digests);
         }
+        Ok(all)
+    }
+
+    fn digests_of(
+        &mut self,
+        slots: SlotSpan,
+        checksums: Checksums,
+        cut: &Cut,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<SlotDigests, VerifyError> {
+        let (cut, mut all) = (Arc::new(cut.clone()), SlotDigests::default());
+        let step = move |context: &mut ShardContext<'_>, cursor: &mut _, digests: &mut _| {
+            for _ in 0..MOVE_DIGEST_STEPS {
+                context.shard.digest_step_with(cursor, digests, &cut, checksums, context.now);
+            }
+        };
+        let cursor = SlotCursor::new(slots.first, slots.last);
+        self.walk_shards(cursor, step, |digests, is_done| {
+            if is_done {
+                all.merge(digests);
+            }
+            on_progress(0).map(|()| true)
+        })?;
         Ok(all)
     }
 
@@ -170,23 +196,40 @@ impl LocalNode {
         mut take: impl FnMut(List) -> bool,
     ) -> Result<bool, VerifyError> {
         let slots = Arc::new(slots.clone());
-        for shard in 0..self.tasks.workers() {
-            let (mut cursor, mut is_done) = (SlotCursor::within(range).with_seed(self.seed), false);
-            while !is_done {
-                let slots = Arc::clone(&slots);
-                let step = move |context: &mut ShardContext<'_>| {
-                    let mut batch = Vec::new();
-                    let is_done =
-                        context.shard.slot_list(&mut cursor, &slots, context.now, &mut batch);
-                    (cursor, batch, is_done)
-                };
-                let batch;
-                (cursor, batch, is_done) = self.tasks.run_on(shard, step)?;
-                if !take(batch) {
-                    return Ok(false);
-                }
-                on_progress(0)?;
+        let step = move |context: &mut ShardContext<'_>, cursor: &mut _, batch: &mut List| {
+            context.shard.slot_list(cursor, &slots, context.now, batch);
+        };
+        self.walk_shards(SlotCursor::within(range), step, |batch, _| {
+            on_progress(0).map(|()| take(std::mem::take(batch)))
+        })
+    }
+
+    /// Moves a copy of `cursor` over each shard, on all workers at the same time. After each step,
+    /// `take` receives the shard's output and whether its cursor has ended. Returns false as soon
+    /// as `take` does.
+    fn walk_shards<T: Default + Send + 'static>(
+        &self,
+        cursor: SlotCursor,
+        step: impl Fn(&mut ShardContext<'_>, &mut SlotCursor, &mut T) + Clone + Send + 'static,
+        mut take: impl FnMut(&mut T, bool) -> Result<bool, VerifyError>,
+    ) -> Result<bool, VerifyError> {
+        let start = |shard, mut cursor, mut output| {
+            let step = step.clone();
+            self.tasks.start(shard, move |context| {
+                step(context, &mut cursor, &mut output);
+                (shard, cursor, output)
+            })
+        };
+        let cursor = cursor.with_seed(self.seed);
+        let shards = 0..self.tasks.workers();
+        let mut steps: VecDeque<_> =
+            shards.map(|shard| start(shard, cursor.clone(), T::default())).collect();
+        while let Some(pending) = steps.pop_front() {
+            let (shard, cursor, mut output) = pending.wait()?;
+            if !take(&mut output, cursor.is_done())? {
+                return Ok(false);
             }
+            steps.extend((!cursor.is_done()).then(|| start(shard, cursor, output)));
         }
         Ok(true)
     }

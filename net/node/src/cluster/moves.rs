@@ -3,10 +3,12 @@
 //!
 //! [`ringcache_cluster::duties`] decides; these modules execute its steps.
 //!
-//! - `import`: the target; `source` has its connections to the other node.
+//! - `import`: the target; `source` has its connections to the other node, and `comparison`
+//!   validates the copy.
 //! - `export`: the source; `backpressure` slows its clients down if the target cannot catch up.
 
 mod backpressure;
+mod comparison;
 mod export;
 mod import;
 mod source;
@@ -22,6 +24,7 @@ use ringcache_engine::{Slot, SlotSpan, Version};
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::state::{LinkInfo, Replication};
+use ringcache_replication::verify::ComparedNode;
 use ringcache_worker::tasks::TaskSender;
 
 use super::Cluster;
@@ -37,6 +40,15 @@ pub trait MoveHost: Send + Sync {
 
     /// Opens the link for one shard of that primary.
     fn open_link(&self, address: &str, shard: u16, import: &Arc<Import>) -> io::Result<()>;
+
+    /// Connects to that primary to compare its records with those of this node.
+    fn dial_comparison(&self, address: &str) -> io::Result<Box<dyn ComparedNode>>;
+
+    /// This node's side of a comparison.
+    fn local_node(&self) -> Box<dyn ComparedNode>;
+
+    /// Records that this node has evicted since its start, or had no memory for.
+    fn lost_records(&self) -> u64;
 
     /// Closes all links opened by `open_link`. Does not wait.
     fn close_links(&self);

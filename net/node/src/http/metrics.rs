@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::fs;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use ringcache_cluster::verdict::{ClusterHealth, ClusterVerdict, FailureUnit};
 use ringcache_engine::EvictionAges;
@@ -59,6 +60,11 @@ impl Exporter {
         }
         if let (Some(verdict), Some(layout)) = (&verdict, &layout) {
             add_cluster(verdict, layout, member, &mut sources);
+        }
+        if let Some(replication) = shared.replication.as_ref().filter(|_| layout.is_some()) {
+            let counters = &replication.comparisons;
+            sources.set("=moves_equal", counters.equal.load(Ordering::Relaxed) as f64);
+            sources.set("=moves_different", counters.different.load(Ordering::Relaxed) as f64);
         }
         let mut text = MetricsText::new(format, &sources);
         write_labels(

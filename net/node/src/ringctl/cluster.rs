@@ -35,7 +35,7 @@ pub enum ClusterCommand {
     /// Change a setting of the whole cluster
     Set {
         /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
-        /// warm-from or restart-wait
+        /// warm-from, restart-wait or verify-moves
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,

@@ -25,6 +25,15 @@ pub struct Import {
     state: Mutex<LinkStates>,
 }
 
+/// How the comparisons of imports with their sources have ended, since the node's start.
+#[derive(Debug, Default)]
+pub struct ComparisonCounters {
+    /// Imports that were found equal, and then committed.
+    pub equal: AtomicU64,
+    /// Imports that differed, and were cancelled.
+    pub different: AtomicU64,
+}
+
 struct LinkStates {
     /// By shard: the ID of the copy on the other primary.
     copies: Vec<Option<u64>>,

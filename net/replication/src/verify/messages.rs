@@ -5,8 +5,8 @@
 
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{
-    Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, SlotDigest, SlotSet,
-    Version,
+    Checksums, Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, Slot,
+    SlotDigest, SlotSet, SlotSpan, Version,
 };
 
 use super::NodePosition;
@@ -30,6 +30,8 @@ pub enum VerifyRequest {
     /// Requests that the records of these keys are sent to all followers again. The seed is that of
     /// the node that has lost them.
     Resend(HashSeed, Vec<KeyTrace>),
+    /// Like `Digests`, for slots that move. Only nodes of a cluster that announce it read this.
+    DigestsOf(SlotSpan, Checksums, HashSeed, Vec<Version>),
 }
 
 /// One frame of the reply to a [`VerifyRequest`].
@@ -61,6 +63,13 @@ impl VerifyRequest {
             VerifyRequest::Position => vec![1],
             VerifyRequest::Digests(seed, positions) => {
                 let mut bytes = vec![2];
+                bytes.extend_from_slice(&seed.0.to_le_bytes());
+                put_versions(positions, &mut bytes);
+                bytes
+            }
+            VerifyRequest::DigestsOf(slots, checksums, seed, positions) => {
+                let mut bytes = vec![6, u8::from(*checksums == Checksums::Recomputed)];
+                bytes.extend([slots.first, slots.last].iter().flat_map(|it| it.0.to_le_bytes()));
                 bytes.extend_from_slice(&seed.0.to_le_bytes());
                 put_versions(positions, &mut bytes);
                 bytes
@@ -119,6 +128,12 @@ impl VerifyRequest {
                     seed,
                     (0..count).map(|_| take_trace(&mut fields)).collect::<Result<_, _>>()?,
                 )
+            }
+            6 => {
+                let checksums =
+                    if fields.u8()? == 0 { Checksums::Stored } else { Checksums::Recomputed };
+                let (slots, seed) = (take_slots(&mut fields)?, HashSeed(fields.u128()?));
+                VerifyRequest::DigestsOf(slots, checksums, seed, take_versions(&mut fields)?)
             }
             _ => return Err(FrameError::Malformed("an unknown request")),
         };
@@ -184,6 +199,12 @@ fn bounded(count: u32) -> Result<usize, FrameError> {
     (count <= VERIFY_KEYS_PER_FRAME)
         .then_some(count)
         .ok_or(FrameError::Malformed("too many entries"))
+}
+
+fn take_slots(fields: &mut Fields<'_>) -> Result<SlotSpan, FrameError> {
+    let (first, last) = (Slot(fields.u16()?), Slot(fields.u16()?));
+    let is_valid = first <= last && SlotSpan::ALL.has(last);
+    is_valid.then_some(SlotSpan { first, last }).ok_or(FrameError::Malformed("invalid slots"))
 }
 
 fn put_versions(versions: &[Version], bytes: &mut Vec<u8>) {
@@ -265,8 +286,8 @@ fn take_record(fields: &mut Fields<'_>) -> Result<RecordDigest, FrameError> {
 mod tests {
     use ringcache_engine::limits::SLOTS;
     use ringcache_engine::{
-        Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, Slot, SlotDigest,
-        SlotSet, Version,
+        Checksums, Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, Slot,
+        SlotDigest, SlotSet, SlotSpan, Version,
     };
 
     use super::{Role, VerifyReply, VerifyRequest};
@@ -274,10 +295,18 @@ mod tests {
 
     #[test]
     fn only_requests_of_the_exact_length_are_accepted() {
+        let digests_of = |first, last| {
+            let slots = SlotSpan { first: Slot(first), last: Slot(last) };
+            VerifyRequest::DigestsOf(slots, Checksums::Stored, HashSeed(8), vec![Version(5)])
+        };
+        for invalid in [digests_of(4, 3), digests_of(0, 16_384)] {
+            assert!(VerifyRequest::parse(&invalid.to_bytes()).is_err());
+        }
         let mut slots = SlotSet::default();
         [0, 63, 64, 16_383].into_iter().for_each(|slot| slots.insert(Slot(slot)));
         for request in [
             VerifyRequest::Position,
+            digests_of(3, 16_383),
             VerifyRequest::Digests(HashSeed(8), vec![Version(5), Version(u64::MAX)]),
             VerifyRequest::List(slots, HashRange { first: 1, last: 1 << 63 }),
             VerifyRequest::ReadKeys(vec![KeyHash(1), KeyHash(u64::MAX)]),

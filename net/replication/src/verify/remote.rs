@@ -4,7 +4,9 @@
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Cut, HashRange, HashSeed, KeyHash, KeyTrace, SlotDigests, SlotSet};
+use ringcache_engine::{
+    Checksums, Cut, HashRange, HashSeed, KeyHash, KeyTrace, SlotDigests, SlotSet, SlotSpan,
+};
 
 use super::messages::{VerifyReply, VerifyRequest};
 use super::{ComparedNode, List, NodePosition, VerifyError};
@@ -99,6 +101,19 @@ impl<S: Read + Write> RemoteNode<S> {
         }
     }
 
+    fn request_digests(&mut self, request: &VerifyRequest) -> Result<SlotDigests, VerifyError> {
+        self.send_request(request)?;
+        let VerifyReply::Digests(reply) = self.receive_reply()? else {
+            return Err(VerifyError::Unexpected);
+        };
+        Ok(reply.into_iter().collect())
+    }
+
+    fn send_digests(&mut self, digests: &SlotDigests) -> Result<(), VerifyError> {
+        let reply = VerifyReply::Digests(digests.iter().map(|(_, digest)| digest).collect());
+        Ok(self.send(FrameKind::VerifyReply, &reply.to_bytes())?)
+    }
+
     /// Receives the rest of a list of records. Returns false if it would be too long.
     fn records(&mut self, all: &mut List) -> Result<bool, VerifyError> {
         loop {
@@ -128,11 +143,18 @@ impl<S: Read + Write + Send> ComparedNode for RemoteNode<S> {
         cut: &Cut,
         _: super::ProgressCallback<'_>,
     ) -> Result<SlotDigests, VerifyError> {
-        self.send_request(&VerifyRequest::Digests(cut.seed(), cut.positions().to_vec()))?;
-        let VerifyReply::Digests(reply) = self.receive_reply()? else {
-            return Err(VerifyError::Unexpected);
-        };
-        Ok(reply.into_iter().collect())
+        self.request_digests(&VerifyRequest::Digests(cut.seed(), cut.positions().to_vec()))
+    }
+
+    fn digests_of(
+        &mut self,
+        slots: SlotSpan,
+        checksums: Checksums,
+        cut: &Cut,
+        _: super::ProgressCallback<'_>,
+    ) -> Result<SlotDigests, VerifyError> {
+        let positions = cut.positions().to_vec();
+        self.request_digests(&VerifyRequest::DigestsOf(slots, checksums, cut.seed(), positions))
     }
 
     fn list(
@@ -208,10 +230,12 @@ fn answer<S: Read + Write>(
         }
         VerifyRequest::Digests(seed, positions) => {
             let digests = here.digests(&Cut::at(seed, positions), &mut working)?;
-            let digests = digests.iter().map(|(_, digest)| digest).collect();
-            return Ok(
-                remote.send(FrameKind::VerifyReply, &VerifyReply::Digests(digests).to_bytes())?
-            );
+            return remote.send_digests(&digests);
+        }
+        VerifyRequest::DigestsOf(slots, checksums, seed, positions) => {
+            let cut = Cut::at(seed, positions);
+            let digests = here.digests_of(slots, checksums, &cut, &mut working)?;
+            return remote.send_digests(&digests);
         }
         VerifyRequest::List(slots, range) => match here.list(&slots, range, &mut working)? {
             Some(records) => records,

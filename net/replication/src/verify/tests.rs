@@ -1,5 +1,7 @@
 //! Compares simulated nodes: every difference is found and named, and nothing else.
 
+mod moved;
+
 use std::collections::BTreeMap;
 
 use ringcache_engine::{

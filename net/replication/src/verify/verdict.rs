@@ -131,7 +131,7 @@ impl KeyStates {
         primary == replica && !self.is_damaged()
     }
 
-    fn live(&self) -> [Option<RecordDigest>; 2] {
+    pub(super) fn live(&self) -> [Option<RecordDigest>; 2] {
         [self.primary, self.replica].map(|record| record.filter(|record| !record.is_tombstone))
     }
 

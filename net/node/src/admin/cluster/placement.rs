@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::SLOTS;
 use ringcache_cluster::move_plan::{MovePlan, bytes_of};
-use ringcache_cluster::verdict::ClusterVerdict;
+use ringcache_cluster::verdict::{ClusterProblem, ClusterVerdict};
 use ringcache_cluster::{
-    GroupId, NodeId, Observations, PlacementCommand, PlacementError, SlotRange, Topology, Transfer,
-    settings,
+    GroupId, MoveDifference, NodeId, Observations, PlacementCommand, PlacementError, SlotRange,
+    Topology, Transfer, settings,
 };
 use ringcache_monitor::admin::{MoveOptions, ProgressLine};
 use serde_json::Value;
@@ -254,10 +254,12 @@ fn await_moves(
 ) -> Result<(), AdminError> {
     let (mut version, mut total_bytes, mut done_bytes) = (0, 0, 0);
     let (mut last, mut moved_at) = (None, Instant::now());
+    let earlier = cluster.call(|node, _| node.move_differences())?;
     loop {
         version = cluster.routing.await_change(version, POLL_INTERVAL);
         let (topology, observations) = snapshot(cluster)?;
         let Some(remaining) = remaining(&topology)? else { return Ok(()) };
+        check_copies(cluster, &earlier, &remaining, &topology)?;
         let reason = remaining.describe(&cluster.call(|node, now| ClusterVerdict::of(node, now))?);
         sink.wait_for(&reason)?;
         let ranges = remaining.slots;
@@ -290,6 +292,27 @@ fn await_moves(
             )));
         }
     }
+}
+
+/// Fails if a copy of the remaining slots has differed from its source. The `earlier` differences
+/// precede the command, and count only if no further copy follows them.
+fn check_copies(
+    cluster: &Cluster,
+    earlier: &[(NodeId, MoveDifference)],
+    remaining: &Remaining,
+    topology: &Topology,
+) -> Result<(), AdminError> {
+    for known @ (target, difference) in cluster.call(|node, _| node.move_differences())? {
+        let source = topology.led_by(difference.source).map(|group| group.id);
+        let is_awaited = remaining.slots.iter().any(|(range, owner)| {
+            Some(*owner) == source && range.overlap(difference.slots).is_some()
+        });
+        if is_awaited && (difference.is_final() || !earlier.contains(&known)) {
+            let problem = ClusterProblem::of_difference(topology, target, &difference);
+            return Err(AdminError(format!("{}: {}", problem.text, problem.advice)));
+        }
+    }
+    Ok(())
 }
 
 /// The bytes that running hand-overs have copied from the owners of these slots.

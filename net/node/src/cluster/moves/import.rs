@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -27,13 +28,14 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
     let mut source = Source::new(context);
     loop {
         let version = context.routes_version();
-        let input = ImportInput { outcome, followers: context.followers(), links: source.links() };
+        let (comparison, followers) = (source.comparison(), context.followers());
+        let input = ImportInput { outcome, followers, links: source.links(), comparison };
         let (step, rate);
         (step, rate, importer) = context.cluster.call(move |node, now| {
             let rate = node.topology().map_or(0, |topology| topology.settings.move_rate);
             (importer.step(node, &input, now), rate, importer)
         })?;
-        importer.take_end().into_iter().for_each(log_end);
+        importer.take_end().into_iter().for_each(|end| note_end(end, context));
         outcome = StepOutcome::Done;
         match step {
             ImportStep::Wait(time) => _ = context.cluster.routing.await_change(version, time),
@@ -44,9 +46,10 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
                 source.begin_copy(span(slots));
                 source.follow(rate);
             }
+            ImportStep::Compare { has_digests } => source.compare(has_digests),
             ImportStep::Follow(time) => {
                 source.follow(rate);
-                thread::sleep(time);
+                thread::park_timeout(time);
             }
             ImportStep::Settle(highest) => {
                 source.finish_copy();
@@ -57,11 +60,25 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
     }
 }
 
-fn log_end(ImportEnd { slots, time, result }: ImportEnd) {
+/// Logs and counts the end of an attempt.
+fn note_end(end: ImportEnd, context: &MoveContext) {
+    let ImportEnd { slots, time, result, is_validated, difference } = end;
     let (first, last, seconds) = (slots.first, slots.end() - 1, time.as_secs_f64());
-    match result {
-        Ok(bytes) => tracing::info!(first, last, bytes, seconds, "slots received"),
-        Err(error) => tracing::info!("cannot receive slots yet: {error}"),
+    let counters = &context.replication.comparisons;
+    match (result, difference) {
+        (Ok(bytes), _) => {
+            counters.equal.fetch_add((is_validated == Some(true)).into(), Ordering::Relaxed);
+            tracing::info!(first, last, bytes, seconds, "slots received");
+            if is_validated == Some(false) {
+                tracing::warn!(first, last, "these slots were not compared with their source");
+            }
+        }
+        (Err(error), Some(difference)) => {
+            counters.different.fetch_add(1, Ordering::Relaxed);
+            let advice = difference.advice();
+            tracing::error!(first, last, "a move is cancelled: {error}. Advice: {advice}");
+        }
+        (Err(error), None) => tracing::info!("cannot receive slots yet: {error}"),
     }
 }
 

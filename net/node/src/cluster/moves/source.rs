@@ -6,10 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::Address;
-use ringcache_cluster::duties::{MoveReply, MoveRequest, SourceLinks, StepOutcome};
+use ringcache_cluster::duties::{
+    ComparisonState, MoveReply, MoveRequest, SourceLinks, StepOutcome,
+};
 use ringcache_engine::{SlotSpan, Version};
 use ringcache_replication::state::import::Import;
+use ringcache_replication::verify::moved::ImportComparison;
 
+use super::comparison::BackgroundComparison;
 use super::{MoveContext, positions, read_message};
 use crate::peer::PeerStream;
 
@@ -24,16 +28,30 @@ pub(super) struct Source<'a> {
     /// The connection for requests, unless it is broken.
     stream: Option<PeerStream>,
     import: Option<Arc<Import>>,
+    /// The records that this node had lost before the copy.
+    lost_before: u64,
+    comparison: Option<BackgroundComparison>,
     redial_at: Instant,
 }
 
 impl<'a> Source<'a> {
     pub fn new(context: &'a MoveContext) -> Self {
-        Self { context, node: None, stream: None, import: None, redial_at: Instant::now() }
+        Self {
+            context,
+            node: None,
+            stream: None,
+            import: None,
+            lost_before: 0,
+            comparison: None,
+            redial_at: Instant::now(),
+        }
     }
 
     /// Sends a request and waits for its reply.
     pub fn ask(&mut self, address: &Address, request: MoveRequest) -> StepOutcome {
+        if matches!(request, MoveRequest::Fence(_)) {
+            self.comparison.iter().for_each(BackgroundComparison::cancel);
+        }
         let reply = self.exchange(address, request);
         reply.map_or_else(|error| StepOutcome::Failed(error.to_string()), StepOutcome::Replied)
     }
@@ -59,6 +77,7 @@ impl<'a> Source<'a> {
     }
 
     pub fn begin_copy(&mut self, slots: SlotSpan) {
+        self.lost_before = self.context.host.lost_records();
         self.import = self.node.as_ref().map(|(_, shards)| Arc::new(Import::new(slots, *shards)));
     }
 
@@ -91,6 +110,21 @@ impl<'a> Source<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Begins to compare the copy with the source. Its end unparks this thread.
+    pub fn compare(&mut self, has_digests: bool) {
+        let (Some(import), Some((address, _))) = (self.import.clone(), self.node.clone()) else {
+            return;
+        };
+        let comparison = ImportComparison::new(import, self.lost_before);
+        let host = Arc::clone(&self.context.host);
+        // If no thread can be started, the importer asks again.
+        self.comparison = BackgroundComparison::start(comparison, host, address, has_digests).ok();
+    }
+
+    pub fn comparison(&self) -> ComparisonState {
+        self.comparison.as_ref().map_or(ComparisonState::Idle, BackgroundComparison::state)
     }
 
     /// The progress of the copy.

@@ -11,10 +11,12 @@ use ringcache_engine::{ShardId, SlotSpan};
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::state::import::Import;
+use ringcache_replication::verify::ComparedNode;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_worker::worker::message::WorkerRequest;
 
 use super::ThreadContext;
+use crate::admin::local_node::LocalNode;
 use crate::cluster::moves::{MoveContext, MoveHost, export};
 use crate::limits::{MOVE_REPLY_TIME_MAX, MOVE_SILENCE_MAX};
 use crate::peer::PeerStream;
@@ -31,6 +33,19 @@ impl MoveHost for ThreadContext {
         let end = LinkEnd::Import { import: Arc::clone(import), shard };
         self.hand_over(shard % self.tasks.workers(), stream, peer, address.to_owned(), end, None);
         Ok(())
+    }
+
+    fn dial_comparison(&self, address: &str) -> io::Result<Box<dyn ComparedNode>> {
+        Ok(Box::new(self.dialler.for_comparisons()(address)?))
+    }
+
+    fn local_node(&self) -> Box<dyn ComparedNode> {
+        let (shared, replication) = (Arc::clone(&self.shared), Arc::clone(&self.replication));
+        Box::new(LocalNode::new(shared, replication, self.tasks.clone()))
+    }
+
+    fn lost_records(&self) -> u64 {
+        (0..self.tasks.workers()).map(|shard| self.shared.engine.stats(ShardId(shard)).lost()).sum()
     }
 
     fn close_links(&self) {

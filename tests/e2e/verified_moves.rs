@@ -1,0 +1,188 @@
+//! Each move is compared with its source: a corrupted or lost record cancels it, and nothing that
+//! clients do in a healthy cluster does.
+
+use std::fs::{self, File};
+use std::io::{BufRead, Cursor};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use crate::cluster::{Nodes, status};
+use crate::http::get;
+use crate::moves::{fill, read_filled};
+use crate::scrubbing::VALUE;
+use crate::server::{Connection, Server};
+use crate::verify::SetOnDrop;
+use crate::wait::await_that;
+
+/// Two nodes with these flags each. The first one has all slots.
+fn pair(flags: [&str; 2]) -> Nodes {
+    let mut nodes = Nodes::new(2, &[]);
+    for (at, own) in flags.into_iter().enumerate() {
+        let all = format!("{own} --http -1 --scrub-seconds 0 --balance off");
+        nodes.flags = all.split(' ').map(str::to_owned).collect();
+        nodes.start(at);
+    }
+    nodes.await_that("both have a group in format 3", |status| {
+        status["groups"][1].is_object()
+            && status["slots_without_group"] == 0
+            && status["format"] == 3
+    });
+    nodes.json(&format!("move 0-16383 {}", nodes.address(0)));
+    nodes
+}
+
+/// Moves the first half of the slots, in one hand-over.
+fn move_half(nodes: &Nodes, to: usize, options: &str) -> Result<String, String> {
+    nodes.command(format!("move 0-8191 {} --evict {options}", nodes.address(to)).trim_end())
+}
+
+/// The moves to a node that were found equal, and those that differed.
+fn counters(nodes: &Nodes, at: usize) -> [u64; 2] {
+    let (_, metrics) = get(&nodes.node(at).server, "/metrics", &[]);
+    ["ringcache_validated_moves_total ", "ringcache_differing_moves_total "].map(|name| {
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.and_then(|value| value.parse().ok()).expect(name)
+    })
+}
+
+/// Flips a bit `before` bytes before each `text` in the memory for a node's records. Returns
+/// whether there was one.
+fn damage(server: &Server, text: &str, before: u64) -> bool {
+    let path = format!("/proc/{}", server.pid());
+    let memory = File::options().read(true).write(true).open(format!("{path}/mem"));
+    let memory = memory.expect("the node is a child of this process");
+    let maps = fs::read_to_string(format!("{path}/maps")).expect("the node runs");
+    let writable = maps.lines().filter_map(|line| {
+        let (first, end) = line.split_once(" rw-")?.0.split_once('-')?;
+        Some(u64::from_str_radix(first, 16).ok()?..u64::from_str_radix(end, 16).ok()?)
+    });
+    let records = writable.max_by_key(|range| range.end - range.start).expect("it has memory");
+    // The slabs in use are at the front.
+    let mut bytes = vec![0; 32 << 20];
+    memory.read_exact_at(&mut bytes, records.start).expect("the mapping is longer");
+    let (mut cursor, mut is_found) = (Cursor::new(&bytes), false);
+    while cursor.skip_until(text.as_bytes()[0]).expect("it reads memory") > 0 {
+        let at = cursor.position() - 1;
+        if bytes[at as usize..].starts_with(text.as_bytes()) {
+            let flipped = bytes[(at - before) as usize] ^ 4;
+            memory.write_all_at(&[flipped], records.start + at - before).expect("it is writable");
+            is_found = true;
+        }
+    }
+    is_found
+}
+
+/// Moves the slots to the second node, and damages its copy of `text` on the way.
+fn move_damaged(nodes: &Nodes, text: &str, before: u64) -> Result<String, String> {
+    thread::scope(|scope| {
+        let moving = scope.spawn(|| move_half(nodes, 1, "--move-rate 1"));
+        await_that("the record has arrived", || damage(&nodes.node(1).server, text, before));
+        nodes.set("move-rate", "0");
+        moving.join().expect("ringctl has run")
+    })
+}
+
+#[test]
+fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
+    let nodes = pair(["-t 2 -m 64", "-t 1 -m 64"]);
+    let (mut connection, target) = (nodes.node(0).server.connect(), &nodes.node(1).server);
+    let is_moved =
+        |key: &String| nodes.json(&format!("explain {key}"))["slot"].as_u64() < Some(8192);
+    let keys: Vec<_> = (0..).map(|key| format!("victim{key}")).filter(is_moved).take(4).collect();
+    let store = |at: usize, padding: usize| {
+        let value = format!("#{at}{VALUE}{}", "x".repeat(70 + padding));
+        let set = format!("set {} 0 0 {}\r\n{value}", keys[at], value.len());
+        assert_eq!(nodes.node(0).server.connect().ask(&set), "STORED");
+        value
+    };
+    // The slabs of these small records are copied first, and the victims join them.
+    fill(&mut connection, 1_000);
+    nodes.fill_megabytes(16);
+    let (filled, [validated, _]) = (read_filled(&mut connection, 1_000), counters(&nodes, 1));
+
+    // With a damaged key, the record is lost.
+    for (at, before, kind) in [(0, 0, ":damaged"), (1, 1, ":missing")] {
+        let value = store(at, 0);
+        let error = move_damaged(&nodes, &value, before).expect_err("the copy differs");
+        assert!(error.contains("differed") && error.contains("verify-moves off"), "{error}");
+        nodes.await_that("the move is cancelled and reported", |status| {
+            status["handovers"][0].is_null()
+                && status["verdict"]["problems"][0]["kind"] == "move_differs"
+        });
+        assert_eq!(counters(&nodes, 1), [validated, at as u64 + 1]);
+        assert!(target.stderr().contains(kind), "{}", target.stderr());
+        assert!(connection.ask(&format!("mg {} v", keys[at])).starts_with("VA"));
+        assert_eq!(connection.receive_line(), value);
+        nodes.command("cancel").expect("it has a majority");
+        nodes.await_that("it is healthy", |status| status["verdict"]["health"] == "healthy");
+    }
+    await_that("it is an event", || get(target, "/api/overview", &[]).1.contains("copy differed"));
+
+    for value in [store(2, 0), store(3, 100_000)] {
+        assert!(damage(&nodes.node(0).server, &value, 0));
+    }
+    move_half(&nodes, 1, "").expect("no copy can repair the source");
+    await_that("it is counted", || counters(&nodes, 1) == [validated + 1, 2]);
+    assert_eq!(connection.ask(&format!("get {} {}", keys[2], keys[3])), "END");
+    assert_eq!(read_filled(&mut connection, 1_000), filled);
+
+    nodes.set("verify-moves", "off");
+    assert_eq!(status(nodes.node(0))["settings"]["verify-moves"], "off");
+    let comparisons = || nodes.node(0).server.stderr().matches("equals its source").count();
+    let before = comparisons();
+    move_half(&nodes, 0, "").expect("nothing is compared");
+    assert_eq!(comparisons(), before);
+}
+
+/// Changes 50 keys in ways that return to an earlier state, and adds records that must be evicted.
+fn churn(connection: &mut Connection, round: u64) {
+    let mut commands = String::new();
+    for key in 0..50 {
+        let (ttl, new) = ([100, 3_000][(round + key) as usize % 2], round * 50 + key);
+        commands += &format!("add touched{key} 0 0 1 noreply\r\nx\r\n");
+        commands += &format!("touch touched{key} {ttl} noreply\r\n");
+        commands += &match (round + key) % 3 {
+            0 => format!("delete changed{key} noreply\r\n"),
+            ttl => format!("set changed{key} 0 {} 1 noreply\r\nx\r\n", ttl - 1),
+        };
+        let length = if new % 500 == 0 { 300_000 } else { 1_000 };
+        commands += &format!("set new{new} 0 {} {length} noreply\r\n", key % 3);
+        commands += &format!("{}\r\n", "x".repeat(length));
+    }
+    connection.send(commands + "mn\r\n");
+    connection.receive_until(b"MN\r\n");
+}
+
+#[test]
+fn writes_evictions_and_flushes_are_no_difference() {
+    let nodes = pair(["-t 3 -m 32", "-t 2 -m 8"]);
+    let mut connection = nodes.node(0).server.connect();
+    (0..800).for_each(|round| churn(&mut connection, round));
+    let (should_stop, before) = (AtomicBool::new(false), [0, 1].map(|at| counters(&nodes, at)[0]));
+    thread::scope(|scope| {
+        let _ending = SetOnDrop(&should_stop);
+        scope.spawn(|| {
+            for round in (800..).take_while(|_| !should_stop.load(Ordering::Relaxed)) {
+                churn(&mut connection, round);
+                thread::sleep(Duration::from_millis(1));
+            }
+        });
+        for round in 1..=8 {
+            let moving = scope.spawn({
+                let nodes = &nodes;
+                move || move_half(nodes, round % 2, "")
+            });
+            if round > 5 {
+                thread::sleep(Duration::from_millis(20 * (round as u64 - 5)));
+                nodes.node(0).server.connect().ask("flush_all");
+            }
+            moving.join().expect("ringctl has run").expect("the copy is equal");
+        }
+    });
+    for at in [0, 1] {
+        await_that("each move is counted", || counters(&nodes, at) == [before[at] + 4, 0]);
+        assert!(nodes.node(at).server.stat_number("evictions") > 0, "node {at} was never full");
+    }
+}
