@@ -94,6 +94,11 @@ impl Admin {
             .map(drop)
     }
 
+    /// Changes a setting of the cluster.
+    pub fn set(&self, name: &str, value: &str) -> Result<(), BenchError> {
+        self.call(&json!({ "command": "cluster_set", "name": name, "value": value })).map(drop)
+    }
+
     /// Cancels all moves of slots.
     pub fn cancel_moves(&self) -> Result<(), BenchError> {
         self.call(&json!({ "command": "cluster_cancel" })).map(drop)

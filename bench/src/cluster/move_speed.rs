@@ -1,5 +1,5 @@
-//! Rows for the speed of a slot move: compared with Valkey and with a plain TCP copy, and under
-//! writes at full speed.
+//! Rows for the speed of a slot move: compared with Valkey and with a plain TCP copy, with and
+//! without validation, and under writes at full speed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -34,6 +34,16 @@ pub const ROWS: &[Row<ClusterSetup>] = &[
         measure: |setup| speed(setup, 500_000, 1000),
     },
     Row {
+        name: "move-validation100",
+        title: "as move100, with and without the validation of moves",
+        measure: |setup| validation(setup, 2_000_000, 100),
+    },
+    Row {
+        name: "move-validation1000",
+        title: "as move1000, with and without the validation of moves",
+        measure: |setup| validation(setup, 500_000, 1000),
+    },
+    Row {
         name: "move-storm",
         title: "2 nodes, 200,000 values of 100 B: half of the slots move under SETs at full speed, \
                 50 connections, depth 16",
@@ -44,7 +54,6 @@ pub const ROWS: &[Row<ClusterSetup>] = &[
 /// The measurements of one system: Ringcache or Valkey.
 struct MoveSeries {
     name: &'static str,
-    pair: Box<dyn SlotPair>,
     /// Durations of the moves without and with writers.
     seconds: [Vec<f64>; 2],
     /// Latencies of the writes during moves, in nanoseconds.
@@ -55,30 +64,28 @@ struct MoveSeries {
 }
 
 impl MoveSeries {
-    fn new(name: &'static str, pair: Box<dyn SlotPair>) -> Self {
-        Self {
-            name,
-            pair,
-            seconds: Default::default(),
-            latencies: vec![],
-            errors: 0,
-            extra_bytes: None,
-        }
+    fn new(name: &'static str) -> Self {
+        Self { name, seconds: Default::default(), latencies: vec![], errors: 0, extra_bytes: None }
     }
 
-    fn move_once(&mut self, node: usize, writers: usize, value: &str) -> Result<(), BenchError> {
-        let probes = (0..writers).map(|writer| self.pair.writer(writer * 50, value));
+    fn move_once(
+        &mut self,
+        pair: &dyn SlotPair,
+        (node, writers): (usize, usize),
+        value: &str,
+    ) -> Result<(), BenchError> {
+        let probes = (0..writers).map(|writer| pair.writer(writer * 50, value));
         prefault_memory(PREFAULT_BYTES)?;
-        let before = resident_bytes(self.pair.first_pid())?;
+        let before = resident_bytes(pair.first_pid())?;
         let (time, samples) = probe_during(probes.collect::<Result<_, _>>()?, RATE, || {
             std::thread::sleep(WARM_UP);
             let started = Instant::now();
-            self.pair.move_to(node)?;
+            pair.move_to(node)?;
             let time = started..Instant::now();
             std::thread::sleep(CLEAN_UP);
             Ok(time)
         })?;
-        let peak = peak_resident_bytes(self.pair.first_pid())?;
+        let peak = peak_resident_bytes(pair.first_pid())?;
         self.extra_bytes.get_or_insert(peak.saturating_sub(before));
         self.seconds[usize::from(writers > 0)].push((time.end - time.start).as_secs_f64());
         self.errors += samples.iter().filter(|sample| !sample.is_success).count();
@@ -100,18 +107,19 @@ impl MoveSeries {
 /// values count for the speed.
 fn speed(setup: &ClusterSetup, keys: u32, value_bytes: usize) -> Result<RowOutcome, BenchError> {
     let workload = Workload { keys, sizes: Sizes::fixed(value_bytes), ..Workload::default() };
-    let mut systems = vec![MoveSeries::new(
-        "ringcached",
-        Box::new(RingcachePair::start(setup, workload.clone())?),
-    )];
+    let mut pairs: Vec<Box<dyn SlotPair>> =
+        vec![Box::new(RingcachePair::start(setup, workload.clone())?)];
+    let mut systems = vec![MoveSeries::new("ringcached")];
     if let Some(valkey) = &setup.valkey {
-        systems.push(MoveSeries::new("valkey", Box::new(ValkeyPair::start(valkey, workload)?)));
+        pairs.push(Box::new(ValkeyPair::start(valkey, workload)?));
+        systems.push(MoveSeries::new("valkey"));
     }
     let (bytes, value) = (keys as usize / 2 * (KEY_BYTES + value_bytes), "x".repeat(value_bytes));
     let mut plain = [Vec::new(), Vec::new()];
     for _ in 0..setup.runs.div_ceil(4) {
-        for (node, writers) in [(1, 0), (0, 0), (1, WRITERS), (0, WRITERS)] {
-            systems.iter_mut().try_for_each(|system| system.move_once(node, writers, &value))?;
+        for moving in MOVES {
+            let mut all = systems.iter_mut().zip(&pairs);
+            all.try_for_each(|(system, pair)| system.move_once(&**pair, moving, &value))?;
         }
         for keeps_data in [false, true] {
             prefault_memory(PREFAULT_BYTES)?;
@@ -149,15 +157,51 @@ fn row_result(systems: &[MoveSeries], megabytes: f64, [reused, fresh]: [f64; 2])
         None => notes
             .push("skipped: Valkey is not installed; name its server with --valkey".to_string()),
     }
-    let lines =
-        systems.iter().map(|system| (system.name.to_string(), system.figures(megabytes).to_vec()));
-    let table = Table { columns: COLUMNS.to_vec(), lines: lines.collect() };
     RowResult {
-        table,
+        table: table(systems, megabytes),
         ratios: ratios.into_iter().map(Ratio::from).collect(),
         notes,
         ..RowResult::default()
     }
+}
+
+/// Measures the same moves between the same nodes with `verify-moves` on and off, alternately.
+fn validation(
+    setup: &ClusterSetup,
+    keys: u32,
+    value_bytes: usize,
+) -> Result<RowOutcome, BenchError> {
+    let workload = Workload { keys, sizes: Sizes::fixed(value_bytes), ..Workload::default() };
+    let pair = RingcachePair::start(setup, workload)?;
+    let mut series = [MoveSeries::new("validated"), MoveSeries::new("not validated")];
+    let value = "x".repeat(value_bytes);
+    // The first moves also pay for the target's new memory.
+    [1, 0].into_iter().try_for_each(|node| pair.move_to(node))?;
+    std::thread::sleep(CLEAN_UP);
+    for _ in 0..setup.runs.div_ceil(2) {
+        for (series, setting) in series.iter_mut().zip(["on", "off"]) {
+            pair.nodes.nodes[0].admin.set("verify-moves", setting)?;
+            MOVES.iter().try_for_each(|moving| series.move_once(&pair, *moving, &value))?;
+        }
+    }
+    let megabytes = (keys as usize / 2 * (KEY_BYTES + value_bytes)) as f64 / 1e6;
+    let [on, off] = series.each_ref().map(|series| series.figures(megabytes));
+    let ratios = [
+        ("time, validated/not validated", off[0] / on[0], Some(Goal::AtMost(1.3))),
+        ("time with writers, validated/not validated", off[1] / on[1], Some(Goal::AtMost(1.3))),
+        ("p99 of writes, validated/not validated", on[2] / off[2], None),
+        ("error replies", on[4] + off[4], Some(Goal::AtMost(0.0))),
+    ];
+    Ok(RowOutcome::Measured(RowResult {
+        table: table(&series, megabytes),
+        ratios: ratios.map(Ratio::from).into(),
+        ..RowResult::default()
+    }))
+}
+
+fn table(all: &[MoveSeries], megabytes: f64) -> Table {
+    let lines = all.iter().map(|it| (it.name.to_string(), it.figures(megabytes).to_vec()));
+    Table { columns: COLUMNS.to_vec(), lines: lines.collect() }
 }
 
 fn storm(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
@@ -205,6 +249,8 @@ fn storm(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
 
 const COLUMNS: [&str; 5] = ["MB/s", "MB/s with writers", "p99 ms", "max ms", "errors"];
 const WRITERS: usize = 32;
+/// The moves of one round, each with its target and the number of writers.
+const MOVES: [(usize, usize); 4] = [(1, 0), (0, 0), (1, WRITERS), (0, WRITERS)];
 /// Writes per second of all writers together.
 const RATE: f64 = 2_000.0;
 const WARM_UP: Duration = Duration::from_millis(50);
