@@ -40,7 +40,7 @@ impl Nodes {
         });
     }
 
-    fn await_received(&self, bytes: u64) {
+    pub fn await_received(&self, bytes: u64) {
         self.await_that("records arrive", |status| {
             status["handovers"][0]["received_bytes"].as_u64() >= Some(bytes)
         });

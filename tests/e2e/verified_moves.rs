@@ -74,13 +74,16 @@ fn damage(server: &Server, text: &str, before: u64) -> bool {
     is_found
 }
 
-/// Moves the slots to the second node, and damages its copy of `text` on the way.
-fn move_damaged(nodes: &Nodes, text: &str, before: u64) -> Result<String, String> {
+/// Moves the slots to the second node, and damages its copy of the value that `store` returns.
+fn move_damaged(nodes: &Nodes, store: impl Fn() -> String, before: u64) -> (String, String) {
     thread::scope(|scope| {
         let moving = scope.spawn(|| move_half(nodes, 1, "--move-rate 1"));
-        await_that("the record has arrived", || damage(&nodes.node(1).server, text, before));
+        // A write during the copy overtakes the existing records.
+        nodes.await_received(1);
+        let value = store();
+        await_that("the record has arrived", || damage(&nodes.node(1).server, &value, before));
         nodes.set("move-rate", "0");
-        moving.join().expect("ringctl has run")
+        (value, moving.join().expect("ringctl has run").expect_err("the copy differs"))
     })
 }
 
@@ -92,20 +95,18 @@ fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
         |key: &String| nodes.json(&format!("explain {key}"))["slot"].as_u64() < Some(8192);
     let keys: Vec<_> = (0..).map(|key| format!("victim{key}")).filter(is_moved).take(4).collect();
     let store = |at: usize, padding: usize| {
-        let value = format!("#{at}{VALUE}{}", "x".repeat(70 + padding));
+        let value = format!("#{at}{VALUE}{}", "x".repeat(padding));
         let set = format!("set {} 0 0 {}\r\n{value}", keys[at], value.len());
         assert_eq!(nodes.node(0).server.connect().ask(&set), "STORED");
         value
     };
-    // The slabs of these small records are copied first, and the victims join them.
     fill(&mut connection, 1_000);
     nodes.fill_megabytes(16);
     let (filled, [validated, _]) = (read_filled(&mut connection, 1_000), counters(&nodes, 1));
 
     // With a damaged key, the record is lost.
     for (at, before, kind) in [(0, 0, ":damaged"), (1, 1, ":missing")] {
-        let value = store(at, 0);
-        let error = move_damaged(&nodes, &value, before).expect_err("the copy differs");
+        let (value, error) = move_damaged(&nodes, || store(at, 0), before);
         assert!(error.contains("differed") && error.contains("verify-moves off"), "{error}");
         nodes.await_that("the move is cancelled and reported", |status| {
             status["handovers"][0].is_null()
