@@ -2,6 +2,8 @@
 
 use std::io;
 
+use ringcache_cluster::limits::NODES_MAX;
+use ringcache_cluster::settings::WARM_SERVERS_MAX;
 use ringcache_replication::limits::REPLICAS_MAX;
 use ringcache_uring::sys::{self, Resource};
 
@@ -15,8 +17,7 @@ use crate::limits::{
 
 /// Descriptors of `--http`: its connections, one connection to each other node of a cluster, and 8
 /// for listeners and events.
-const HTTP_DESCRIPTORS: u64 =
-    (ringcache_http::limits::CONNECTIONS_MAX + ringcache_cluster::limits::NODES_MAX + 8) as u64;
+const HTTP_DESCRIPTORS: u64 = (ringcache_http::limits::CONNECTIONS_MAX + NODES_MAX + 8) as u64;
 
 /// The options that determine how many file descriptors a node needs.
 pub(super) struct DescriptorNeeds<'a> {
@@ -50,7 +51,7 @@ pub(super) fn raise_limit(needs: &DescriptorNeeds<'_>) -> Result<DescriptorShare
     let needed = needs.total(needs.links_min());
     // Only root can exceed the hard limit, and not even root the sysctl fs.nr_open.
     let allowed = raise_towards(needed)
-        .and_then(|_| raise_towards(needs.total(needs.links_max())))
+        .and_then(|_| raise_towards(needs.total(needs.links_max()) + needs.outgoing()))
         .map_err(failed)?;
     let too_low = || ServeError::OpenFiles { allowed, needed: needs.at_start() + 1 };
     let shares = needs.divide(allowed).ok_or_else(too_low)?;
@@ -112,6 +113,13 @@ impl DescriptorNeeds<'_> {
     fn spare(&self) -> u64 {
         DESCRIPTORS_RESERVED - DESCRIPTORS_AT_START
             + if self.has_http { HTTP_DESCRIPTORS } else { 0 }
+    }
+
+    /// The most connections that the workers of a cluster open: to other primaries, and to the
+    /// servers of `warm-from`. Most clusters need few of them, so a low limit costs no clients.
+    fn outgoing(&self) -> u64 {
+        let per_worker = if self.is_in_cluster { NODES_MAX + WARM_SERVERS_MAX } else { 0 };
+        u64::from(self.workers) * per_worker as u64
     }
 
     fn links_min(&self) -> u64 {
