@@ -14,9 +14,11 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::TcpListener;
+use std::ops::Range;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -196,14 +198,21 @@ pub fn pinned_command(path: &Path, cpus: &[usize]) -> Result<Command, BenchError
     Ok(command)
 }
 
-/// Returns `count` distinct TCP ports that are currently free.
+/// Returns `count` TCP ports that are currently free, and differ from the last few thousand that it
+/// has returned. They are below the ports that Linux chooses itself, so no connection takes one
+/// before its server starts.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
-    // All listeners exist at the same time, so the ports differ.
-    let bound = (0..count).map(|_| TcpListener::bind("127.0.0.1:0"));
-    let bound =
-        bound.collect::<io::Result<Vec<_>>>().map_err(BenchError::os_error("no free port"))?;
-    let ports = bound.iter().map(|listener| Ok(listener.local_addr()?.port()));
-    ports.collect::<io::Result<_>>().map_err(BenchError::os_error("no free port"))
+    const PORTS: Range<u32> = 6_400..11_000;
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    // Processes that run at the same time begin at different ports.
+    let start = std::process::id().wrapping_mul(1013) % PORTS.len() as u32;
+    let next = || PORTS.start + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
+    let tried = std::iter::repeat_with(next).take(PORTS.len()).map(|port| port as u16);
+    let free = tried.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    match Vec::from_iter(free.take(count)) {
+        ports if ports.len() == count => Ok(ports),
+        _ => Err(BenchError::os_error("no free port")(io::ErrorKind::AddrInUse)),
+    }
 }
 
 const START_TIME_MAX: Duration = Duration::from_secs(10);
