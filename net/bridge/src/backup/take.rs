@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ringcache_monitor::admin::{AdminRequest, PartOrigin, PartOutcome, Piece};
+use ringcache_uring::sys;
 
 use super::decoder::PartDecoder;
 use super::destination;
@@ -222,6 +223,8 @@ impl BackupRun<'_> {
         let failures = Mutex::new(BTreeMap::new());
         let failed = || failures.lock().unwrap_or_else(PoisonError::into_inner);
         let parts = phase.run(transfer.parallel, async || {
+            // The bridge often shares its machine with a node, whose clients come first.
+            sys::set_idle_priority();
             let (store, mut parts) = (self.location.connect(transfer.timeout())?, Vec::new());
             while let Some(job) = phase.next_job() {
                 if failed().contains_key(&job.address) {
