@@ -23,5 +23,5 @@ mod verify;
 
 pub(crate) use options::{PARALLEL_DEFAULT, Share, StoreOptions, TransferOptions};
 pub(crate) use restore::{RestoreOptions, restore};
-pub(crate) use take::{BackupOptions, take};
+pub(crate) use take::{BackupOptions, RESUME_WITHIN_DEFAULT, take};
 pub(crate) use verify::{VerifyOptions, verify};

@@ -236,6 +236,7 @@ impl MigrateOptions {
             nodes: self.backup_nodes.clone(),
             secret: self.secret.clone(),
             no_compress: false,
+            resume_within: backup::RESUME_WITHIN_DEFAULT,
             transfer: backup::TransferOptions {
                 part: backup::Share::ALL,
                 parallel: backup::PARALLEL_DEFAULT,

@@ -6,10 +6,11 @@
 //! 3. The run that finds receipts for everything writes `manifest.json`.
 //! 4. That run deletes the receipts, the parts that the manifest does not list, and the plan.
 //!
-//! No file is ever replaced, and none is deleted before the manifest exists.
+//! No file is ever replaced, and only a damaged part is deleted before the manifest exists.
 
 use std::collections::HashSet;
 
+use super::decoder::PartDecoder;
 use super::manifest::{
     BackupPlan, Coverage, MANIFEST, Manifest, PartEntry, decode_versioned, encode, is_part_file,
 };
@@ -18,6 +19,8 @@ use crate::change::unix_time;
 use crate::error::{Error, Result};
 
 pub(super) const UNFINISHED: &str = "unfinished.json";
+/// How the names begin that file systems and file managers put into empty folders.
+const CLUTTER: [&str; 6] = ["lost+found", ".snap", ".DS_Store", "._", "Thumbs.db", "desktop.ini"];
 
 /// Returns the plan of the unfinished backup in `store`, or `None` if the place is empty.
 ///
@@ -30,7 +33,9 @@ pub(super) async fn find_plan(store: &dyn FileStore) -> Result<Option<BackupPlan
     if let Some(plan) = read_plan(store).await? {
         return Ok(Some(plan));
     }
-    let is_foreign = |name: &&String| *name != "lost+found" && !name.starts_with(PARTIAL_PREFIX);
+    let is_foreign = |name: &&String| {
+        !CLUTTER.iter().chain([&PARTIAL_PREFIX]).any(|start| name.starts_with(start))
+    };
     match listing.keys().find(is_foreign) {
         Some(name) => Err(Error::fatal(format!(
             "it holds other files, such as {name:?}: name a new or empty folder"
@@ -75,6 +80,26 @@ pub(super) async fn survey(store: &dyn FileStore, known: &Coverage) -> Result<Co
     Ok(coverage)
 }
 
+/// Reads a stored part, and deletes it if it is damaged, so that it is taken again.
+pub(super) async fn discard_if_damaged(store: &dyn FileStore, part: &PartEntry) -> Result<()> {
+    let Some(mut download) = store.open(&part.file).await? else { return Ok(()) };
+    let (mut decoder, mut block) = (PartDecoder::new(), Ok(false));
+    while block.is_ok()
+        && let Some(bytes) = download.next().await?
+    {
+        decoder.push(bytes).await;
+        block = Ok(true);
+        while matches!(block, Ok(true)) {
+            block = decoder.next_block().map(|block| block.is_some());
+        }
+    }
+    if block.is_ok() && decoder.finish().is_ok_and(|contents| contents == part.contents) {
+        return Ok(());
+    }
+    tracing::warn!("{} is damaged, and is taken again", part.file);
+    store.delete(&part.file).await
+}
+
 fn part_of_receipt(name: &str) -> Option<&str> {
     name.strip_suffix(".json").filter(|file| is_part_file(file))
 }
@@ -85,11 +110,13 @@ pub(super) async fn commit(
     store: &dyn FileStore,
     plan: &BackupPlan,
     coverage: &Coverage,
+    has_lost_a_group: bool,
 ) -> Result<Option<Manifest>> {
     let is_complete = coverage.open_pieces().next().is_none();
     if is_complete {
         let (plan, parts) = (plan.clone(), coverage.parts().cloned().collect());
-        let manifest = Manifest { plan, finished_unix_seconds: unix_time().as_secs(), parts };
+        let finished_unix_seconds = unix_time().as_secs();
+        let manifest = Manifest { plan, finished_unix_seconds, has_lost_a_group, parts };
         store.write_new(MANIFEST, encode(&manifest)).await?;
     }
     match store.read(MANIFEST).await?.map(|text| Manifest::decode(&text)).transpose()? {

@@ -31,8 +31,19 @@ pub(super) struct BackupPlan {
     /// The settings of the cluster, for an operator who rebuilds it.
     #[serde(default)]
     pub settings: serde_json::Value,
+    /// For each group, the IDs of the processes that had its records at the start.
+    #[serde(default)]
+    pub holders: Vec<Vec<String>>,
     /// The number of pieces into which the index of each node is divided.
     pub pieces: u32,
+}
+
+impl BackupPlan {
+    /// Whether all processes of any group have gone since the start.
+    pub fn has_lost_a_group(&self, holders: &[Vec<String>]) -> bool {
+        let remains = |node| holders.iter().any(|group| group.contains(node));
+        self.holders.iter().any(|group| !group.iter().any(remains))
+    }
 }
 
 /// The description of one backup file, which has some slots of one piece.
@@ -61,6 +72,9 @@ pub(super) struct Manifest {
     #[serde(flatten)]
     pub plan: BackupPlan,
     pub finished_unix_seconds: u64,
+    /// Whether parts were taken after all processes of a group had gone.
+    #[serde(default)]
+    pub has_lost_a_group: bool,
     pub parts: Vec<PartEntry>,
 }
 
@@ -126,6 +140,17 @@ impl Coverage {
 }
 
 impl Manifest {
+    /// Tells the operator if the cluster may have lost records while it was saved.
+    pub fn warn_of_losses(&self) {
+        if self.has_lost_a_group {
+            tracing::warn!(
+                "all nodes of a group ended during this backup. Unless they were drained or \
+                 restarted with -e, the cluster lost their records, and the backup lacks some of \
+                 them: keep the previous backup"
+            );
+        }
+    }
+
     /// Errors: the text is no manifest of a known format, or its parts do not cover each slot of
     /// each piece once.
     pub fn decode(text: &[u8]) -> Result<Self> {
@@ -150,6 +175,8 @@ pub(super) fn decode_versioned<T: DeserializeOwned>(name: &str, text: &[u8]) -> 
         #[serde(default)]
         pieces: u32,
     }
+    // Editors on Windows add a byte order mark.
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let what = format!("{name} is damaged, or does not belong to a backup");
     match serde_json::from_slice(text).or_stop(&what)? {
         Start { format, .. } if format > FORMAT => Err(Error::fatal(format!(

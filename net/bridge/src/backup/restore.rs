@@ -49,7 +49,8 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
     let (mut cache, timeout) = (transfer.cache("--to", &options.to)?, transfer.timeout());
     let backup = SavedBackup::open(&options.backup, transfer).await?;
     let refused = |error: Error| error.context("nothing was restored");
-    let mut before = inventory(&cache, transfer).await.map_err(refused)?;
+    let mut before = verify::read_inventory(&cache, transfer).await.map_err(refused)?;
+    before.check_servers(&cache, timeout).await.map_err(refused)?;
     let discounting = async || before.discount_dead_records(&cache, timeout).await;
     Retries::new("restore", transfer).run(discounting).await.map_err(refused)?;
     if !options.merge {
@@ -81,11 +82,6 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
     Ok(())
 }
 
-async fn inventory(cache: &CacheConfig, transfer: &TransferOptions) -> Result<CacheInventory> {
-    let reading = async || CacheInventory::read(cache, transfer.timeout()).await;
-    Retries::new("restore", transfer).run(reading).await
-}
-
 fn store(
     options: &RestoreOptions,
     backup: &SavedBackup<'_>,
@@ -112,7 +108,7 @@ async fn confirm(
     cache: &CacheConfig,
     before: &CacheInventory,
 ) -> Result<()> {
-    let after = inventory(cache, &options.transfer).await?;
+    let after = verify::read_inventory(cache, &options.transfer).await?;
     let has_evicted = after.evictions > before.evictions;
     if after.is_continuation_of(before) && !has_evicted {
         return Ok(());

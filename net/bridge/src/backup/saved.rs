@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::decoder::{PartDecoder, RecordBlock};
 use super::destination::UNFINISHED;
 use super::manifest::{MANIFEST, Manifest, PartContents};
-use super::options::TransferOptions;
+use super::options::{Share, TransferOptions};
 use super::store::{FileStore, Location};
 use super::transfer::{Phase, Retries};
 use crate::error::{Error, ErrorContext, Result};
@@ -46,8 +46,14 @@ pub(super) trait BlockReader {
 impl<'s> SavedBackup<'s> {
     /// Reads the manifest, and checks that each of its parts exists with the right size.
     pub async fn open(names: &[String], options: &'s TransferOptions) -> Result<Self> {
-        let name = names.join(" ");
+        let name = match options.part {
+            Share::ALL => names.join(" "),
+            share => format!("share {share} of {}", names.join(" ")),
+        };
         let (location, parts) = match names {
+            [name] if Path::new(name).ends_with(MANIFEST) => {
+                return Err(Error::fatal(format!("name the folder that contains {name}")));
+            }
             [name] if !Path::new(name).is_file() => {
                 let location = Location::parse(name, options)?;
                 let store = location.connect(options.timeout())?;
@@ -143,7 +149,9 @@ async fn listed_parts(store: &dyn FileStore) -> Result<Vec<SavedPart>> {
         }));
     };
     let (mut parts, mut faults) = (Vec::new(), Vec::new());
-    for part in Manifest::decode(&text)?.parts {
+    let manifest = Manifest::decode(&text)?;
+    manifest.warn_of_losses();
+    for part in manifest.parts {
         let (file, bytes) = (part.file, part.file_bytes);
         match listing.get(&file) {
             None => faults.push(format!("{file} is missing")),
@@ -170,5 +178,10 @@ fn single_files(names: &[String]) -> Result<Vec<SavedPart>> {
         }
         _ => Err(Error::fatal(format!("{file} is not a file: name one folder, or only files"))),
     };
-    names.iter().map(part).collect()
+    let parts = names.iter().map(part).collect::<Result<_>>()?;
+    tracing::warn!(
+        "single files have no manifest: if they are from a cluster, check that you have named one \
+         for each group"
+    );
+    Ok(parts)
 }

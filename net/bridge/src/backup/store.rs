@@ -93,8 +93,13 @@ impl Location {
                 });
                 Ok(Self::Bucket(Box::new(BucketAccess::new(path, &options.store, variables)?)))
             }
+            _ if options.store.endpoint.is_some() || options.store.instance_credentials => {
+                Err(Error::fatal("the flags of an object store need a name like s3://BUCKET/PATH"))
+            }
             Some(("file", path)) if !path.is_empty() => Ok(Self::Folder(path.into())),
-            None if !text.is_empty() => Ok(Self::Folder(text.into())),
+            None if !text.is_empty() && !text.to_ascii_lowercase().starts_with("s3:") => {
+                Ok(Self::Folder(text.into()))
+            }
             _ => Err(Error::fatal("name a backup by its folder, or as s3://BUCKET/PATH")),
         }
     }

@@ -28,6 +28,8 @@ const PART_BYTES: u64 = 64 << 20;
 /// A small cache gets parts of this size, so that it is restored in parallel too.
 const SMALL_PART_BYTES: u64 = 1 << 20;
 const SMALL_PARTS_MAX: u64 = 16;
+/// A nightly job must not complete the backup of the night before.
+pub(crate) const RESUME_WITHIN_DEFAULT: u64 = 6 * 3600;
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
@@ -43,6 +45,9 @@ pub(crate) struct BackupOptions {
     /// Do not compress the parts with LZ4
     #[arg(long)]
     pub no_compress: bool,
+    /// Refuse to resume a backup that began longer ago
+    #[arg(long, value_name = "SECONDS", default_value_t = RESUME_WITHIN_DEFAULT)]
+    pub resume_within: u64,
     #[command(flatten)]
     pub transfer: TransferOptions,
 }
@@ -51,6 +56,7 @@ pub(crate) struct BackupOptions {
 struct Owners {
     origin: PartOrigin,
     slots: Vec<(String, Vec<SlotRange>)>,
+    holders: Vec<Vec<String>>,
 }
 
 /// The request for one part.
@@ -82,12 +88,17 @@ pub(crate) async fn take(options: &BackupOptions) -> Result<()> {
         error.context(format!("{location} is unfinished, and its parts are kept for the next run"))
     })?;
     let Some(manifest) = manifest else {
-        tracing::info!("share {share} is saved; {location} is complete when all other shares are");
+        let count = share.count;
+        tracing::info!(
+            "share {share} is saved; {location} is complete when shares 1/{count} to \
+             {count}/{count} all are"
+        );
         return Ok(());
     };
     if let Err(error) = destination::clean_up(&*store, &manifest).await {
         tracing::warn!("cannot delete files that the backup does not need: {error}");
     }
+    manifest.warn_of_losses();
     let (parts, seconds) = (manifest.parts.len(), started.elapsed().as_secs_f64());
     let records: u64 = manifest.parts.iter().map(|part| part.contents.records).sum();
     let size = mebibytes(manifest.parts.iter().map(|part| part.file_bytes).sum());
@@ -128,7 +139,7 @@ impl BackupRun<'_> {
                 }
                 slots.push((address, owner.slots));
             }
-            return Ok(Owners { origin: layout.origin, slots });
+            return Ok(Owners { origin: layout.origin, slots, holders: layout.holders });
         }
         Err(failure)
     }
@@ -140,6 +151,12 @@ impl BackupRun<'_> {
         let plan = match found {
             Some(plan) => {
                 let age = unix_time().as_secs().saturating_sub(plan.started_unix_seconds);
+                if age > self.options.resume_within {
+                    return Err(Error::fatal(format!(
+                        "it holds an unfinished backup that began {age} s ago: choose a new name, \
+                         or raise --resume-within to complete it with its old parts"
+                    )));
+                }
                 tracing::info!("resuming the backup that began {age} s ago");
                 plan
             }
@@ -148,7 +165,7 @@ impl BackupRun<'_> {
         check_origin(&plan, &owners.origin).map(|()| plan)
     }
 
-    async fn new_plan(&self, Owners { origin, slots }: &Owners) -> Result<BackupPlan> {
+    async fn new_plan(&self, Owners { origin, slots, holders }: &Owners) -> Result<BackupPlan> {
         let (mut largest, mut settings) = (0, serde_json::Value::Null);
         for (address, _) in slots {
             let mut node = self.connect(address).await?;
@@ -167,6 +184,7 @@ impl BackupRun<'_> {
             cluster: origin.cluster.clone(),
             seed: origin.seed.clone(),
             settings,
+            holders: holders.clone(),
             pieces: (pieces as u32).max(self.options.transfer.part.count.into()),
         })
     }
@@ -181,11 +199,13 @@ impl BackupRun<'_> {
         let transfer = &self.options.transfer;
         let (mut retries, mut coverage) =
             (Retries::new("backup", transfer), Coverage::new(plan.pieces));
-        let mut most_parts = 0;
+        retries.run(async || self.check_earlier_parts(store, plan).await).await?;
+        let (mut most_parts, mut has_lost_a_group) = (0, false);
         loop {
             let round = async {
                 coverage = destination::survey(store, &coverage).await?;
-                let manifest = destination::commit(store, plan, &coverage).await?;
+                let manifest =
+                    destination::commit(store, plan, &coverage, has_lost_a_group).await?;
                 let mut open = Vec::from_iter(coverage.open_pieces());
                 open.retain(|piece| transfer.part.has(*piece as usize));
                 if manifest.is_some() || open.is_empty() {
@@ -193,6 +213,7 @@ impl BackupRun<'_> {
                 }
                 let owners = self.find_owners(&mut nodes).await?;
                 check_origin(plan, &owners.origin)?;
+                has_lost_a_group |= plan.has_lost_a_group(&owners.holders);
                 self.take_parts(plan, &jobs(&open, &owners, &coverage)?, &mut coverage)?;
                 Ok::<_, Error>(None)
             };
@@ -210,6 +231,24 @@ impl BackupRun<'_> {
                 Err(error) => retries.wait(error).await?,
             }
         }
+    }
+
+    /// Deletes the damaged ones among the parts that an earlier run of this share has stored.
+    async fn check_earlier_parts(&self, store: &dyn FileStore, plan: &BackupPlan) -> Result<()> {
+        let transfer = &self.options.transfer;
+        let stored = destination::survey(store, &Coverage::new(plan.pieces)).await?;
+        let own = Vec::from_iter(stored.parts().filter(|it| transfer.part.has(it.piece as usize)));
+        let phase = Phase::new("check", &own);
+        let checked = phase.run(transfer.parallel, async || {
+            let store = self.location.connect(transfer.timeout())?;
+            while let Some(part) = phase.next_job() {
+                destination::discard_if_damaged(&*store, part).await?;
+                phase.count_bytes(part.file_bytes as usize);
+                phase.count_job();
+            }
+            Ok(())
+        });
+        checked.map(drop)
     }
 
     /// Adds the parts that succeed to `coverage`. Skips the other jobs of a node that has failed.

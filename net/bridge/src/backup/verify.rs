@@ -53,16 +53,15 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
         "{name} is intact: {records} records ({expired} expired), {parts} parts, {size}"
     );
     let Some(cache) = cache else { return Ok(ExitCode::SUCCESS) };
+    let inventory = async || read_inventory(&cache, transfer).await;
+    inventory().await?.check_servers(&cache, transfer.timeout()).await?;
     let comparison = compare(&backup, &cache, transfer.timeout())?;
     tracing::info!("compared: {comparison}");
-    let mut differences = comparison.different;
-    if comparison.missing > 0 {
-        let reading = async || CacheInventory::read(&cache, transfer.timeout()).await;
-        match Retries::new("compare", transfer).run(reading).await?.evictions {
-            0 => differences += comparison.missing,
-            _ => tracing::warn!("the cache has evicted records, which can explain missing ones"),
-        }
+    let evicted = comparison.missing.min(inventory().await?.evictions);
+    if evicted > 0 {
+        tracing::warn!("the cache has evicted records, which can explain {evicted} missing ones");
     }
+    let differences = comparison.different + comparison.missing - evicted;
     if differences == 0 {
         return Ok(ExitCode::SUCCESS);
     }
@@ -72,6 +71,15 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
         key.escape_ascii()
     );
     Ok(ExitCode::from(EXIT_DIFFERENT))
+}
+
+/// Reads the statistics of the cache's primaries, with retries.
+pub(super) async fn read_inventory(
+    cache: &CacheConfig,
+    transfer: &TransferOptions,
+) -> Result<CacheInventory> {
+    let reading = async || CacheInventory::read(cache, transfer.timeout()).await;
+    Retries::new("cache", transfer).run(reading).await
 }
 
 /// Reads all parts. Errors: any of them is damaged, or cannot be read.

@@ -56,7 +56,8 @@ impl CacheConnection {
     async fn log_in(&mut self, config: &CacheConfig) -> Result<()> {
         // A cache without authentication would store the password as a value, so test for it.
         let greeting = self.request(b"version\r\n").await;
-        let greeting = greeting.map_err(|error| error.context("no greeting (is `tls` right?)"))?;
+        let hint = "no greeting (is it a port for clients, and is `tls` right?)";
+        let greeting = greeting.map_err(|error| error.context(hint))?;
         if greeting.starts_with(b"CLIENT_ERROR unauthenticated") {
             let refused = Error::fatal("login refused: check `user` and `password`");
             let (Some(user), Some(password)) = (&config.user, &config.password) else {

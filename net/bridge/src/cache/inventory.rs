@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::connection::Primaries;
 use super::server::{ServerStats, ServerTraits};
 use super::{CacheConfig, CacheConnection};
-use crate::error::{Result, with_timeout};
+use crate::error::{Error, Result, with_timeout};
 
 /// What `-I` counts for a CAS unique, which a server with `-C` does not store.
 const CAS_BYTES: u64 = 8;
@@ -72,6 +72,28 @@ impl CacheInventory {
         }
         self.processes.push(["pid", "cmd_flush"].map(|name| stats.number(name)));
         self.uptimes.push(stats.number("uptime"));
+        Ok(())
+    }
+
+    /// Errors: one of the configured servers belongs to another cache. Servers that do not answer
+    /// are ignored, because any node of a cluster may be down.
+    pub(crate) async fn check_servers(
+        &self,
+        config: &CacheConfig,
+        timeout: Duration,
+    ) -> Result<()> {
+        for address in config.servers.iter().filter(|address| !self.primaries.contains(address)) {
+            let asking = async { CacheConnection::open(config, address).await?.primaries().await };
+            if let Ok(theirs) = with_timeout(timeout, address, asking).await
+                && !theirs.addresses.iter().any(|primary| self.primaries.contains(primary))
+            {
+                return Err(Error::fatal(format!(
+                    "{address} and {} are not nodes of one cluster, and the bridge cannot divide \
+                     keys as your clients do: name one server, or a proxy",
+                    self.primaries.join(",")
+                )));
+            }
+        }
         Ok(())
     }
 

@@ -44,6 +44,8 @@ pub struct BackupLayout {
     pub origin: PartOrigin,
     /// The primaries that are up. Slots without one are missing.
     pub owners: Vec<PartOwner>,
+    /// For each group with slots, the IDs of the processes that have its records.
+    pub holders: Vec<Vec<String>>,
     /// Size of the records of the node that has answered.
     pub record_bytes: u64,
 }

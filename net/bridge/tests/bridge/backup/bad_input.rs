@@ -42,7 +42,15 @@ fn a_damaged_backup_is_not_restored() {
     }
     assert_eq!(item_count(&new), 0);
     assert_eq!(fs::metadata(first).unwrap().permissions().mode() & 0o777, 0o600);
-    expect(&folder, "verify saved", 0, "is intact: 3000 records");
+    fs::write(manifest, format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
+    expect(&folder, "verify saved", 0, "saved is intact: 3000 records");
+    expect(&folder, "verify saved --part 1/2", 0, "share 1/2 of saved is intact");
+    expect(&folder, "verify saved/manifest.json", 1, "name the folder");
+    expect(&folder, &format!("verify {}", last.display()), 0, "have no manifest");
+    let unrelated = format!("{},{}", new.address(), old.address());
+    expect(&folder, &format!("restore saved --merge --to {unrelated}"), 1, "not nodes of one");
+    expect(&folder, &format!("verify saved --against {unrelated}"), 1, "not nodes of one");
+    assert_eq!(item_count(&new), 0);
     expect(&folder, "verify elsewhere", 1, "there is no backup");
 }
 
@@ -57,7 +65,12 @@ fn a_backup_replaces_nothing_and_mixes_no_caches() {
     assert_eq!(files_in(&path("saved")), before);
     expect(&folder, &backup_of(&node, "."), 1, "holds other files");
     expect(&folder, &backup_of(&node, "secret"), 1, "Not a directory");
-    expect(&folder, &backup_of(&node, "gs://bucket"), 1, "s3://BUCKET/PATH");
+    for name in ["gs://bucket", "s3:/bucket", "S3:bucket", "bucket --endpoint http://127.0.0.1:1"] {
+        expect(&folder, &backup_of(&node, name), 1, "s3://BUCKET/PATH");
+    }
+    fs::create_dir(path("browsed")).unwrap();
+    folder.write("browsed/.DS_Store", "");
+    expect(&folder, &backup_of(&node, "browsed"), 0, "is complete");
 
     folder.write_secret("wrong", "the secret of another node");
     let (other, own) =
@@ -77,6 +90,39 @@ fn a_backup_replaces_nothing_and_mixes_no_caches() {
     expect(&folder, &backup_of(&node, "new"), 0, "is complete: 100 records");
     expect(&folder, "verify new", 0, "is intact: 100 records");
     assert!(note.exists() && files_in(&path("new")).len() == 4);
+}
+
+#[test]
+fn a_resumed_backup_has_no_damaged_or_old_parts() {
+    let folder = Folder::new();
+    let (node, saved) = (source_node(&folder, &[]), folder.path().join("saved"));
+    fill(&node, "key", 100, 100);
+    expect(&folder, &backup_of(&node, "saved --part 1/2"), 0, "is saved");
+    let [part, _, plan] = &files_in(&saved)[..] else { panic!("a part, its receipt and a plan") };
+    let mut bytes = fs::read(part).unwrap();
+    bytes[500] ^= 1;
+    fs::write(part, bytes).unwrap();
+    let mut old: serde_json::Value = serde_json::from_slice(&fs::read(plan).unwrap()).unwrap();
+    old["started_unix_seconds"] = (old["started_unix_seconds"].as_u64().unwrap() - 86_400).into();
+    fs::write(plan, old.to_string()).unwrap();
+    expect(&folder, &backup_of(&node, "saved"), 1, "raise --resume-within");
+    expect(&folder, &backup_of(&node, "saved --resume-within 90000"), 0, "is taken again");
+    expect(&folder, "verify saved", 0, "is intact: 100 records");
+}
+
+#[test]
+fn a_backup_says_that_its_cluster_has_lost_a_group() {
+    const WARNING: &str = "all nodes of a group ended during this backup";
+    let folder = Folder::new();
+    let mut nodes = Node::cluster(&folder, &["--replicas", "0"]);
+    fill(&nodes[0], "key", 300, 10);
+    expect(&folder, &backup_of(&nodes[0], "whole"), 0, "is complete: 300 records");
+    let manifest = fs::read_to_string(folder.path().join("whole/manifest.json")).unwrap();
+    assert!(manifest.contains(r#""has_lost_a_group": false"#), "{manifest}");
+    expect(&folder, &backup_of(&nodes[0], "saved --part 1/2"), 0, "is saved");
+    drop(nodes.pop());
+    expect(&folder, &backup_of(&nodes[0], "saved"), 0, WARNING);
+    expect(&folder, "verify saved", 0, WARNING);
 }
 
 #[test]
@@ -115,7 +161,10 @@ fn a_cache_without_room_keeps_its_records() {
     expect(&folder, &restore(&small, ""), 1, "the cache is too small");
     assert_eq!(item_count(&small), 0);
     expect(&folder, &restore(&small, "--allow-evictions"), 0, "has evicted");
-    expect(&folder, &format!("verify saved --against {}", small.address()), 0, "has evicted");
+    let verify = format!("verify saved --against {}", small.address());
+    expect(&folder, &verify, 0, "has evicted");
+    assert_eq!(small.client().request("flush_all"), "OK");
+    expect(&folder, &verify, 3, "records are missing or different");
 
     let used = Node::start(&folder, &["-m", "48", "-I", "2m"]);
     expect(&folder, &restore(&used, ""), 0, "241 records stored");

@@ -59,15 +59,23 @@ enum Fault {
     Hang,
 }
 
-/// Forwards to the store at `port`, and fails after `limit` bytes. Returns its own port, and the
-/// number of bytes that it has read.
-fn proxy(port: u16, fault: Fault, limit: usize) -> (u16, Arc<AtomicUsize>) {
+/// The bytes that a proxy has read.
+#[derive(Default)]
+struct Traffic {
+    all: AtomicUsize,
+    uploaded: AtomicUsize,
+}
+
+/// Forwards to the store at `port`, and fails after `limit` bytes. Returns its own port.
+fn proxy(port: u16, fault: Fault, limit: usize) -> (u16, Arc<Traffic>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (own, count) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
-    let pump = move |mut from: TcpStream, mut to: TcpStream, count: Arc<AtomicUsize>| {
+    let (own, count) = (listener.local_addr().unwrap().port(), Arc::<Traffic>::default());
+    let pump = move |mut from: TcpStream, mut to: TcpStream, count: Arc<Traffic>| {
+        let is_upload = from.local_addr().is_ok_and(|address| address.port() == own);
         let mut buffer = vec![0; 64 << 10];
         while let Ok(bytes @ 1..) = from.read(&mut buffer) {
-            let before = count.fetch_add(bytes, SeqCst);
+            count.uploaded.fetch_add(if is_upload { bytes } else { 0 }, SeqCst);
+            let before = count.all.fetch_add(bytes, SeqCst);
             let is_cut = fault == Fault::Cut && (before..before + bytes).contains(&limit);
             let hangs = fault == Fault::Hang && before >= limit;
             if is_cut || !hangs && to.write_all(&buffer[..bytes]).is_err() {
@@ -111,12 +119,12 @@ fn a_backup_survives_a_store_that_fails_and_a_crash() {
 
     let (hanging, count) = proxy(port, Fault::Hang, 6 << 20);
     let crashing = Process::spawn(&folder, with_keys(hanging, &format!("{backup} --parallel 1")));
-    wait_for("most of the backup", || count.load(SeqCst) >= 6 << 20);
+    wait_for("most of the backup", || count.all.load(SeqCst) >= 6 << 20);
     drop(crashing);
     expect(port, "verify s3://bucket/day/1", 1, "the backup is unfinished");
     let (cutting, count) = proxy(port, Fault::Cut, 1 << 20);
     expect(cutting, &backup, 0, "is complete: 100 records");
-    assert!(count.load(SeqCst) < 8 << 20, "the stored parts were taken again");
+    assert!(count.uploaded.load(SeqCst) < 8 << 20, "the stored parts were taken again");
     expect(port, &backup, 1, "already holds a backup");
 
     // This value needs a multipart upload.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use ring::digest;
-use ringcache_cluster::{SlotRange, Topology};
+use ringcache_cluster::{Group, SlotRange, Topology};
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{HashRange, HashSeed, Slot, SlotCursor, Version};
 use ringcache_monitor::admin::{
@@ -35,7 +35,7 @@ pub fn layout(
     let record_bytes = source.record_bytes();
     let Some(cluster) = cluster else {
         let owners = vec![PartOwner { address: None, slots: vec![(0, SLOTS as u16 - 1)] }];
-        return Ok(BackupLayout { origin: origin(None), owners, record_bytes });
+        return Ok(BackupLayout { origin: origin(None), owners, holders: vec![], record_bytes });
     };
     let topology = cluster.call(|node, _| node.topology().cloned()).map_err(|_| Stopped)?;
     let topology = topology.ok_or_else(|| AdminError(NotHeld::NoMember.to_string()))?;
@@ -45,7 +45,13 @@ pub fn layout(
         let slots: Vec<_> = ranges.map(|range| (range.first, range.end() - 1)).collect();
         (!slots.is_empty()).then(|| PartOwner { address: Some(primary.address.to_string()), slots })
     });
-    Ok(BackupLayout { origin: origin(Some(&topology)), owners: owners.collect(), record_bytes })
+    let has_slots = |group: &&Group| topology.slots.of_group(group.id).next().is_some();
+    let holders = topology.groups.iter().filter(has_slots).map(|group| {
+        let nodes = group.in_sync.iter().chain([&group.primary]);
+        nodes.map(|node| format!("{:016x}", node.0)).collect()
+    });
+    let (owners, holders) = (owners.collect(), holders.collect());
+    Ok(BackupLayout { origin: origin(Some(&topology)), owners, holders, record_bytes })
 }
 
 fn origin(topology: Option<&Topology>) -> PartOrigin {
