@@ -90,6 +90,9 @@ impl WarmNodes {
     fn stop_all(&mut self, at: usize) -> Value {
         let output = self.nodes.node(at).ringctl(&["cluster", "stop", "--json"]);
         assert!(output.status.success(), "{}", printed(&output));
+        for node in self.nodes.running() {
+            assert!(!has_open_files(node.server.pid()), "a node still holds its ports and locks");
+        }
         for at in 0..self.count() {
             let (code, log) = self.await_exit(at);
             assert_eq!(code, Some(0), "{log}");
@@ -156,6 +159,13 @@ fn refusal(flags: &[&str]) -> String {
     let error = printed(&output);
     assert!(output.status.code() == Some(71) && error.contains("was not changed"), "{error}");
     error
+}
+
+/// Whether any thread of a process has a file descriptor.
+fn has_open_files(pid: impl std::fmt::Display) -> bool {
+    let entries = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let mut threads = entries(format!("/proc/{pid}/task").into());
+    threads.any(|thread| entries(thread.path().join("fd")).next().is_some())
 }
 
 fn printed(output: &Output) -> String {
@@ -237,7 +247,7 @@ fn a_stop_that_would_lose_records_is_refused_or_reported() {
     fails_with(&warm, &[], &format!("the records of {} would be lost", warm.nodes.address(2)));
     assert_eq!(status(warm.nodes.node(1))["is_stopped"], false);
 
-    std::fs::create_dir(warm.file(1).with_extension("meta.new")).expect("it prevents the save");
+    std::fs::create_dir(warm.metadata(1)).expect("it prevents the save");
     let printed = fails_with(&warm, &["--force", "--json"], "without -e");
     assert!(printed.contains(r#""outcome":"failed""#) && printed.contains(r#""saved""#));
     let ends = [0, 1, 2].map(|at| warm.await_exit(at));
@@ -259,4 +269,28 @@ fn a_cluster_in_etcd_is_stopped_from_a_terminal() {
     (0..2).for_each(|at| warm.start(at));
     warm.await_settled();
     assert_eq!(warm.count_lost(0, &ledger), 0);
+}
+
+/// Goal: two stops at once do not wait for each other, and a drain that they interrupt says so.
+#[test]
+fn stops_on_two_nodes_interrupt_a_drain() {
+    let mut warm = WarmNodes::formed(2, &["--move-rate", "1"]);
+    let mut client = warm.nodes.node(0).server.connect();
+    for key in 0..100 {
+        let set = format!("set key{key} 0 0 400000\r\n{}", "v".repeat(400_000));
+        await_value(|| client.ask(&set), |reply| reply == "STORED");
+    }
+    let nodes = &warm.nodes;
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| nodes.node(0).ringctl(&["cluster", "drain"]));
+        nodes.await_that("slots move", |status| status["handovers"][0].is_object());
+        let stop = |at| scope.spawn(move || nodes.node(at).ringctl(&["cluster", "stop"]));
+        let stops = [0, 1].map(stop).map(|it| it.join().expect("no panic"));
+        // The later command may find the cluster stopping.
+        assert!(stops.iter().any(|it| it.status.success()), "{stops:?}");
+        assert!(stops.iter().all(|it| !printed(it).contains("still runs")), "{stops:?}");
+        let reason = printed(&drain.join().expect("no panic"));
+        assert!(reason.contains("the cluster was stopped before the node was empty"), "{reason}");
+    });
+    assert_eq!([0, 1].map(|at| warm.await_exit(at).0), [Some(0); 2]);
 }

@@ -400,7 +400,8 @@ fn a_file_system_that_fills_up_makes_the_cache_smaller() {
         return crate::server::skip("no file system can be mounted");
     }
     let file = directory.path().join("memory");
-    let server = Server::ringcached(&["-m", "32", "-t", "2", "-e", file.to_str().expect("UTF-8")]);
+    let flags = ["-m", "32", "-t", "2", "-e", file.to_str().expect("UTF-8")];
+    let mut server = Server::ringcached(&flags);
     fs::write(directory.path().join("other"), vec![1; 24 << 20]).expect("the file fits");
     let mut connection = server.connect();
     let value = "v".repeat(1_000);
@@ -414,6 +415,16 @@ fn a_file_system_that_fills_up_makes_the_cache_smaller() {
     let refused = (0..2_000)
         .filter(|key| connection.ask(&format!("set again{key} 0 0 1000\r\n{value}")) != "STORED");
     assert!(refused.count() < 20, "it continues with less memory");
+
+    let (items, rest) = (server.stat_number("curr_items"), directory.path().join("rest"));
+    fs::write(&rest, vec![1; 24 << 20]).expect_err("it takes the last free block");
+    server.signal("USR1");
+    assert!(server.wait().success());
+    for other in [rest, directory.path().join("other")] {
+        fs::remove_file(other).expect("it was written above");
+    }
+    let server = Server::ringcached(&flags);
+    assert_eq!(server.stat_number("curr_items"), items, "a full file system loses no record");
     drop(server);
     let unmounted = std::process::Command::new("umount").arg(directory.path()).status();
     assert!(unmounted.expect("umount is installed").success());

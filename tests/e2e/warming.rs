@@ -148,6 +148,8 @@ fn a_cluster_reads_through_to_an_old_fleet() {
     assert_eq!(client.ask("flush_all"), "OK");
     assert_eq!(hits(&mut client, 0..600), []);
     await_warmed(&nodes, 0, 0);
+    let refusal = command(&nodes, &["set", "warm-from", &list]).expect_err("it has no effect");
+    assert!(refusal.contains("no slot is warmed"), "{refusal}");
 }
 
 /// Goal: a value that arrives after its slot has left is not stored, and a slot that has been
@@ -176,6 +178,10 @@ fn a_fetch_does_not_outlast_a_move() {
     await_warmed(&nodes, 16383, 0);
     assert_eq!(client.ask(&format!("get {key}")), "END");
     assert_eq!(sum(&nodes, "asked"), 1);
+    let server = format!("127.0.0.1:{}", stub.port);
+    let output = nodes.node(0).ringctl(&["cluster", "set", "warm-from", &server]);
+    let is_warned = text(&output.stderr).contains("warning: Warming 16383 of 16384 slots");
+    assert!(output.status.success() && is_warned, "{output:?}");
 }
 
 /// What a client may read for a key.

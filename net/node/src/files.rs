@@ -74,6 +74,13 @@ impl Replacement {
         &mut self.file
     }
 
+    /// Whether nobody has removed or replaced the temporary file.
+    pub fn exists(&self) -> bool {
+        let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let named = fs::symlink_metadata(&self.temporary).map(identity);
+        named.is_ok_and(|named| self.file.metadata().is_ok_and(|own| identity(own) == named))
+    }
+
     /// Writes the file to disk and renames it to its path.
     pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;

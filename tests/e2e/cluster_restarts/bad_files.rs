@@ -129,3 +129,34 @@ fn a_replica_replaces_a_primary_whose_file_is_unusable() {
         warm.change(primary, &mut ledger);
     }
 }
+
+/// Goal: a node whose directory is as old as its file does not end the wait for the right file.
+#[test]
+fn an_old_file_with_an_old_directory_is_refused() {
+    let mut warm = WarmNodes::formed(3, &[]);
+    let mut ledger = warm.fill();
+    let [older, newer, old_votes] =
+        ["older", "newer", "votes"].map(|it| warm.files.path().join(it));
+    let votes = warm.nodes.voter_directory(0);
+    let copy_directory = |from: &Path, to: &Path| {
+        assert!(run(Command::new("cp").arg("-aT").args([from, to])).status.success());
+    };
+    warm.stop_all(0);
+    copy(&warm.file(0), &older);
+    copy_directory(&votes, &old_votes);
+    (0..3).for_each(|at| warm.start(at));
+    warm.await_settled();
+    warm.change(0, &mut ledger);
+    warm.stop_all(0);
+    copy(&warm.file(0), &newer);
+    copy(&older, &warm.file(0));
+    copy_directory(&old_votes, &votes);
+
+    (0..3).for_each(|at| warm.start(at));
+    let (code, log) = warm.await_exit(0);
+    assert!(code == Some(71) && log.contains("from an older stop"), "{code:?}: {log}");
+    copy(&newer, &warm.file(0));
+    warm.start(0);
+    warm.await_settled();
+    assert_eq!(warm.count_lost(0, &ledger), 0);
+}

@@ -241,6 +241,7 @@ fn no_name_of_a_cluster_disappears() {
     observer.change_cluster("cluster unpin", &[slots]);
     observer.change_cluster("cluster drain", &[from]);
     observer.change_cluster("cluster drain --cancel", &[from]);
+    observer.run("cluster stop", &["--force"]);
     list.finish();
 }
 

@@ -168,6 +168,11 @@ impl ClusterNode {
         topology.nodes.iter().rfind(is_former).map(|member| member.id)
     }
 
+    /// The claim with which this node has started, until the leader has decided on it.
+    pub fn open_claim(&self) -> Option<Claim> {
+        self.restart.open_claim()
+    }
+
     /// Whether this node has started with the records of its predecessor.
     pub(crate) fn has_kept_records(&self) -> bool {
         self.restart.records == SavedRecords::Kept

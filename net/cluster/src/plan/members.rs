@@ -1,6 +1,7 @@
 //! Planning rules for the list of nodes: who is added, whose address changes, and who is removed.
 
 use super::View;
+use super::restarts::claims_older_stop;
 use crate::format::{self, OptionalFields};
 use crate::heartbeat::{Heartbeat, Intent};
 use crate::ids::NodeId;
@@ -17,6 +18,7 @@ pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
             && view.topology.node(heartbeat.node).is_none()
             && view.topology.claimed_by(heartbeat).is_none()
             && !has_copied_directory(view, heartbeat)
+            && !claims_older_stop(view, heartbeat)
     };
     for heartbeat in view.live().filter(is_new) {
         if next.nodes.len() >= NODES_MAX {

@@ -85,6 +85,20 @@ pub(super) fn is_expected(view: &View<'_>, member: &Member) -> bool {
     waited < view.topology.settings.fields.restart_wait() && !others.any(is_successor)
 }
 
+/// Whether a node has the records of an unknown process, while a group waits for those of its
+/// predecessor. As a member it would end that wait, so it must stay outside until it has exited.
+pub(super) fn claims_older_stop(view: &View<'_>, heartbeat: &Heartbeat) -> bool {
+    let is_awaited_predecessor = |member: &Member| {
+        let is_same = |directory| heartbeat.fields.directory() == Some(directory);
+        member.fields.directory().map_or(member.address == heartbeat.address, is_same)
+            && member.fields.stop_mark() != StopMark::None
+            && view.topology.group_of(member.id).is_some()
+            && is_expected(view, member)
+    };
+    heartbeat.fields.claimed().is_some_and(|former| view.topology.node(former).is_none())
+        && view.topology.nodes.iter().any(is_awaited_predecessor)
+}
+
 /// Puts nodes that have loaded their records in the place of their former processes.
 pub(super) fn resume(view: &View<'_>, next: &mut Topology) -> bool {
     let mut has_changed = false;

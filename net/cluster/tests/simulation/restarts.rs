@@ -124,7 +124,8 @@ fn a_claim_after_the_wait_is_refused() {
     }
 }
 
-/// Without usable records, the successor ends the wait at once.
+/// Without usable records, the successor ends the wait at once. With older ones it stays outside,
+/// until the operator starts it without them.
 #[test]
 fn files_that_are_missing_truncated_foreign_or_older_are_not_served() {
     for mut world in clusters(3, 0) {
@@ -143,6 +144,13 @@ fn files_that_are_missing_truncated_foreign_or_older_are_not_served() {
             }
             world.machines[owner].memory_file = Some(file).filter(|_| fault > 0);
             world.start(owner);
+            if fault == 3 {
+                world.run_for(2_500 * MS);
+                assert!(!is_served(&world) && fate(&world, owner).is_none());
+                world.crash(owner);
+                world.machines[owner].memory_file = None;
+                world.start(owner);
+            }
             if fault == 4 {
                 world.run_for(500 * MS);
                 world.crash(owner);

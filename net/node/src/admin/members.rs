@@ -4,7 +4,7 @@
 //! a cluster on one machine that has no secret, and with `--admin-socket off`. Their connections do
 //! not count towards the limit for operators.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -77,6 +77,18 @@ impl MemberConnection {
             }
         }
     }
+
+    /// Returns whether the other node closes the connection within `time`.
+    pub fn is_closed_within(mut self, time: Duration) -> bool {
+        self.0.get_ref().set_timeout(Some(time)).is_ok() && is_closed(&mut self.0)
+    }
+}
+
+/// Waits for the end of a connection on which no reply is due. Returns false at its read timeout.
+pub fn is_closed(stream: &mut impl Read) -> bool {
+    // TLS reports the exit of a process as an error.
+    let end = std::io::copy(stream, &mut std::io::sink());
+    !end.is_err_and(|error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut))
 }
 
 fn failure(reason: impl ToString) -> AdminError {

@@ -19,7 +19,7 @@ use super::latest::Latest;
 use super::node_list::{self, IpAddresses};
 use super::peers::Peers;
 use super::roles::RoleTask;
-use super::{Cluster, ClusterError, Event};
+use super::{Cluster, ClusterError, Event, claim};
 
 /// Time between two calls of [`ClusterNode::tick`].
 const TICK: Duration = Duration::from_millis(10);
@@ -173,6 +173,11 @@ impl Member {
     fn apply(&mut self, topology: &Topology) {
         log_topology(topology);
         self.cluster.holdings.review(topology);
+        // The voter file may have been as old as the records, so that the start found no fault.
+        let open_claim = self.node.open_claim();
+        if let Some(Err(wrong)) = open_claim.and_then(|it| claim::check(&self.node, it)) {
+            self.cluster.fail(wrong.into());
+        }
         if self.node.is_past_format_limit()
             && !std::mem::replace(&mut self.has_warned_of_format, true)
         {

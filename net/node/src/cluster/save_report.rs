@@ -16,16 +16,34 @@ pub struct SaveReport {
 struct State {
     outcome: Option<SaveOutcome>,
     watches: usize,
+    /// How many of the watches belong to a `cluster stop` that this node executes.
+    commands: usize,
 }
 
 /// Waits for the outcome. The process does not end before this is dropped.
-pub struct SaveWatch(Arc<SaveReport>);
+pub struct SaveWatch {
+    report: Arc<SaveReport>,
+    is_command: bool,
+}
 
 impl SaveReport {
     /// Begins to wait for the outcome.
     pub fn watch(self: &Arc<Self>) -> SaveWatch {
         self.lock().watches += 1;
-        SaveWatch(Arc::clone(self))
+        SaveWatch { report: Arc::clone(self), is_command: false }
+    }
+
+    /// Like [`SaveReport::watch`], for a `cluster stop` that this node executes.
+    pub fn watch_as_command(self: &Arc<Self>) -> SaveWatch {
+        let mut watch = self.watch();
+        self.lock().commands += 1;
+        watch.is_command = true;
+        watch
+    }
+
+    /// Whether this process waits for the end of the other nodes before it ends.
+    pub fn has_command(&self) -> bool {
+        self.lock().commands > 0
     }
 
     /// Publishes the outcome, and returns when every [`SaveWatch`] has been dropped.
@@ -45,14 +63,16 @@ impl SaveWatch {
     /// Returns the outcome, if it is known within `time`.
     pub fn outcome_within(&self, time: Duration) -> Option<SaveOutcome> {
         let is_open = |state: &mut State| state.outcome.is_none();
-        let waited = self.0.changed.wait_timeout_while(self.0.lock(), time, is_open);
+        let waited = self.report.changed.wait_timeout_while(self.report.lock(), time, is_open);
         waited.unwrap_or_else(PoisonError::into_inner).0.outcome.clone()
     }
 }
 
 impl Drop for SaveWatch {
     fn drop(&mut self) {
-        self.0.lock().watches -= 1;
-        self.0.changed.notify_all();
+        let mut state = self.report.lock();
+        state.watches -= 1;
+        state.commands -= usize::from(self.is_command);
+        self.report.changed.notify_all();
     }
 }

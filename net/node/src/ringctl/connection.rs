@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use ringcache_monitor::admin::{AdminReply, AdminRequest};
-use ringcache_node::admin::socket_path;
+use ringcache_node::admin::{members, socket_path};
 use serde_json::Value;
 
 use crate::printer::Printer;
@@ -108,6 +108,13 @@ impl NodeConnection {
             }
         };
         Err(RequestError::NotFound { port, reason })
+    }
+
+    /// Waits until the node's process has ended, which closes the connection.
+    pub fn await_exit(&mut self) -> Result<(), RequestError> {
+        let reason = "the cluster has stopped, but the process of this node still runs: wait for \
+                      its end before you start it again";
+        members::is_closed(&mut self.0).then_some(()).ok_or(RequestError::Failed(reason.into()))
     }
 
     /// Sends a request, shows its progress and returns the result.

@@ -279,6 +279,11 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
         _ => {
             let (result, background) = execute(&cli, &cli.command.request()?, printer)?;
+            if let Command::Cluster(ClusterCommand::Set { name, .. }) = &cli.command
+                && name == "warm-from"
+            {
+                cluster::check_warming(&result["warming"], printer)?;
+            }
             print(&cli.command, &result, &background, printer)?;
             return Ok(exit_code(&cli.command, &result));
         }
@@ -363,6 +368,11 @@ fn execute(
     {
         // The request may have another spelling of the key.
         *echo = key.as_str().into();
+    }
+    if matches!(cli.command, Command::Cluster(ClusterCommand::Stop { .. }))
+        && cluster::are_all_ending(&result)
+    {
+        connection.await_exit()?;
     }
     Ok((result, background))
 }

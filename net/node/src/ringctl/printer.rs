@@ -124,8 +124,13 @@ impl Printer {
         let warnings = if self.json { Value::Null } else { result["warnings"].take() };
         self.result(&result);
         for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
-            eprintln!("ringctl: warning: {}", printable(warning));
+            self.warning(warning);
         }
+    }
+
+    /// Prints a warning on stderr.
+    pub fn warning(&self, text: &str) {
+        eprintln!("ringctl: warning: {}", printable(text));
     }
 
     /// Prints the result of a command about a cluster.

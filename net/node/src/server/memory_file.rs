@@ -5,7 +5,7 @@
 //! FILE           the records, mapped into memory; locked while a process uses it
 //! FILE.meta      replication state, claim and engine metadata; exists only between a graceful stop
 //!                and the next start
-//! FILE.meta.new  metadata that is being written
+//! FILE.meta.new  space for the next metadata, while a process runs
 //! ```
 //!
 //! A start reads the metadata and deletes it durably before it touches the first record. If this
@@ -15,9 +15,10 @@
 
 mod formats;
 mod owner;
+mod reserve;
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -33,8 +34,10 @@ use ringcache_worker::identity::random_word;
 use ringcache_worker::shared::WorkerShared;
 
 use super::{ServeError, hash_seed, saved_claim, saved_state};
-use crate::files::{self, PRIVATE_MODE, PrivateFileError, Replacement, with_suffix};
+use crate::cluster::WrongClaim;
+use crate::files::{self, PrivateFileError, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
+use reserve::ReservedMetadata;
 
 /// The metadata has the name of the memory file, followed by this.
 const METADATA_SUFFIX: &str = ".meta";
@@ -79,6 +82,14 @@ pub enum MemoryFileError {
         /// The memory file.
         file: PathBuf,
     },
+    /// The records were loaded and saved again, because the cluster does not accept them.
+    #[error("{reason}. To start empty, delete {file}{METADATA_SUFFIX}", file = file.display())]
+    Rejected {
+        /// Why, and what helps.
+        reason: WrongClaim,
+        /// The memory file.
+        file: PathBuf,
+    },
     /// A system call failed.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -87,7 +98,7 @@ pub enum MemoryFileError {
 /// Holds the lock on the memory file while the process runs, and writes the metadata at a graceful
 /// stop.
 pub(super) struct OpenMemoryFile {
-    metadata: PathBuf,
+    metadata: ReservedMetadata,
     /// The open file, which holds the lock.
     file: File,
 }
@@ -96,6 +107,8 @@ impl Drop for OpenMemoryFile {
     /// Unlocks the file once the workers have ended, so that the next process can open it before
     /// this one has released all of its memory.
     fn drop(&mut self) {
+        // The next process reserves its space under the same name.
+        self.metadata.release();
         if let Err(error) = self.file.unlock() {
             tracing::warn!(
                 %error,
@@ -176,6 +189,7 @@ impl LockedMemoryFile {
         };
         let failed = |source| ServeError::MemoryFile { path: path.display().to_string(), source };
         let (saved, memory) = take().map_err(failed)?;
+        let metadata = ReservedMetadata::new(metadata, options);
         let (replication_state, saved) =
             saved.as_deref().map(|saved| saved_state::split(clock.resume(saved))).unzip();
         let saved = saved.map(saved_claim::split).map(|(found, metadata)| {
@@ -202,7 +216,7 @@ impl OpenMemoryFile {
     /// Saves the records for the next start. On failure it logs an error, and the next start is
     /// empty.
     pub(super) fn save(
-        &self,
+        &mut self,
         shared: &WorkerShared,
         claim: Option<Claim>,
         shards: Vec<Shard>,
@@ -215,17 +229,17 @@ impl OpenMemoryFile {
         ]
         .concat();
         let saved = shared.engine.save(shards, now).map_err(io::Error::other);
-        let saved = saved.and_then(|it| write_metadata(&self.metadata, &node_state, &it));
+        let saved = saved.and_then(|it| self.metadata.write([&node_state, &it]));
         match &saved {
             Ok(()) => {
                 tracing::info!(
-                    metadata = %self.metadata.display(),
+                    metadata = %self.metadata.path.display(),
                     "saved the records for the next start"
                 )
             }
             Err(error) => {
                 tracing::error!(
-                    metadata = %self.metadata.display(),
+                    metadata = %self.metadata.path.display(),
                     %error,
                     "cannot save the records: the next start will be empty"
                 )
@@ -288,7 +302,8 @@ fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
     let file = open_private(path)?;
     files::lock(&file)?;
     formats::check(path, &file)?;
-    let allocated = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
+    let left = reserve::blocks_left_at(&with_suffix(path, METADATA_SUFFIX));
+    let allocated = (file.metadata()?.blocks() + left) * STAT_BLOCK_BYTES;
     match sys::free_bytes(file.as_fd())? {
         Some(free) if free + allocated < needed => {
             Err(MemoryFileError::Full { free: free + allocated, needed })
@@ -336,14 +351,6 @@ fn read_metadata(path: &Path, memory_bytes: u64) -> io::Result<Vec<u8>> {
     let mut metadata = Vec::with_capacity(metadata.len() as usize);
     file.take(bytes_max).read_to_end(&mut metadata)?;
     Ok(metadata)
-}
-
-/// Writes the replication state and the metadata, which are then either complete or absent.
-fn write_metadata(path: &Path, node_state: &[u8], metadata: &[u8]) -> io::Result<()> {
-    let mut new = Replacement::create(path, files::NEW_SUFFIX, PRIVATE_MODE)?;
-    new.file().write_all(node_state)?;
-    new.file().write_all(metadata)?;
-    new.commit()
 }
 
 /// Returns 16 random bytes that identify this start.

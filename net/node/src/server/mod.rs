@@ -234,7 +234,7 @@ fn run(
     start_report: StartReport,
     opened: Option<replication::OpenedReplication>,
     admin_listener: Option<AdminListener>,
-    EndParts { stop, memory_file }: EndParts,
+    EndParts { stop, mut memory_file }: EndParts,
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
@@ -276,7 +276,7 @@ fn run(
     let _ = retry::until_released(|| shared.backups.begin().ok_or(()), |()| true);
     drop(admin_socket_file);
     drop(socket_file);
-    let outcome = records::save(memory_file.as_ref(), &stop, shared, cluster, shards);
+    let outcome = records::save(memory_file.as_mut(), &stop, shared, cluster, shards);
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
     drop(memory_file);
@@ -284,7 +284,7 @@ fn run(
     let Some(cluster) = cluster else { return Ok(()) };
     cluster.saves.publish(outcome.clone());
     match (cluster.take_failure(), outcome) {
-        (Some(error), _) => Err(error.into()),
+        (Some(error), _) => Err(records::explain_late(error, config.memory.file.as_deref())),
         (None, SaveOutcome::Failed { reason }) => Err(ServeError::Save(reason)),
         (None, _) => Ok(()),
     }

@@ -1,5 +1,6 @@
 //! The records with which a node starts, and what becomes of them when it stops.
 
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use ringcache_replication::history::ReplicationState;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
-use super::memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
+use super::memory_file::{InitialState, LockedMemoryFile, MemoryFileError, OpenMemoryFile};
 use super::restoring::VerifiedBackups;
 use super::signals::StopRequest;
 use super::{ServeError, hash_seed};
@@ -102,10 +103,21 @@ impl Records {
     }
 }
 
+/// Like [`Records::explain`], after the records of the memory file at `path` were loaded.
+pub(super) fn explain_late(error: ClusterError, path: Option<&Path>) -> ServeError {
+    match (error, path) {
+        (ClusterError::Claim(reason), Some(path)) => ServeError::MemoryFile {
+            path: path.display().to_string(),
+            source: MemoryFileError::Rejected { reason, file: path.to_owned() },
+        },
+        (error, _) => error.into(),
+    }
+}
+
 /// Saves the records for the next start, if the node has a memory file and was asked to. Call this
 /// after the workers have ended.
 pub(super) fn save(
-    file: Option<&OpenMemoryFile>,
+    file: Option<&mut OpenMemoryFile>,
     stop: &StopRequest,
     shared: &WorkerShared,
     cluster: Option<&Cluster>,

@@ -128,8 +128,14 @@ fn remaining_on(
     was_up: bool,
     topology: &Topology,
 ) -> Result<Option<Remaining>, AdminError> {
+    if was_up && topology.node(node).is_some_and(|member| member.fields.is_stopped()) {
+        let reason = "the cluster was stopped before the node was empty: start all nodes, and \
+            draining continues";
+        return Err(AdminError(reason.to_owned()));
+    }
     if was_up && !topology.is_up(node) {
-        let reason = "the node has failed before it was empty: see `ringctl cluster status`";
+        let reason = "the node has failed or was stopped before it was empty: see `ringctl \
+            cluster status`";
         return Err(AdminError(reason.to_owned()));
     }
     let Some(member) = topology.node(node) else { return Ok(None) };

@@ -1,7 +1,11 @@
 //! `ringctl cluster stop`. The node that receives it first connects to all others, because a node
 //! that is stopping accepts no connection. Then it requests the stop, and collects the outcome of
 //! each save. Its own process ends last.
+//!
+//! A node keeps the connection open after its reply. The kernel closes it when it has released the
+//! memory of the process, together with its ports and locks. Only then has the node ended.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
@@ -23,6 +27,8 @@ const SIGN_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// A node that still serves this long after the stop was agreed has not learned of it.
 const REACTION_TIME_MAX: Duration = Duration::from_secs(20);
+/// How long the kernel may take to release the memory of a node that has saved.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// The latest news of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,11 +53,15 @@ pub(in crate::admin) fn await_save(
     let watch = cluster.saves.watch();
     // The second watch keeps the process alive until the result has been sent.
     sink.delay_exit(cluster.saves.watch());
+    let mut outcome: Option<SaveOutcome> = None;
     loop {
-        sink.send(&AdminReply::Status { status: json!({ "stopping": cluster.is_retiring() }) })?;
-        if let Some(outcome) = watch.outcome_within(SIGN_INTERVAL) {
+        let (stopping, ends_last) = (cluster.is_retiring(), cluster.saves.has_command());
+        let status = json!({ "stopping": stopping, "ends_last": ends_last });
+        sink.send(&AdminReply::Status { status })?;
+        if let Some(outcome) = outcome {
             return Ok(json!(outcome));
         }
+        outcome = watch.outcome_within(SIGN_INTERVAL);
     }
 }
 
@@ -62,7 +72,7 @@ pub(in crate::admin) fn stop(
     force: bool,
 ) -> Result<Value, AdminError> {
     let cluster = context.cluster;
-    let own_save = cluster.saves.watch();
+    let own_save = cluster.saves.watch_as_command();
     sink.delay_exit(cluster.saves.watch());
     let (own, (before, _)) = (cluster.call(|node, _| node.id())?, snapshot(cluster)?);
     let mut watches = Watches::start(&before, own, context.members)?;
@@ -82,7 +92,7 @@ pub(in crate::admin) fn stop(
         let is_in_time = agreed_at.elapsed() < REACTION_TIME_MAX;
         let serving = watches.find(&before, &NodeState::Serving).filter(|_| is_in_time);
         let Some(node) = watches.find(&before, &NodeState::Saving).or(serving) else { break };
-        sink.wait_for(&format!("{} has yet to save its records", node.address))?;
+        sink.wait_for(&format!("{} has yet to save its records and exit", node.address))?;
         watches.update();
     }
     let own_state = loop {
@@ -194,12 +204,20 @@ impl Watches {
 /// Reports the states of a node until it has ended, or nobody listens.
 fn follow(member: &Member, members: &MemberDialler, news: &Sender<(NodeId, NodeState)>) {
     let report = |state| news.send((member.id, state)).map_err(|it| AdminError(it.to_string()));
+    // Two nodes that both execute the command must not wait for each other's end.
+    let ends_last = Cell::new(false);
     let on_sign = |reply| match reply {
-        AdminReply::Status { status } if status["stopping"] == true => report(NodeState::Saving),
+        AdminReply::Status { status } if status["stopping"] == true => {
+            ends_last.set(status["ends_last"] == true);
+            report(NodeState::Saving)
+        }
         _ => report(NodeState::Serving),
     };
     let outcome = members.connect(&member.address, SILENCE_MAX).and_then(|mut connection| {
         let result = connection.request_streaming(&AdminRequest::AwaitSave {}, on_sign)?;
+        if !ends_last.get() && !connection.is_closed_within(EXIT_TIME_MAX) {
+            return Err(AdminError("it has stopped serving, but its process still runs".into()));
+        }
         serde_json::from_value(result).map_err(|error| AdminError(error.to_string()))
     });
     let outcome = outcome.unwrap_or_else(|AdminError(reason)| match reason {
