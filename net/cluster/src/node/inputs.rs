@@ -101,8 +101,9 @@ impl ClusterNode {
         let informed = others().filter(|it| it.voters_term >= topology.voters_term);
         let is_replaced = topology.voter(self.voter()).is_none()
             && topology.is_majority(&informed.filter_map(|it| it.voter).collect());
-        // A leader of the first release takes no votes back.
-        let has_heir = others().any(|it| it.voter.is_some() && it.report.intent == Intent::Stay)
+        // A node whose disk is slow may be able to vote in a moment. A leader of the first release
+        // takes no votes back.
+        let has_heir = others().any(|it| it.report.intent == Intent::Stay)
             && others().all(|it| it.format >= format::WIDE);
         let needs_change =
             !is_replaced && has_heir || self.restart.awaits_mark(topology, self.id());

@@ -177,6 +177,19 @@ fn a_cluster_shrinks_to_one_node_without_a_drain() {
     world.run_until(7_000 * MS, is_served);
 }
 
+#[test]
+fn the_only_voter_waits_for_the_slow_disk_of_its_successor() {
+    let mut world = started(9, options(2, 0, WithoutMajority::Serve));
+    let voter = voters(&world)[0];
+    let other = 1 - voter;
+    world.crash(other);
+    world.machines[other].last_sync = world.now + 2_000 * MS;
+    world.start(other);
+    world.run_for(1_500 * MS);
+    world.stop(voter);
+    assert_eq!(voters(&world), [other]);
+}
+
 /// The replicas of a blocked primary fall silent first, but they must stay in sync.
 #[test]
 fn a_replica_takes_over_from_blocked_workers() {
