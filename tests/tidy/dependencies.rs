@@ -73,12 +73,13 @@ fn licences_permit_the_use() {
 fn is_permitted(expression: &str) -> bool {
     expression.split(" AND ").all(|part| {
         let part = part.trim_matches(['(', ')']).replace('/', " OR ");
-        part.split(" OR ").any(|licence| LICENCES.contains(&licence))
+        part.split(" OR ").any(|licence| LICENCES.contains(&licence.trim()))
     })
 }
 
 #[test]
 fn licence_expressions_are_understood() {
     assert!(is_permitted("(MIT OR Apache-2.0) AND Unicode-3.0") && is_permitted("GPL-3.0/MIT"));
+    assert!(is_permitted("Apache-2.0 / MIT"));
     assert!(!is_permitted("MIT AND GPL-3.0") && !is_permitted("none"));
 }
