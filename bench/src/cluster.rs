@@ -93,7 +93,8 @@ pub struct ClusterArgs {
     #[arg(long, default_value_t = 3.0)]
     minutes: f64,
     /// Size of the values in the row `backup-speed`, in MB; it also measures a tenth of this
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     backup_mb: u32,
     /// Seed that determines which nodes are disturbed, and for how long
     #[arg(long, default_value_t = 1)]

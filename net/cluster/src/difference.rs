@@ -45,7 +45,8 @@ impl MoveDifference {
     pub fn advice(&self) -> String {
         let next = match self.is_final() {
             true => {
-                "no further copy is tried until you run `ringctl cluster cancel` and repeat the move"
+                "no further copy is tried until you run `ringctl cluster cancel` and repeat the \
+                 move"
             }
             false => "the cluster copies the slots again",
         };

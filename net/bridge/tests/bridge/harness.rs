@@ -55,8 +55,8 @@ pub fn peer(name: &str) -> Option<PathBuf> {
 }
 
 /// A command that runs the shell script `setup` and then its further arguments, with mounts and
-/// processes of their own and with the built programs in `PATH`. `kinds` adds other namespaces, such
-/// as `--net`. Like [`installed`] if this machine does not allow that.
+/// processes of their own and with the built programs in `PATH`. `kinds` adds other namespaces,
+/// such as `--net`. Like [`installed`] if this machine does not allow that.
 pub fn namespace(folder: &Folder, kinds: &[&str], setup: &str) -> Option<Command> {
     let command = || {
         let mut unshare = Command::new("unshare");

@@ -55,82 +55,62 @@ pub(super) fn execute(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
 ) -> Result<Value, AdminError> {
+    use AdminRequest::*;
     if let Some(reason) = refusal(&request, origin, context) {
         return Err(AdminError(reason.to_owned()));
     }
-    if matches!(request, AdminRequest::Restore { .. }) {
+    if matches!(request, Restore { .. }) {
         // Restores are long and not urgent. All other commands must respond quickly, especially on
         // an overloaded machine.
         sys::set_idle_priority();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
     match request {
-        AdminRequest::Status {} => Ok(context.status()),
-        AdminRequest::Promote { force, mode } => {
-            context.replication_commands()?.promote(force, mode.as_deref())
+        Status {} => Ok(context.status()),
+        Promote { force, mode } => context.replication_commands()?.promote(force, mode.as_deref()),
+        Demote { of } => context.replication_commands()?.demote(of.as_deref()),
+        Replicate { of } => context.replication_commands()?.replicate(&of),
+        Verify { with } => context.replication_commands()?.verify(with.as_deref(), sink),
+        Backup { path, slots, since, compress } => {
+            let source = context.backup_source();
+            backup::take(&source, context.scope(), sink, path, slots, since, compress)
         }
-        AdminRequest::Demote { of } => context.replication_commands()?.demote(of.as_deref()),
-        AdminRequest::Replicate { of } => context.replication_commands()?.replicate(&of),
-        AdminRequest::Verify { with } => {
-            context.replication_commands()?.verify(with.as_deref(), sink)
-        }
-        AdminRequest::Backup { path, slots, since, compress } => backup::take(
-            &context.backup_source(),
-            context.scope(),
-            sink,
-            path,
-            slots,
-            since,
-            compress,
-        ),
-        AdminRequest::BackupLayout {} => {
+        BackupLayout {} => {
             Ok(json!(parts::layout(&context.backup_source(), context.cluster.as_deref())?))
         }
-        AdminRequest::BackupPart { slots, piece, compress } => {
+        BackupPart { slots, piece, compress } => {
             let (part, source) =
                 (PartRequest::new(&slots, piece, compress)?, context.backup_source());
             Ok(json!(context.parts.send(&part, &source, context.scope(), sink)?))
         }
-        AdminRequest::Restore { paths, salvage } => {
-            backup::restore(&context.tasks, sink, &paths, salvage)
-        }
-        AdminRequest::Watch { millis } => watch(context, sink, millis),
-        AdminRequest::Hot { limit } => {
-            Ok(hot::report(&shared.traffic, &context.tasks, limit)?.to_json())
-        }
-        AdminRequest::Report { seconds, hot } => {
-            Ok(context.monitor.report(seconds, hot).encode().into())
-        }
-        AdminRequest::Overview { charts } => Ok(context.monitor.overview(&charts).to_json()),
-        AdminRequest::Keys { prefix, limit } => {
+        Restore { paths, salvage } => backup::restore(&context.tasks, sink, &paths, salvage),
+        Watch { millis } => watch(context, sink, millis),
+        Hot { limit } => Ok(hot::report(&shared.traffic, &context.tasks, limit)?.to_json()),
+        Report { seconds, hot } => Ok(context.monitor.report(seconds, hot).encode().into()),
+        Overview { charts } => Ok(context.monitor.overview(&charts).to_json()),
+        Keys { prefix, limit } => {
             Ok(json!(keys::list(context.keys(), sink, &prefix, limit, asks_others)?))
         }
-        AdminRequest::ExplainMiss { key } => {
+        ExplainMiss { key } => {
             Ok(miss::explain(context.keys(), shared.started, &key, asks_others)?.to_json())
         }
-        AdminRequest::Memory { query } => {
-            Ok(json!(context.memory_survey().answer(query, asks_others)?))
-        }
-        AdminRequest::ClusterStatus {} => cluster::show(context.cluster()?),
-        AdminRequest::ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
-        AdminRequest::ClusterSet { name, value } => {
-            cluster::set(context.cluster()?, sink, &name, &value)
-        }
-        AdminRequest::ClusterDrain { node, cancel, options } => {
+        Memory { query } => Ok(json!(context.memory_survey().answer(query, asks_others)?)),
+        ClusterStatus {} => cluster::show(context.cluster()?),
+        ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
+        ClusterSet { name, value } => cluster::set(context.cluster()?, sink, &name, &value),
+        ClusterDrain { node, cancel, options } => {
             cluster::drain(context.cluster()?, sink, node.as_deref(), cancel, options)
         }
-        AdminRequest::ClusterMove { slots, node, options } => {
+        ClusterMove { slots, node, options } => {
             cluster::move_slots(context.cluster()?, sink, &slots, &node, options)
         }
-        AdminRequest::ClusterUnpin { slots } => cluster::unpin(context.cluster()?, sink, &slots),
-        AdminRequest::ClusterCancel {} => cluster::cancel(context.cluster()?, sink),
-        AdminRequest::ClusterHot {} => {
-            cluster::hot(context.cluster()?.cluster, context.keys(), &shared.traffic)
-        }
-        AdminRequest::ClusterRecover {} => cluster::recover(context.cluster()?, sink),
-        AdminRequest::ClusterRepair {} => cluster::repair(context.cluster()?, sink),
-        AdminRequest::ClusterStop { force } => cluster::stop(context.cluster()?, sink, force),
-        AdminRequest::AwaitSave {} => cluster::await_save(context.cluster()?.cluster, sink),
+        ClusterUnpin { slots } => cluster::unpin(context.cluster()?, sink, &slots),
+        ClusterCancel {} => cluster::cancel(context.cluster()?, sink),
+        ClusterHot {} => cluster::hot(context.cluster()?.cluster, context.keys(), &shared.traffic),
+        ClusterRecover {} => cluster::recover(context.cluster()?, sink),
+        ClusterRepair {} => cluster::repair(context.cluster()?, sink),
+        ClusterStop { force } => cluster::stop(context.cluster()?, sink, force),
+        AwaitSave {} => cluster::await_save(context.cluster()?.cluster, sink),
     }
 }
 

@@ -94,9 +94,10 @@ impl Holding {
 
     /// Whether other slots were moving to this node's group at the start.
     pub fn was_receiving(&self) -> bool {
-        self.topology.handovers.iter().any(|handover| {
-            matches!(handover.transfer, Transfer::Slots { target, .. } if target == self.place.group)
-        })
+        let own = self.place.group;
+        self.topology.handovers.iter().any(
+            |handover| matches!(handover.transfer, Transfer::Slots { target, .. } if target == own),
+        )
     }
 
     /// Errors: a topology has ended the holding, even if a later one has returned the slots. Takes

@@ -121,7 +121,8 @@ impl Fleet {
                         tracing::warn!(
                             upstream = &*self.servers[number],
                             %error,
-                            "cannot connect to the upstream: misses are not fetched until it answers"
+                            "cannot connect to the upstream: misses are not fetched until it \
+                             answers"
                         );
                     }
                     return None;

@@ -186,12 +186,15 @@ impl ImportComparison {
     }
 
     /// Calls both nodes at the same time, each with the checksums for its digests.
-    fn on_both<R: Send>(
+    fn on_both<R: Send, F>(
         &self,
         [source, target]: &mut Nodes<'_>,
-        call: impl Fn(Checksums, &mut dyn ComparedNode, ProgressCallback<'_>) -> Result<R, VerifyError>
-        + Sync,
-    ) -> Result<[R; 2], VerifyError> {
+        call: F,
+    ) -> Result<[R; 2], VerifyError>
+    where
+        F: Fn(Checksums, &mut dyn ComparedNode, ProgressCallback<'_>) -> Result<R, VerifyError>
+            + Sync,
+    {
         let ((working, has_ended), call) = (mpsc::channel::<()>(), &call);
         let here = move || {
             let _working = working;

@@ -130,8 +130,8 @@ pub fn warming(warming: &Value) -> Option<String> {
     if warming["paused_slots"] != 0 {
         let nodes: Vec<_> = items(&warming["paused_nodes"]).map(text).collect();
         lines.push(format!(
-            "Paused for {} of them: a server of warm-from does not answer {}, or writes are refused \
-             there. The log names the server: start it, or remove it from the list.",
+            "Paused for {} of them: a server of warm-from does not answer {}, or writes are \
+             refused there. The log names the server: start it, or remove it from the list.",
             warming["paused_slots"],
             nodes.join(", ")
         ));
