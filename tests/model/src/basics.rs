@@ -1,4 +1,4 @@
-//! Types and functions that both models use.
+//! Types and functions that all models use.
 
 pub type Epoch = u8;
 
@@ -49,4 +49,18 @@ pub enum Mistake {
     AnswersFromCommittedRecord,
     IgnoresVotersTerm,
     ConfigurationsMixed,
+    TokenLacksEpoch,
+    GrantsWithoutLease,
+    RenewsWhileQuiet,
+    RenewalShortens,
+    ReleaseIgnoresToken,
+    CopyEndsEarly,
+    AsyncFailoverIsNotQuiet,
+    LostGroupIsNotQuiet,
+    ModeChangeIsNotQuiet,
+    TtlChangeIsNotQuiet,
+    MoveEndsQuiet,
+    QuietCountsFromCommit,
+    QuietIgnoresLease,
+    QuietForgetsDuration,
 }

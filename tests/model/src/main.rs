@@ -1,5 +1,5 @@
-//! Explores every schedule of two small models of docs/internals/cluster.md, and then finds each of
-//! the seeded mistakes. It takes about a minute:
+//! Explores every schedule of two small models of docs/internals/cluster.md and of one of locks,
+//! and then finds each of the seeded mistakes. It takes about a minute:
 //!
 //! ```text
 //! cargo run --release --manifest-path tests/model/Cargo.toml
@@ -9,6 +9,7 @@
 
 mod basics;
 mod cluster;
+mod locks;
 mod register;
 
 use std::time::Instant;
@@ -18,6 +19,8 @@ use stateright::{Checker, HasDiscoveries, Model};
 use basics::Mistake::*;
 use cluster::state::Budget;
 use cluster::{Cluster, count_stuck};
+use locks::Locks;
+use locks::state::LockBudget;
 use register::Register;
 
 /// Explores until a property fails or all states are visited. Returns whether one failed.
@@ -40,6 +43,7 @@ macro_rules! fails {
 }
 
 fn main() {
+    check_locks();
     check_cluster();
     check_register();
 }
@@ -169,5 +173,46 @@ fn check_register() {
             fails!(format!("seeded mistake {mistake:?}"), Register { mistake, ..registers[0].1 }),
             "the mistake was not detected"
         );
+    }
+}
+
+fn check_locks() {
+    let model = |is_semi_sync, ttl_max, budget| Locks {
+        budget: LockBudget { grants: 3, ..budget },
+        is_semi_sync,
+        ttl_max,
+        mistake: Nothing,
+    };
+    let failure = LockBudget { failures: 1, ..LockBudget::default() };
+    let clients = LockBudget { renewals: 1, releases: 1, ..failure };
+    let scenarios = [
+        ("locks, async failover", model(false, 2, clients)),
+        ("locks, semi-sync failover", model(true, 2, LockBudget { drops: 1, ..clients })),
+        ("locks, a move and a failure", model(false, 2, LockBudget { moves: 1, ..failure })),
+        ("locks, two failures", model(false, 1, LockBudget { failures: 2, ..failure })),
+        ("locks, to semi-sync", model(false, 2, LockBudget { mode_changes: 1, ..failure })),
+        ("locks, to async", model(true, 2, LockBudget { mode_changes: 1, ..failure })),
+        ("locks, a lower maximum", model(false, 3, LockBudget { ttl_changes: 1, ..failure })),
+    ];
+    scenarios.iter().for_each(|(name, model)| assert!(!fails!(name, *model), "locks are unsafe"));
+    for (mistake, scenario) in [
+        (TokenLacksEpoch, 2),
+        (GrantsWithoutLease, 0),
+        (RenewsWhileQuiet, 0),
+        (RenewalShortens, 0),
+        (ReleaseIgnoresToken, 0),
+        (CopyEndsEarly, 1),
+        (AsyncFailoverIsNotQuiet, 0),
+        (LostGroupIsNotQuiet, 1),
+        (ModeChangeIsNotQuiet, 4),
+        (TtlChangeIsNotQuiet, 6),
+        (MoveEndsQuiet, 2),
+        (QuietCountsFromCommit, 6),
+        (QuietIgnoresLease, 0),
+        (QuietForgetsDuration, 6),
+    ] {
+        let name = format!("seeded mistake {mistake:?}");
+        let model = Locks { mistake, ..scenarios[scenario].1 };
+        assert!(fails!(name, model), "the mistake was not detected");
     }
 }
