@@ -20,7 +20,7 @@ pub enum DropReason {
     /// They were saved by a node of another cluster.
     #[error("they belong to cluster {:016x}, not to this one", .0.0)]
     OtherCluster(ClusterId),
-    /// The topology no longer gives their process a role.
+    /// The process that saved them has no role in the topology.
     #[error(
         "the node that saved them has no role any more, so they may be outdated: other nodes have \
          taken over, or the file is a copy or from an earlier stop"

@@ -22,7 +22,7 @@ use crate::topology::{HandoverToken, SlotRange, Topology, Transfer};
 /// How long a source names a hand-over, and how long its target waits for that.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
 
-/// What the workers of a node know about their clients' writes and the servers of `warm-from`.
+/// The workers' report on their clients' writes and on the servers of `warm-from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WarmingReport {
     /// Whether this process has executed a write of a client.

@@ -170,7 +170,7 @@ pub const MOVE_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Longest `--warm-timeout-ms`.
 pub const WARM_TIMEOUT_MILLIS_MAX: u64 = 60_000;
-/// The same in a cluster, where a forwarded get must be answered before its proxy gives it up.
+/// The limit in a cluster, where a forwarded get must be answered before its proxy times out.
 pub const WARM_CLUSTER_TIMEOUT_MILLIS_MAX: u64 = 1_000;
 /// Timeout for connecting to the upstream, and for its reply to the first request.
 pub const WARM_DIAL_TIME: Duration = Duration::from_secs(1);

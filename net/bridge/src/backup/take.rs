@@ -1,6 +1,6 @@
 //! `backup`: takes the missing parts from the primaries in rounds, until none is missing.
 //!
-//! Each round asks for the owners of the slots. A part fails if its node dies or gives up any of
+//! Each round asks for the owners of the slots. A part fails if its node stops or releases any of
 //! its slots, and the next round takes these slots from their new owners.
 
 use std::collections::BTreeMap;
@@ -114,7 +114,7 @@ impl BackupRun<'_> {
     }
 
     /// Asks the first of `nodes` that answers. Rotates the list, because a node that is cut off has
-    /// an old layout, and adds the primaries, because the named nodes may die.
+    /// an old layout, and adds the primaries, because the named nodes may fail.
     async fn find_owners(&self, nodes: &mut Vec<String>) -> Result<Owners> {
         let mut failure = Error::fatal("--nodes is empty");
         for _ in 0..nodes.len() {

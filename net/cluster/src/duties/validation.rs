@@ -6,8 +6,8 @@ use crate::ids::Time;
 
 /// A comparison that has waited for the copy for this time needs the source to slow its clients.
 const CATCH_UP_AFTER: Duration = Duration::from_millis(100);
-/// A source of an earlier version slows its clients only when it is asked for the fence. So after
-/// this wait for the copy, the move continues without a comparison.
+/// How long a copy from an older source may lag before its move continues without a comparison.
+/// Such a source slows its clients only for the fence.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// Time from one comparison to the next, if it fails. It grows by this time with each try.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -39,7 +39,7 @@ pub(crate) enum StopMark {
 }
 
 impl OptionalFields {
-    /// `None`: the sender of the heartbeat knows no claims and no stops.
+    /// `None`: the heartbeat is from a version without claims and stops.
     pub(crate) fn restart_report(&self) -> Option<RestartReport> {
         let bits = *self.get(RESTART_FLAGS)?.first()?;
         let [has_memory_file, will_save, is_loaded, has_unaccepted_records] =

@@ -83,7 +83,7 @@ impl ClusterNode {
         }
     }
 
-    /// Requests the change that gives [`Effect::Stop`] to all members that are up. The request ends
+    /// Requests the change that sends [`Effect::Stop`] to all members that are up. The request ends
     /// with the term of the settings, whether or not it was granted. With `is_forced`, records may
     /// be lost and nodes may keep running.
     pub fn request_stop(&mut self, is_forced: bool, now: Time) -> Result<(), StopError> {

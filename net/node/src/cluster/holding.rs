@@ -59,7 +59,7 @@ impl Place {
     }
 }
 
-/// The claim that this node has had all records of some slots since a point in time.
+/// Tracks whether this node has had all records of a set of slots since a point in time.
 #[derive(Debug)]
 pub struct Holding {
     /// The slots, in order.

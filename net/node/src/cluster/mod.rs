@@ -279,7 +279,7 @@ impl Cluster {
         claim.map_err(|stopped| SaveOutcome::Failed { reason: stopped.to_string() })?
     }
 
-    /// Checks the claim of saved records. Returns `None` until the node knows its cluster.
+    /// Checks the claim of saved records. Returns `None` until the node has a topology.
     pub fn check_claim(&self, saved: Claim) -> Option<Result<(), WrongClaim>> {
         self.call(move |node, _| claim::check(node, saved)).ok().flatten()
     }

@@ -24,7 +24,7 @@ const FENCED: &str = "this node has stopped serving the slots, to hand them over
 const UNCONFIRMED: &str = "no majority of the cluster confirms this node, so it may have been \
                            replaced and lack newer records: see `ringctl cluster status`";
 
-/// The parts of a node that know whether its records are complete.
+/// The state that shows whether a node's records are complete.
 #[derive(Clone, Copy)]
 pub struct ScopeContext<'n> {
     pub shared: &'n WorkerShared,
