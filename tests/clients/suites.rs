@@ -45,7 +45,9 @@ fn pylibmc() {
     else {
         return;
     };
-    assert!(passed(pytest(&python).arg(suite.join("tests"))) >= 41);
+    let mut command = pytest(&python);
+    command.env("PYTHONPATH", script("suites/pylibmc")).args(["-p", "stable_refcounts"]);
+    assert!(passed(command.arg(suite.join("tests"))) >= 41);
 }
 
 fn python_memcached() {
