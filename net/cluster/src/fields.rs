@@ -18,10 +18,13 @@
 //! | 28 | settings | `restart-wait`, in seconds |
 //! | 30 to 32 | settings, heartbeats | the validation of moves (`difference.rs`) |
 //! | 33 to 36 | settings, heartbeats | see `fields/warming.rs` |
+//! | 37 to 42 | settings, the topology, heartbeats | see `fields/locks.rs` |
 
+mod locks;
 mod restarts;
 mod warming;
 
+pub(crate) use locks::QuietPeriod;
 pub(crate) use restarts::{RestartReport, StopMark};
 
 use crate::format::OptionalFields;
@@ -115,6 +118,10 @@ impl OptionalFields {
 
     fn number(&self, tag: u16) -> Option<u64> {
         self.get(tag)?.try_into().ok().map(u64::from_le_bytes)
+    }
+
+    fn set_number(&mut self, tag: u16, number: Option<u64>) {
+        self.set(tag, number.map(u64::to_le_bytes).as_ref().map(|bytes| &bytes[..]));
     }
 
     /// Takes the profile from the fields of a heartbeat, if they have one. Returns whether it has

@@ -1,5 +1,5 @@
-//! The lease of a node: its permission to answer clients in `stop` mode (section 5 of
-//! docs/internals/cluster.md).
+//! The lease of a node: its permission to change locks, and to answer clients in `stop` mode
+//! (section 5 of docs/internals/cluster.md).
 //!
 //! A voter answers a heartbeat only if the newest topology that it has accepted shows the node as
 //! up, in the term that the heartbeat names. When "node down" is committed, a majority has accepted

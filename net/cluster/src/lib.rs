@@ -11,6 +11,7 @@
 //! - [`plan`] computes the next record from the current one and from the reports of the nodes.
 //! - [`ClusterNode`] uses all of them and decides which slots its node serves.
 //! - [`duties`] keeps the replicas of a primary in sync, and moves slots.
+//! - [`locks`] decides when a lock may be granted, and with which token.
 //! - [`verdict`] judges the health of the cluster.
 //! - [`status`], [`settings`] and [`move_plan`] present all this to operators.
 //!
@@ -20,6 +21,7 @@
 //! ids timing random format        identifiers, timeouts, seeded random numbers, formats
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
+//! locks                           fencing tokens, and the slots that may grant a lock
 //! heartbeat difference            the reports that nodes send to the voters
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
@@ -48,6 +50,7 @@ mod heartbeat;
 mod ids;
 mod lease;
 mod location;
+pub mod locks;
 pub mod move_plan;
 mod node;
 mod observations;

@@ -32,6 +32,7 @@ use crate::format::OptionalFields;
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeReport, SettingsRequest, Silence};
 use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
 use crate::lease::Lease;
+use crate::locks::{LockView, quiet};
 use crate::observations::Observations;
 use crate::ownership::{Ownership, ServedSlots};
 use crate::random::Random;
@@ -204,7 +205,26 @@ impl ClusterNode {
         let needs_lease = self
             .topology()
             .is_none_or(|topology| topology.settings.without_majority == WithoutMajority::Stop);
-        needs_lease.then(|| self.lease.ends_at().unwrap_or(Time::ZERO))
+        needs_lease.then(|| self.lease_ends_at())
+    }
+
+    /// When the lease ends or has ended. Locks need it in every mode.
+    pub fn lease_ends_at(&self) -> Time {
+        self.lease.ends_at().unwrap_or(Time::ZERO)
+    }
+
+    /// What the workers need to execute lock commands. `None`: locks are off.
+    pub fn lock_view(&self) -> Option<LockView> {
+        LockView::of(self.topology()?, self.ownership.owned())
+    }
+
+    /// The slots that grant no locks, and for how long by this node's count. `None` if there are
+    /// none, or if locks are off.
+    pub fn quiet_slots(&self, now: Time) -> Option<(Vec<SlotRange>, Time)> {
+        let topology = self.topology().filter(|it| it.settings.fields.has_locks())?;
+        let period = topology.fields.quiet_period()?;
+        let passed = self.observations.time_in_quiet(period.term, now);
+        Some((quiet::slots(topology), period.duration.saturating_sub(passed)))
     }
 
     /// The latest time at which the cluster is known to have counted this node as up.

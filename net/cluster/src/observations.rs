@@ -32,6 +32,8 @@ pub struct Observations {
     hot_pins: BTreeMap<(u16, GroupId), Time>,
     /// When this node learned the newest topology.
     learned_at: Time,
+    /// The term of a quiet period, and since when all nodes that are up have known it.
+    quiet: Option<(Epoch, Time)>,
     last_tick: Time,
 }
 
@@ -88,6 +90,7 @@ impl Observations {
             activities: BTreeMap::new(),
             hot_pins: BTreeMap::new(),
             learned_at: now,
+            quiet: None,
             last_tick: now,
         }
     }
@@ -211,6 +214,7 @@ impl Observations {
             self.voters.values_mut().for_each(|at| *at = now.min(*at + gap));
         }
         self.last_tick = now;
+        self.watch_quiet(topology, now);
         let is_recent = |at: Time| now.saturating_sub(at) < timing::GIVE_UP_AFTER;
         self.nodes.retain(|id, heard| is_recent(heard.received_at) || topology.node(*id).is_some());
         self.voters.retain(|id, at| is_recent(*at) || topology.voter(*id).is_some());
@@ -224,6 +228,23 @@ impl Observations {
                 (progress.highest_bytes, progress.since) = (copy.received_bytes, now);
             }
         }
+    }
+
+    /// A node that lacks the term still has a lease, and may grant locks until it learns of it.
+    fn watch_quiet(&mut self, topology: &Topology, now: Time) {
+        let Some(term) = topology.fields.quiet_period().map(|period| period.term) else { return };
+        let knows = |node: &Member| self.heartbeat(node.id).is_some_and(|it| it.epoch >= term);
+        if self.quiet.is_none_or(|(known, _)| known != term)
+            && topology.nodes.iter().filter(|node| node.is_up).all(knows)
+        {
+            self.quiet = Some((term, now));
+        }
+    }
+
+    /// How long all nodes that are up have known the quiet period with this term.
+    pub(crate) fn time_in_quiet(&self, term: Epoch, now: Time) -> Duration {
+        let since = self.quiet.filter(|(known, _)| *known == term);
+        since.map_or(Duration::ZERO, |(_, since)| now.saturating_sub(since))
     }
 
     /// The newest load report of a node, or zeros.

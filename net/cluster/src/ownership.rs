@@ -33,8 +33,7 @@ pub struct ServedSlots(pub(crate) Vec<SlotRange>);
 impl ServedSlots {
     /// Whether the slot is among them.
     pub fn contains(&self, slot: u16) -> bool {
-        let at = self.0.partition_point(|range| range.end() <= slot);
-        self.0.get(at).is_some_and(|range| range.contains(slot))
+        SlotRange::any_contains(&self.0, slot)
     }
 }
 
@@ -117,14 +116,17 @@ impl Ownership {
         self.topology.as_ref()?.led_by(self.node)
     }
 
-    /// The slots that the topology assigns to this node, without those that a hand-over has fenced
-    /// or paused. A new primary serves none until its promotion is complete.
-    pub(crate) fn served(&self) -> ServedSlots {
+    /// The slots that the topology assigns to this node. A new primary has none until its promotion
+    /// is complete.
+    pub(crate) fn owned(&self) -> Vec<SlotRange> {
         let led = self.topology.as_ref().zip(self.group()).filter(|_| self.is_acting_primary());
-        let Some((topology, group)) = led.filter(|_| !self.is_stopped) else {
-            return ServedSlots::default();
-        };
-        let mut served: Vec<_> = topology.slots.of_group(group.id).collect();
+        let led = led.filter(|_| !self.is_stopped).into_iter();
+        led.flat_map(|(topology, group)| topology.slots.of_group(group.id)).collect()
+    }
+
+    /// The owned slots, without those that a hand-over has fenced or paused.
+    pub(crate) fn served(&self) -> ServedSlots {
+        let mut served = self.owned();
         for stopped in [self.fenced(), self.paused].into_iter().flatten() {
             served = served.into_iter().flat_map(|range| range.without(stopped)).collect();
         }

@@ -11,6 +11,7 @@ mod forming;
 mod groups;
 mod handovers;
 mod load;
+mod locks;
 mod members;
 mod restarts;
 mod shares;
@@ -18,10 +19,12 @@ mod spreading;
 mod view;
 mod voters;
 
+use Applies::{Always, OnlyIfStopped, UnlessStopped};
 pub(crate) use formats::of_nodes as formats_of_nodes;
 pub use formats::{FormatTooOld, NodeFormats};
 pub(crate) use forming::form;
 pub use forming::{Founder, first_topology};
+pub(crate) use locks::distrust_all as distrust_locks;
 use view::View;
 
 use crate::heartbeat::{SettingsRequest, Silence};
@@ -33,55 +36,45 @@ use crate::topology::{Member, Topology, Transfer};
 /// change.
 type Rule = fn(&View<'_>, &mut Topology) -> bool;
 
-/// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [Rule; 24] = [
-    failures::mark_down,
-    failures::mark_up,
-    failures::promote,
-    groups::change_in_sync,
-    handovers::commit,
-    handovers::cancel,
-    change_settings,
-    restarts::mark_suspended,
-    restarts::stop,
-    restarts::resume,
-    failures::give_up,
-    voters::follow,
-    voters::change,
-    members::add,
-    formats::raise,
-    members::update,
-    groups::remove_replicas,
-    groups::add_replica,
-    groups::form_group,
-    groups::dissolve,
-    spreading::separate,
-    members::remove,
-    handovers::begin,
-    load::pin_hot_slots,
-];
+/// When a rule applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Applies {
+    Always,
+    /// Not from `cluster stop` until the primaries have returned. The voters stay, so that the
+    /// cluster can start with any majority of them, and no records move.
+    UnlessStopped,
+    OnlyIfStopped,
+}
 
-/// The rules from `cluster stop` until the primaries have returned. The voters stay, so that the
-/// cluster can start with any majority of them, and no records move.
-const RULES_WHILE_STOPPED: [Rule; 18] = [
-    failures::mark_down,
-    failures::mark_up,
-    failures::promote,
-    groups::change_in_sync,
-    handovers::commit,
-    handovers::cancel,
-    change_settings,
-    restarts::mark_suspended,
-    restarts::stop,
-    restarts::resume,
-    failures::give_up,
-    voters::follow,
-    members::add,
-    members::update,
-    groups::remove_replicas,
-    groups::add_replica,
-    members::remove,
-    handovers::begin_for_free_slots,
+/// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
+const RULES: [(Rule, Applies); 27] = [
+    (failures::mark_down, Always),
+    (failures::mark_up, Always),
+    (failures::promote, Always),
+    (groups::change_in_sync, Always),
+    (handovers::commit, Always),
+    (handovers::cancel, Always),
+    (change_settings, Always),
+    (restarts::mark_suspended, Always),
+    (restarts::stop, Always),
+    (restarts::resume, Always),
+    (failures::give_up, Always),
+    (locks::end_quiet, Always),
+    (locks::renew_tokens, Always),
+    (voters::follow, Always),
+    (voters::change, UnlessStopped),
+    (members::add, Always),
+    (formats::raise, UnlessStopped),
+    (members::update, Always),
+    (groups::remove_replicas, Always),
+    (groups::add_replica, Always),
+    (groups::form_group, UnlessStopped),
+    (groups::dissolve, UnlessStopped),
+    (spreading::separate, UnlessStopped),
+    (members::remove, Always),
+    (handovers::begin, UnlessStopped),
+    (handovers::begin_for_free_slots, OnlyIfStopped),
+    (load::pin_hot_slots, UnlessStopped),
 ];
 
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
@@ -94,8 +87,9 @@ pub fn plan(
     let view =
         View { topology, observations, silence: observations.agreed_silence(topology, now), now };
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
-    let rules: &[Rule] = if restarts::is_stopped(&view) { &RULES_WHILE_STOPPED } else { &RULES };
-    let has_changed = rules.iter().any(|rule| rule(&view, &mut next));
+    let skipped = if restarts::is_stopped(&view) { UnlessStopped } else { OnlyIfStopped };
+    let mut rules = RULES.iter().filter(|(_, applies)| *applies != skipped);
+    let has_changed = rules.any(|(rule, _)| rule(&view, &mut next));
     if !has_changed && topology.leader == leader {
         return None;
     }
@@ -103,6 +97,7 @@ pub fn plan(
     if next.placement != topology.placement {
         next.settings_term = next.epoch;
     }
+    locks::follow(topology, &mut next);
     Some(next)
 }
 

@@ -4,11 +4,12 @@
 use serde_json::{Value, json};
 
 use crate::ids::Address;
+use crate::locks::{FLOOR_MAX, floor_at};
 use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
-pub const NAMES: [&str; 9] = [
+pub const NAMES: [&str; 12] = [
     "replicas",
     "replication-mode",
     "min-replicas",
@@ -16,17 +17,26 @@ pub const NAMES: [&str; 9] = [
     "balance",
     "move-rate",
     "warm-from",
+    "lock-prefix",
+    "lock-ttl-max",
     "restart-wait",
     "verify-moves",
+    "lock-floor",
 ];
 /// The settings that also have a flag, with which a cluster is formed.
-pub const FLAG_NAMES: &[&str] = NAMES.split_at(7).0;
+pub const FLAG_NAMES: &[&str] = NAMES.split_at(9).0;
 /// Highest limit for moves, in megabytes per second.
 const MOVE_RATE_MAX: u64 = 100_000;
 /// Longest `restart-wait`, in seconds.
 const RESTART_WAIT_MAX: u64 = 86_400;
 /// Most servers of `warm-from`. Each miss is a request to every one of them.
 pub const WARM_SERVERS_MAX: usize = 32;
+/// Most prefixes of `lock-prefix`. Each write compares its key with all of them.
+const LOCK_PREFIXES_MAX: usize = 4;
+/// Longest prefix of `lock-prefix`, in bytes.
+const LOCK_PREFIX_BYTES_MAX: usize = 200;
+/// Highest `lock-ttl-max`, in seconds.
+const LOCK_TTL_SECONDS_MAX: u32 = 3600;
 
 /// Changes one setting.
 ///
@@ -67,6 +77,10 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
             settings.move_rate = rate.ok_or_else(wrong)?;
         }
         ("restart-wait", _) => settings.fields.set_restart_wait(parse_restart_wait(value)?),
+        ("lock-prefix", "off") => settings.fields.set_lock_prefixes(&[]),
+        ("lock-prefix", _) => settings.fields.set_lock_prefixes(&parse_lock_prefixes(value)?),
+        ("lock-ttl-max", _) => settings.fields.set_lock_ttl_max(parse_lock_ttl_max(value)?),
+        ("lock-floor", _) => settings.fields.set_lock_floor(parse_lock_floor(value)?),
         _ => {
             let names = NAMES.join(", ");
             return Err(format!("a cluster has no setting {name}; its settings are {names}"));
@@ -80,6 +94,52 @@ fn parse_restart_wait(value: &str) -> Result<u64, String> {
     seconds
         .filter(|seconds| *seconds <= RESTART_WAIT_MAX)
         .ok_or_else(|| format!("restart-wait takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
+}
+
+fn parse_lock_prefixes(list: &str) -> Result<Vec<&str>, String> {
+    let mut prefixes = vec![];
+    for prefix in list.split(',').map(str::trim) {
+        let is_plain = !prefix.contains(|it: char| it.is_control() || it.is_whitespace());
+        if !is_plain || !(1..=LOCK_PREFIX_BYTES_MAX).contains(&prefix.len()) {
+            return Err(format!(
+                "lock-prefix takes prefixes of 1 to {LOCK_PREFIX_BYTES_MAX} bytes without spaces, \
+                 with commas between them, or off; not {prefix:?}"
+            ));
+        }
+        if prefix.ends_with('*') {
+            return Err(format!(
+                "lock-prefix takes a prefix, not a pattern: omit the * of {prefix}"
+            ));
+        }
+        if !prefixes.contains(&prefix) {
+            prefixes.push(prefix);
+        }
+    }
+    match prefixes.len() {
+        ..=LOCK_PREFIXES_MAX => Ok(prefixes),
+        count => {
+            Err(format!("lock-prefix takes at most {LOCK_PREFIXES_MAX} prefixes, not {count}"))
+        }
+    }
+}
+
+fn parse_lock_ttl_max(value: &str) -> Result<u32, String> {
+    let seconds = value.strip_suffix('s').unwrap_or(value).parse().ok();
+    seconds.filter(|seconds| (1..=LOCK_TTL_SECONDS_MAX).contains(seconds)).ok_or_else(|| {
+        format!("lock-ttl-max takes 1 to {LOCK_TTL_SECONDS_MAX} seconds, not {value}")
+    })
+}
+
+fn parse_lock_floor(value: &str) -> Result<u64, String> {
+    let token = value.parse().ok().filter(|token| *token <= FLOOR_MAX);
+    token.ok_or_else(|| format!("lock-floor takes a token of at most {FLOOR_MAX}, not {value}"))
+}
+
+/// Gives settings that switch locks on for the first time a `lock-floor` from the clock.
+pub fn seed_lock_floor(settings: &mut Settings, unix_seconds: u64) {
+    if settings.fields.has_locks() && settings.fields.lock_floor() == 0 {
+        settings.fields.set_lock_floor(floor_at(unix_seconds));
+    }
 }
 
 /// Reads the servers of `warm-from`.
@@ -124,6 +184,7 @@ pub fn check(settings: &Settings) -> Result<(), String> {
 /// The settings with the names and values that [`set`] accepts.
 pub fn describe(settings: &Settings) -> Value {
     let warm_from = settings.fields.warm_from().join(",");
+    let lock_prefixes = settings.fields.lock_prefixes().join(",");
     json!({
         "replicas": settings.replicas,
         "replication-mode": if settings.is_semi_sync { "semi-sync" } else { "async" },
@@ -141,6 +202,9 @@ pub fn describe(settings: &Settings) -> Value {
         "move-rate": settings.move_rate,
         "restart-wait": settings.fields.restart_wait().as_secs(),
         "warm-from": if warm_from.is_empty() { "off" } else { &warm_from },
+        "lock-prefix": if lock_prefixes.is_empty() { "off" } else { &lock_prefixes },
+        "lock-ttl-max": settings.fields.lock_ttl_max(),
+        "lock-floor": settings.fields.lock_floor(),
     })
 }
 
@@ -161,8 +225,11 @@ mod tests {
             "off",
             "100",
             "a:1,b:2",
+            "lock:,sf_",
+            "300",
             "30",
             "off",
+            "12345",
         ]) {
             set(&mut settings, name, value).expect("a valid value");
         }
@@ -186,6 +253,14 @@ mod tests {
             ("warm-from", "a:1,b"),
             ("warm-from", "a:1 b:2"),
             ("warm-from", ""),
+            ("lock-prefix", ""),
+            ("lock-prefix", "a,,b"),
+            ("lock-prefix", "my lock"),
+            ("lock-prefix", "lock:*"),
+            ("lock-prefix", "a,b,c,d,e"),
+            ("lock-ttl-max", "0"),
+            ("lock-ttl-max", "3601"),
+            ("lock-floor", "9007199254740992"),
             ("x", "1"),
             ("verify-moves", "no"),
         ] {

@@ -47,6 +47,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         "this_node": address(topology, node.id()),
         "settings": settings::describe(&topology.settings),
         "warming": describe_warming(node, topology, &sight),
+        "locks": topology.settings.fields.has_locks().then(|| describe_locks(node, now)),
         "nodes": topology.nodes.iter().map(|member| {
             let load = node.observations().activity(member.id).load;
             describe_member(topology, &sight, member, lags.get(&member.id).copied(), load)
@@ -92,6 +93,15 @@ fn describe_warming(node: &ClusterNode, topology: &Topology, sight: &Sight<'_>) 
         }
     }
     Some(json!({ "slots": slots, "paused_slots": paused_slots, "paused_nodes": paused_nodes }))
+}
+
+fn describe_locks(node: &ClusterNode, now: Time) -> Value {
+    let (ranges, left) = node.quiet_slots(now).unwrap_or_default();
+    json!({
+        "quiet_slots": ranges.iter().map(|range| range.count).sum::<u16>(),
+        "quiet_ranges": ranges.iter().map(SlotRange::to_string).collect::<Vec<_>>(),
+        "quiet_seconds": left.as_secs_f64(),
+    })
 }
 
 fn describe_formats(formats: NodeFormats) -> Value {

@@ -60,3 +60,11 @@ pub const LOAD_WINDOW: Duration = Duration::from_secs(3);
 pub const LOAD_SETTLING: Duration = Duration::from_secs(3 * LOAD_WINDOW.as_secs() + 1);
 /// A slot that has moved because of its load stays for at least this time.
 pub const HOT_SLOT_STAY: Duration = Duration::from_secs(300);
+/// The default of `lock-ttl-max`.
+pub const LOCK_TTL_MAX_SECONDS: u32 = 30;
+
+/// The length of a quiet period: the longest lock with a margin for clock drift, and a second for
+/// the lease with which a former primary may still grant one.
+pub fn quiet_time(ttl_max_seconds: u32) -> Duration {
+    Duration::from_millis(1020 * u64::from(ttl_max_seconds) + 1000)
+}

@@ -67,7 +67,7 @@ pub struct Topology {
     pub slots: SlotMap,
     /// Transfers that have begun and have neither been committed nor cancelled.
     pub handovers: Vec<Handover>,
-    /// Fields of later versions.
+    /// The generation of tokens, quiet slots, and fields of later versions.
     pub fields: OptionalFields,
 }
 

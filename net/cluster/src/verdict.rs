@@ -4,6 +4,7 @@
 mod control;
 mod keys;
 mod local;
+mod locks;
 mod moves;
 mod nodes;
 mod placement;
@@ -33,8 +34,8 @@ pub enum ClusterHealth {
     /// All nodes do their work, but where they run, the loss of one machine or zone defeats the
     /// replicas.
     Exposed,
-    /// All keys are served, but a replica, a voter or a link is missing, or a move has failed its
-    /// validation.
+    /// All keys are served, but a replica, a voter or a link is missing, a move has failed its
+    /// validation, or some locks cannot be acquired.
     Degraded,
     /// Commands for some keys fail.
     Failing,
@@ -167,6 +168,7 @@ impl ClusterVerdict {
         problems.extend(control::problems(&sight));
         problems.extend(nodes::problems(&sight));
         problems.extend(moves::problems(&sight));
+        problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
         problems.sort_by_key(|it| std::cmp::Reverse((control::stops_changes(it), it.health)));
         let worst = problems.iter().map(|it| it.health).max().unwrap_or(ClusterHealth::Healthy);

@@ -115,8 +115,4 @@ impl OptionalFields {
             Some(seconds).filter(|it| *it != timing::RESTART_WAIT.as_secs()),
         );
     }
-
-    fn set_number(&mut self, tag: u16, number: Option<u64>) {
-        self.set(tag, number.map(u64::to_le_bytes).as_ref().map(|bytes| &bytes[..]));
-    }
 }

@@ -45,10 +45,11 @@ impl ClusterNode {
         }
     }
 
-    /// Reads the topology when it is due. In `stop` mode, this renews the lease.
+    /// Reads the topology when it is due. This renews the lease, which `stop` mode and locks need.
     pub(super) fn watch_store(&mut self, topology: &Arc<Topology>, now: Time) {
         let interval = match topology.settings.without_majority {
             WithoutMajority::Stop => timing::HEARTBEAT_INTERVAL,
+            _ if topology.settings.fields.has_locks() => timing::HEARTBEAT_INTERVAL,
             WithoutMajority::Serve => timing::STORE_READ_INTERVAL,
         };
         if let Backend::Store(store) = &mut self.backend

@@ -7,6 +7,7 @@ use crate::difference::MoveDifference;
 use crate::format;
 use crate::heartbeat::{Intent, NodeLoad, RequestRate, SettingsRequest};
 use crate::ids::{Address, NodeId, Time};
+use crate::locks;
 use crate::plan::FormatTooOld;
 use crate::topology::{HandoverToken, limits};
 
@@ -20,6 +21,13 @@ impl ClusterNode {
     pub fn report_load(&mut self, load: NodeLoad, hot_slots: &[(u16, RequestRate)]) {
         self.report.activity.load = load;
         self.report.hot_slots = hot_slots.iter().take(limits::HOT_SLOTS_MAX).copied().collect();
+    }
+
+    /// Reports a generation of which a shard has few tokens left, so that the leader begins the
+    /// next one.
+    pub fn report_scarce_tokens(&mut self, generation: u64) {
+        let is_current = self.topology().is_some_and(|it| locks::generation(it) == generation);
+        self.profile_fields.set_scarce_generation(is_current.then_some(generation));
     }
 
     /// Reports the copies that have differed from their sources, and the hand-over that the leader

@@ -37,9 +37,7 @@ impl ClusterNode {
                 if !lacks_majority {
                     return Err(RecoveryError::HasMajority);
                 }
-                let next =
-                    with_only_voter(newest, SKIPPED_EPOCHS, voter.id(), &self.options.address);
-                let next = Arc::new(next);
+                let next = Arc::new(recovered(newest, voter.id(), &self.options.address));
                 let write = voter.learn(&next, now);
                 self.unannounced = write.as_ref().map(|write| (write.number, next));
                 self.effects.extend(write.map(Effect::Persist));
@@ -48,13 +46,20 @@ impl ClusterNode {
                 let current = store.revision_of(&known).filter(|_| lacks_majority);
                 let revision = store.lost().or(current).ok_or(RecoveryError::HasMajority)?;
                 let voter = store.voter();
-                let next = with_only_voter(&known, SKIPPED_EPOCHS, voter, &self.options.address);
+                let next = recovered(&known, voter, &self.options.address);
                 let request = store.request(Some((revision, Arc::new(next))), Some(&known), now);
                 self.effects.push(Effect::SendToStore(request));
             }
         }
         Ok(())
     }
+}
+
+/// The lost voters may have committed changes that moved or lost locks.
+fn recovered(topology: &Topology, voter: VoterId, address: &Address) -> Topology {
+    let mut next = with_only_voter(topology, SKIPPED_EPOCHS, voter, address);
+    crate::plan::distrust_locks(topology, &mut next);
+    next
 }
 
 /// A successor of `topology` that only this voter decides on.

@@ -49,6 +49,12 @@ impl SlotRange {
     pub fn contains(self, slot: u16) -> bool {
         slot >= self.first && slot - self.first < self.count
     }
+
+    /// Whether one of `ranges`, which are in ascending order, contains the slot.
+    pub(crate) fn any_contains(ranges: &[Self], slot: u16) -> bool {
+        let at = ranges.partition_point(|range| range.end() <= slot);
+        ranges.get(at).is_some_and(|range| range.contains(slot))
+    }
 }
 
 impl fmt::Display for SlotRange {
