@@ -6,6 +6,7 @@
 //! order of records or on shards, and digests of different shards can be added. For slots that
 //! differ, [`Shard::slot_list`] lists the records; [`Shard::digest_keys`] checks individual keys
 //! again. Checksums are recomputed from the bytes, so corrupted memory shows up as a difference.
+//! Locks are left out, because each copy of one ends at another time.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -294,6 +295,7 @@ impl Shard {
             let Some(place) = owner.index.find(index, *hash, has_hash) else { continue };
             let view = RecordView::at(&shared.arena, place.location);
             if matches!(state(view, self.flushed(), now), RecordState::Alive | RecordState::Deleted)
+                && !view.is_lock()
             {
                 out.push(RecordDigest::of(view, *hash, Checksums::Recomputed));
                 bytes += view.total();
@@ -315,7 +317,8 @@ impl Shard {
         let reads_values = checksums == Checksums::Recomputed;
         cursor.walk_batches(self, accepts, reads_values, |view, hash| {
             // A record with impossible lengths is skipped, as if it were missing.
-            if let Some(view) = self.owner.plausible_record(&self.shared, view.location()) {
+            let record = self.owner.plausible_record(&self.shared, view.location());
+            if let Some(view) = record.filter(|view| !view.is_lock()) {
                 take(view, hash, state(view, flushed, now));
                 bytes += if reads_values { view.total() } else { 0 };
             }

@@ -11,6 +11,7 @@ use crate::limits::{
     ARENA_BYTES_MAX, BUCKETS_MIN, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MEDIUM, SLAB_BYTES_MIN,
     SLABS_PER_SHARD, SLABS_PER_SHARD_MEDIUM,
 };
+use crate::lock::LockUsage;
 use crate::memory::{Arena, AtomicU32Array, page_bytes};
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
@@ -136,6 +137,14 @@ impl Engine {
     /// The version up to which all records are flushed. It grows with every flush.
     pub fn flushed(&self) -> Version {
         Version(self.shared.shards[0].flushed.load(Ordering::Acquire))
+    }
+
+    /// The locks of all shards, including those that were received from other nodes.
+    pub fn lock_usage(&self) -> LockUsage {
+        let counters = self.shared.shards.iter().map(|shard| &shard.counters);
+        let usages =
+            counters.map(|it| LockUsage { count: it.locks.value(), bytes: it.lock_bytes.value() });
+        usages.fold(LockUsage::default(), LockUsage::plus)
     }
 
     /// Bytes in use by slabs, runs and index tables.

@@ -21,7 +21,7 @@
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
-//! checksum                                         CRC32C
+//! checksum lock                                    CRC32C; the expiry and the count of locks
 //! memory pool                                      raw memory, and the memory limit
 //! record slab index metadata                       record format and record locations
 //! shared                                           the state that all workers use
@@ -54,6 +54,7 @@ mod index;
 #[cfg(test)]
 mod index_tests;
 mod large_cursor;
+mod lock;
 mod log;
 mod marks;
 mod memory;
@@ -80,6 +81,7 @@ pub use engine::{Engine, OpenError};
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;
 pub use large_cursor::LargeRecordCursor;
+pub use lock::{LockUsage, lock_expiry};
 pub use log::{LargeRecord, LogCursor, LogStep};
 pub use marks::{CopyMark, SourceShard};
 pub use metadata::{LoadRefusal, LoadSummary, UnsupportedFormat};

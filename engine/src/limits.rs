@@ -134,3 +134,7 @@ pub const OUTPUT_BYTES_HIGH: usize = 256 * 1024;
 
 #[allow(deprecated)]
 pub use crate::deprecated::former_limits::*;
+/// Percentage of the memory that locks may take.
+pub const LOCK_PERCENT: u64 = 1;
+/// The bound of an allocation that may exceed the memory limit and its overdraft.
+pub(crate) const BEYOND_LIMIT: u64 = u64::MAX;

@@ -91,6 +91,8 @@ pub struct LogCursor {
     origins: u64,
     /// Slots whose records are returned.
     slots: SlotSpan,
+    /// Whether locks are returned.
+    has_locks: bool,
     /// Number of the next request to clear slots.
     clears: u64,
     /// The last flush that was returned.
@@ -147,6 +149,7 @@ impl LogCursor {
             reached: position,
             origins: u64::MAX,
             slots: SlotSpan::ALL,
+            has_locks: true,
             clears: 0,
             flushed: Version::ZERO,
             flush_requested: Version::ZERO,
@@ -168,6 +171,11 @@ impl LogCursor {
     /// receives neither executed flushes nor clears: it must compare [`Shard::flushed`] itself.
     pub fn of_slots(self, slots: SlotSpan) -> Self {
         Self { slots, ..self }
+    }
+
+    /// Returns no locks. Only a follower that may take over from this node has a use for them.
+    pub fn without_locks(self) -> Self {
+        Self { has_locks: false, ..self }
     }
 
     /// The next slots that a follower must clear before it installs further records from
@@ -229,7 +237,8 @@ impl LogCursor {
         self.emit_flush(shard, out);
         let is_full_copy = self.position == Version::ZERO;
         let (above, origins, slots) = (self.position, self.origins, self.slots);
-        let filter = RecordFilter { above, origins, slots, is_full_copy };
+        let filter =
+            RecordFilter { above, origins, slots, has_locks: self.has_locks, is_full_copy };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
         self.reads_tail_first = !self.reads_tail_first;
         let step = if self.reads_tail_first {

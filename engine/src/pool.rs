@@ -28,7 +28,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::limits::{OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
+use crate::limits::{self, OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange, whole_pages};
 use crate::time::Seconds;
 use fill_rate::FillRate;
@@ -233,7 +233,8 @@ impl Pool {
 
     /// The highest value of `used` that `bytes_max` and the retired memory allow.
     fn ceiling(&self, bytes_max: u64) -> u64 {
-        self.hard_limit().saturating_sub(self.retired.load(Ordering::Relaxed)).min(bytes_max)
+        let most = self.hard_limit().saturating_sub(self.retired.load(Ordering::Relaxed));
+        if bytes_max == limits::BEYOND_LIMIT { bytes_max } else { most.min(bytes_max) }
     }
 
     /// Charges `bytes` to the budget, unless more than `bytes_max` bytes would be in use.

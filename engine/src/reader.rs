@@ -289,7 +289,7 @@ pub(crate) enum RecordState {
 /// Determines the state of a record. Readers, the owner and the sweeper all use this function.
 #[inline]
 pub(crate) fn state(view: RecordView<'_>, flushed: Version, now: Now) -> RecordState {
-    if view.version() <= flushed {
+    if view.is_flushed(flushed) {
         return RecordState::Flushed;
     }
     if view.expiry().is_past(now) {
@@ -370,6 +370,11 @@ impl<'r> RecordRef<'r> {
     #[inline]
     pub fn take_token(&self) -> bool {
         self.view.take_token()
+    }
+
+    /// Whether the record is a lock. Its value is then the owner, and its CAS unique the token.
+    pub fn is_lock(&self) -> bool {
+        self.view.is_lock()
     }
 
     /// Bytes of the record in memory, including the header.

@@ -12,11 +12,12 @@
 //! through atomics; all other fields never change after publication and are covered by the CRC32C.
 //! (o): present only if its bit in `kind` is set.
 //!
-//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and the
-//! higher bits of `token` are local metadata, zero on the wire: how the record was installed, and
+//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and three
+//! bits of `token` are local metadata, zero on the wire: how the record was installed, and
 //! why it was removed.
 #![allow(unsafe_code)]
 
+mod access;
 mod combine;
 mod content;
 mod dead;
@@ -24,6 +25,7 @@ mod draft;
 mod expiry_change;
 mod head;
 mod integrity;
+mod lock;
 mod received;
 mod unix_time;
 
@@ -34,12 +36,14 @@ use crate::memory::{Arena, Reservation};
 use crate::time::{Expiry, Seconds};
 use crate::version::Version;
 
+pub(crate) use access::*;
 pub use content::RecordContent;
 pub(crate) use dead::*;
 pub(crate) use draft::{Draft, ReceivedRun, Shape};
 pub(crate) use expiry_change::ExpiryChange;
 pub use head::RecordHead;
 pub(crate) use integrity::PartialChecksum;
+pub(crate) use lock::{TOKEN_LOCK, TOKEN_ON_WIRE, continue_lock, is_flushed};
 pub(crate) use received::{ParsedRecord, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
 pub use unix_time::{head_to_unix_time, records_to_unix_time};
@@ -61,16 +65,6 @@ const HAS_FLAGS: u8 = 1 << 4;
 const HAS_CAS: u8 = 1 << 5;
 const KIND_MASK: u8 = 0x0f;
 
-const ACCESS_SECONDS_MASK: u32 = (1 << 27) - 1;
-const ACCESS_FETCHED: u32 = 1 << 27;
-const ACCESS_CREDIT_SHIFT: u32 = 28;
-/// Highest credit; the field has four bits.
-pub(crate) const CREDIT_MAX: u32 = 15;
-/// Credit of a new record.
-pub(crate) const CREDIT_OF_A_STORE: u32 = 2;
-/// Credit added by each access (docs/decisions/0005-eviction.md).
-pub(crate) const CREDIT_OF_AN_ACCESS: u32 = 3;
-
 pub(crate) const TOKEN_STALE: u8 = 1;
 pub(crate) const TOKEN_TAKEN: u8 = 2;
 /// The bits of the token that clients can see.
@@ -84,8 +78,6 @@ pub(crate) const TOKEN_RESTORED: u8 = 16;
 pub(crate) const TOKEN_LOST: u8 = 8;
 
 const _: () = assert!(SHAPE_AT as usize + 4 == HEADER_BYTES);
-const _: () = assert!(ACCESS_CREDIT_SHIFT == ACCESS_FETCHED.trailing_zeros() + 1);
-const _: () = assert!(CREDIT_MAX == u32::MAX >> ACCESS_CREDIT_SHIFT);
 
 /// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,25 +166,6 @@ pub(crate) fn publish(arena: &Arena, mut reservation: Reservation, draft: &Draft
     Location::from_offset(reservation.offset)
 }
 
-/// The access word of a record stored at `now`.
-#[inline]
-pub(crate) fn stored_access(now: Seconds) -> u32 {
-    access_word(now, false, CREDIT_OF_A_STORE)
-}
-
-/// Replaces the credit in an access word.
-#[inline]
-pub(crate) fn with_credit(access: u32, credit: u32) -> u32 {
-    access & !(u32::MAX << ACCESS_CREDIT_SHIFT) | credit.min(CREDIT_MAX) << ACCESS_CREDIT_SHIFT
-}
-
-#[inline]
-fn access_word(now: Seconds, fetched: bool, credit: u32) -> u32 {
-    (now.0 & ACCESS_SECONDS_MASK)
-        | if fetched { ACCESS_FETCHED } else { 0 }
-        | credit.min(CREDIT_MAX) << ACCESS_CREDIT_SHIFT
-}
-
 /// Compares two keys word by word. For short keys, a call to a general comparison costs more.
 #[inline]
 fn is_same(one: &[u8], other: &[u8]) -> bool {
@@ -277,7 +250,7 @@ impl<'a> RecordView<'a> {
 
     #[inline]
     pub(crate) fn idle_seconds(self, now: Seconds) -> u32 {
-        now.0.wrapping_sub(self.access()) & ACCESS_SECONDS_MASK
+        seconds_since(self.access(), now)
     }
 
     /// Counts an access. If two readers race, one increment may be lost, which is harmless.
@@ -489,7 +462,7 @@ impl<'a> RecordView<'a> {
         out.extend_from_slice(&self.load32(VALUE_LEN_AT).to_le_bytes());
         out.extend_from_slice(&self.load32(CRC_AT).to_le_bytes());
         out.extend_from_slice(&self.key_len_and_kind());
-        out.extend_from_slice(&[self.token() & TOKEN_OF_CLIENTS, 0]);
+        out.extend_from_slice(&[self.token() & TOKEN_ON_WIRE, 0]);
         out.extend_from_slice(self.bytes(HEADER_BYTES, len - HEADER_BYTES));
     }
 }

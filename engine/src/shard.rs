@@ -20,6 +20,7 @@ mod flush;
 mod growth;
 mod install;
 mod load;
+mod locks;
 mod price;
 mod receive;
 mod reclaim;
@@ -49,6 +50,7 @@ pub use scrub::{ScrubCursor, ScrubProgress};
 
 use crate::hash::{KeyHash, ShardId};
 use crate::index::{Index, Place};
+use crate::lock::LockLedger;
 use crate::marks::Marks;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
@@ -120,6 +122,7 @@ pub(crate) struct Owner {
     /// none.
     pub(crate) authority: u64,
     damage: Damage,
+    locks: LockLedger,
     /// The full copies that this shard has received since it was empty.
     bulk_load: BulkLoad,
 }
@@ -141,6 +144,7 @@ impl Shard {
             marks: Marks::default(),
             authority: 0,
             damage: Damage::default(),
+            locks: LockLedger::default(),
             bulk_load: BulkLoad::default(),
         };
         let shard = Self { shared, owner, _not_sync: PhantomData };
@@ -189,6 +193,7 @@ impl Shard {
     pub fn maintain(&mut self, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.flush_if_due(shared, now);
+        owner.expire_locks(shared, now);
         owner.reclaimer.rounds.in_turn = 0;
         owner.recycle(shared);
         shared.lower_limit();

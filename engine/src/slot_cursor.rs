@@ -91,11 +91,14 @@ impl SlotCursor {
 
     /// Appends live records and tombstones to `out` until it contains `bytes`, the end is reached,
     /// or 4,096 buckets were scanned. If a key is written during the scan, the cursor may return
-    /// the old or the new record, or leave the new one to the log.
+    /// the old or the new record, or leave the new one to the log. Locks are left out: a file
+    /// could bring back a released one.
     pub fn read(&mut self, shard: &Shard, now: Now, bytes: usize, out: &mut Vec<u8>) {
         let flushed = shard.owner.flushed(&shard.shared);
         self.walk(shard, |view| {
-            if matches!(state(view, flushed, now), RecordState::Alive | RecordState::Deleted) {
+            if matches!(state(view, flushed, now), RecordState::Alive | RecordState::Deleted)
+                && !view.is_lock()
+            {
                 view.copy_to(out);
             }
             out.len() < bytes
@@ -103,7 +106,8 @@ impl SlotCursor {
     }
 
     /// Appends small live records to `out`, and adds large ones to `large` without copying their
-    /// values. Stops when both contain `bytes` in total; otherwise like [`SlotCursor::visit`].
+    /// values. Stops when both contain `bytes` in total, and leaves locks out; otherwise like
+    /// [`SlotCursor::visit`].
     pub fn read_pinned(
         &mut self,
         shard: &Shard,
@@ -115,7 +119,7 @@ impl SlotCursor {
         let flushed = shard.owner.flushed(&shard.shared);
         let mut pinned_bytes = 0;
         self.walk(shard, |view| {
-            if state(view, flushed, now) == RecordState::Alive {
+            if state(view, flushed, now) == RecordState::Alive && !view.is_lock() {
                 match LargeRecord::pin(RecordRef::new(&shard.shared, view), view) {
                     Some(record) => {
                         pinned_bytes += view.total();

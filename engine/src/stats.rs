@@ -136,6 +136,8 @@ macro_rules! shard_stats {
         pub(crate) struct ShardCounters {
             $(pub(crate) $name: Counter,)*
             pub(crate) eviction_ages: AgeCounters,
+            pub(crate) locks: Counter,
+            pub(crate) lock_bytes: Counter,
         }
 
         impl ShardCounters {

@@ -125,6 +125,11 @@ impl Expiry {
         self.0 != 0 && self.0 <= self.clock(now)
     }
 
+    /// The later one of two times of the steady clock.
+    pub(crate) fn later(self, other: Self) -> Self {
+        Expiry(self.0.max(other.0))
+    }
+
     /// The Unix time of the expiry, according to the wall clock at `now`; 0 means never.
     pub fn unix_seconds(self, now: Now) -> u32 {
         if self.is_wall() || self == Expiry::NEVER {

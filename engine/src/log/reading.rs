@@ -6,8 +6,8 @@ use crate::log::{LargeRecord, LogStep};
 use crate::memory::LINE_BYTES;
 use crate::reader::RecordRef;
 use crate::record::{
-    Draft, ExpiryChange, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST,
-    TOKEN_OF_CLIENTS, TOKEN_RESTORED, token_after_expiry,
+    Draft, ExpiryChange, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_ON_WIRE,
+    TOKEN_RESTORED, token_after_expiry,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -27,6 +27,7 @@ pub(super) struct RecordFilter {
     pub(super) origins: u64,
     /// Only records in these slots.
     pub(super) slots: SlotSpan,
+    pub(super) has_locks: bool,
     /// In a full copy, dead records from before its start are skipped, because the follower has no
     /// older copies of them.
     pub(super) is_full_copy: bool,
@@ -163,10 +164,17 @@ impl<'a> ReadStep<'a> {
     /// records, the large one is left for the next step. If a touch is the reason for returning the
     /// record, the touch comes first, so that receivers can forward it with its time.
     fn emit(&mut self, view: RecordView<'_>, touch: Option<RecordView<'_>>) -> Option<LogStep> {
+        if view.is_lock() && !self.filter.has_locks {
+            return None;
+        }
         if view.expiry().is_past(self.now) {
-            let token = token_after_expiry(view.kind(), view.token() & TOKEN_OF_CLIENTS);
+            let token = token_after_expiry(view.kind(), view.token() & TOKEN_ON_WIRE);
             Draft { token, ..Draft::tombstone(view.version(), view.key(), self.now) }
                 .append_to(self.out);
+            return None;
+        }
+        if view.is_held_lock() {
+            view.copy_lock_to(self.now, self.out);
             return None;
         }
         let large = LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view);
@@ -208,7 +216,7 @@ impl<'a> ReadStep<'a> {
 
     /// Whether this is the latest record of its key, or was when it was removed.
     fn is_latest(&self, view: RecordView<'_>) -> bool {
-        if view.version() <= self.flushed {
+        if view.is_flushed(self.flushed) {
             return false;
         }
         if view.token() & TOKEN_LOST != 0 {

@@ -1,9 +1,7 @@
 //! Validation of records from other nodes and from files.
 
 use crate::record::draft::{Draft, Shape, checksum};
-use crate::record::{
-    HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, TOKEN_EXPIRED, TOKEN_OF_CLIENTS,
-};
+use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, TOKEN_EXPIRED, TOKEN_ON_WIRE};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -111,7 +109,7 @@ pub(crate) fn parse_without_checksum(bytes: &[u8]) -> Result<ParsedRecord<'_>, R
         version: Version(long(0)),
         expiry: Expiry::from_bits(word(8)),
         access: word(12),
-        token: bytes[26] & TOKEN_OF_CLIENTS,
+        token: bytes[26] & TOKEN_ON_WIRE,
         mark: 0,
         kind,
         flags: if shape.has_flags { word(HEADER_BYTES) } else { 0 },

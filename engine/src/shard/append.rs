@@ -15,7 +15,7 @@ use crate::limits::{GROW_HOMES_PER_INSERT, TOMBSTONE_PERCENT};
 use crate::memory::{Reservation, whole_pages};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
-    TOKEN_EXPIRED, TOKEN_LATE, publish, with_credit,
+    TOKEN_EXPIRED, TOKEN_LATE, TOKEN_LOCK, publish, with_credit,
 };
 use crate::shard::retired::RetiredBlock;
 use crate::shard::{Owner, RemovalReason};
@@ -74,9 +74,23 @@ impl Owner {
         present: Option<Place>,
         now: Now,
     ) -> Result<Location, Shortage> {
+        self.put_within(shared, hash, draft, present, shared.limit_for_writes(), now)
+    }
+
+    /// Like [`Owner::put_over`], unless the node would then use more than `bytes_max` bytes.
+    #[inline(always)]
+    pub(super) fn put_within(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        draft: &Draft<'_>,
+        present: Option<Place>,
+        bytes_max: u64,
+        now: Now,
+    ) -> Result<Location, Shortage> {
         let (queue, access) = self.initial_queue(shared, hash, draft.access, present);
         let draft = &Draft { access, ..*draft };
-        let location = self.append(shared, draft, queue, now, shared.limit_for_writes());
+        let location = self.append(shared, draft, queue, now, bytes_max);
         let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
         self.log.changes += 1;
         let counters = &self.part(shared).counters;
@@ -125,7 +139,7 @@ impl Owner {
     /// Adds a key to the index. If too many keys have the same hash, evicts a record of their
     /// bucket, because no size of the index would separate them.
     ///
-    /// Errors: too many keys have this hash, and evictions are off.
+    /// Errors: too many keys have this hash, and evictions are off or all of them are locks.
     pub(super) fn insert(
         &mut self,
         shared: &Shared,
@@ -135,11 +149,10 @@ impl Owner {
     ) -> Result<(), Shortage> {
         if !self.try_insert(shared, hash, location) {
             self.part(shared).counters.crowded.add(1);
-            if !shared.options.evictions {
+            if !shared.options.evictions || !self.evict_neighbour(shared, hash, now) {
                 self.mark_dead(shared, location);
                 return Err(Shortage::Permanent);
             }
-            self.evict_neighbour(shared, hash, now);
             assert!(
                 self.try_insert(shared, hash, location),
                 "the eviction freed a place in the key's bucket"
@@ -156,20 +169,25 @@ impl Owner {
         self.index.insert(&self.part(shared).index, hash, location, read).is_ok()
     }
 
-    /// Evicts the least recently accessed record in the full bucket of `hash`.
-    fn evict_neighbour(&mut self, shared: &Shared, hash: KeyHash, now: Now) {
+    /// Evicts the least recently accessed record in the full bucket of `hash`. Returns false if the
+    /// bucket has only locks.
+    fn evict_neighbour(&mut self, shared: &Shared, hash: KeyHash, now: Now) -> bool {
+        let record = |entry: &IndexEntry| RecordView::at(&shared.arena, entry.location);
         let neighbours = self.index.neighbours(&self.part(shared).index, hash);
-        let idle = |entry: &IndexEntry| {
-            RecordView::at(&shared.arena, entry.location).idle_seconds(now.seconds)
+        let evictable = neighbours.filter(|entry| !record(entry).is_held_lock());
+        let Some(victim) = evictable.max_by_key(|it| record(it).idle_seconds(now.seconds)) else {
+            return false;
         };
-        let victim = neighbours.max_by_key(idle).expect("a full bucket has records");
-        let view = RecordView::at(&shared.arena, victim.location);
-        let place = self
-            .index
-            .find(&self.part(shared).index, view.hash(), |other| other == victim.location);
-        let Some(place) = place else { return self.remove_unreadable(shared, &victim) };
-        self.note_eviction(shared, view.hash(), victim.location, RemovalReason::EqualHashes, now);
-        self.remove_key(shared, place);
+        let own_hash = record(&victim).hash();
+        match self.index.find(&self.part(shared).index, own_hash, |it| it == victim.location) {
+            None => self.remove_unreadable(shared, &victim),
+            Some(place) => {
+                let reason = RemovalReason::EqualHashes;
+                self.note_eviction(shared, own_hash, victim.location, reason, now);
+                self.remove_key(shared, place);
+            }
+        }
+        true
     }
 
     /// Ensures that `bytes` can be appended. A shard that uses more than its share of the memory
@@ -274,9 +292,14 @@ impl Owner {
         slab.live += bytes as u64;
         slab.expiry.include(draft.expiry);
         slab.version_max = slab.version_max.max(draft.version);
-        slab.has_late |= draft.token & TOKEN_LATE != 0;
         if draft.kind == RecordKind::Tombstone {
             slab.tombstone_bytes += bytes as u64;
+        }
+        if draft.token & (TOKEN_LATE | TOKEN_LOCK) != 0 {
+            slab.has_late |= draft.token & TOKEN_LATE != 0;
+            if draft.token & TOKEN_LOCK != 0 {
+                self.count_lock(shared, draft);
+            }
         }
         shared.arena.prefetch_ahead(offset);
         Some(publish(&shared.arena, Reservation { offset, bytes }, draft))
@@ -326,7 +349,7 @@ impl Owner {
         let view = RecordView::at(&shared.arena, place.location);
         if self.may_be_restored(view)
             && view.kind() == RecordKind::Value
-            && view.version() > self.flushed(shared)
+            && !view.is_flushed(self.flushed(shared))
         {
             let token = if view.expiry().is_past(now) { TOKEN_EXPIRED } else { TOKEN_EVICTED };
             let tombstone = Draft { token, ..Draft::tombstone(view.version(), view.key(), now) };
@@ -382,6 +405,9 @@ impl Owner {
     pub(super) fn mark_dead(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
         view.set_dead();
+        if view.is_lock() {
+            self.uncount_lock(shared, view);
+        }
         let id = self.slab_of(shared, location);
         let slab = self.slabs.get_mut(id);
         assert!(slab.records > 0, "a record is marked dead only once");

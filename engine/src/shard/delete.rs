@@ -54,7 +54,8 @@ impl Owner {
             return self.remove_if_present(shared, write, token, now);
         }
         // A follower may not have seen a client's delete yet.
-        let hides_delete = token != TOKEN_DELETED && self.is_deleted(shared, write);
+        let hides_delete =
+            tombstone_cause(token) != TOKEN_DELETED && self.is_deleted(shared, write);
         let token = if hides_delete { TOKEN_DELETED } else { token };
         let version = self.clock.next(now.unix_millis);
         let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };

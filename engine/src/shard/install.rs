@@ -14,7 +14,8 @@ use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
     Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, TOKEN_EVICTED,
-    TOKEN_LATE, TOKEN_RESTORED, parse, parse_without_checksum, token_after_expiry, tombstone_cause,
+    TOKEN_LATE, TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum,
+    stored_access, token_after_expiry, tombstone_cause,
 };
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
@@ -86,7 +87,15 @@ impl Shard {
         if !draft.version.is_possible() {
             return Err(RecordError::Version(draft.version.0));
         }
+        let is_lock = draft.token & TOKEN_LOCK != 0;
+        if is_lock && mode.is_backup {
+            return Ok((InstallOutcome::Expired, total));
+        }
         draft.expiry = match draft.kind {
+            RecordKind::Value if is_lock => {
+                draft.access = stored_access(now.seconds);
+                mode.lock_expiry(draft.expiry, now)
+            }
             RecordKind::Value => mode.value_expiry(draft.expiry, now),
             RecordKind::Tombstone | RecordKind::Touch | RecordKind::Flush => {
                 mode.expiry(draft.expiry, now)
@@ -125,7 +134,7 @@ impl Owner {
             self.part(shared).counters.evicted_by_peers.add(1);
         }
         self.clock.observe(draft.version);
-        if draft.version <= self.flushed(shared) {
+        if is_flushed(draft.version, || draft.token, self.flushed(shared)) {
             return InstallOutcome::Older;
         }
         let found = self.find(shared, hash, draft.key);
@@ -142,6 +151,11 @@ impl Owner {
                     return InstallOutcome::Older;
                 }
                 RelativeAge::Newer => return InstallOutcome::Older,
+                // Both expiries are late enough, and a lock never changes in place.
+                RelativeAge::Same if view.is_lock() => {
+                    view.set_mark(mode.copy.map_or(view.mark(), |mark| mark.0));
+                    return InstallOutcome::Older;
+                }
                 RelativeAge::Same => {
                     view.set_mark(mode.copy.map_or(view.mark(), |mark| mark.0));
                     return self.install_expiry(shared, draft.key, view, draft.expiry, now);
@@ -158,6 +172,11 @@ impl Owner {
         };
         if draft.expiry.is_past(now) {
             return self.install_expired(shared, hash, draft, now);
+        }
+        if draft.token & TOKEN_LOCK != 0 && draft.kind == RecordKind::Value {
+            // The link must not confirm a lock that this node lacks, so it waits for memory.
+            let stored = self.put_lock(shared, hash, draft, now);
+            return stored.map_or(InstallOutcome::TryAgain, |()| InstallOutcome::Applied);
         }
         self.replace(shared, hash, draft, found, now)
     }

@@ -10,7 +10,9 @@ use std::time::Duration;
 use crate::hash::KeyHash;
 use crate::marks::Marks;
 use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabForm, SlabMetadata};
-use crate::record::{Location, ParsedRecord, RecordKind, RecordView, parse_without_checksum};
+use crate::record::{
+    Location, ParsedRecord, RecordKind, RecordView, continue_lock, parse_without_checksum,
+};
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
 use crate::shard::{Owner, Shard};
@@ -32,7 +34,6 @@ const WAITS_MAX: u32 = 10_000;
 /// them.
 struct LoadedRecord {
     version: Version,
-    expiry: Expiry,
     kind: RecordKind,
     hash: KeyHash,
     location: Location,
@@ -97,6 +98,7 @@ impl Shard {
                     .map_err(|reason| LoadRefusal::Record { slab: slab.number.0, reason })?;
                 if slab.is_alive(record) {
                     received.draft.access = metadata.format.access(received.draft.access, now);
+                    continue_lock(&mut received.draft, now);
                     loaded =
                         loaded.plus(self.install_saved(shared, &received, &mut waits_left, now)?);
                 }
@@ -242,7 +244,6 @@ impl Owner {
         self.part(shared).index.prefetch(hash);
         Ok(LoadedRecord {
             version: received.draft.version,
-            expiry: received.draft.expiry,
             kind: received.draft.kind,
             hash,
             location: Location::from_offset(saved.start(shared.slab_bytes) + at as u64),
@@ -259,11 +260,18 @@ impl Owner {
         now: Now,
         loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
-        let LoadedRecord { version, expiry, kind, hash, location, total, is_alive } = found;
-        let slab = self.slabs.get_mut(id);
-        slab.version_max = slab.version_max.max(*version);
-        slab.expiry.include(*expiry);
+        let LoadedRecord { version, kind, hash, location, total, is_alive } = found;
         let view = RecordView::at(&shared.arena, *location);
+        if *is_alive && view.is_held_lock() {
+            let mut lock = view.draft();
+            continue_lock(&mut lock, now);
+            view.set_expiry(lock.expiry);
+            view.set_access(lock.access);
+            self.count_lock(shared, &lock);
+        }
+        let (slab, expiry) = (self.slabs.get_mut(id), view.expiry());
+        slab.version_max = slab.version_max.max(*version);
+        slab.expiry.include(expiry);
         if !is_alive {
             view.set_dead();
             return Ok(());
@@ -273,7 +281,7 @@ impl Owner {
         {
             return Err(LoadRefusal::Inconsistent("a live record in the wrong place"));
         }
-        if *version <= self.flushed(shared) || expiry.is_past(now) {
+        if view.is_flushed(self.flushed(shared)) || expiry.is_past(now) {
             view.set_dead();
             loaded.expired += 1;
             return Ok(());

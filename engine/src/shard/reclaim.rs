@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use crate::expiry::ExpirySpan;
 use crate::hash::KeyHash;
 use crate::index::Place;
-use crate::limits::TOMBSTONE_PERCENT;
+use crate::limits::{BEYOND_LIMIT, TOMBSTONE_PERCENT};
 use crate::reader::{RecordState, state};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
@@ -132,7 +132,7 @@ impl Owner {
     }
 
     /// Continues the current job, or finds one. Returns false if nothing can be reclaimed. With
-    /// `force` even frequently read records are evicted.
+    /// `force` even frequently read records are evicted, but no locks.
     pub(super) fn reclaim(
         &mut self,
         shared: &Shared,
@@ -346,6 +346,7 @@ impl Owner {
         let factor =
             if queue == Queue::Small { self.reclaimer.balance.promotion_factor() } else { 1.0 };
         let kept_access = match force {
+            _ if view.is_held_lock() => Some(view.access()),
             true => None,
             false if self.is_tombstone_needed(shared, view) => Some(view.access()),
             false => self
@@ -398,7 +399,7 @@ impl Owner {
                     self.slabs.include_age(class, self.slabs.get(id).age);
                 }
             }
-            false if shared.options.evictions && shared.is_short() => {
+            false if shared.options.evictions && shared.is_short() && !view.is_held_lock() => {
                 self.evict_record(shared, view.hash(), place, now);
             }
             false => self.reclaimer.job = None,
@@ -415,10 +416,11 @@ impl Owner {
         queue: Queue,
         now: Now,
     ) -> bool {
-        let crc = Some(RecordView::at(&shared.arena, place.location).crc());
-        let draft = Draft { crc, ..*draft };
-        let Some(location) = self.append(shared, &draft, queue, now, shared.pool.hard_limit())
-        else {
+        let view = RecordView::at(&shared.arena, place.location);
+        let draft = Draft { crc: Some(view.crc()), ..*draft };
+        // With a lock in each slab, no slab could be freed once the overdraft is used up.
+        let bytes_max = if view.is_held_lock() { BEYOND_LIMIT } else { shared.pool.hard_limit() };
+        let Some(location) = self.append(shared, &draft, queue, now, bytes_max) else {
             return false;
         };
         let part = self.part(shared);

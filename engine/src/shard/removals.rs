@@ -282,7 +282,7 @@ impl Owner {
                 (reason, None)
             }
             Some(reason) => (reason, Some(written)),
-            None if view.version() <= self.flushed(shared) => {
+            None if view.is_flushed(self.flushed(shared)) => {
                 (RemovalReason::Flushed, Some(seconds(self.flushed(shared).unix_millis())))
             }
             // Clients can set an expiry in the past.

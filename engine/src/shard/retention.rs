@@ -174,7 +174,7 @@ impl Owner {
         if view.token() & TOKEN_RESTORED == 0 {
             self.untrack(version);
         }
-        if !shared.options.log_changes || version <= self.flushed(shared) {
+        if !shared.options.log_changes || view.is_flushed(self.flushed(shared)) {
             return;
         }
         view.set_lost();

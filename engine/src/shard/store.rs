@@ -172,15 +172,7 @@ impl Owner {
         if let Err(shortage) = self.put_over(shared, write.hash, &draft, present, now) {
             return self.fail(shared, shortage);
         }
-        Outcome {
-            status: Status::Stored,
-            cas: draft.explicit_cas.unwrap_or(draft.version.0),
-            number: 0,
-            value_bytes: draft.shape().value_len as u32,
-            flags: draft.flags,
-            expiry: draft.expiry,
-            expiry_before: draft.expiry,
-        }
+        draft.outcome()
     }
 
     /// Returns the outcome of a write that found no memory.
@@ -210,6 +202,22 @@ impl Owner {
         match outcome.status {
             Status::Stored => Outcome { status: Status::Created, ..outcome },
             _ => outcome,
+        }
+    }
+}
+
+impl Draft<'_> {
+    /// The outcome of the write that has stored this record.
+    #[inline(always)]
+    pub(super) fn outcome(&self) -> Outcome {
+        Outcome {
+            status: Status::Stored,
+            cas: self.explicit_cas.unwrap_or(self.version.0),
+            number: 0,
+            value_bytes: self.shape().value_len as u32,
+            flags: self.flags,
+            expiry: self.expiry,
+            expiry_before: self.expiry,
         }
     }
 }

@@ -37,7 +37,8 @@ impl Owner {
         if fetches {
             view.mark_access(now.seconds);
         }
-        if self.exchanged.is_none() {
+        // A new record lacks the mark of a lock, which would keep it from being evicted.
+        if self.exchanged.is_none() && !view.is_lock() {
             self.touch_in_place(shared, write, place, expiry, now);
             return outcome;
         }

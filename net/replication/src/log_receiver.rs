@@ -374,7 +374,7 @@ impl LogReceiver {
     /// turn.
     fn install_some(&mut self, shards: &mut impl Shards, moment: Moment) -> bool {
         let mut current = self.current.take().expect("checked by the caller");
-        let mode = self.mode();
+        let mode = self.mode().received_at(moment.now);
         let progress = current.batch.install(
             &self.reader,
             mode,

@@ -254,6 +254,9 @@ impl LogSender {
             }
         };
         self.phase = phase;
+        if self.is_subscriber {
+            cursor = cursor.without_locks();
+        }
         // Needed before the cursor is cloned: a clone without a start would begin later when it is
         // used to rewind.
         cursor.begin(shard);

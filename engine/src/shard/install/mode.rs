@@ -1,6 +1,7 @@
 //! How a received record is installed, and how its expiry is converted to the clocks of this node.
 
 use crate::limits::{CLOCK_GAP_SECONDS_MIN, RESTORED_SECONDS_MAX};
+use crate::lock::lock_expiry;
 use crate::marks::CopyMark;
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
@@ -62,13 +63,15 @@ pub struct InstallMode {
     pub(super) known: Version,
     /// The latest possible expiry of a value.
     flush: Expiry,
+    /// A time of this node at which the record had already been sent.
+    received: Seconds,
 }
 
 impl InstallMode {
     /// For records from a node whose clocks are ahead by `gap`. `copy` is the full copy to which
     /// they belong, if any.
     pub fn of_link(copy: Option<CopyMark>, gap: ClockGap) -> Self {
-        Self { copy, gap, is_backup: false, known: Version::ZERO, flush: Expiry::NEVER }
+        Self { copy, gap, ..Self::default() }
     }
 
     /// For records that follow `position` in the log of the sending node. The sender's other
@@ -78,13 +81,25 @@ impl InstallMode {
         Self { known: position, ..self }
     }
 
+    /// For records that had arrived at `now`. Locks need this if another thread installs them,
+    /// whose time may be from before they were sent.
+    pub fn received_at(self, now: Now) -> Self {
+        Self { received: now.seconds, ..self }
+    }
+
+    /// The expiry of a lock that had the seconds of `left` when it was sent.
+    pub(super) fn lock_expiry(self, left: Expiry, now: Now) -> Expiry {
+        let now = Now { seconds: now.seconds.max(self.received), ..now };
+        steady(lock_expiry(left.to_bits(), now).to_bits().into())
+    }
+
     /// For records of a backup. Changes by clients take precedence over them. A backup that was
     /// taken in the future, according to this node's clock, counts as taken now.
     pub(super) fn of_backup(times: BackupTimes, now: Now) -> Self {
         let wall = i64::from(times.taken.0.saturating_sub(now.wall.0));
         let flush = times.flush.unwrap_or(Expiry::NEVER);
         let gap = ClockGap { steady: 0, wall };
-        Self { copy: None, gap, is_backup: true, known: Version::ZERO, flush }
+        Self { gap, is_backup: true, flush, ..Self::default() }
     }
 
     /// Like [`InstallMode::expiry`], for a value: a delayed flush can make it expire earlier.

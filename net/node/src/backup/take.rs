@@ -223,7 +223,7 @@ impl Plan {
         let (start, since) =
             (self.start_positions[usize::from(shard)], self.header.since[usize::from(shard)]);
         match self.header.kind {
-            BackupFileKind::Changes => Walk::Log(Box::new(LogCursor::new(since))),
+            BackupFileKind::Changes => Walk::Log(Box::new(LogCursor::new(since).without_locks())),
             _ => Walk::Slots(SlotCursor::all().only(Arc::clone(slots)), start),
         }
     }

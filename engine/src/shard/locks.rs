@@ -1,0 +1,170 @@
+//! Grants, renews and releases locks, and keeps their count.
+
+use crate::hash::KeyHash;
+use crate::limits::LOCK_PERCENT;
+use crate::lock::LockUsage;
+use crate::record::{Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_LOCK};
+use crate::shard::store::draft;
+use crate::shard::{Owner, Shard};
+use crate::shared::{Shared, Shortage};
+use crate::time::{Expiry, Now};
+use crate::write::{Op, Outcome, Status, Store, StoreMode, Write};
+
+impl Shard {
+    /// Executes a write to a lock. A record that is no lock counts as absent. `token` must be above
+    /// all earlier tokens of the key; it was granted if it is the outcome's CAS. Compute the expiry
+    /// with [`lock_expiry`](crate::lock_expiry).
+    ///
+    /// | write | effect |
+    /// |---|---|
+    /// | add | grants a free lock |
+    /// | store with the token and the same value | renews it, and never shortens it |
+    /// | store with the token and another value | passes it on, with `token` |
+    /// | store with the token and [`Expiry::PAST`](crate::Expiry::PAST) | releases it |
+    /// | delete, with or without the token | releases it |
+    ///
+    /// Any other write changes nothing and is [`Status::NotStored`]. A grant is
+    /// [`Status::NoMemory`] if locks would take more than [`LOCK_PERCENT`] of the shard's memory.
+    pub fn apply_to_lock(&mut self, write: &Write<'_>, token: u64, now: Now) -> Outcome {
+        let (owner, shared) = (&mut self.owner, &*self.shared);
+        owner.observe_flush(shared, now);
+        owner.expire_locks(shared, now);
+        let outcome = match &write.op {
+            Op::Store(store) => owner.store_lock(shared, write, store, token, now),
+            Op::Delete(delete) if !delete.is_discard => {
+                owner.release_lock(shared, write, delete.compare, now)
+            }
+            _ => Outcome::bare(Status::NotStored),
+        };
+        owner.publish_items(shared);
+        owner.publish_latest(shared);
+        outcome
+    }
+
+    /// The locks of this shard, as of its latest lock command or [`Shard::maintain`].
+    pub fn lock_usage(&self) -> LockUsage {
+        self.owner.locks.total()
+    }
+}
+
+impl Owner {
+    fn store_lock(
+        &mut self,
+        shared: &Shared,
+        write: &Write<'_>,
+        store: &Store<'_>,
+        token: u64,
+        now: Now,
+    ) -> Outcome {
+        let held = self.find_live(shared, write, now);
+        let held =
+            held.map(|at| RecordView::at(&shared.arena, at.location)).filter(|it| it.is_lock());
+        let mut lock =
+            Draft { token: TOKEN_LOCK, explicit_cas: Some(token), ..draft(write, store, now) };
+        let bytes = lock.shape().total() as u64;
+        match (store.mode, store.compare, held) {
+            (StoreMode::Add, _, None) if !self.has_room_for_lock(shared, bytes) => {
+                return Outcome::bare(Status::NoMemory);
+            }
+            (StoreMode::Add, _, None) => {}
+            (StoreMode::Set, Some(_), _) if store.expiry == Expiry::PAST => {
+                let released = self.release_lock(shared, write, store.compare, now);
+                let is_done = released.status == Status::Deleted;
+                return if is_done {
+                    Outcome { status: Status::Stored, ..released }
+                } else {
+                    released
+                };
+            }
+            (StoreMode::Set, Some(_), None) => return Outcome::bare(Status::NotFound),
+            (StoreMode::Set, Some(named), Some(held)) if named != held.cas() => {
+                return Outcome::bare(Status::Exists);
+            }
+            // A renewal is always a new record, so that its reply waits for the replicas even if it
+            // extends nothing: the grant itself may not have reached them.
+            (StoreMode::Set, Some(named), Some(held)) if held.value() == store.value => {
+                lock.explicit_cas = Some(named);
+                lock.expiry = held.expiry().later(store.expiry);
+            }
+            (StoreMode::Set, Some(_), Some(_)) => {}
+            _ => return Outcome::bare(Status::NotStored),
+        }
+        lock.version = self.clock.next(now.unix_millis);
+        match self.put_lock(shared, write.hash, &lock, now) {
+            Ok(()) => lock.outcome(),
+            Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
+            Err(Shortage::Permanent) => Outcome::bare(Status::NoMemory),
+        }
+    }
+
+    fn has_room_for_lock(&self, shared: &Shared, bytes: u64) -> bool {
+        let share = shared.pool.configured() / u64::from(shared.options.shards);
+        self.locks.total().bytes + bytes <= share * LOCK_PERCENT / 100
+    }
+
+    fn release_lock(
+        &mut self,
+        shared: &Shared,
+        write: &Write<'_>,
+        named: Option<u64>,
+        now: Now,
+    ) -> Outcome {
+        let found = self.find_live(shared, write, now);
+        let found = found.map(|place| RecordView::at(&shared.arena, place.location));
+        // A plain delete also removes a value from before the key became a lock.
+        let Some(held) = found.filter(|it| it.is_lock() || named.is_none()) else {
+            return Outcome::bare(Status::NotFound);
+        };
+        if named.is_some_and(|named| named != held.cas()) {
+            return Outcome::bare(Status::Exists);
+        }
+        let outcome = Outcome { status: Status::Deleted, ..held.draft().outcome() };
+        self.remove(shared, write, TOKEN_DELETED | held.token() & TOKEN_LOCK, now);
+        outcome
+    }
+
+    /// Stores a lock. It may use the overdraft, also without evictions: a full cache must not end a
+    /// lock by refusing its renewal or its copy.
+    pub(super) fn put_lock(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        lock: &Draft<'_>,
+        now: Now,
+    ) -> Result<(), Shortage> {
+        // A shortage shows again in the next step, unless the overdraft has room.
+        _ = self.make_room(shared, lock.shape().total(), lock.expiry, now);
+        let present = self.find(shared, hash, lock.key);
+        self.put_within(shared, hash, lock, present, shared.pool.hard_limit(), now).map(drop)
+    }
+
+    /// Counts a record with the mark of a lock, which the index is about to refer to.
+    #[cold]
+    pub(super) fn count_lock(&mut self, shared: &Shared, lock: &Draft<'_>) {
+        if lock.kind == RecordKind::Value {
+            self.locks.add(lock.expiry, lock.shape().total() as u64);
+            self.publish_locks(shared);
+        }
+    }
+
+    #[cold]
+    pub(super) fn uncount_lock(&mut self, shared: &Shared, lock: RecordView<'_>) {
+        if lock.kind() == RecordKind::Value {
+            self.locks.remove(lock.expiry(), lock.total() as u64);
+            self.publish_locks(shared);
+        }
+    }
+
+    #[inline]
+    pub(super) fn expire_locks(&mut self, shared: &Shared, now: Now) {
+        if self.locks.expire(now) {
+            self.publish_locks(shared);
+        }
+    }
+
+    fn publish_locks(&self, shared: &Shared) {
+        let (counters, usage) = (&self.part(shared).counters, self.locks.total());
+        counters.locks.set(usage.count);
+        counters.lock_bytes.set(usage.bytes);
+    }
+}
