@@ -99,8 +99,8 @@ pub fn encode_deferred_reply(
 ) {
     let (outcome, silent, counters) =
         (&ready.outcome, ready.template.silent, read_context.counters);
-    if let Status::Refused(refusal) = outcome.status {
-        return refused::encode_reply(refusal, ready.template, command, output);
+    if let Status::Refused(_) = outcome.status {
+        return refused::encode_reply(outcome, ready.template, command, output);
     }
     match ready.template.verb {
         Verb::Store | Verb::Concatenate | Verb::CompareAndStore => {

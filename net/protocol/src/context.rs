@@ -10,6 +10,7 @@ use crate::counters::CommandCounters;
 use crate::dump::DumpStep;
 use crate::fetch::Upstream;
 use crate::forward::ClusterContext;
+use crate::lock::Locks;
 use crate::node_control::{NodeControl, SessionId};
 use crate::observe::{Observer, Streams};
 use crate::reply::ReadContext;
@@ -19,6 +20,7 @@ use crate::shared::SharedState;
 pub mod command;
 pub mod fetching;
 pub mod forwarding;
+pub mod locking;
 pub mod pending_replies;
 pub mod read_batch;
 pub mod stream;
@@ -43,6 +45,8 @@ pub struct SessionContext<'a> {
     pub upstream: Option<&'a mut dyn Upstream>,
     /// The cluster that the node belongs to, unless another node has forwarded the command.
     pub cluster: Option<ClusterContext<'a>>,
+    /// Executes lock commands, if the cluster has a lock prefix.
+    pub locks: Option<&'a mut dyn Locks>,
     /// State that all sessions of the node share.
     pub shared: &'a SharedState,
     /// The rest of the node, for administrative commands.
@@ -69,6 +73,9 @@ pub trait ShardOutbox {
         is_observed: bool,
     );
 
+    /// Like [`ShardOutbox::send_write`], for a write that the [`Locks`] of that shard execute.
+    fn send_lock(&mut self, shard: ShardId, session_id: SessionId, write: &Write<'_>);
+
     /// Executes the write on `shard` at once, if that is possible without its worker. `None`:
     /// nothing has changed, and the write must be sent.
     fn write_directly(&mut self, _: ShardId, _: &Write<'_>, _: Now) -> Option<Outcome> {
@@ -92,6 +99,14 @@ pub trait WriteGate {
         shard: &mut Shard,
         session_id: SessionId,
         write: &Write<'_>,
+    ) -> Option<Outcome>;
+
+    /// Like [`WriteGate::apply`], for the outcome of the shard's latest change.
+    fn confirm(
+        &mut self,
+        shard: &Shard,
+        session_id: SessionId,
+        outcome: Outcome,
     ) -> Option<Outcome>;
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A [`session`] executes the commands of one connection against the shards of an engine. It has no
 //! socket, thread or clock, and contains no code for replication or the upstream. It reaches the
-//! rest of the node only through the traits in [`context`], [`fetch`], [`forward`] and
+//! rest of the node only through the traits in [`context`], [`fetch`], [`forward`], [`lock`] and
 //! [`node_control`]. Behaviour and texts follow memcached 1.6.45; `docs/reference/protocol.md`
 //! lists the differences.
 //!
@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! limits counters options tuning node_control wire    settings, counters, and parsing
-//! dump observe fetch forward sampler shared            state outside the shards
+//! dump observe fetch forward lock sampler shared       state outside the shards
 //! reply                                                encoding of replies
 //! context                                              the state that commands use
 //! command                                              one file per group of commands
@@ -26,6 +26,7 @@ pub mod dump;
 pub mod fetch;
 pub mod forward;
 pub mod limits;
+pub mod lock;
 pub mod node_control;
 pub mod observe;
 pub mod options;

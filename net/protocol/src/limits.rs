@@ -90,3 +90,5 @@ const _: () = assert!(
     "the session and the engine compute the same item size"
 );
 const _: () = assert!(LINE_BYTES_MAX > 2 * KEY_BYTES_MAX, "a command with a key fits on a line");
+/// Longest value of a lock, which names its owner.
+pub const LOCK_OWNER_BYTES_MAX: usize = 256;

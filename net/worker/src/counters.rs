@@ -110,6 +110,16 @@ counters! {
     warm_bytes,
     warm_too_large,
     warm_conflicts,
+    /// Lock commands that this worker has executed: those that succeeded; those that found another
+    /// owner or none; those that a quiet slot refused; and those that failed with an error.
+    lock_grants,
+    lock_renewals,
+    lock_releases,
+    lock_conflicts,
+    lock_quiet_refusals,
+    lock_errors,
+    /// Sessions of this worker that wait for a lock now.
+    lock_waiters,
 }
 
 /// A worker's counters on their own cache lines.
@@ -142,6 +152,7 @@ impl Baseline {
         counters.not_accepting = self.counters.not_accepting;
         counters.held_buffers = self.counters.held_buffers;
         counters.held_pins = self.counters.held_pins;
+        counters.lock_waiters = self.counters.lock_waiters;
         counters.starving = self.counters.starving;
         Baseline { counters, records: self.records.since(&earlier.records) }
     }

@@ -233,3 +233,8 @@ const _: () = assert!(
 );
 const _: () = assert!(LINE_BYTES_MAX < RECEIVE_BUFFER_BYTES, "a whole line fits a receive buffer");
 const _: () = assert!(MESH_QUEUE_MESSAGES.is_power_of_two(), "queue positions are masked");
+/// How long `mg` with `Lwait` waits for a lock at most. It is below [`FORWARD_TIME_MAX`].
+pub const LOCK_WAIT_TIME: Duration = Duration::from_secs(1);
+/// Sessions of one worker that wait for locks; further ones are answered at once. It is below
+/// [`FORWARD_RELAYS_MAX`], so that they never block the other commands of a node.
+pub const LOCK_WAITERS_MAX: u64 = 2048;

@@ -166,10 +166,20 @@ impl<M> Outbox<M> {
         write: &Write<'_>,
         is_noted: bool,
     ) {
+        self.add_to_batch(shard, |batch| batch.push(connection_id, write, is_noted));
+    }
+
+    /// Like [`Outbox::push`], for a write to a lock.
+    pub fn push_lock(&mut self, shard: ShardId, connection_id: ConnectionId, write: &Write<'_>) {
+        self.add_to_batch(shard, |batch| batch.push_lock(connection_id, write));
+    }
+
+    #[inline]
+    fn add_to_batch(&mut self, shard: ShardId, add: impl FnOnce(&mut WriteBatch)) {
         self.writes_sent += 1;
         let lane = self.lanes[usize::from(shard.0)].as_mut().expect(NO_OWN_QUEUE);
         let batch = lane.filling.get_or_insert_with(|| self.spare.take());
-        batch.push(connection_id, write, is_noted);
+        add(batch);
         if batch.is_full() {
             self.finish_batch(shard.0);
         }

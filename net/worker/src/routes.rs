@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use ringcache_cluster::locks::LockView;
 use ringcache_cluster::{Address, ClusterId, NodeId, Topology};
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
@@ -26,6 +27,8 @@ pub struct Routes {
     pub warmed: SlotSet,
     /// The servers of the setting `warm-from`. Empty if this node has no slots to warm.
     pub warm_from: Arc<[Address]>,
+    /// The rules and the state of locks. `None`: locks are off.
+    pub locks: Option<LockView>,
     /// Whether this node serves all slots of its group, that is, no hand-over has fenced any.
     pub is_whole: bool,
     /// Other nodes that serve slots.
@@ -72,6 +75,7 @@ impl Default for Routes {
             served: SlotSet::default(),
             warmed: SlotSet::default(),
             warm_from: Arc::default(),
+            locks: None,
             is_whole: true,
             owners: Vec::new(),
             live: Vec::new(),

@@ -20,6 +20,10 @@ pub struct Routing {
     version: AtomicU64,
     /// When this node must stop serving, in microseconds of [`sys::boot_time`]. `u64::MAX`: never.
     serves_until: AtomicU64,
+    /// When the lease ends, in the same unit. Locks need it in every mode.
+    lease_ends_at: AtomicU64,
+    /// The newest generation of which a worker has few tokens left.
+    scarce_generation: AtomicU64,
     dial: OnceLock<DialForwarding>,
     /// What the workers report about the warming.
     pub upstream: Arc<UpstreamState>,
@@ -70,14 +74,35 @@ impl Routing {
     /// Whether this node may serve its slots now. Cost: one load, and in `stop` mode a reading of
     /// the clock.
     pub fn has_lease(&self) -> bool {
-        let until = self.serves_until.load(Ordering::Relaxed);
+        let until = self.serves_until.load(Ordering::Acquire);
         until == u64::MAX || sys::boot_time().as_micros() < u128::from(until)
     }
 
-    /// Sets the end of the lease. `None`: this node needs no lease.
+    /// Sets the end of the lease. `None`: this node needs no lease. Set the routes first, and read
+    /// them second: a new lease must not extend a role that the node has lost.
     pub fn set_serves_until(&self, until: Option<Time>) {
         let micros = until.map_or(u64::MAX, |until| until.as_micros() as u64);
-        self.serves_until.store(micros, Ordering::Relaxed);
+        self.serves_until.store(micros, Ordering::Release);
+    }
+
+    /// The end of the lease for locks, on the clock of [`sys::boot_time`].
+    pub fn lease_ends_at(&self) -> Time {
+        Time::from_micros(self.lease_ends_at.load(Ordering::Acquire))
+    }
+
+    /// Like [`Routing::set_serves_until`], for locks.
+    pub fn set_lease_ends_at(&self, end: Time) {
+        self.lease_ends_at.store(end.as_micros() as u64, Ordering::Release);
+    }
+
+    /// Reports a generation of which a worker has few tokens left.
+    pub fn report_scarce_tokens(&self, generation: u64) {
+        self.scarce_generation.fetch_max(generation, Ordering::Relaxed);
+    }
+
+    /// The newest generation that was reported, or 0.
+    pub fn scarce_generation(&self) -> u64 {
+        self.scarce_generation.load(Ordering::Relaxed)
     }
 
     /// Sets the function that [`Routing::dial`] calls. Panics if it is already set.

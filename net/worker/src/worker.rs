@@ -13,6 +13,7 @@ pub mod handshakes;
 mod host;
 mod links;
 mod local;
+mod locks;
 mod lookahead;
 pub mod message;
 mod observing;
@@ -138,12 +139,13 @@ impl Worker {
     }
 
     fn turn(&mut self) {
+        self.driver.take_completions(&mut self.completions, &self.sleeper.wakers);
+        // Afterwards, so that no lock counts from before its command or its copy was sent.
         self.local.now = self.local.shared.clock.now();
         self.local.counters().turns.add(1);
         if self.links.is_some() || self.upstream.is_some() {
             self.local.at = self.local.shared.began.elapsed();
         }
-        self.driver.take_completions(&mut self.completions, &self.sleeper.wakers);
         self.forward(Forwarding::begin_turn);
         self.clients.begin_turn(host!(self));
         self.handle_messages();
@@ -156,6 +158,7 @@ impl Worker {
         self.forward(Forwarding::serve);
         self.poll_links();
         self.poll_upstream();
+        self.poll_locks();
         self.forward(Forwarding::end_turn);
         observing::publish_events(&mut self.local);
         self.clients.end_turn(host!(self));
@@ -310,6 +313,10 @@ impl Worker {
                 );
             }
             WorkerMessage::Fetched(request) => self.deliveries().fetched(&request),
+            WorkerMessage::AwaitLock(request) => {
+                local.locks.as_mut().expect(PART).park((worker, request), local.at)
+            }
+            WorkerMessage::AwaitedLock(request) => self.deliveries().awaited_lock(&request),
             WorkerMessage::Connection(socket, settings) => {
                 self.clients.open(socket, settings, host!(self))
             }
@@ -428,6 +435,12 @@ impl Worker {
         upstream.as_mut().expect(PART).end_turn(local, forwarding.as_deref(), driver);
     }
 
+    fn poll_locks(&mut self) {
+        while let Some(request) = locks::next_woken(&mut self.local) {
+            self.deliveries().awaited_lock(&request);
+        }
+    }
+
     #[inline]
     fn deliveries(&mut self) -> Deliveries<'_> {
         let Self { local, driver, clients, datagrams, forwarding, .. } = self;
@@ -442,6 +455,7 @@ impl Worker {
             || self.links.as_ref().is_some_and(|links| links.has_work())
             || self.upstream.as_ref().is_some_and(|upstream| upstream.has_work(&self.local))
             || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_work())
+            || self.local.locks.as_ref().is_some_and(|locks| locks.has_work())
             || self.queues.has_work()
     }
 
@@ -457,6 +471,7 @@ impl Worker {
             self.clients.next_timeout(),
             self.local.gate.writes.next_timeout(at).map(at_least),
             self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)).map(at_least),
+            self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)).map(at_least),
             self.forwarding.as_ref().and_then(|part| part.next_timeout(at)).map(at_least),
         ];
         timeouts.into_iter().flatten().min()

@@ -44,6 +44,10 @@ struct OwnedWrite {
 }
 
 impl ShardOutbox for QueuedOutbox {
+    fn send_lock(&mut self, _: ShardId, _: SessionId, _: &Write<'_>) {
+        unreachable!("these sessions have no locks");
+    }
+
     fn send_write(
         &mut self,
         shard: ShardId,
@@ -191,6 +195,7 @@ impl World {
     pub fn turn<R>(&mut self, turn: impl FnOnce(&mut SessionContext<'_>) -> R) -> R {
         let (own, _) = self.shards.split_first_mut().expect("a node has a shard");
         let result = turn(&mut SessionContext {
+            locks: None,
             shard: own,
             reader: &self.reader,
             outbox: &mut self.outbox,

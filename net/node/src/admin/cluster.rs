@@ -18,6 +18,7 @@ use ringcache_engine::KeyHash;
 use ringcache_monitor::key_text::unescape;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::{LinkInfo, Replication};
+use ringcache_uring::sys;
 use serde_json::{Value, json};
 
 use super::members::MemberDialler;
@@ -94,8 +95,10 @@ pub(super) fn set(
     if name == "warm-from" {
         return warming::set_warm_from(context, sink, value);
     }
+    let unix_seconds = sys::unix_millis() / 1000;
     let topology = change(context, sink, |wanted, _| {
         settings::set(&mut wanted.settings, name, value).map_err(AdminError)?;
+        settings::seed_lock_floor(&mut wanted.settings, unix_seconds);
         settings::check(&wanted.settings).map_err(AdminError)
     })?;
     Ok(json!({ "settings": settings::describe(&topology.settings) }))

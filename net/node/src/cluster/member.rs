@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
     Address, ClusterId, ClusterNode, Effect, Envelope, Intent, StoreRequest, Time, Topology,
     VoterWrite, status,
@@ -53,6 +54,8 @@ pub(super) struct Member {
     next_tick: Time,
     next_report: Time,
     has_warned_of_format: bool,
+    /// The rules in the flags, until they are compared with those of the cluster.
+    wanted_locks: Option<LockRules>,
     health_log: HealthLog,
 }
 
@@ -63,6 +66,7 @@ impl Member {
         replication: Arc<Replication>,
         peers: Peers,
         outboxes: Outboxes,
+        wanted_locks: Option<LockRules>,
     ) -> Self {
         let now = sys::boot_time();
         Self {
@@ -78,6 +82,7 @@ impl Member {
             next_tick: now,
             next_report: now + REPORT_INTERVAL,
             has_warned_of_format: false,
+            wanted_locks,
             health_log: HealthLog::default(),
         }
     }
@@ -97,6 +102,7 @@ impl Member {
             }
             if now >= self.next_tick {
                 self.next_tick = now + TICK;
+                self.node.report_scarce_tokens(self.cluster.routing.scarce_generation());
                 self.node.tick(now);
                 self.report_problems(now);
             }
@@ -163,6 +169,7 @@ impl Member {
             let warmable = node.warmable_slots();
             routes.warm(settings.fields.warm_from(), |slot| warmable.contains(slot));
         }
+        routes.locks = node.lock_view();
         routes.node_list = node_list::encode(topology, &self.ip_addresses);
         if self.cluster.routing.set_routes(routes) || has_other_replicas {
             // Workers may have replies or commands that wait for this change.
@@ -187,11 +194,18 @@ impl Member {
                 self.node.format()
             );
         }
+        if let Some(wanted) = self.wanted_locks.take()
+            && LockRules::of(&topology.settings).as_ref() != Some(&wanted)
+        {
+            tracing::warn!(
+                "--lock-prefix and --lock-ttl-max have no effect, because the cluster has other \
+                 settings: change them with `ringctl cluster set`"
+            );
+        }
         self.outboxes.host_names.put(node_list::hosts(topology));
     }
 
     fn execute_effects(&mut self) {
-        self.cluster.routing.set_serves_until(self.node.serves_until());
         let sender = self.sender.take();
         for effect in self.node.take_effects() {
             match effect {
@@ -221,6 +235,8 @@ impl Member {
                 }
             }
         }
+        self.cluster.routing.set_serves_until(self.node.serves_until());
+        self.cluster.routing.set_lease_ends_at(self.node.lease_ends_at());
     }
 
     fn handle_foreign_cluster(&mut self, ours: ClusterId, theirs: ClusterId, at: Option<&str>) {

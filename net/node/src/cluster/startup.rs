@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 
+use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
     Claim, ClusterNode, FormatRange, NodeId, NodeOptions, StoreRequest, VoterState, VoterWrite,
+    settings,
 };
 use ringcache_replication::history::ReplicationState;
 use ringcache_replication::state::Replication;
@@ -77,6 +79,8 @@ impl OpenedCluster {
         };
         let addressing = Addressing::new(cluster, listening, saved.as_ref())?;
         let (address, rules) = (addressing.address.clone(), &addressing.rules);
+        let mut settings = cluster.settings.clone();
+        settings::seed_lock_floor(&mut settings, sys::unix_millis() / 1000);
         let options = NodeOptions {
             node,
             client_port: node_list::mapped_client_port(client_port, rules.port, &address),
@@ -85,7 +89,7 @@ impl OpenedCluster {
             profile: cluster.location.profile(),
             listed: cluster.listed.clone(),
             shared_name: cluster.shared_name.filter(|_| rules.kind == ListKind::SharedName),
-            settings: cluster.settings.clone(),
+            settings,
             formats: cluster.formats,
             seed: random_word(),
         };
@@ -111,6 +115,7 @@ impl OpenedCluster {
         addressing.resolve()?;
         options.address = addressing.address.clone();
         cluster.set_address(addressing.address.clone());
+        let wanted_locks = LockRules::of(&options.settings);
         let mut node = match saved_claim {
             Some(claim) => ClusterNode::resuming(options, saved, claim, sys::boot_time()),
             None => ClusterNode::new(options, saved, sys::boot_time()),
@@ -129,8 +134,14 @@ impl OpenedCluster {
         threads::spawn("names", move || node_list::watch(&names, &rules, report))?;
         let role_tasks = Arc::new(Latest::default());
         let outboxes = Outboxes { writes, requests, roles: Arc::clone(&role_tasks), host_names };
-        let member =
-            Member::new(node, Arc::clone(&cluster), replication, Peers::new(dial), outboxes);
+        let member = Member::new(
+            node,
+            Arc::clone(&cluster),
+            replication,
+            Peers::new(dial),
+            outboxes,
+            wanted_locks,
+        );
         threads::spawn("cluster", move || member.run(&received_events))?;
         Ok(JoinedCluster { cluster, role_tasks, has_claim: saved_claim.is_some() })
     }

@@ -25,7 +25,7 @@ const ETCD_SCHEME: &str = "etcd://";
 const ETCD_NAME_BYTES_MAX: usize = 255;
 
 /// Flags that only nodes of a cluster have.
-const CLUSTER_FLAGS: [&str; 11] = [
+const CLUSTER_FLAGS: [&str; 13] = [
     "replicas",
     "balance",
     "move-rate",
@@ -37,6 +37,8 @@ const CLUSTER_FLAGS: [&str; 11] = [
     "cluster-size",
     "zone",
     "machine",
+    "lock-prefix",
+    "lock-ttl-max",
 ];
 
 /// Flags that contradict `--cluster`, each with the reason.
@@ -137,6 +139,14 @@ impl Config {
         if self.replication.port == Some(0) {
             Err(usage(
                 "--cluster needs a fixed --replication-port, because other nodes must find it",
+            ))
+        } else if cluster.settings.fields.has_locks() && !self.sessions.cas {
+            Err(usage("--lock-prefix cannot be combined with -C: a lock's token is its CAS unique"))
+        } else if cluster.formats.newest < cluster.settings.format_needed()
+            && cluster.settings.fields.warm_from().is_empty()
+        {
+            Err(usage(
+                "--lock-prefix and --lock-ttl-max need a newer format: remove --cluster-format",
             ))
         } else if self.sockets.udp_port.is_some() {
             Err(usage(
@@ -241,8 +251,12 @@ fn read_formats(limit: Option<&str>, own: FormatRange) -> Result<FormatRange, Co
 fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
     for &name in settings::FLAG_NAMES {
-        if let Some(value) = flags.text(name) {
-            settings::set(&mut settings, name, value)
+        let value = match name {
+            "lock-prefix" => flags.texts(name).map(str::to_owned).reduce(|all, it| all + "," + &it),
+            _ => flags.text(name).map(str::to_owned),
+        };
+        if let Some(value) = value {
+            settings::set(&mut settings, name, &value)
                 .map_err(|error| failure(format!("--{error}")))?;
         }
     }
@@ -335,6 +349,9 @@ mod tests {
             ("--replicas 1", "--replicas needs --cluster"),
             ("--witness", "--witness needs --cluster"),
             ("--cluster-format 2", "--cluster-format needs --cluster"),
+            ("--lock-prefix lock:", "--lock-prefix needs --cluster"),
+            (&format!("{cluster} --lock-prefix lock: -C"), "-C"),
+            (&format!("{cluster} --lock-prefix lock: --cluster-format 2"), "--cluster-format"),
             ("--cluster a:1", "--replication-secret"),
             (cluster, "--replication-secret"),
             (&format!("{cluster} -l localhost,10.0.0.1"), "--replication-secret"),

@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use ringcache_protocol::MEMCACHED_VERSION;
 
 use super::{ConfigError, EXIT_FAILURE, EXIT_USAGE, options};
-use distribution::{cluster_flags, link_flags, location_flags, replication_flags};
+use distribution::{cluster_flags, link_flags, location_flags, lock_flags, replication_flags};
 
 const NUMBERS_HELP: &str = "\
 The numbers of memcached's flags and of -o may have a suffix, in any letter case. Sizes take b, k,
@@ -119,6 +119,7 @@ pub fn command() -> Command {
         .next_help_heading("Cluster")
         .args(cluster_flags())
         .args(location_flags())
+        .args(lock_flags())
         .arg(Arg::new("rest").num_args(0..).hide(true))
 }
 

@@ -290,14 +290,13 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         if !self.pending_replies.may_write(shard, written) {
             return WriteProgress::Wait;
         }
-        match self.session.write_to(shard, write, is_observed) {
-            WriteDispatch::Done(Outcome { status: Status::Refused(refusal), .. }) => {
-                refused::encode_reply(
-                    refusal,
-                    template,
-                    text,
-                    self.pending_replies.sink(self.output),
-                );
+        let dispatch = match self.session.is_lock(write.key) {
+            true => self.session.write_to_lock(shard, write),
+            false => self.session.write_to(shard, write, is_observed),
+        };
+        match dispatch {
+            WriteDispatch::Done(outcome @ Outcome { status: Status::Refused(_), .. }) => {
+                refused::encode_reply(&outcome, template, text, self.sink());
                 WriteProgress::Pending
             }
             WriteDispatch::Done(Outcome { status: Status::TryAgain, .. }) if !self.is_datagram => {

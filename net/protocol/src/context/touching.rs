@@ -49,12 +49,15 @@ impl<'r> CommandContext<'_, '_, 'r> {
         if self.has_to_wait(hash, key) {
             return TouchProgress::Wait;
         }
-        match self.fetch_and_touch(key, expiry, template.verb, text) {
+        // The touch of a lock is refused, and must not take effect in another way.
+        let is_lock = self.session.is_lock(key);
+        let fetch = (!is_lock).then(|| self.fetch_and_touch(key, expiry, template.verb, text));
+        match fetch.unwrap_or(FetchProgress::Unneeded) {
             FetchProgress::Unneeded => {}
             FetchProgress::Pending => return TouchProgress::Pending,
             FetchProgress::Wait => return TouchProgress::Wait,
         }
-        if !expiry.is_past(read_context.now) {
+        if is_lock || !expiry.is_past(read_context.now) {
             return match self.send(&write, template, text) {
                 WriteProgress::Wait => TouchProgress::Wait,
                 WriteProgress::Pending => TouchProgress::Pending,

@@ -1,10 +1,10 @@
 //! The replies of the binary protocol to reads, and to writes that are refused.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Lookup, RecordParts, RecordRef, WriteRefusal};
+use ringcache_engine::{Lookup, RecordParts, RecordRef};
 
+use super::push_data;
 use super::read_context::ReadContext;
-use super::{push_data, refused};
 use crate::wire::frame::{FrameStatus, Opcode, RequestTag, Response, push_error, push_error_text};
 
 /// Updates the counters and encodes the reply.
@@ -68,11 +68,15 @@ fn returns_key(tag: RequestTag) -> bool {
     matches!(tag.opcode, Opcode::GetKey | Opcode::GetKeyAndTouch)
 }
 
-/// Encodes the reply to a write that the node refused, even for quiet commands. `stored` is the
-/// stored text of the request.
-pub fn refuse_write(refusal: WriteRefusal, stored: &[u8], output: &mut SendBuffer) {
+/// Encodes the reply to a write that the node refused, even for quiet commands. `line` is the reply
+/// in the text protocol, and `stored` the stored text of the request.
+pub fn refuse_write(line: &[u8], stored: &[u8], output: &mut SendBuffer) {
     let (tag, _) = RequestTag::from_bytes(stored);
-    let line = refused::line(refusal);
-    let text = line.strip_prefix(b"SERVER_ERROR ").and_then(|text| text.strip_suffix(b"\r\n"));
-    push_error_text(tag, FrameStatus::Temporary, text.expect("every line has both parts"), output);
+    let (error, text) = line.trim_ascii_end().split_at(b"SERVER_ERROR ".len());
+    let status = match error {
+        b"CLIENT_ERROR " => FrameStatus::Invalid,
+        _ if text.starts_with(b"out of memory") => FrameStatus::NoMemory,
+        _ => FrameStatus::Temporary,
+    };
+    push_error_text(tag, status, text, output);
 }

@@ -1,10 +1,11 @@
 //! Replies to writes that the node refuses before they reach a shard, for every protocol.
 
-use ringcache_engine::WriteRefusal;
 use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::{Outcome, Status, WriteRefusal};
 
 use super::binary;
 use super::template::{ReplyTemplate, Verb};
+use crate::lock::LockRefusal;
 
 /// The text protocol's reply, which contains the reason.
 pub fn line(refusal: WriteRefusal) -> &'static [u8] {
@@ -22,19 +23,25 @@ pub fn line(refusal: WriteRefusal) -> &'static [u8] {
     }
 }
 
-/// Encodes the reply. `stored` is the stored text of the request; see [`Verb`].
+/// Encodes the reply to a refused write. `stored` is the stored text of the request; see [`Verb`].
+#[cold]
 pub fn encode_reply(
-    refusal: WriteRefusal,
+    outcome: &Outcome,
     template: ReplyTemplate,
     stored: &[u8],
     output: &mut SendBuffer,
 ) {
+    let line = match (LockRefusal::of(outcome), outcome.status) {
+        (Some(refusal), _) => refusal.line(),
+        (None, Status::Refused(refusal)) => line(refusal),
+        (None, status) => unreachable!("{status:?} is no refusal"),
+    };
     match template.verb {
         // `Internal` has no reply. For `gat`, a refused key counts as a miss among the other keys
         // of its line.
         Verb::Internal | Verb::GetAndTouch { .. } => {}
-        Verb::Binary | Verb::BinaryGetAndTouch => binary::refuse_write(refusal, stored, output),
+        Verb::Binary | Verb::BinaryGetAndTouch => binary::refuse_write(line, stored, output),
         _ if template.silent => {}
-        _ => output.push(line(refusal)),
+        _ => output.push(line),
     }
 }

@@ -99,6 +99,10 @@ struct TestMesh {
 }
 
 impl ShardOutbox for TestMesh {
+    fn send_lock(&mut self, _: ShardId, _: SessionId, _: &Write<'_>) {
+        unreachable!("these sessions have no locks");
+    }
+
     fn send_write(
         &mut self,
         shard: ShardId,
@@ -345,6 +349,7 @@ impl World {
     pub fn context<R>(&mut self, turn: impl FnOnce(&mut SessionContext<'_>) -> R) -> R {
         let (own, _) = self.shards.split_first_mut().expect("a node has a shard");
         let result = turn(&mut SessionContext {
+            locks: None,
             shard: own,
             reader: &self.reader,
             outbox: &mut self.mesh,

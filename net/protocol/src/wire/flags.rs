@@ -141,6 +141,12 @@ impl<'i> Flags<'i> {
         self.seen >> letter & 1 == 1
     }
 
+    /// Whether any of these flags was given.
+    #[inline(always)]
+    pub fn has_any(&self, letters: &[u8]) -> bool {
+        self.seen & bits_of(letters) != 0
+    }
+
     /// Whether both flags were given, in this order.
     pub fn is_before(&self, first: u8, second: u8) -> bool {
         let mut letters = self.tokens().map(|token| token[0]);

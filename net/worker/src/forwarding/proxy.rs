@@ -14,6 +14,7 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::{Slot, Version};
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
+use ringcache_protocol::lock;
 use ringcache_protocol::node_control::SessionId;
 
 use crate::limits::{
@@ -58,6 +59,8 @@ struct Request {
     slot: Slot,
     is_read: bool,
     is_repeated: bool,
+    /// Whether it has a second deadline.
+    is_extended: bool,
     /// The node that has last answered that it does not serve the slot.
     refused_by: Option<NodeId>,
     /// Whether it is a part of a command to all nodes.
@@ -160,7 +163,7 @@ impl Proxy {
         request.state = RequestState::Unsent { not_before: Duration::ZERO };
         (request.session_id, request.session_number) = (command.session_id, command.number);
         (request.slot, request.is_read, request.is_part) = (slot, command.is_read, is_part);
-        (request.is_repeated, request.refused_by) = (false, None);
+        (request.is_repeated, request.is_extended, request.refused_by) = (false, false, None);
         command.parts.iter().for_each(|part| request.command.extend_from_slice(part));
         self.bytes += request.command.len();
         let number = number(index, request.generation);
@@ -309,6 +312,15 @@ impl Proxy {
             if deadline > self.at {
                 return;
             }
+            // A wait for a lock that was sent late is no sign of a silent node.
+            if matches!(request.state, RequestState::Sent { at, .. } if self.at < at + FORWARD_TIME_MAX)
+                && lock::is_wait(&request.command)
+                && !std::mem::replace(&mut request.is_extended, true)
+            {
+                self.deadlines.pop_front();
+                self.deadlines.push_back((self.at + FORWARD_TIME_MAX, number));
+                continue;
+            }
             let error = match request.state {
                 RequestState::Sent { node, at } => {
                     unanswered(node, at);
@@ -361,6 +373,7 @@ impl Request {
             slot: Slot(0),
             is_read: false,
             is_repeated: false,
+            is_extended: false,
             refused_by: None,
             is_part: false,
             command: Vec::new(),

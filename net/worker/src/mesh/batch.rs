@@ -42,6 +42,7 @@ struct BatchedWrite {
     /// The memory that a large value was received into, instead of the batch's bytes.
     incoming: Option<IncomingRecord>,
     is_noted: bool,
+    is_lock: bool,
 }
 
 impl WriteBatch {
@@ -62,9 +63,16 @@ impl WriteBatch {
             op,
             incoming,
             is_noted,
+            is_lock: false,
         });
         self.bytes.extend_from_slice(write.key);
         self.bytes.extend_from_slice(value);
+    }
+
+    /// Like [`WriteBatch::push`], for a write to a lock.
+    pub fn push_lock(&mut self, connection_id: ConnectionId, write: &Write<'_>) {
+        self.push(connection_id, write, true);
+        self.writes.last_mut().expect("it was just added").is_lock = true;
     }
 
     /// Whether the batch should be sent before another write is added.
@@ -82,12 +90,14 @@ impl WriteBatch {
     /// Executes, in order, the writes that have no outcome yet, and prefetches the records of later
     /// ones. If `refusal` is given, no write is executed, and the refusal is their outcome. Returns
     /// false if the shard is temporarily out of memory: call it again in the next turn.
+    /// `apply_to_lock` executes the writes to locks.
     pub fn apply(
         &mut self,
         shard: &mut Shard,
         reader: &Reader,
         refusal: Option<WriteRefusal>,
         now: Now,
+        mut apply_to_lock: impl FnMut(&mut Shard, &Write<'_>) -> Outcome,
     ) -> bool {
         if let Some(refusal) = refusal {
             let outcome = Outcome::bare(Status::Refused(refusal));
@@ -110,7 +120,11 @@ impl WriteBatch {
                 other => other,
             };
             let write = Write { hash: batched.hash, key: &self.bytes[batched.at..key_end], op };
-            let outcome = shard.apply(&write, now);
+            let outcome = if batched.is_lock {
+                apply_to_lock(shard, &write)
+            } else {
+                shard.apply(&write, now)
+            };
             if outcome.status == Status::TryAgain {
                 return false;
             }

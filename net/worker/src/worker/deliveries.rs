@@ -69,6 +69,12 @@ impl Deliveries<'_> {
         });
     }
 
+    /// Ends the wait of a session of this worker for a lock.
+    pub fn awaited_lock(self, request: &FetchRequest) {
+        self.local.counters().lock_waiters.sub(1);
+        self.fetched(request);
+    }
+
     /// Passes on a reply of this worker's shard that needs no more confirmation by replicas.
     pub fn release(self, reply: PendingOutcome) {
         let own = self.local.number;

@@ -136,6 +136,7 @@ impl Forwarding {
         if self.cluster.begin_turn(host.local.at) {
             self.drop_late_replies(host);
         }
+        host.local.locks.iter_mut().for_each(|locks| locks.update_routes());
     }
 
     /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes

@@ -13,6 +13,7 @@ use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
 
 use super::forwarding::LocalCluster;
+use super::locks::WorkerLocks;
 use super::message::WorkerOutbox;
 use super::writes::ReplicationGate;
 use crate::counters::Counters;
@@ -37,6 +38,8 @@ pub struct Local {
     pub gate: ReplicationGate,
     /// Pending fetch requests and written keys, with `--warm-from` or `--cluster`.
     pub fetch_context: Option<Box<FetchContext>>,
+    /// Lock commands and their waiters, with `--cluster`.
+    pub locks: Option<Box<WorkerLocks>>,
     /// Whether the worker has begun to shut down.
     pub is_stopping: bool,
     /// Time from the start of the node to the start of the turn. Only updated if there are links or
@@ -70,6 +73,7 @@ impl Local {
         Self {
             number: shard.id().0,
             traffic: WorkerTraffic::new(&shared.traffic),
+            locks: WorkerLocks::of(&shared, shard.id()),
             is_stopping: false,
             shared,
             control,
@@ -115,6 +119,7 @@ impl Local {
                 .as_deref_mut()
                 .map(|upstream| upstream as &mut dyn Upstream),
             cluster: cluster.map(LocalCluster::lend),
+            locks: self.locks.as_deref_mut().and_then(WorkerLocks::lend),
             shared: &shared.sessions,
             node: &*self.control,
             counters: &counters.commands,

@@ -33,6 +33,10 @@ pub enum WorkerMessage {
     Fetch(Box<FetchRequest>),
     /// A completed read from the upstream, returned to the session that requested it.
     Fetched(Box<FetchRequest>),
+    /// A session of the sender waits for a lock in the receiver's shard.
+    AwaitLock(Box<FetchRequest>),
+    /// The end of such a wait.
+    AwaitedLock(Box<FetchRequest>),
     /// A new connection for the receiver, and the settings of its listener.
     Connection(OwnedFd, ListenerSettings),
     /// A barrier: the receiver drops it after executing all earlier writes of the sender. See
@@ -157,6 +161,10 @@ impl ShardOutbox for WorkerOutbox {
         is_noted: bool,
     ) {
         self.push(shard, ConnectionId::from_bits(session_id.0), write, is_noted);
+    }
+
+    fn send_lock(&mut self, shard: ShardId, session_id: SessionId, write: &Write<'_>) {
+        self.push_lock(shard, ConnectionId::from_bits(session_id.0), write);
     }
 
     #[inline]

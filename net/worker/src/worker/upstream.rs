@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::{ShardId, Status};
+use ringcache_protocol::fetch::FetchRequest;
+use ringcache_protocol::lock::Locks;
 use ringcache_replication::role::Role;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
@@ -29,6 +31,9 @@ pub(super) struct WorkerUpstream {
     client: UpstreamClient,
     upstream_state: Arc<UpstreamState>,
     connections: Option<ServerConnections>,
+    /// Requests of this worker's sessions that need no fetch.
+    #[expect(clippy::vec_box, reason = "requests are passed on as boxes")]
+    skipped: Vec<Box<FetchRequest>>,
     /// Distinguishes connections from earlier ones.
     generation: u32,
     /// There is more work than fits into one turn.
@@ -44,7 +49,14 @@ impl WorkerUpstream {
             shared.sessions.options.item_bytes_max,
         );
         let (connections, generation, has_more) = (None, 0, false);
-        Some(Box::new(Self { client, upstream_state, connections, generation, has_more }))
+        Some(Box::new(Self {
+            client,
+            upstream_state,
+            connections,
+            skipped: Vec::new(),
+            generation,
+            has_more,
+        }))
     }
 
     /// Whether there is work that does not wait for an event.
@@ -170,9 +182,10 @@ impl WorkerUpstream {
             stop_fetching_unless_primary(local);
         }
         self.poll_client(local, part);
-        let complete = self.client.take_complete();
+        let mut complete = self.client.take_complete();
         // The replication links must send what was stored.
         self.has_more |= !complete.is_empty() && local.shared.replication.is_some();
+        complete.extend(self.skipped.drain(..).map(|request| (local.number, request)));
         let admit = |(worker, request): FetchWaiter| {
             let has_changes = request.outcome.status == Status::Touched;
             let reply = PendingOutcome::Fetch(worker, request);
@@ -187,7 +200,7 @@ impl WorkerUpstream {
     /// Sends the requests of this turn, including those of sessions that have just resumed.
     pub fn end_turn(&mut self, local: &mut Local, part: Option<&Forwarding>, driver: &mut Driver) {
         self.collect_requests(local, part);
-        self.has_more |= self.client.has_complete();
+        self.has_more |= self.client.has_complete() || !self.skipped.is_empty();
         self.update_connections(local, driver);
     }
 
@@ -197,7 +210,10 @@ impl WorkerUpstream {
         let Some(fetch_context) = &mut local.fetch_context else { return };
         for request in std::mem::take(&mut fetch_context.requests) {
             let ShardId(owner) = request.hash.shard(local.reader.shards());
-            if owner == local.number {
+            // A lock of the upstream has no token. The session reads the key again and misses.
+            if local.locks.as_ref().is_some_and(|locks| locks.is_lock(&request.key)) {
+                self.skipped.push(request);
+            } else if owner == local.number {
                 self.request((owner, request), local, part);
             } else {
                 local.outbox.send(owner, WorkerMessage::Fetch(request));

@@ -3,6 +3,7 @@
 use ringcache_engine::{Outcome, Shard, Status, Write, WriteRefusal};
 use ringcache_protocol::context::WriteGate;
 use ringcache_protocol::fetch::FetchRequest;
+use ringcache_protocol::lock::Locks;
 use ringcache_protocol::node_control::SessionId;
 use ringcache_replication::links::WriteAdmission;
 use ringcache_replication::state::Replication;
@@ -64,6 +65,16 @@ impl WriteGate for ReplicationGate {
             PendingOutcome::Session(connection_id, outcome)
         })
     }
+
+    fn confirm(
+        &mut self,
+        shard: &Shard,
+        session_id: SessionId,
+        outcome: Outcome,
+    ) -> Option<Outcome> {
+        let reply = PendingOutcome::Session(ConnectionId::from_bits(session_id.0), outcome);
+        self.writes.admit_reply(shard, true, reply, self.moment.at).map(|_| outcome)
+    }
 }
 
 impl PendingOutcome {
@@ -93,11 +104,14 @@ pub fn execute_batch(
     if local.gate.writes.refusal().is_some() {
         local.counters().commands.writes_refused.add(batch.writes().count() as u64);
     }
-    let Local { shard, reader, outbox, gate, fetch_context, now, at, .. } = local;
+    let Local { shard, reader, outbox, gate, fetch_context, locks, now, at, .. } = local;
     if let Some(fetch_context) = fetch_context {
         batch.writes().for_each(|(hash, op)| fetch_context.written.insert(hash, op));
     }
-    if !batch.apply(shard, reader, gate.writes.refusal(), *now) {
+    let apply_to_lock = |shard: &mut Shard, write: &Write<'_>| {
+        locks.as_mut().expect("only a cluster has locks").apply(shard, write, *now)
+    };
+    if !batch.apply(shard, reader, gate.writes.refusal(), *now, apply_to_lock) {
         return Err(batch);
     }
     let has_changes = batch.has_changes();

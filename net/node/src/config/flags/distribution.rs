@@ -138,6 +138,19 @@ pub(super) fn cluster_flags() -> [Arg; 9] {
     ]
 }
 
+/// The flags that switch locks on in a new cluster.
+pub(super) fn lock_flags() -> [Arg; 2] {
+    [
+        long_only(
+            "lock-prefix",
+            "prefix",
+            "keys that start with this are locks with fencing tokens; can be repeated (default: none)",
+        )
+        .action(ArgAction::Append),
+        long_only("lock-ttl-max", "seconds", "longest time to live of a lock (default: 30)"),
+    ]
+}
+
 /// The flags that tell a cluster where its nodes are.
 pub(super) fn location_flags() -> [Arg; 4] {
     [

@@ -2,7 +2,7 @@
 //!
 //! Without `T` and `N`, the command is a read and joins the current batch. `T` is a touch by the
 //! worker that owns the key, followed by a read. `N` is a read, after which the owner creates an
-//! empty record if the key is missing (vivify).
+//! empty record if the key is missing (vivify). `Lwait` delays the read of a lock until it is free.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -11,6 +11,7 @@ use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, RecordRef, St
 use crate::context::fetching::FetchProgress;
 use crate::context::read_batch::ReadReply;
 use crate::context::{CommandContext, Flow, WriteProgress};
+use crate::lock::{LockRefusal, asks_to_wait};
 use crate::reply::meta::{
     PlainGet, ShownRecord, encode_plain_get, push_miss, push_record, push_shown,
 };
@@ -30,7 +31,8 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
         Ok(parsed) => parsed,
         Err(line) => return context.reply(line, command.line_bytes),
     };
-    if !key.is_binary && flags.touch.is_none() && flags.vivify.is_none() {
+    let waits = || context.session.is_lock(key.bytes) && asks_to_wait(flags.text());
+    if !flags.has_any(b"bLNT") || !flags.has_any(b"bNT") && !waits() {
         let reply = ReadReply::Meta(PlainGet::of(&flags, context.read_context()));
         let is_added = context.batch_read(key_token, context.input_at, reply);
         return if is_added { Flow::Consumed(command.line_bytes) } else { Flow::Wait };
@@ -46,6 +48,14 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
     }
     if !context.finish_reads() {
         return Flow::Wait;
+    }
+    let is_lock = context.session.is_lock(key.bytes);
+    if is_lock && flags.has_any(b"NT") {
+        return context.reply(LockRefusal::NoLockCommand.line(), command.line_bytes);
+    }
+    if is_lock && asks_to_wait(flags.text()) && context.may_wait_for_lock() {
+        let is_queued = context.wait_for_lock(hash, key.bytes, command.args);
+        return if is_queued { Flow::Consumed(command.line_bytes) } else { Flow::Wait };
     }
     get_with_write(context, command, &key, &flags)
 }

@@ -7,6 +7,7 @@ use ringcache_engine::{KeyHash, Op, Outcome, Status, Store, StoreMode, Write};
 use crate::command::text::store;
 use crate::command::text::store::{DataBlock, IncompleteStore};
 use crate::context::{CommandContext, Flow, WriteProgress};
+use crate::lock::LockRefusal;
 use crate::reply::meta::{push_key, push_number, push_token};
 use crate::reply::{
     BAD_DATA, BAD_FORMAT, NO_MEMORY_TO_STORE, ReadContext, ReplyTemplate, TOO_LARGE, Verb,
@@ -40,6 +41,10 @@ pub fn set(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
     let Some(mode) = mode(&flags) else {
         return context.refuse_data(false, BAD_MODE, command.line_bytes, bytes);
     };
+    if context.session.is_lock(key.bytes) && (flags.has(b'I') || flags.has(b'N')) {
+        let line = LockRefusal::NoLockCommand.line();
+        return context.refuse_data(false, line, command.line_bytes, bytes);
+    }
     let hash = KeyHash::of(key.bytes);
     if !context.session.shared.options.fits(key.bytes, flags.client_flags, bytes) {
         let store = store_of(&flags, mode, &[], context.read_context());

@@ -12,6 +12,7 @@ use ringcache_engine::{Expiry, KeyHash, Lookup, Outcome};
 use crate::context::read_batch::ReadReply;
 use crate::context::touching::{TouchProgress, read_after_touch};
 use crate::context::{CommandContext, Flow, KeyList};
+use crate::lock::LockRefusal;
 use crate::reply::{BAD_FORMAT, ReadContext, ReplyTemplate, Verb, refused, text};
 use crate::wire::exptime::expiry;
 use crate::wire::line::{CommandLine, Tokens, are_keys};
@@ -52,6 +53,9 @@ pub fn get_and_touch<'i>(
     };
     if !are_keys(keys) {
         return context.reply(BAD_FORMAT, command.line_bytes);
+    }
+    if context.session.locks.is_some() && Tokens::of(keys).any(|key| context.session.is_lock(key)) {
+        return context.reply(LockRefusal::NoLockCommand.line(), command.line_bytes);
     }
     // A refusal applies only to keys that this node serves. The others are forwarded.
     if Tokens::of(keys).any(|key| !context.is_served_elsewhere(KeyHash::of(key)))

@@ -14,6 +14,10 @@ pub struct TestGate {
 }
 
 impl WriteGate for TestGate {
+    fn confirm(&mut self, _: &Shard, _: SessionId, _: Outcome) -> Option<Outcome> {
+        unreachable!("these sessions have no locks");
+    }
+
     fn refusal(&self) -> Option<WriteRefusal> {
         self.refusal
     }
