@@ -79,6 +79,11 @@ impl Admin {
         self.call(&json!({ "command": "cluster_drain", "cancel": true })).map(drop)
     }
 
+    /// Makes all nodes save their records. The node that receives this exits last, after its reply.
+    pub fn stop_cluster(&self) -> Result<Value, BenchError> {
+        self.connect(LONG_TIME_MAX)?.call(&json!({ "command": "cluster_stop" }))
+    }
+
     /// Moves slots to the node with this replication address, and waits until it has them. After
     /// `timeout` this fails, but the move continues.
     pub fn move_slots(

@@ -9,6 +9,7 @@
 //!    |        |-> guarantees -> disturbance              one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
 //!    |----> operations, link, zone -> site               machines, zones, addresses and names
+//!    |----> locks -> etcd                                locks under faults, and their speed
 //!    |----> backups                                      backups and restores with the bridge
 //!    |----> zero_copy -> faults                          zero-copy sends between namespaces
 //!    |----> upgrade                                      the command `ringbench upgrade`
@@ -17,6 +18,7 @@
 
 mod backups;
 mod disturbance;
+mod etcd;
 mod failover;
 mod false_failovers;
 mod forward;
@@ -24,6 +26,7 @@ mod growth;
 mod guarantees;
 mod histories;
 mod link;
+mod locks;
 mod lost;
 mod move_speed;
 mod moves;
@@ -55,6 +58,7 @@ use crate::faults::network::VirtualNetwork;
 use crate::load::checked_duration;
 use crate::process::load_average;
 use disturbance::Disturbance;
+use locks::LockArgs;
 use operations::OperationsArgs;
 
 /// Options of `ringbench cluster`.
@@ -67,15 +71,17 @@ pub struct ClusterArgs {
     #[arg(long)]
     ringcached: Option<PathBuf>,
     /// Number of disturbances, starts, moves or drained nodes per row and mode; by default 12,
-    /// but 100 for `operations`, 6 for `link` and 30 for `zone`
+    /// but 100 for `operations`, 6 for `link`, 30 for `zone` and 28 for `locks`
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     runs: Option<u32>,
-    /// Number of clusters that the rows `operations` and `zone` run at the same time; by default 6
-    /// and 3
+    /// Number of clusters that the rows `operations`, `zone` and `locks` run at the same time; by
+    /// default 6, 3 and 8
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
     clusters: Option<u32>,
     #[command(flatten)]
     operations: OperationsArgs,
+    #[command(flatten)]
+    locks: LockArgs,
     /// Disturbances of the rows `lost` and `histories`, in turn; by default, all that this machine
     /// allows
     #[arg(long, value_delimiter = ',')]
@@ -117,6 +123,7 @@ pub struct ClusterSetup {
     /// Number of clusters at the same time.
     clusters: Option<u32>,
     operations: OperationsArgs,
+    locks: LockArgs,
     /// Disturbances of the rows that check guarantees.
     disturbances: Vec<Disturbance>,
     /// Whether slots move during the disturbances.
@@ -187,6 +194,7 @@ impl ClusterArgs {
             chosen_runs: self.runs,
             clusters: self.clusters,
             operations: self.operations.clone(),
+            locks: self.locks.clone(),
             disturbances,
             untested_note,
             moves: self.moves,
@@ -208,6 +216,7 @@ impl ClusterSetup {
             chosen_runs: None,
             clusters: None,
             operations: OperationsArgs::default(),
+            locks: LockArgs::default(),
             disturbances: Vec::new(),
             moves: false,
             valkey: None,
@@ -245,6 +254,7 @@ const ROW_TABLES: &[&[Row<ClusterSetup>]] = &[
     move_speed::ROWS,
     growth::ROWS,
     backups::ROWS,
+    locks::ROWS,
     start::ROWS,
     false_failovers::ROWS,
     forward::ROWS,

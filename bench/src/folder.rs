@@ -11,7 +11,12 @@ pub struct TempFolder(PathBuf);
 impl TempFolder {
     /// Creates a folder. `name` must be unique among the folders of this process.
     pub fn new(name: &str) -> Result<TempFolder, BenchError> {
-        let path = std::env::temp_dir().join(format!("ringbench-{}-{name}", std::process::id()));
+        TempFolder::inside(&std::env::temp_dir(), name)
+    }
+
+    /// Like [`TempFolder::new`], in `parent`.
+    pub fn inside(parent: &Path, name: &str) -> Result<TempFolder, BenchError> {
+        let path = parent.join(format!("ringbench-{}-{name}", std::process::id()));
         fs::create_dir_all(&path)
             .map_err(BenchError::os_error("cannot create a temporary folder"))?;
         Ok(TempFolder(path))

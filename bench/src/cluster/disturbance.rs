@@ -122,7 +122,7 @@ impl Disturbance {
 }
 
 /// Kills several nodes at the same moment, and starts them again after `time`.
-fn kill(nodes: &mut ClusterNodes, indexes: &[usize], time: Duration) -> Result<(), BenchError> {
+pub fn kill(nodes: &mut ClusterNodes, indexes: &[usize], time: Duration) -> Result<(), BenchError> {
     indexes.iter().try_for_each(|index| nodes.nodes[*index].signal(Signal::KILL))?;
     std::thread::sleep(time);
     restart_all(nodes, indexes)
@@ -148,7 +148,7 @@ fn limit_file_size(node: &NodeProcess, bytes: Option<u64>) -> Result<(), BenchEr
 }
 
 /// Changes the system clock for this node only.
-fn step_clock(node: &NodeProcess, seconds: i32) -> Result<(), BenchError> {
+pub fn step_clock(node: &NodeProcess, seconds: i32) -> Result<(), BenchError> {
     let command = format!("debugtime w{seconds}\r\n");
     BlockingClient::connect(&node.target())?.exchange(command.as_bytes(), 1, |part| match part {
         ReplyPart::Line(b"OK") => Ok(true),
@@ -158,7 +158,7 @@ fn step_clock(node: &NodeProcess, seconds: i32) -> Result<(), BenchError> {
 
 /// Breaks a link for `time`. `set` is called with false to break the link, and with true to repair
 /// it.
-fn break_link(
+pub fn break_link(
     nodes: &ClusterNodes,
     time: Duration,
     set: impl Fn(&VirtualNetwork, bool) -> Result<(), BenchError>,

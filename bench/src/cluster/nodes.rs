@@ -34,7 +34,7 @@ pub struct ClusterNodes {
 pub struct ClusterPlan {
     /// Number of nodes.
     pub count: usize,
-    /// Flags of all nodes, separated by spaces.
+    /// Flags of all nodes, separated by spaces. `{node}` stands for a path for the node's files.
     pub flags: String,
     /// Whether the nodes have a virtual network whose links can be cut.
     pub has_network: bool,
@@ -110,8 +110,9 @@ impl ClusterNodes {
         let list = self.addresses[..self.plan.count].join(",");
         let with_voters = || format!("{list} --cluster-dir {}", directory.display());
         let cluster = self.plan.etcd.clone().unwrap_or_else(with_voters);
-        let flags =
-            format!("--cluster {cluster} --replication-port {port} {}", self.plan.flags.trim());
+        let files = self.folder.path().join(&name).display().to_string();
+        let flags = self.plan.flags.trim().replace("{node}", &files);
+        let flags = format!("--cluster {cluster} --replication-port {port} {flags}");
         let start = NodeLaunch {
             ringcached: &setup.ringcached,
             folder: self.folder.path(),
@@ -225,7 +226,8 @@ impl ClusterNodes {
         &self.folder
     }
 
-    fn index_of(&self, address: &str) -> Option<usize> {
+    /// The node with this replication address.
+    pub fn index_of(&self, address: &str) -> Option<usize> {
         self.addresses.iter().position(|known| known == address)
     }
 }

@@ -4,7 +4,6 @@
 
 mod clients;
 mod earlier;
-mod etcd;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
+use super::etcd::EtcdCluster;
 use super::nodes::{ClusterNodes, ClusterPlan, await_condition};
 use super::{ClusterSetup, ringcached_or_own, version};
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
@@ -21,7 +21,6 @@ use crate::error::BenchError;
 use crate::progress::print_status;
 use crate::random::Random;
 use clients::{RollingClients, Tally};
-use etcd::EtcdProcess;
 
 /// Options of `ringbench upgrade`.
 #[derive(Args, Debug)]
@@ -65,7 +64,10 @@ const ROWS: &[Row<UpgradeSetup>] = &[
     Row {
         name: "etcd",
         title: "6 nodes with etcd: upgraded, rolled back and upgraded again, under writes",
-        measure: |setup| measure(setup, "etcd", Some(&EtcdProcess::start(&program(&setup.etcd)?)?)),
+        measure: |setup| {
+            let etcd = EtcdCluster::start(&program(&setup.etcd)?, 1, &std::env::temp_dir())?;
+            measure(setup, "etcd", Some(&etcd))
+        },
     },
 ];
 
@@ -88,7 +90,7 @@ pub fn run(args: &UpgradeArgs) -> Result<(), BenchError> {
 fn measure(
     setup: &UpgradeSetup,
     row: &str,
-    etcd: Option<&EtcdProcess>,
+    etcd: Option<&EtcdCluster>,
 ) -> Result<RowOutcome, BenchError> {
     let (mut lines, mut notes, mut lost, mut errors) = (vec![], vec![], 0, 0);
     for mode in ["async", "semi-sync"] {

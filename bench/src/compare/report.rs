@@ -119,13 +119,15 @@ fn row_text(row: &MeasuredRow) -> String {
                 .iter()
                 .map(|title| title.len().max(FIGURE_WIDTH) + 2)
                 .collect();
-            let mut head = format!("  {:<NAME_WIDTH$}", "");
+            let names = row_result.table.lines.iter().map(|(name, _)| name.len());
+            let name_width = names.fold(NAME_WIDTH, usize::max);
+            let mut head = format!("  {:<name_width$}", "");
             for (title, width) in row_result.table.columns.iter().zip(&widths) {
                 head.push_str(&format!("{title:>width$}"));
             }
             lines.push(head);
             for (name, figures) in &row_result.table.lines {
-                let mut line = format!("  {name:<NAME_WIDTH$}");
+                let mut line = format!("  {name:<name_width$}");
                 for (figure, width) in figures.iter().zip(&widths) {
                     line.push_str(&format!("{:>width$}", figure_text(*figure)));
                 }

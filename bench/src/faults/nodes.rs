@@ -52,6 +52,9 @@ pub struct NodeProcess {
     pub workers: u32,
     /// The proxy through which the node connects to others; `None` in a network or a cluster.
     pub proxy: Option<FaultProxy>,
+    /// Seconds by which the system clock seems to be ahead after the next start. The node needs
+    /// `-o relaxed_privileges`.
+    pub clock_ahead: i32,
     server: Option<ServerProcess>,
     is_stopped: bool,
 }
@@ -98,6 +101,7 @@ impl NodeProcess {
             admin: Admin::new(admin),
             workers,
             proxy,
+            clock_ahead: 0,
             server: None,
             is_stopped: false,
         };
@@ -113,7 +117,12 @@ impl NodeProcess {
 
     /// Like [`NodeProcess::restart`], with another program and additional flags for this start.
     pub fn restart_as(&mut self, program: &Path, flags: &[String]) -> Result<(), BenchError> {
-        let arguments = [&self.arguments, flags].concat();
+        let (mut program, mut arguments) = (program, [&self.arguments, flags].concat());
+        if self.clock_ahead != 0 {
+            let variable = format!("RINGCACHE_CLOCK_AHEAD={}", self.clock_ahead);
+            arguments.splice(0..0, [variable, program.display().to_string()]);
+            program = Path::new("env");
+        }
         let failed = BenchError::os_error("cannot write a log");
         let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         // With the old socket file, the new process would seem to be ready immediately.
