@@ -285,3 +285,19 @@ fn slots_that_stay_unserved_fail_at_once_until_the_routes_change() {
         assert_eq!([1504, 1506].map(|at| turn(&mut proxy, at, true)), [(1, 0); 2]);
     }
 }
+
+/// Goal: a wait that follows a failover does not make its healthy node count as silent.
+#[test]
+fn a_wait_for_a_lock_that_was_sent_late_gets_one_more_deadline() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    let (session_id, number, target, is_read) = command(1, 16000, true);
+    let parts: &[&[u8]] = &[b"mg lock:job Lwait\r\n"];
+    proxy.forward(&ForwardedCommand { session_id, number, target, is_read, parts });
+    proxy.begin_turn(Duration::from_secs(1));
+    assert_eq!(sent(&mut proxy).len(), 1);
+    for (at, has_failed) in [(FORWARD_TIME_MAX, false), (2 * FORWARD_TIME_MAX, true)] {
+        proxy.begin_turn(at);
+        proxy.expire(|_, _| assert!(has_failed));
+        assert_eq!(proxy.take_failed().is_some(), has_failed);
+    }
+}
