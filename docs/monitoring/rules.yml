@@ -115,7 +115,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job }} serves all keys, but lacks a voter or a link."
+          summary: "{{ $labels.job }} serves all keys, but lacks a voter or a link, or refuses locks."
           description: "`ringctl cluster status` says what helps."
       - alert: RingcacheDegraded
         expr: max by (job) (ringcache_cluster_degraded_groups) > 0
@@ -131,3 +131,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} returns errors, because other nodes do not answer it."
           description: Check the network between the replication ports.
+      - alert: RingcacheLocksFail
+        expr: increase(ringcache_lock_commands_total{result="error"}[2m]) > 0
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} answers lock commands with errors."
+          description: It lacks a majority, or has too many locks. See `ringctl cluster status` and `ringctl locks`.
+      - alert: RingcacheLocksPaused
+        expr: max by (job) (ringcache_cluster_quiet_slots) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} slots of {{ $labels.job }} have granted no locks for 10 minutes."
+          description: Each quiet period lasts about lock-ttl-max. Look for repeated failovers or restarts, and use semi-sync.

@@ -53,6 +53,8 @@ mod inspection;
 mod lent_shards;
 /// Many connections, too many, idle ones, and ones that never read.
 mod limits;
+/// `ringctl lock` and `ringctl locks`, and locks in statistics and metrics.
+mod lock_commands;
 /// Malformed requests, which are derived from valid ones.
 mod malformed;
 /// Eviction, the memory limit, and the reclaiming of expired records.

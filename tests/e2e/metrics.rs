@@ -27,7 +27,7 @@ const EXPORTER_SERIES: &str = r#"up uptime_seconds version{version="1.6.45"} cur
     slab_items_outofmemory_total{slab="1"}"#;
 
 /// The values of all series.
-fn scrape(server: &Server) -> HashMap<String, f64> {
+pub fn scrape(server: &Server) -> HashMap<String, f64> {
     let (_, body) = get(server, "/metrics", &[]);
     let samples =
         body.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(' '));

@@ -172,6 +172,13 @@ async function servesTwentyBrowsers(page) {
   await Promise.all([page.waitForResponse((response) => response.ok()), ...Array.from({ length: 20 }, browse)]);
 }
 
+async function showsLocks(page) {
+  assert.doesNotMatch(await page.locator("#summary").innerText(), /lock/);
+  await cluster.ringctl("set", "lock-prefix", "lock:");
+  await cluster.ringctl("set", "lock-ttl-max", "60");
+  await see(page, "#summary", "0 locks, 16384 quiet slots");
+}
+
 async function screenshot(page, name, more = {}) {
   if (!options.screenshots) return;
   await sleep(1500);
@@ -197,6 +204,7 @@ async function main() {
   await worksWithTheKeyboard(page);
   await fitsAPhoneWhateverTheKeys(page);
   await servesTwentyBrowsers(page);
+  await showsLocks(page);
   assert.deepEqual(errors, []);
   await cluster.kill(0);
   await see(page, "#health", "No connection");

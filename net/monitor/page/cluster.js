@@ -26,7 +26,7 @@ export function showCluster(overview) {
   const records = plural(overview.records, "record", count);
   const clients = plural(sum(nodes.map((node) => node.facts?.connections)), "client", count);
   show("cluster-title", cluster ? "Cluster" : "Node");
-  show("summary", cluster ? `${plural(nodes.length, "node")} · ${records} · ${clients}` : describeNode(nodes[0]));
+  show("summary", cluster ? `${plural(nodes.length, "node")} · ${records} · ${clients}${describeLocks(overview)}` : describeNode(nodes[0]));
   show("figures", mainFigures(overview));
   show("ring", cluster && ring(overview));
   show("groups", cluster && [...new Set(nodes.map((node) => node.group))].map((group) => groupCard(group, overview)));
@@ -36,6 +36,10 @@ export function showCluster(overview) {
   show("hot-prefixes", hotTable("Prefix", overview.hot_prefixes, overview));
   show("hot-slots", cluster && hotTable("Slot", overview.hot_slots, overview));
 }
+
+/** Empty if locks are off. */
+const describeLocks = ({ cluster: { quiet_slots }, locks }) =>
+  quiet_slots == null ? "" : ` · ${plural(locks, "lock", count)}, ${plural(quiet_slots, "quiet slot")}`;
 
 const describeNode = (node) => [
   state(node), node.role !== "standalone" && ` · ${node.role}`,

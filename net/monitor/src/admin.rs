@@ -15,7 +15,8 @@ pub use part::{
     BackupLayout, DATA_BYTES_MAX, PartOrigin, PartOutcome, PartOwner, PartSummary, Piece,
 };
 pub use results::{
-    HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
+    HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListedLock, ListingEnd, MissExplanation,
+    MissReason,
 };
 pub use stop::{SaveOutcome, StopSummary, StoppedNode};
 
@@ -120,6 +121,12 @@ pub enum AdminRequest {
         /// Maximum number of keys.
         limit: u64,
     },
+    /// Sends the locks of the cluster as [`AdminReply::Keys`], and returns a [`ListingEnd`]. For
+    /// an operator it also has the fields of `locks` in the cluster's status, and `errors`.
+    Locks {
+        /// Maximum number of locks.
+        limit: u64,
+    },
     /// Returns a [`MissExplanation`].
     ExplainMiss {
         /// The key, [escaped](crate::key_text).
@@ -219,6 +226,7 @@ impl AdminRequest {
                 | Self::Report { .. }
                 | Self::Hot { .. }
                 | Self::Keys { .. }
+                | Self::Locks { .. }
                 | Self::Memory { .. }
                 | Self::ExplainMiss { .. }
         )

@@ -22,6 +22,8 @@ pub struct ClusterLayout {
     pub ranges: Vec<OwnedSlots>,
     /// Moves in progress.
     pub moves: Vec<SlotMove>,
+    /// Slots that grant no locks at the moment. `None` if locks are off, and from older nodes.
+    pub quiet_slots: Option<u16>,
 }
 
 /// A node of a cluster.

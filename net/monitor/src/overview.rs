@@ -42,6 +42,9 @@ pub struct Overview {
     /// The records of the answering nodes, without replicas and copies that a move has made.
     #[serde(default)]
     pub(crate) records: u64,
+    /// The locks of the answering primaries. A lock that is being moved can count twice.
+    #[serde(default)]
+    pub(crate) locks: u64,
     /// By group, primaries first.
     pub(crate) nodes: Vec<NodeRow>,
     /// `None` if this node does not reveal keys.
@@ -119,6 +122,7 @@ impl CollectedReports {
         let mut totals = Sample::default();
         let latest = self.answering().filter_map(|(_, report)| report.history.latest());
         latest.for_each(|sample| totals.add(sample, 1.0));
+        let primaries = nodes.iter().filter(|row| row.role == ShownRole::Primary);
         let shows_keys = own.is_some_and(|own| own.hot.keys.is_some());
         Overview {
             time: own.map_or(0, |own| second(own.millis)),
@@ -126,6 +130,7 @@ impl CollectedReports {
             problems: self.problems(verdict.as_ref(), &nodes),
             totals: charts::figures(&totals),
             records: self.records(cluster.as_ref(), &nodes),
+            locks: primaries.filter_map(|row| Some(row.facts.as_ref()?.locks)).sum(),
             hot_keys: shows_keys
                 .then(|| self.hottest(|report| report.hot.keys.clone().unwrap_or_default())),
             hot_prefixes: shows_keys.then(|| self.hottest_prefixes()),

@@ -53,6 +53,8 @@ pub struct NodeSummary {
     pub connections: u64,
     /// Live records.
     pub records: u64,
+    /// The locks among them.
+    pub locks: u64,
     /// Why `/readyz?scope=node` fails.
     pub unready: Option<String>,
 }

@@ -77,6 +77,9 @@ impl Overview {
         if self.problems.is_empty() && self.verdict.is_none() {
             lines.push(style("Healthy").green().to_string());
         }
+        if let Some(quiet) = self.cluster.as_ref().and_then(|cluster| cluster.quiet_slots) {
+            lines.push(format!("Locks: {} held, {} quiet", self.locks, units::slots(quiet)));
+        }
         lines
     }
 

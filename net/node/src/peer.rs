@@ -330,7 +330,7 @@ fn is_urgent(purpose: Purpose) -> bool {
 }
 
 /// The host in HOST:PORT, for which the other node's certificate must be valid.
-fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     ServerName::try_from(bare.to_owned()).map_err(|_| {

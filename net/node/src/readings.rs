@@ -68,6 +68,7 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
             workers: shared.workers.len() as u16,
             connections: counters.curr_connections,
             records: records.items,
+            locks: shared.engine.lock_usage().count,
             unready: None,
         },
     }
@@ -171,6 +172,7 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
             .iter()
             .filter_map(|handover| slot_move(node, handover, now))
             .collect(),
+        quiet_slots: node.lock_view().map(|view| view.quiet.iter().map(|range| range.count).sum()),
     })
 }
 

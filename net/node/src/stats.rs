@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringcache_engine::{Now, ShardStats};
+use ringcache_engine::{LockUsage, Now, ShardStats};
 use ringcache_protocol::fetch::FetchableShards;
 use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
@@ -94,6 +94,7 @@ struct Snapshot<'n> {
     config: &'n Config,
     counters: CounterSums,
     records: ShardStats,
+    locks: LockUsage,
     memory_limit: u64,
     verbosity: u8,
     tuning: Tuning,
@@ -124,6 +125,7 @@ impl<'n> Snapshot<'n> {
             config: &stats.config,
             counters,
             records,
+            locks: stats.shared.engine.lock_usage(),
             memory_limit: stats.shared.engine.memory_limit(),
             verbosity: stats.verbosity.load(Ordering::Relaxed),
             tuning,

@@ -4,6 +4,7 @@
 use std::io;
 
 mod address;
+mod children;
 mod clocks;
 mod events;
 mod files;
@@ -15,15 +16,16 @@ mod resources;
 mod sockets;
 
 pub use address::RawAddress;
+pub use children::{Reaped, adopt_orphans, reap, send_signal};
 pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
-pub use events::{Poller, drain_event, event, signal_event};
+pub use events::{Poller, await_input, drain_event, event, signal_event};
 pub use files::{free_bytes, ignore_file_size_signal, map_file, reserve_files, set_umask};
 pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_keepalive};
 pub use machine::{host_name, interface_addresses, kernel_release};
 pub use packet_info::PacketInfo;
 pub use process::{
-    Daemon, Signal, User, become_user, block_signals, daemonize, find_user, is_root,
-    request_by_signal, user_id, wait_for_signal,
+    Daemon, Signal, User, become_user, block_signals, daemonize, find_user, fork, is_root,
+    kill_with_parent, leave_session, request_by_signal, user_id, wait_for_signal,
 };
 pub use resources::{
     Limit, Resource, allowed_processors, limit, lock_all_memory, pin_thread, raise_limit,

@@ -10,7 +10,7 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     if let Some((slots, left)) = sight.node.quiet_slots(sight.now) {
         let share = share_of_keys(slots.iter().map(|range| range.count).sum());
         let text = format!(
-            "no lock is granted for {share} for about {} s, because an earlier lock may have been \
+            "locks are refused for {share} for about {} s, because an earlier lock may have been \
              lost or a setting has changed",
             left.as_secs() + 1
         );

@@ -1,4 +1,4 @@
-//! The results of `keys`, `explain-miss` and `hot`.
+//! The results of `keys`, `locks`, `explain-miss` and `hot`.
 
 use ringcache_engine::{KeyHistory, Now, RecordRef, RemovalCause, RemovalReason};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,18 @@ pub struct ListedKey {
     pub ttl_seconds: Option<u32>,
     /// Time since its last access.
     pub idle_seconds: u32,
+    /// Only in a list of locks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock: Option<ListedLock>,
+}
+
+/// The value and the CAS unique of a lock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedLock {
+    /// The value, as [`escape`] returns it.
+    pub owner: String,
+    /// The fencing token.
+    pub token: u64,
 }
 
 impl ListedKey {
@@ -27,7 +39,16 @@ impl ListedKey {
             value_bytes: record.value().len(),
             ttl_seconds: record.expiry().left(now),
             idle_seconds: record.idle_seconds(now.seconds),
+            lock: None,
         }
+    }
+
+    /// Describes a lock at the time `now`; `None` for other records.
+    pub fn of_lock(record: &RecordRef<'_>, now: Now) -> Option<Self> {
+        record.is_lock().then(|| Self {
+            lock: Some(ListedLock { owner: escape(record.value()), token: record.cas() }),
+            ..Self::of(record, now)
+        })
     }
 }
 

@@ -235,3 +235,18 @@ fn the_verdict_is_the_only_opinion_on_the_cluster() {
     let text = overview.lines(100).join("\n");
     assert!(text.contains("Failing: Half of the keys fail.") && text.contains("west"), "{text}");
 }
+
+#[test]
+fn locks_are_counted_without_their_copies() {
+    let mut reports = CollectedReports::default();
+    for (address, locks) in [("a", 2), ("b", 2), ("c", 5), ("d", 4)] {
+        let facts = NodeSummary { locks, ..NodeSummary::default() };
+        reports.add(address, Ok(MonitorReport { facts, ..MonitorReport::default() }), START);
+    }
+    let text = |quiet_slots| {
+        let layout = ClusterLayout { quiet_slots, ..cluster() };
+        reports.overview("b", Some(layout), None, &ChartQuery::default()).lines(100).join("\n")
+    };
+    assert!(text(Some(100)).contains("Locks: 7 held, 100 slots quiet"), "{}", text(Some(100)));
+    assert!(!text(None).contains("Locks"));
+}

@@ -101,7 +101,9 @@ pub(super) fn set(
         settings::seed_lock_floor(&mut wanted.settings, unix_seconds);
         settings::check(&wanted.settings).map_err(AdminError)
     })?;
-    Ok(json!({ "settings": settings::describe(&topology.settings) }))
+    // The change may have made all slots quiet.
+    let locks = show(context)?["locks"].take();
+    Ok(json!({ "settings": settings::describe(&topology.settings), "locks": locks }))
 }
 
 /// Copies the topology and this node's observations, so that long calculations do not delay the

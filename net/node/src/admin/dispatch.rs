@@ -15,7 +15,8 @@ use super::cluster::{self, ClusterContext};
 use super::memory::MemorySurvey;
 use super::replication::ReplicationCommands;
 use super::{
-    AdminContext, AdminError, KeyContext, Origin, ProgressSink, backup, hot, keys, miss, status,
+    AdminContext, AdminError, KeyContext, Origin, ProgressSink, backup, hot, keys, locks, miss,
+    status,
 };
 use crate::backup::take::BackupSource;
 use crate::limits::ADMIN_PROGRESS_MILLIS;
@@ -90,6 +91,9 @@ pub(super) fn execute(
         Overview { charts } => Ok(context.monitor.overview(&charts).to_json()),
         Keys { prefix, limit } => {
             Ok(json!(keys::list(context.keys(), sink, &prefix, limit, asks_others)?))
+        }
+        Locks { limit } => {
+            locks::list(context.cluster()?.cluster, context.keys(), sink, limit, asks_others)
         }
         ExplainMiss { key } => {
             Ok(miss::explain(context.keys(), shared.started, &key, asks_others)?.to_json())

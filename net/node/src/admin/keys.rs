@@ -1,4 +1,4 @@
-//! `ringctl keys`: lists the keys of a node or of its whole cluster.
+//! `ringctl keys` and `locks`: lists the keys of a node or of its whole cluster.
 //!
 //! Keys are sent in batches while the workers scan their shards in short steps, so memory does not
 //! grow with the limit. A batch may be empty: it serves as a heartbeat, and sending it fails if the
@@ -17,8 +17,53 @@ use ringcache_worker::tasks::ShardContext;
 use super::{AdminError, KeyContext, ProgressSink};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
 
-/// Sends up to `limit` keys that start with `prefix`. In a cluster, these are the keys that this
-/// node serves, and with `asks_others` those of all other primaries.
+/// The records that a listing includes.
+#[derive(Clone, Copy)]
+pub(super) enum Selection<'p> {
+    /// The keys with this escaped prefix.
+    Prefix(&'p str),
+    Locks,
+}
+
+/// Sends up to `limit` keys. In a cluster, these are the keys that this node serves, and with
+/// `asks_others` those of all other primaries. Also returns why parts of the cluster are missing.
+///
+/// Errors: the operator has disconnected; this node is stopping.
+pub(super) fn list_available(
+    context: KeyContext<'_>,
+    sink: &mut ProgressSink<'_>,
+    selection: Selection<'_>,
+    limit: u64,
+    asks_others: bool,
+) -> Result<(ListingEnd, Vec<String>), AdminError> {
+    let routes = context.cluster.map(|cluster| cluster.routing.routes());
+    let prefix = match selection {
+        Selection::Prefix(prefix) => Some(unescape(prefix)),
+        Selection::Locks => None,
+    };
+    let filter = Arc::new(Filter { prefix, routes: routes.clone() });
+    let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
+    if routes.as_ref().is_none_or(|routes| !routes.served.is_empty()) {
+        (0..context.tasks.workers()).try_for_each(|shard| listing.scan(shard, &filter))?;
+    }
+    let mut gaps = Vec::new();
+    let Some(routes) = routes else { return Ok((listing.end, gaps)) };
+    for owner in routes.owners.iter().filter(|_| asks_others) {
+        if let Err(reason) = listing.relay(&owner.address, selection) {
+            gaps.push(format!("the list is incomplete: {}: {reason}", owner.address));
+            // The failure may have been that of the operator's connection.
+            listing.send(Vec::new())?;
+        }
+    }
+    if !listing.end.has_more && !is_stable(context, &routes) {
+        let reason =
+            "the list may be incomplete, because slots have changed their node or have none";
+        gaps.push(reason.to_owned());
+    }
+    Ok((listing.end, gaps))
+}
+
+/// Sends up to `limit` keys that start with `prefix`, as [`list_available`] does.
 ///
 /// Errors: a part of the cluster cannot be listed; the operator has disconnected.
 pub(super) fn list(
@@ -28,24 +73,8 @@ pub(super) fn list(
     limit: u64,
     asks_others: bool,
 ) -> Result<ListingEnd, AdminError> {
-    let routes = context.cluster.map(|cluster| cluster.routing.routes());
-    let filter = Arc::new(Filter { prefix: unescape(prefix), routes: routes.clone() });
-    let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
-    if routes.as_ref().is_none_or(|routes| !routes.served.is_empty()) {
-        (0..context.tasks.workers()).try_for_each(|shard| listing.scan(shard, &filter))?;
-    }
-    let Some(routes) = routes else { return Ok(listing.end) };
-    for owner in routes.owners.iter().filter(|_| asks_others) {
-        listing.relay(&owner.address, prefix).map_err(|reason| {
-            AdminError(format!("the list is incomplete: {}: {reason}", owner.address))
-        })?;
-    }
-    if !listing.end.has_more && !is_stable(context, &routes) {
-        let reason =
-            "the list may be incomplete, because slots have changed their node or have none";
-        return Err(AdminError(reason.to_owned()));
-    }
-    Ok(listing.end)
+    let (end, gaps) = list_available(context, sink, Selection::Prefix(prefix), limit, asks_others)?;
+    gaps.into_iter().next().map_or(Ok(end), |gap| Err(AdminError(gap)))
 }
 
 /// Whether each slot had a node in `before`, and still has the same one.
@@ -59,25 +88,36 @@ fn is_stable(context: KeyContext<'_>, before: &Routes) -> bool {
 }
 
 struct Filter {
-    prefix: Vec<u8>,
+    /// `None` selects the locks.
+    prefix: Option<Vec<u8>>,
     /// A node of a cluster also has records that it does not serve: as a replica, and during moves.
     routes: Option<Arc<Routes>>,
 }
 
 impl Filter {
-    /// Returns the matches among the next [`KEYS_STEP_RECORDS`] records.
-    fn step(&self, cursor: &mut SlotCursor, worker: &ShardContext<'_>) -> Vec<ListedKey> {
+    /// Returns the matches among the next [`KEYS_STEP_RECORDS`] records; `None` if the shard has
+    /// no matches at all.
+    fn step(&self, cursor: &mut SlotCursor, worker: &ShardContext<'_>) -> Option<Vec<ListedKey>> {
         let (mut keys, mut visited) = (Vec::new(), 0);
+        if self.prefix.is_none() && worker.shard.lock_usage().count == 0 {
+            return None;
+        }
         cursor.visit(worker.shard, worker.now, |record| {
-            if record.key().starts_with(&self.prefix)
-                && self.routes.as_ref().is_none_or(|routes| routes.served.has(record.slot()))
-            {
-                keys.push(ListedKey::of(&record, worker.now));
+            let is_served =
+                || self.routes.as_ref().is_none_or(|routes| routes.served.has(record.slot()));
+            match &self.prefix {
+                Some(prefix) if record.key().starts_with(prefix) && is_served() => {
+                    keys.push(ListedKey::of(&record, worker.now));
+                }
+                Some(_) => {}
+                None => {
+                    keys.extend(ListedKey::of_lock(&record, worker.now).filter(|_| is_served()))
+                }
             }
             visited += 1;
             visited < KEYS_STEP_RECORDS
         });
-        keys
+        Some(keys)
     }
 }
 
@@ -97,6 +137,7 @@ impl Listing<'_, '_> {
                 move |worker: &mut ShardContext<'_>| (filter.step(&mut cursor, worker), cursor);
             let keys;
             (keys, cursor) = self.context.tasks.run_on(shard, step)?;
+            let Some(keys) = keys else { break };
             let is_due = sent_at.elapsed() >= Duration::from_millis(ADMIN_PROGRESS_MILLIS);
             if is_due || !keys.is_empty() {
                 self.send(keys)?;
@@ -106,13 +147,16 @@ impl Listing<'_, '_> {
         Ok(())
     }
 
-    fn relay(&mut self, address: &str, prefix: &str) -> Result<(), AdminError> {
+    fn relay(&mut self, address: &str, selection: Selection<'_>) -> Result<(), AdminError> {
         if self.end.has_more {
             return Ok(());
         }
         // One more than fits, to learn whether there are more.
         let limit = (self.limit - self.end.listed).saturating_add(1);
-        let request = AdminRequest::Keys { prefix: prefix.to_owned(), limit };
+        let request = match selection {
+            Selection::Prefix(prefix) => AdminRequest::Keys { prefix: prefix.to_owned(), limit },
+            Selection::Locks => AdminRequest::Locks { limit },
+        };
         let mut connection = self.context.members.connect(address, MEMBER_SILENCE_MAX)?;
         let forward = |reply| match reply {
             AdminReply::Keys { keys } => self.send(keys),

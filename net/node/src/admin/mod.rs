@@ -30,6 +30,7 @@ mod dispatch;
 mod hot;
 mod keys;
 pub mod local_node;
+mod locks;
 pub mod members;
 pub mod memory;
 mod miss;

@@ -87,6 +87,7 @@ pub fn describe(command: &Command, result: &Value, background: &Background) -> O
             replication::follow(result, background)
         }
         Command::Cluster(command) => cluster::describe(command, result, background)?,
+        Command::Lock(_) | Command::Locks(_) => return None,
         Command::Top(_) | Command::Inspect(_) | Command::Completions { .. } => return None,
     };
     Some(answer.0)

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::connection::RequestError;
 use crate::printer::Printer;
 use crate::{Slots, keys};
-pub use tables::{end_of_wait, plan_with_summary_first, table, warming};
+pub use tables::{columns, end_of_wait, plan_with_summary_first, table, warming};
 
 /// The commands about a whole cluster.
 #[derive(Subcommand)]
@@ -39,7 +39,7 @@ pub enum ClusterCommand {
     /// Change a setting of the whole cluster
     Set {
         /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
-        /// warm-from, restart-wait or verify-moves
+        /// warm-from, restart-wait, verify-moves, lock-prefix, lock-ttl-max or lock-floor
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,

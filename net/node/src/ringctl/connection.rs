@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use ringcache_monitor::admin::{AdminReply, AdminRequest};
+use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey};
 use ringcache_node::admin::{members, socket_path};
 use serde_json::Value;
 
@@ -68,12 +68,12 @@ pub enum RequestError {
 }
 
 /// The transport of a connection.
-trait Stream: Read + Write {}
+pub trait ByteStream: Read + Write {}
 
-impl<S: Read + Write> Stream for S {}
+impl<S: Read + Write> ByteStream for S {}
 
 /// A connection to a node that accepts commands.
-pub struct NodeConnection(BufReader<Box<dyn Stream>>);
+pub struct NodeConnection(BufReader<Box<dyn ByteStream>>);
 
 impl NodeConnection {
     /// Wraps a stream whose other end accepts commands.
@@ -123,6 +123,16 @@ impl NodeConnection {
         request: &AdminRequest,
         printer: &Printer,
     ) -> Result<Value, RequestError> {
+        self.execute_listing(request, printer, |keys| printer.keys(&keys))
+    }
+
+    /// Like [`NodeConnection::execute`], but passes each part of a list of keys to `receive`.
+    pub fn execute_listing(
+        &mut self,
+        request: &AdminRequest,
+        printer: &Printer,
+        mut receive: impl FnMut(Vec<ListedKey>) -> io::Result<()>,
+    ) -> Result<Value, RequestError> {
         let mut line = request.encode()?;
         self.0.get_mut().write_all(&line)?;
         loop {
@@ -136,7 +146,7 @@ impl NodeConnection {
                 AdminReply::Data { .. } => {
                     return Err(io::Error::from(io::ErrorKind::InvalidData).into());
                 }
-                AdminReply::Keys { keys } => printer.keys(&keys).map_err(RequestError::Output)?,
+                AdminReply::Keys { keys } => receive(keys).map_err(RequestError::Output)?,
                 AdminReply::Done { result } => return Ok(result),
                 AdminReply::Failed { reason } => return Err(RequestError::Failed(reason)),
             }

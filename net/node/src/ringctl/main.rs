@@ -7,6 +7,8 @@ mod completions;
 mod connection;
 mod inspect;
 mod keys;
+mod lock;
+mod locks;
 #[cfg(test)]
 mod manual_tests;
 mod memory;
@@ -47,7 +49,10 @@ A NODE is any host name or address of a node, with its client or replication por
 left out if the host has one node.
 
 Exit codes: 0 success, 1 failure, 2 invalid usage, 3 two nodes differ (verify), 4 the cluster is
-degraded, 5 keys fail or the cluster is not formed (both from cluster status).";
+degraded, 5 keys fail or the cluster is not formed (both from cluster status).
+
+`lock` returns its command's exit code (128 + N after signal N), or: 75 not acquired within --wait,
+76 lock lost, 125 other failure before the start, 126 command not executable, 127 not found.";
 
 /// Shows and changes a running ringcached
 #[derive(Parser)]
@@ -87,6 +92,11 @@ enum Command {
     Top(top::Top),
     #[command(flatten)]
     Inspect(InspectCommand),
+    /// Run a command with a lock, whose token is in RINGCACHE_LOCK_TOKEN. The command and its
+    /// descendants get SIGTERM, then SIGKILL, before the lock can end
+    Lock(lock::LockArgs),
+    /// List the cluster's locks and quiet slots; exit code 1 if a node's are missing
+    Locks(locks::LocksArgs),
     /// Make a replica the primary
     Promote {
         /// Promote even if the replica's full copy is incomplete
@@ -160,7 +170,9 @@ impl Command {
             Command::Status => AdminRequest::Status {},
             Command::Top(top) => top.request(),
             Command::Inspect(command) => command.request(),
-            Command::Completions { .. } => unreachable!("completions need no node"),
+            Command::Completions { .. } | Command::Lock(_) | Command::Locks(_) => {
+                unreachable!("these commands have modules of their own")
+            }
             Command::Promote { force, mode } => {
                 AdminRequest::Promote { force: *force, mode: mode.clone() }
             }
@@ -271,6 +283,8 @@ fn refuse_arguments(error: &clap::Error) -> ExitCode {
 fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
     match cli.command {
         Command::Completions { shell } => completions::print(shell, Cli::command()),
+        Command::Lock(ref args) => return Ok(lock::run(args, &cli, printer)),
+        Command::Locks(args) => return args.run(&mut connect(&cli)?, cli.json, printer),
         Command::Top(top) => top.run(cli.json, move || connect(&cli))?,
         Command::Cluster(ClusterCommand::Wait { timeout }) => {
             let (timeout, connect) = (Duration::from_secs(timeout.into()), move || connect(&cli));

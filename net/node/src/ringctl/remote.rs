@@ -4,15 +4,18 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use clap::Args;
 use ring::rand::{SecureRandom, SystemRandom};
+use ringcache_node::certificates::files::{read_authorities, read_chain, read_key};
+use ringcache_node::certificates::options::KeyFormat;
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::{Credentials, TlsFiles};
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
+use rustls::ClientConfig;
 
 use crate::connection::RequestError;
 
@@ -20,7 +23,7 @@ use crate::connection::RequestError;
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 
 /// The address of a node on another machine, and the operator's credentials.
-#[derive(Args)]
+#[derive(Clone, Args)]
 pub struct Remote {
     /// The replication port of a node on another machine, which must use a secret or certificates
     #[arg(long, value_name = "HOST:PORT", global = true)]
@@ -28,13 +31,14 @@ pub struct Remote {
     /// With --host: the file of the node's --replication-secret
     #[arg(long, value_name = "FILE", global = true)]
     secret: Option<PathBuf>,
-    /// With --host: the operator's certificate, signed by the node's --replication-tls-ca (PEM)
+    /// With --host or lock: the operator's certificate, signed by a CA that the node trusts (PEM)
     #[arg(long, value_name = "FILE", global = true)]
     tls_cert: Option<PathBuf>,
-    /// With --host: the certificate's key (PEM)
+    /// The certificate's key (PEM)
     #[arg(long, value_name = "FILE", global = true)]
     tls_key: Option<PathBuf>,
-    /// With --host: the authorities that sign the node's certificate (PEM)
+    /// The authorities that sign the node's certificate (PEM); for lock without --host, that of its
+    /// client port
     #[arg(long, value_name = "FILE", global = true)]
     tls_ca: Option<PathBuf>,
 }
@@ -43,6 +47,35 @@ impl Remote {
     /// Whether `--host` is given.
     pub fn has_host(&self) -> bool {
         self.host.is_some()
+    }
+
+    /// The value of `--host`.
+    pub fn host(&self) -> Option<&str> {
+        self.host.as_deref()
+    }
+
+    /// The TLS settings for client ports. With `--host`, the files are for the replication port.
+    pub fn client_tls(&self) -> Result<Option<Arc<ClientConfig>>, RequestError> {
+        let read = || -> Result<_, Box<dyn Error>> {
+            let (authorities, identity) = match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
+                _ if self.has_host() => return Ok(None),
+                _ if self.secret.is_some() => Err("--secret needs --host; a client has --login")?,
+                (None, None, None) => return Ok(None),
+                (Some(file), None, None) => (file, None),
+                (Some(file), Some(chain), Some(key)) => (file, Some((chain, key))),
+                _ => Err("--tls-cert and --tls-key need each other, and --tls-ca")?,
+            };
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let builder = ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()?
+                .with_root_certificates(read_authorities(authorities)?);
+            Ok(Some(Arc::new(match identity {
+                None => builder.with_no_client_auth(),
+                Some((chain, key)) => builder
+                    .with_client_auth_cert(read_chain(chain)?, read_key(key, KeyFormat::Pem)?)?,
+            })))
+        };
+        read().map_err(|error| RequestError::Usage(error.to_string()))
     }
 
     /// The flags that are given, with their values.

@@ -193,6 +193,7 @@ fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
         lines.line("ringcache_forward_retries", snapshot.counters.forward_retries);
         lines.line("ringcache_forward_errors", snapshot.counters.forward_errors);
         lines.line("ringcache_relayed", snapshot.counters.relayed);
+        write_locks(snapshot, lines);
     }
     if let Some(open) = snapshot.warm_open {
         write_upstream(open, snapshot, lines);
@@ -213,6 +214,25 @@ fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_index_bytes", snapshot.records.index_bytes);
     lines.line("ringcache_index_crowded", snapshot.records.crowded);
     lines.line("ringcache_evicted_idle_seconds", snapshot.records.evicted_idle_seconds);
+}
+
+fn write_locks(snapshot: &Snapshot, lines: &mut Lines) {
+    let (counters, view) = (&snapshot.counters, snapshot.routes.as_ref().map(|it| &it.locks));
+    let quiet = view.into_iter().flatten().flat_map(|view| &view.quiet);
+    lines.line("ringcache_locks", snapshot.locks.count);
+    lines.line("ringcache_lock_bytes", snapshot.locks.bytes);
+    lines.line("ringcache_lock_quiet_slots", quiet.map(|range| range.count).sum::<u16>());
+    for (name, count) in [
+        ("ringcache_lock_grants", counters.lock_grants),
+        ("ringcache_lock_renewals", counters.lock_renewals),
+        ("ringcache_lock_releases", counters.lock_releases),
+        ("ringcache_lock_conflicts", counters.lock_conflicts),
+        ("ringcache_lock_quiet_refusals", counters.lock_quiet_refusals),
+        ("ringcache_lock_errors", counters.lock_errors),
+        ("ringcache_lock_waiters", counters.lock_waiters),
+    ] {
+        lines.line(name, count);
+    }
 }
 
 fn write_upstream(open: usize, snapshot: &Snapshot, lines: &mut Lines) {

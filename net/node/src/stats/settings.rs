@@ -24,6 +24,15 @@ pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
         None => lines.line("memory_file", "(null)"),
     }
     lines.line("client_flags_size", size_of::<u32>());
+    write_locks(snapshot, lines);
+}
+
+/// Clients read these to learn which keys are locks, so they are missing while that is unknown.
+fn write_locks(snapshot: &Snapshot, lines: &mut Lines) {
+    let Some(routes) = snapshot.routes.as_ref().filter(|it| it.cluster.is_some()) else { return };
+    let rules = routes.locks.as_ref().map(|view| &view.rules);
+    lines.line("lock_prefix", rules.map_or("off".to_owned(), |rules| rules.prefixes.join(",")));
+    lines.line("lock_ttl_max", rules.map_or(0, |rules| rules.ttl_max));
 }
 
 fn write_addresses(snapshot: &Snapshot, lines: &mut Lines) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringcache_engine::ShardStats;
+use ringcache_engine::{LockUsage, ShardStats};
 use ringcache_protocol::observe::WatchCounts;
 use ringcache_worker::counters::CounterSums;
 
@@ -59,6 +59,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         config,
         counters: CounterSums::default(),
         records: ShardStats::default(),
+        locks: LockUsage::default(),
         memory_limit: config.memory.bytes,
         verbosity: 0,
         tuning: config.tuning.clone(),

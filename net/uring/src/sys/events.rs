@@ -6,7 +6,11 @@ use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
-use rustix::event::{EventfdFlags, Timespec, eventfd};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::io::Errno;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
+};
 
 /// Events that a [`Poller`] takes from the kernel at once.
 const EVENTS_MAX: usize = 64;
@@ -24,6 +28,22 @@ pub fn drain_event(event: BorrowedFd<'_>) {
 /// Signals an eventfd. Errors can be ignored: a full counter also wakes the reader.
 pub fn signal_event(event: BorrowedFd<'_>) {
     let _ = rustix::io::write(event, &1_u64.to_ne_bytes());
+}
+
+/// Sleeps until a source is readable, a signal is handled, or `time` has passed. Unlike the
+/// timeouts of system calls, `time` also passes while the machine is suspended.
+pub fn await_input(sources: &[BorrowedFd<'_>], time: Duration) -> io::Result<()> {
+    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+    // Zero would disarm the timer.
+    let it_value = time.max(Duration::from_nanos(1)).try_into().map_err(io::Error::other)?;
+    let once = Itimerspec { it_interval: Timespec::default(), it_value };
+    timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
+    let mut polled = vec![PollFd::new(&timer, PollFlags::IN)];
+    polled.extend(sources.iter().map(|source| PollFd::new(source, PollFlags::IN)));
+    match poll(&mut polled, None) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Reports which of many sockets are ready (`epoll`, edge-triggered): handle a reported socket

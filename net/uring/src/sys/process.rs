@@ -6,6 +6,10 @@ use std::fs::File;
 use std::io::{self, PipeWriter, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::process::{getpid, getppid, set_parent_process_death_signal};
 
 use super::checked;
 
@@ -134,19 +138,44 @@ pub struct Daemon {
 /// while there is only one thread.
 pub fn daemonize(keep_directory: bool, keep_output: bool) -> io::Result<Daemon> {
     let (mut ready_reader, ready_writer) = io::pipe()?;
-    // SAFETY: the caller guarantees that there is only one thread. Otherwise the child would lack
-    // the other threads, but stay memory safe: it accesses only what it owns.
-    let child = checked(unsafe { libc::fork() })?;
-    if child != 0 {
+    if let Some(child) = fork()? {
         drop(ready_writer);
         let is_serving = ready_reader.read(&mut [0]).is_ok_and(|count| count == 1);
-        std::process::exit(if is_serving { 0 } else { exit_code(child) });
+        std::process::exit(if is_serving { 0 } else { exit_code(child.cast_signed()) });
     }
-    rustix::process::setsid()?;
+    leave_session()?;
     if !keep_directory {
         std::env::set_current_dir("/")?;
     }
     Ok(Daemon { ready_writer, keeps_output: keep_output })
+}
+
+/// Copies this process. Returns the ID of the copy, and `None` in the copy. Call it while there is
+/// only one thread.
+pub fn fork() -> io::Result<Option<u32>> {
+    // SAFETY: the caller guarantees that there is only one thread. Otherwise the child would lack
+    // the other threads, but stay memory safe: it accesses only what it owns.
+    let child = checked(unsafe { libc::fork() })?;
+    Ok((child != 0).then_some(child.unsigned_abs()))
+}
+
+/// Starts a new session, which signals to the terminal or to the former process group do not reach.
+pub fn leave_session() -> io::Result<()> {
+    Ok(rustix::process::setsid().map(drop)?)
+}
+
+/// Makes the kernel kill the process of `command` when the thread that spawns it ends. This is
+/// not inherited, and has no effect on a program that changes its user.
+pub fn kill_with_parent(command: &mut Command) {
+    let parent = getpid();
+    let arm = move || {
+        set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+        // The parent may have ended before the signal was set.
+        if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
+    };
+    // SAFETY: between fork and exec, the closure only makes two system calls. It neither allocates
+    // nor takes a lock.
+    unsafe { command.pre_exec(arm) };
 }
 
 /// Waits for a child process and returns its exit code; 1 if a signal killed it.

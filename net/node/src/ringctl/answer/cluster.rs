@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{Answer, Background, items, quoted, sentence, text};
 use crate::Slots;
 use crate::cluster::{ClusterCommand, plan_with_summary_first, warming};
+use crate::locks::quiet_slots;
 
 pub(super) fn describe(
     command: &ClusterCommand,
@@ -93,10 +94,12 @@ fn set(name: &str, result: &Value, background: &Background) -> Answer {
             format!("{limit} MB/s")
         }
         _ if name == "move-rate" => "no limit".to_owned(),
+        seconds if name == "lock-ttl-max" => format!("{seconds} s"),
         value => shown(value),
     };
     let mut answer = Answer::new(format!("Set {name} to {value} in the whole cluster."));
     warming(&result["warming"]).iter().flat_map(|it| it.lines()).for_each(|it| answer.line(it));
+    quiet_slots(&result["locks"]).into_iter().for_each(|it| answer.line(it));
     answer.next_step(format!("{} shows the effect", background.command("cluster status")));
     answer
 }

@@ -65,7 +65,10 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Aligns the rows below their titles, numbers to the right. Without rows, the text is empty.
-fn columns<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub fn columns<const N: usize>(
+    titles: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     let rows: Vec<_> = once(titles.map(str::to_owned)).chain(rows).collect();
     let mut lines = vec![String::new(); rows.len()];
     for column in 0..N {

@@ -1,0 +1,149 @@
+//! Lock requests and their replies in the meta protocol.
+
+use std::io::{self, BufRead, ErrorKind, Read};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ringcache_engine::limits::KEY_BYTES_MAX;
+
+use super::owner::{LockReply, LockRequest};
+
+/// The longest line or value that is read. Settings may have paths.
+const REPLY_BYTES_MAX: u64 = 8192;
+/// The most lines of `stats settings` that are read.
+const SETTINGS_MAX: usize = 1000;
+
+/// One lock, as this process asks for it.
+pub struct WantedLock {
+    pub key: Vec<u8>,
+    pub owner: String,
+    pub ttl: u32,
+}
+
+impl WantedLock {
+    /// The key as a word of a command, and the flag that this form needs.
+    fn key_word(&self) -> (String, &'static str) {
+        match str::from_utf8(&self.key) {
+            Ok(key) if key.bytes().all(|byte| byte > b' ' && byte != 0x7f) => (key.to_owned(), ""),
+            _ => (STANDARD.encode(&self.key), " b"),
+        }
+    }
+
+    /// Whether a server accepts a key of this length.
+    pub fn has_valid_key(&self) -> bool {
+        self.key_word().0.len() <= KEY_BYTES_MAX
+    }
+
+    /// The bytes of a request.
+    pub fn encode(&self, request: LockRequest) -> String {
+        let ((key, base64), Self { owner, ttl, .. }) = (self.key_word(), self);
+        let store =
+            |mode| format!("ms {key} {}{base64} {mode} T{ttl} c\r\n{owner}\r\n", owner.len());
+        match request {
+            LockRequest::Acquire => store("ME".to_owned()),
+            LockRequest::Renew(token) => store(format!("C{token}")),
+            LockRequest::Look => format!("mg {key}{base64} v c\r\n"),
+            LockRequest::Wait => format!("mg {key}{base64} v c Lwait\r\n"),
+            LockRequest::Release(token) => format!("md {key}{base64} C{token}\r\n"),
+        }
+    }
+
+    /// Reads the reply to a request. After an error, the connection must be closed.
+    pub fn read_reply(
+        &self,
+        request: LockRequest,
+        input: &mut impl BufRead,
+    ) -> io::Result<LockReply> {
+        use LockRequest::{Acquire, Look, Release, Renew, Wait};
+        let line = read_line(input)?;
+        let unexpected = || io::Error::other(line.clone());
+        let words: Vec<&str> = line.split(' ').collect();
+        let token = words.iter().find_map(|word| word.strip_prefix('c')?.parse().ok());
+        Ok(match (request, &words[..]) {
+            (Acquire | Renew(_), ["HD", ..]) => LockReply::Owned(token.ok_or_else(unexpected)?),
+            (Release(_), ["HD", ..]) | (Look | Wait, ["EN", ..]) => LockReply::Free,
+            (Acquire | Renew(_) | Release(_), ["NS" | "EX" | "NF", ..]) => LockReply::Refused,
+            (Look | Wait, ["VA", length, ..]) => {
+                let length = length.parse().ok().filter(|it: &u64| *it <= REPLY_BYTES_MAX);
+                let mut value = vec![0; length.ok_or_else(unexpected)? as usize];
+                input.read_exact(&mut value)?;
+                read_line(input)?;
+                match value == self.owner.as_bytes() {
+                    true => LockReply::Owned(token.ok_or_else(unexpected)?),
+                    false => LockReply::HeldBy(value),
+                }
+            }
+            (_, ["CLIENT_ERROR", ..]) => LockReply::Invalid(line.clone()),
+            _ => return Err(unexpected()),
+        })
+    }
+}
+
+/// The part of `stats settings` that is about locks.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LockSettings {
+    /// `None`: the server has no such setting. Empty: locks are off.
+    pub prefixes: Option<Vec<Vec<u8>>>,
+    pub ttl_max: u32,
+}
+
+impl LockSettings {
+    /// Reads the reply to `stats settings`.
+    pub fn read(input: &mut impl BufRead) -> io::Result<Self> {
+        let mut settings = Self::default();
+        for _ in 0..SETTINGS_MAX {
+            let line = read_line(input)?;
+            match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
+                ["END"] => return Ok(settings),
+                ["STAT", "lock_prefix", "off"] => settings.prefixes = Some(Vec::new()),
+                ["STAT", "lock_prefix", list] => {
+                    settings.prefixes = Some(list.split(',').map(Vec::from).collect());
+                }
+                ["STAT", "lock_ttl_max", seconds] => {
+                    settings.ttl_max = seconds.parse().unwrap_or(0)
+                }
+                ["STAT", ..] => {}
+                _ => return Err(io::Error::other(line)),
+            }
+        }
+        Err(io::Error::other("the reply to `stats settings` does not end"))
+    }
+
+    /// Whether this key is a lock.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        self.prefixes.iter().flatten().any(|prefix| key.starts_with(prefix))
+    }
+}
+
+/// Reads a line without its end.
+pub fn read_line(input: &mut impl BufRead) -> io::Result<String> {
+    let mut line = Vec::new();
+    input.take(REPLY_BYTES_MAX).read_until(b'\n', &mut line)?;
+    let line = line.strip_suffix(b"\r\n").ok_or(ErrorKind::UnexpectedEof)?;
+    Ok(String::from_utf8_lossy(line).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LockRequest::{Acquire, Look, Release, Renew};
+    use super::*;
+
+    #[test]
+    fn only_complete_replies_to_the_request_count() {
+        let lock = WantedLock { key: b"lock:a b".into(), owner: "me".into(), ttl: 5 };
+        assert_eq!(lock.encode(Renew(7)), "ms bG9jazphIGI= 2 b C7 T5 c\r\nme\r\n");
+        for (request, reply, expected) in [
+            (Acquire, "HD c7\r\n", Some(LockReply::Owned(7))),
+            (Acquire, "HD c7", None),
+            (Acquire, "HD\r\n", None),
+            (Acquire, "VA 2 c7\r\nme\r\n", None),
+            (Renew(7), "SERVER_ERROR in doubt\r\n", None),
+            (Look, "VA 2 c7\r\nme\r\n", Some(LockReply::Owned(7))),
+            (Look, "VA 4 c7\r\nme\r\n\r\n", Some(LockReply::HeldBy(b"me\r\n".into()))),
+            (Look, "VA 99999999999 c7\r\n", None),
+            (Release(7), "EX\r\n", Some(LockReply::Refused)),
+        ] {
+            assert_eq!(lock.read_reply(request, &mut reply.as_bytes()).ok(), expected, "{reply}");
+        }
+    }
+}
