@@ -34,7 +34,7 @@ pub struct ClusterNodes {
 pub struct ClusterPlan {
     /// Number of nodes.
     pub count: usize,
-    /// Flags of all nodes, separated by spaces. `{node}` stands for a path for the node's files.
+    /// Flags of all nodes, separated by spaces. `{node}` becomes a path for the node's files.
     pub flags: String,
     /// Whether the nodes have a virtual network whose links can be cut.
     pub has_network: bool,
