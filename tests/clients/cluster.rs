@@ -15,6 +15,15 @@ pub fn alone_and_in_cluster(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Se
 
 /// Calls `test` with the first node of a cluster of three. The others need no login.
 pub fn in_cluster(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Server)) {
+    in_cluster_with(&[], start, |nodes| test(&nodes[0]));
+}
+
+/// Like [`in_cluster`], but all nodes get `settings`, and `test` gets all nodes.
+pub fn in_cluster_with(
+    settings: &[&str],
+    start: impl Fn(&[&str]) -> Server,
+    test: impl Fn(&[Server; 3]),
+) {
     let (directory, ports) = (Directory::create(), [(); 3].map(|()| free_port().to_string()));
     let list = ports.each_ref().map(|port| format!("127.0.0.1:{port}")).join(",");
     let secret = directory.path().join("secret").display().to_string();
@@ -23,7 +32,7 @@ pub fn in_cluster(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Server)) {
         let own = directory.path().join(port).display().to_string();
         let flags =
             ["-t", "2", "--cluster", &list, "--replication-port", port, "--cluster-dir", &own];
-        let flags = [&flags[..], &["--replication-secret", &secret]].concat();
+        let flags = [&flags[..], &["--replication-secret", &secret], settings].concat();
         if *port == ports[0] { start(&flags) } else { Server::ringcached(&flags) }
     });
     // A flush succeeds only when all nodes serve.
@@ -34,5 +43,5 @@ pub fn in_cluster(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Server)) {
     // `stats` counts the records of one node, and the few keys of a script may all be on others.
     let mut connection = nodes[1].connect();
     (0..60).for_each(|key| assert_eq!(connection.ask(&format!("ms other{key} 1\r\nx")), "HD"));
-    test(&nodes[0]);
+    test(&nodes);
 }

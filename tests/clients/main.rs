@@ -8,6 +8,8 @@
 mod cluster;
 /// Rust crates.
 mod crates;
+/// The recipes for locks, and the lock classes of frameworks.
+mod locks;
 /// Clients in other languages, each with a script that uses it.
 mod scripts;
 /// The clients' own test suites, unchanged.

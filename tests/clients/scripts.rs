@@ -257,6 +257,6 @@ fn sasl_mechanisms() -> String {
     format!("/usr/lib/{}-linux-gnu/sasl2", std::env::consts::ARCH)
 }
 
-fn succeeds(command: &mut Command) -> bool {
+pub fn succeeds(command: &mut Command) -> bool {
     command.output().is_ok_and(|output| output.status.success())
 }
