@@ -5,6 +5,7 @@
 //! - `markers`, `buckets`: remember the versions of deleted keys.
 //! - `clear`: deletes the keys with a prefix.
 //! - `server`, `workload`: what a server supports, and what a pipeline needs of it.
+//! - `locks`: the keys that the bridge must leave alone.
 //! - `journal`, `audit`: find the records of a load that the cache has not kept.
 //! - `saved_record`, `bulk`: store and compare the records of a backup.
 //! - `inventory`: what a cache holds, and what it has room for.
@@ -19,6 +20,7 @@ mod conditional;
 mod connection;
 mod inventory;
 mod journal;
+mod locks;
 mod markers;
 mod saved_record;
 mod server;
@@ -35,6 +37,7 @@ pub(crate) use self::connection::{
     CacheConnection, INVALID_KEY, dumped_key, is_valid_key, push_command, push_number, push_store,
 };
 pub(crate) use self::inventory::CacheInventory;
+pub(crate) use self::locks::RESERVED_FOR_LOCKS;
 pub(crate) use self::markers::MARKER_PREFIX;
 pub(crate) use self::saved_record::{Comparison, SavedRecord};
 pub(crate) use self::server::DUMP_PROBE;

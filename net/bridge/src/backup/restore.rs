@@ -8,7 +8,9 @@ use super::room::{self, MORE_MEMORY};
 use super::saved::{BlockReader, SavedBackup};
 use super::transfer::Retries;
 use super::verify;
-use crate::cache::{CacheConfig, CacheInventory, CacheSession, ExistingKeys, StoreCounts};
+use crate::cache::{
+    CacheConfig, CacheInventory, CacheSession, ExistingKeys, RESERVED_FOR_LOCKS, StoreCounts,
+};
 use crate::error::{Error, Result};
 
 #[derive(clap::Args)]
@@ -64,8 +66,9 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
     if !options.allow_evictions {
         room::check_memory(&backup, &survey, (&cache, &before), timeout).map_err(refused)?;
     }
-    let StoreCounts { stored, kept, expired, left_out } = store(options, &backup, &cache, &before)
-        .map_err(|error| error.context("the restore is unfinished; resume it with --merge"))?;
+    let StoreCounts { stored, kept, expired, left_out, reserved } =
+        store(options, &backup, &cache, &before)
+            .map_err(|error| error.context("the restore is unfinished; resume it with --merge"))?;
     let counts = format!("{stored} records stored, {kept} there already, {expired} expired");
     if left_out > 0 {
         return Err(Error::fatal(format!(
@@ -74,6 +77,11 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
         )));
     }
     confirm(options, &backup, &cache, &before).await.map_err(|error| error.context(&counts))?;
+    if reserved > 0 {
+        return Err(Error::fatal(format!(
+            "{counts}: {reserved} were left out: {RESERVED_FOR_LOCKS}"
+        )));
+    }
     tracing::info!(
         "{} is restored: {counts}, {:.1} s",
         backup.name,

@@ -34,6 +34,8 @@ pub(crate) struct StoreCounts {
     pub(crate) expired: usize,
     /// Only the binary protocol can name the key, and the cache does not speak it.
     pub(crate) left_out: usize,
+    /// The key has a lock prefix of the cache.
+    pub(crate) reserved: usize,
 }
 
 /// A connection to a cache that has a timeout, and is opened again after an error.
@@ -56,12 +58,15 @@ impl CacheSession {
         existing: ExistingKeys,
     ) -> Result<StoreCounts> {
         let now = unix_time().as_secs();
-        let live = records.iter().filter(|record| !record.is_expired(now));
+        let locks = self.with_connection(async |cache, _| Ok(cache.locks.clone())).await?;
+        let mut live = Vec::from_iter(records.iter().filter(|record| !record.is_expired(now)));
+        let expired = records.len() - live.len();
+        let reserved = live.extract_if(.., |record| locks.cover(record.key)).count();
         let (named, unnamable): (Vec<_>, Vec<_>) =
-            live.partition(|record| is_valid_key(record.key));
+            live.into_iter().partition(|record| is_valid_key(record.key));
         let kept = self.store_by_meta(&named, existing).await?;
-        let expired = records.len() - named.len() - unnamable.len();
-        let mut counts = StoreCounts { stored: named.len() - kept, kept, expired, left_out: 0 };
+        let stored = named.len() - kept;
+        let mut counts = StoreCounts { stored, kept, expired, left_out: 0, reserved };
         if !unnamable.is_empty() {
             counts.add(&self.add_by_binary(&unnamable).await?);
         }
@@ -248,5 +253,6 @@ impl StoreCounts {
         self.kept += other.kept;
         self.expired += other.expired;
         self.left_out += other.left_out;
+        self.reserved += other.reserved;
     }
 }

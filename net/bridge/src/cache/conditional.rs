@@ -8,6 +8,7 @@ use super::connection::{
     CacheConnection, INVALID_KEY, VALUE_BYTES_MAX, flag, is_valid_key, push_command, push_number,
     push_store,
 };
+use super::locks::{LockPrefixes, RESERVED_FOR_LOCKS};
 use crate::change::{Action, Change, Condition, Rejection};
 use crate::error::{Error, Result};
 use crate::pipeline::WriteOutcome;
@@ -57,7 +58,8 @@ pub(super) async fn apply<'a>(
 ) -> Result<()> {
     let changes = changes.into_iter();
     let mut pending = Vec::with_capacity(changes.size_hint().0);
-    pending.extend(changes.filter_map(|change| PendingChange::new(change, outcome)));
+    let locks = &connection.locks;
+    pending.extend(changes.filter_map(|change| PendingChange::new(change, locks, outcome)));
     let bytes = |pending: &PendingChange<'_>| match pending.deletes {
         true => pending.change.key.len() + COMMAND_BYTES,
         false => pending.change.bytes() + COMMAND_BYTES,
@@ -102,12 +104,14 @@ impl Reply {
 }
 
 impl<'a> PendingChange<'a> {
-    fn new(change: &'a Change, outcome: &mut WriteOutcome) -> Option<Self> {
+    fn new(change: &'a Change, locks: &LockPrefixes, outcome: &mut WriteOutcome) -> Option<Self> {
+        let is_lock = locks.cover(&change.key);
         let Action::Set { value, .. } = &change.action else {
-            return Self::delete(change).filter(|_| is_valid_key(&change.key));
+            return Self::delete(change).filter(|_| !is_lock && is_valid_key(&change.key));
         };
-        if !is_valid_key(&change.key) {
-            outcome.rejected.push(Rejection::key(&change.key, INVALID_KEY));
+        if is_lock || !is_valid_key(&change.key) {
+            let reason = if is_lock { RESERVED_FOR_LOCKS } else { INVALID_KEY };
+            outcome.rejected.push(Rejection::key(&change.key, reason));
             return None;
         }
         let step = match change.condition {

@@ -8,6 +8,8 @@ use bytes::{Buf, Bytes};
 use percent_encoding::percent_decode;
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
+use super::locks::LockPrefixes;
+use super::server::ServerStats;
 use super::{CacheConfig, MARKER_PREFIX};
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::error::{Error, Result};
@@ -38,15 +40,23 @@ pub(crate) struct CacheConnection {
     socket: BufferedSocket,
     /// The latest expiry time that the server accepts. Conditional writes shorten later ones.
     pub(super) expires_max: u32,
+    /// Empty until the server's settings are read.
+    pub(crate) locks: LockPrefixes,
 }
 
 impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
         let stream = connect(address, config.tls.as_ref()).await?;
-        let mut connection =
-            Self { socket: BufferedSocket::new(address, stream), expires_max: u32::MAX };
+        let socket = BufferedSocket::new(address, stream);
+        let mut connection = Self { socket, expires_max: u32::MAX, locks: LockPrefixes::default() };
         connection.log_in(config).await?;
         Ok(connection)
+    }
+
+    /// Asks the server which keys are locks.
+    pub(crate) async fn with_lock_prefixes(mut self) -> Result<Self> {
+        self.locks = LockPrefixes::of(&ServerStats::read(&mut self, "stats settings").await?);
+        Ok(self)
     }
 
     pub(crate) fn address(&self) -> &str {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::connection::Primaries;
 use super::server::{ServerStats, ServerTraits};
-use super::{CacheConfig, CacheConnection};
+use super::{CacheConfig, CacheConnection, dumped_key};
 use crate::error::{Error, Result, with_timeout};
 
 /// What `-I` counts for a CAS unique, which a server with `-C` does not store.
@@ -97,8 +97,8 @@ impl CacheInventory {
         Ok(())
     }
 
-    /// Counts the cache as empty if no primary lists a key. The statistics include flushed and
-    /// expired records until their memory is reclaimed.
+    /// Counts the cache as empty if no primary lists a key other than a lock. The statistics
+    /// include flushed and expired records until their memory is reclaimed.
     pub(crate) async fn discount_dead_records(
         &mut self,
         config: &CacheConfig,
@@ -106,11 +106,13 @@ impl CacheInventory {
     ) -> Result<()> {
         for address in self.primaries.iter().filter(|_| self.records > 0) {
             let first_line = async {
-                let mut node = CacheConnection::open(config, address).await?;
-                match node.request(b"lru_crawler metadump all\r\n").await? {
-                    line if line == "OK" => node.line().await,
-                    line => Ok(line),
+                let mut node =
+                    CacheConnection::open(config, address).await?.with_lock_prefixes().await?;
+                let mut line = node.request(b"lru_crawler metadump all\r\n").await?;
+                while line == "OK" || dumped_key(&line).is_some_and(|key| node.locks.cover(&key)) {
+                    line = node.line().await?;
                 }
+                Ok(line)
             };
             if with_timeout(timeout, address, first_line).await? != "END" {
                 return Ok(());

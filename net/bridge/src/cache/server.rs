@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::locks::LockPrefixes;
 use super::{CacheConfig, CacheConnection};
 use crate::error::Result;
 
@@ -55,6 +56,7 @@ impl ServerTraits {
                 format!("{address} cannot store the versions of changes: start it without -C")
             })
         };
+        connection.locks = LockPrefixes::of(&settings);
         let is_ringcache = stats.text("ringcache_version").is_some();
         if !is_ringcache {
             connection.expires_max = MEMCACHED_EXPIRES_MAX;

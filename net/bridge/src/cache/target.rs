@@ -181,6 +181,7 @@ impl CacheTarget {
         while self.extra.len() + 1 < parts.len() {
             let mut extra = CacheConnection::open(&self.config, self.connection.address()).await?;
             extra.expires_max = self.connection.expires_max;
+            extra.locks = self.connection.locks.clone();
             self.extra.push(extra);
         }
         let connections = std::iter::once(&mut self.connection).chain(&mut self.extra);

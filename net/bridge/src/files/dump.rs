@@ -21,7 +21,7 @@ const FETCHED_BYTES_MAX: usize = 1 << 20;
 type DumpedKey = (u64, Result<Bytes, String>);
 
 /// Fetches the values of the dumped keys from `server`. Its CAS uniques are not comparable with
-/// those of another cache, so a value is stored only if its key is absent.
+/// those of another cache, so a value is stored only if its key is absent. Locks are left out.
 pub(super) async fn read(
     input: Input,
     server: &CacheConfig,
@@ -29,7 +29,8 @@ pub(super) async fn read(
     limit: RowLimit,
     sink: &mut FileSink<'_>,
 ) -> Result<()> {
-    let mut connection = with_timeout(timeout, "`values_from`", server.connect()).await?;
+    let connecting = async { server.connect().await?.with_lock_prefixes().await };
+    let mut connection = with_timeout(timeout, "`values_from`", connecting).await?;
     let mut lines = Lines::new(input, limit);
     loop {
         let entries = next_keys(&mut lines, sink)?;
@@ -45,6 +46,7 @@ pub(super) async fn read(
             for ((line, key), record) in page.into_iter().zip(records) {
                 let entry = match (key, record) {
                     (Err(reason), _) => Err(reason),
+                    (Ok(key), _) if connection.locks.cover(&key) => continue,
                     (_, Some(record)) => Ok(Change { condition: Condition::IfAbsent, ..record }),
                     (_, None) => continue,
                 };

@@ -96,6 +96,9 @@ impl Copies {
             let mark = self.mark(&key, unique);
             let status = match (&original, unique) {
                 (Err(reason), _) => KeyStatus::Skipped(*reason),
+                (Ok(Action::Set { .. }), _) if self.connection.locks.cover(&key) => {
+                    KeyStatus::Skipped(LeftoverReason::Locks)
+                }
                 _ if is_equal[at] => KeyStatus::Equal,
                 (Ok(Action::Set { .. }), None) => KeyStatus::Missing,
                 (Ok(Action::Set { .. }), _) if mark.is_some() => KeyStatus::Outdated,

@@ -28,6 +28,8 @@ pub(super) enum LeftoverReason {
     LostChanges,
     /// Copies of deleted keys from an earlier run, if the new cache forbids dumps
     OldCopies,
+    /// Keys with a --lock-prefix of the old or the new cache
+    Locks,
 }
 
 impl LeftoverReason {
@@ -41,6 +43,7 @@ impl LeftoverReason {
                 "the value is too large: raise --max-value-size and the cache's -I"
             }
             Self::LongKeys => crate::cache::INVALID_KEY,
+            Self::Locks => crate::cache::RESERVED_FOR_LOCKS,
             Self::Duplicates => {
                 "the new cache has a different copy from another server or database: delete the \
                  outdated key there, and spell each address as in earlier runs"

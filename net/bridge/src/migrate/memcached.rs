@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use super::changed_keys::ChangedKeys;
 use super::key_dump::{KeyDump, key_field};
+use super::leftovers::LeftoverReason;
 use super::old_server::{KeyList, OldServer, Original};
 use super::survey::{OldPrimary, Survey};
 use crate::cache::{CacheConfig, CacheConnection};
@@ -33,7 +34,8 @@ impl Memcached {
         timeout: Duration,
         changed: Option<Arc<ChangedKeys>>,
     ) -> Result<Self> {
-        let (config, connection) = (url.access.clone(), url.access.connect().await?);
+        let config = url.access.clone();
+        let connection = config.connect().await?.with_lock_prefixes().await?;
         let mut server =
             Self { config, connection, timeout, watcher: JoinSet::new(), drop_counters: [None; 2] };
         if let Some(changed) = changed {
@@ -105,8 +107,12 @@ impl OldServer for Memcached {
     }
 
     async fn fetch(&mut self, keys: &[Bytes], _: usize) -> Result<Vec<Original>> {
-        let original = |record: Option<Change>| Ok(record.map_or(Action::Delete, |set| set.action));
-        Ok(self.connection.fetch(keys).await?.into_iter().map(original).collect())
+        let records = self.connection.fetch(keys).await?;
+        let original = |record: Option<Change>| match record {
+            Some(set) if self.connection.locks.cover(&set.key) => Err(LeftoverReason::Locks),
+            record => Ok(record.map_or(Action::Delete, |set| set.action)),
+        };
+        Ok(records.into_iter().map(original).collect())
     }
 }
 

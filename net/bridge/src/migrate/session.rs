@@ -104,7 +104,8 @@ impl<'m> Session<'m> {
     /// Connects to both sides. With `follows`, changes are collected from now on.
     pub async fn open(migration: &'m Migration<'m>, follows: bool) -> Result<Self> {
         let Migration { options, from, to, cx, .. } = migration;
-        let connection = with_timeout(cx.timeout, "the new cache", to.access.connect()).await?;
+        let connecting = async { to.access.connect().await?.with_lock_prefixes().await };
+        let connection = with_timeout(cx.timeout, "the new cache", connecting).await?;
         let copies = Copies::new(connection, &cx.name);
         let changed = Arc::new(ChangedKeys::new(QUEUE_BYTES / options.from.len()));
         let watcher = follows.then(|| Arc::clone(&changed));

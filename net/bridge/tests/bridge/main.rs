@@ -14,6 +14,7 @@ mod file_variants;
 mod files;
 mod harness;
 mod kafka;
+mod locks;
 mod migrate;
 mod postgres;
 mod postgres_input;

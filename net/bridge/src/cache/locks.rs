@@ -1,0 +1,24 @@
+//! The keys that a cluster treats as locks. The bridge neither copies nor changes them: a cluster
+//! refuses values for them, and a delete would release the lock of any owner.
+
+use super::server::ServerStats;
+
+/// Why a value is not written, and the remedy.
+pub(crate) const RESERVED_FOR_LOCKS: &str =
+    "keys with a --lock-prefix are locks, which the bridge does not copy: rename other data";
+
+/// The `--lock-prefix` of a cluster. Other servers have none.
+#[derive(Clone, Default)]
+pub(crate) struct LockPrefixes(Vec<String>);
+
+impl LockPrefixes {
+    /// `settings` is the reply to `stats settings`.
+    pub(super) fn of(settings: &ServerStats) -> Self {
+        let list = settings.text("lock_prefix").filter(|list| !matches!(*list, "" | "off"));
+        Self(list.into_iter().flat_map(|list| list.split(',')).map(String::from).collect())
+    }
+
+    pub(crate) fn cover(&self, key: &[u8]) -> bool {
+        self.0.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+}
