@@ -105,7 +105,47 @@ impl OptionalFields {
         self.number(SCARCE_GENERATION)
     }
 
-    pub(crate) fn set_scarce_generation(&mut self, generation: Option<u64>) {
-        self.set_number(SCARCE_GENERATION, generation);
+    pub(crate) fn set_scarce_generation(&mut self, generation: u64) {
+        self.set_number(SCARCE_GENERATION, Some(generation));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored(tag: u16, value: &[u8]) -> OptionalFields {
+        OptionalFields::default().with(tag, value).expect("it is short")
+    }
+
+    #[test]
+    fn a_quiet_period_keeps_its_bytes() {
+        let bounds = vec![[0, 3], [0x0102, 0x4000]];
+        let period = QuietPeriod { term: 9, duration: Duration::from_millis(0x01_0203), bounds };
+        let bytes = [9, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 3, 0, 2, 1, 0, 0x40];
+        let mut fields = OptionalFields::default();
+        fields.set_quiet_period(Some(&period));
+        assert_eq!(fields, stored(41, &bytes));
+        assert_eq!(fields.quiet_period(), Some(period));
+        fields.set_quiet_period(None);
+        assert_eq!(fields, OptionalFields::default());
+    }
+
+    #[test]
+    fn a_scarce_generation_keeps_its_bytes() {
+        let mut fields = OptionalFields::default();
+        fields.set_scarce_generation(0x0102);
+        assert_eq!(fields, stored(42, &[2, 1, 0, 0, 0, 0, 0, 0]));
+        assert_eq!(fields.scarce_generation(), Some(0x0102));
+    }
+
+    /// Goal: a cluster without locks can stay in format 2.
+    #[test]
+    fn default_settings_need_no_field() {
+        let mut fields = OptionalFields::default();
+        fields.set_lock_prefixes(&[]);
+        fields.set_lock_ttl_max(timing::LOCK_TTL_MAX_SECONDS);
+        fields.set_lock_floor(0);
+        assert_eq!(fields, OptionalFields::default());
     }
 }

@@ -24,10 +24,11 @@ impl ClusterNode {
     }
 
     /// Reports a generation of which a shard has few tokens left, so that the leader begins the
-    /// next one.
+    /// next one. An idle shard may name an earlier generation, which is ignored.
     pub fn report_scarce_tokens(&mut self, generation: u64) {
-        let is_current = self.topology().is_some_and(|it| locks::generation(it) == generation);
-        self.profile_fields.set_scarce_generation(is_current.then_some(generation));
+        if self.topology().is_some_and(|known| locks::generation(known) == generation) {
+            self.profile_fields.set_scarce_generation(generation);
+        }
     }
 
     /// Reports the copies that have differed from their sources, and the hand-over that the leader

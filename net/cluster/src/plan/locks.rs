@@ -52,11 +52,17 @@ fn may_lose_locks(old: &Topology, former: Option<&Group>, present: Option<&Group
     !(is_move || is_heir && (is_hand_over || old.settings.is_semi_sync))
 }
 
-/// Makes all slots quiet and begins a new generation, if locks are or were on.
+/// Begins a new generation if the cluster has ever had one, and makes all slots quiet if locks are
+/// on before or after the change.
 pub(crate) fn distrust_all(old: &Topology, next: &mut Topology) {
     let with_locks = [&old.settings, &next.settings].map(LockRules::of).into_iter().flatten();
-    if let Some(ttl_max) = with_locks.map(|rules| rules.ttl_max).max() {
+    let ttl_max = with_locks.map(|rules| rules.ttl_max).max();
+    // Locks that are off here may have been on in the epochs that a recovery skips.
+    let has_generation = old.fields.lock_generation() > 0 || old.settings.fields.lock_floor() > 0;
+    if ttl_max.is_some() || has_generation {
         raise_generation(old, next);
+    }
+    if let Some(ttl_max) = ttl_max {
         quiet::begin(next, vec![SlotRange::ALL], ttl_max);
     }
 }
@@ -66,7 +72,7 @@ fn raise_generation(old: &Topology, next: &mut Topology) {
     next.fields.set_lock_generation(locks::generation(old) + (next.epoch - old.epoch));
 }
 
-/// Ends the quiet period when its time is over.
+/// Ends the quiet period when its time has passed.
 pub(super) fn end_quiet(view: &View<'_>, next: &mut Topology) -> bool {
     let Some(period) = next.fields.quiet_period() else { return false };
     let is_over = view.observations.time_in_quiet(period.term, view.now) >= period.duration;
