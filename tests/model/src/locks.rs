@@ -1,6 +1,8 @@
-//! Rules for locks with fencing tokens. The nodes do not implement them yet.
+//! The rules for locks with fencing tokens, which `locks.rs` and `plan/locks.rs` of `net/cluster`
+//! implement.
 //!
-//! - A token is the epoch of the granting node's topology, and a count within that epoch.
+//! - A token is the generation in the granting node's topology, and a count within it. Here the
+//!   epoch represents the generation: both rise whenever the slot gets another primary.
 //! - A primary grants and renews only with a lease, and not while its slot is quiet.
 //! - A change after which the primary may lack an acknowledged lock begins a quiet period. It lasts
 //!   for the longest time to live and a lease, counted from when all nodes that are up know it.

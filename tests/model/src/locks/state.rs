@@ -2,7 +2,7 @@
 
 use crate::basics::{Epoch, NodeSet};
 
-/// A fencing token. Tokens compare by their epoch first.
+/// A fencing token. Tokens compare by their epoch first, which represents the generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
     pub epoch: Epoch,
