@@ -118,7 +118,7 @@ impl World {
 
     /// Any machine, or one that takes part in a hand-over: hand-overs last only milliseconds, so
     /// random faults would rarely hit one.
-    fn choose_victim(&mut self) -> Option<usize> {
+    pub fn choose_victim(&mut self) -> Option<usize> {
         let is_moving = self.oracle.newest().is_some_and(|topology| !topology.handovers.is_empty());
         if !self.random.percent(if is_moving { 6 } else { 2 }) {
             return None;

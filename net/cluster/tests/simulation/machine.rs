@@ -6,6 +6,7 @@ use ringcache_cluster::{
     Address, ClusterNode, DropReason, NodeId, NodeLoad, NodeOptions, ServedSlots, Time, VoterState,
 };
 
+use crate::locks::workers::LockWorkers;
 use crate::programs::Program;
 use crate::random::Random;
 use crate::records::{KEYS, Records, SLOTS_WITH_KEY};
@@ -28,6 +29,7 @@ pub struct Process {
     pub slots: ServedSlots,
     /// Requests that a worker has accepted and sent to another one: each key, and the epoch.
     pub queued: Vec<(usize, u64)>,
+    pub locks: LockWorkers,
     pub has_turn_scheduled: bool,
     /// Whether it has ever announced its exit.
     pub has_left: bool,
@@ -49,6 +51,7 @@ impl Process {
             threads: Threads::default(),
             slots: ServedSlots::default(),
             queued: vec![],
+            locks: LockWorkers::default(),
             has_turn_scheduled: false,
             has_left: false,
             failure: None,
@@ -65,8 +68,10 @@ impl Process {
     pub fn publish(&mut self) {
         let leads = self.node.topology().is_some_and(|known| known.led_by(self.id).is_some());
         self.slots = self.node.served_slots();
+        self.locks.view = self.node.lock_view();
         self.records.counted = leads.then(|| self.node.counted_replicas());
         self.records.pending.retain(|_| leads);
+        self.records.pending_locks.retain(|_| leads);
         self.threads.wake();
     }
 

@@ -8,6 +8,7 @@
 //! - `races`: faults at moments that random runs rarely hit.
 //! - `validation`: moves whose copies lose a record.
 //! - `warming`: fetches from old servers, while keys are deleted, slots move and nodes fail.
+//! - `locks`: owners and tokens of locks, under single faults and under random ones.
 //! - `store`: clusters with an external store instead of the register.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
 //! - `cluster`: whole nodes under random faults: short `faults`, then `lasting` ones, and
@@ -17,8 +18,9 @@
 //! A `world` has machines and a `network`. On each `machine`, `threads` execute the steps of the
 //! shipped state machines on a model of the `records`.
 //!
-//! `RINGCACHE_CLUSTER_SEEDS` is the number of seeds of each test. `RINGCACHE_CLUSTER_SEED`
-//! runs a single one and prints each change of the topology (with `--nocapture`).
+//! `RINGCACHE_CLUSTER_SEEDS` is the number of seeds of each test; `locks` runs a fifth of them.
+//! `RINGCACHE_CLUSTER_SEED` runs a single one and prints each change of the topology (with
+//! `--nocapture`).
 //! `RINGCACHE_CLUSTER_FAILURES` is the number of failed seeds after which a test ends.
 
 use std::panic::RefUnwindSafe;
@@ -30,6 +32,7 @@ mod faults;
 mod formats;
 mod healing;
 mod lasting;
+mod locks;
 mod losses;
 mod machine;
 mod network;
@@ -59,11 +62,16 @@ const SINGLE_SEED: &str = "RINGCACHE_CLUSTER_SEED";
 
 /// Runs a function once per seed, on all cores, and names the first seeds that fail.
 fn run_seeds(default: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
+    run_share_of_seeds(default, 1, run);
+}
+
+/// As [`run_seeds`], with the number of seeds divided by `divisor`.
+fn run_share_of_seeds(default: u64, divisor: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     if let Some(seed) = number(SINGLE_SEED) {
         return run(seed);
     }
-    let seeds = number("RINGCACHE_CLUSTER_SEEDS").unwrap_or(default);
+    let seeds = number("RINGCACHE_CLUSTER_SEEDS").unwrap_or(default).div_ceil(divisor);
     let failures_max = number("RINGCACHE_CLUSTER_FAILURES").unwrap_or(1);
     let (next, failed) = (AtomicU64::new(0), Mutex::new(vec![]));
     let work = || {

@@ -157,6 +157,7 @@ impl World {
     /// A fence may have come since these requests were accepted. The worker checks only the lease
     /// again, and that the node is still a primary.
     pub fn execute_queued(&mut self, at: usize) {
+        self.execute_queued_locks(at);
         let now = self.machines[at].clock(self.now);
         let process = self.machines[at].process.as_mut().expect("it has workers");
         let queued = std::mem::take(&mut process.queued);
@@ -198,6 +199,9 @@ impl World {
             return;
         };
         let (id, term) = (group.id, group.term);
+        for request in process.records.take_replicated_locks() {
+            self.lock_oracle.acknowledge(request, self.now);
+        }
         let replicated = process.records.take_replicated();
         // Without leases, a group that was given up may not know it yet.
         if self.oracle.removed.get(&id).is_some_and(|epoch| *epoch > term) {

@@ -1,4 +1,5 @@
-//! The records of a simulated node: one key in each of a few slots, a log, and links that pull it.
+//! The records of a simulated node: one key and one lock in each of a few slots, a log, and links
+//! that pull it.
 //!
 //! This takes the place of the engine and of replication, which have their own simulator. It makes
 //! no decision about the topology: `threads` executes the steps of the shipped state machines on
@@ -9,6 +10,9 @@ use std::time::Duration;
 
 use ringcache_cluster::duties::{FollowerLink, Followers, LogPosition, MoveReply, MoveRequest};
 use ringcache_cluster::{Assignment, NodeId, SlotRange, Time};
+
+use crate::locks::clients::LockRequest;
+use crate::locks::records::LockRecord;
 
 /// The slots that have a key.
 pub const SLOTS_WITH_KEY: [u16; 6] = [0, 3_000, 6_000, 9_000, 12_000, 16_383];
@@ -23,8 +27,30 @@ const LINK_SILENCE: [Duration; 2] = [Duration::from_millis(100), Duration::from_
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     id: u64,
-    /// A key and its version, or 0 if the key is removed. `None` only advances the position.
-    change: Option<(usize, u64)>,
+    change: Change,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    /// Only advances the position.
+    Nothing,
+    /// A key and its version.
+    Value(usize, u64),
+    Lock(usize, LockRecord),
+    /// Removes the key and the lock of a slot.
+    Clear(usize),
+}
+
+impl Entry {
+    /// Converts the end of a lock, because each process has its own clock.
+    fn convert(self, convert: fn(LockRecord, Time) -> LockRecord, now: Time) -> Self {
+        match self.change {
+            Change::Lock(key, lock) => {
+                Self { change: Change::Lock(key, convert(lock, now)), ..self }
+            }
+            _ => self,
+        }
+    }
 }
 
 /// The records in a memory file.
@@ -62,6 +88,7 @@ pub enum DataMessage {
         session: u64,
         length: usize,
         versions: [u64; KEYS],
+        locks: Vec<(usize, LockRecord)>,
     },
     Ask {
         number: u64,
@@ -93,6 +120,7 @@ pub struct Records {
     me: NodeId,
     log: Vec<(Entry, Time)>,
     pub versions: [u64; KEYS],
+    pub locks: BTreeMap<usize, LockRecord>,
     /// The node that this one follows.
     primary: Option<NodeId>,
     /// Changes whenever the log of this node may shrink, so that late messages have no effect.
@@ -100,6 +128,8 @@ pub struct Records {
     last_id: u64,
     followers: BTreeMap<NodeId, Follower>,
     pub pending: Vec<PendingWrite>,
+    /// Requests whose answers wait for the replicas, each with the length that their logs need.
+    pub pending_locks: Vec<(LockRequest, usize)>,
     /// The replicas that must have a write. `None`: this node is not the primary of a group.
     pub counted: Option<BTreeSet<NodeId>>,
 }
@@ -119,23 +149,25 @@ impl Records {
             me,
             log: vec![],
             versions: [0; KEYS],
+            locks: BTreeMap::new(),
             primary: None,
             session: 0,
             last_id: me.0 << 24,
             followers: BTreeMap::new(),
             pending: vec![],
+            pending_locks: vec![],
             counted: None,
         }
     }
 
-    pub fn save(&self) -> SavedLog {
-        SavedLog(self.log.iter().map(|(entry, _)| *entry).collect())
+    pub fn save(&self, now: Time) -> SavedLog {
+        SavedLog(self.log.iter().map(|(entry, _)| entry.convert(LockRecord::sent, now)).collect())
     }
 
     /// Replaces all records.
     pub fn load(&mut self, saved: SavedLog, now: Time) {
-        (self.log, self.versions) = (vec![], [0; KEYS]);
-        saved.0.into_iter().for_each(|entry| self.append(entry, now));
+        (self.log, self.versions, self.locks) = (vec![], [0; KEYS], BTreeMap::new());
+        self.append_received(saved.0, now);
     }
 
     pub fn is_primary(&self) -> bool {
@@ -149,39 +181,75 @@ impl Records {
     /// A position that no follower has reached yet.
     pub fn new_position(&mut self, now: Time) -> LogPosition {
         if self.is_primary() {
-            self.change(None, now);
+            self.change(Change::Nothing, now);
         }
         self.position()
     }
 
     pub fn write(&mut self, key: usize, version: u64, now: Time) {
-        self.change(Some((key, version)), now);
+        self.change(Change::Value(key, version), now);
         self.pending.push(PendingWrite { key, version, at: now, length: self.log.len() });
+    }
+
+    /// `waiting` is the request, if its answer must wait for the replicas.
+    pub fn write_lock(
+        &mut self,
+        key: usize,
+        lock: LockRecord,
+        waiting: Option<LockRequest>,
+        now: Time,
+    ) {
+        self.change(Change::Lock(key, lock), now);
+        self.pending_locks.extend(waiting.map(|request| (request, self.log.len())));
     }
 
     /// Installs the values of another primary: the newer version wins.
     pub fn install(&mut self, slots: SlotRange, versions: [u64; KEYS], now: Time) {
         for key in keys_in(slots) {
             if self.is_primary() && versions[key] > self.versions[key] {
-                self.change(Some((key, versions[key])), now);
+                self.change(Change::Value(key, versions[key]), now);
+            }
+        }
+    }
+
+    /// Installs the locks of another primary: the newer version wins.
+    pub fn install_locks(&mut self, slots: SlotRange, locks: Vec<(usize, LockRecord)>, now: Time) {
+        for (key, lock) in locks {
+            let is_newer = self.locks.get(&key).is_none_or(|own| own.version < lock.version);
+            if self.is_primary() && slots.contains(SLOTS_WITH_KEY[key]) && is_newer {
+                self.change(Change::Lock(key, lock.received(now)), now);
             }
         }
     }
 
     pub fn clear(&mut self, slots: SlotRange, now: Time) {
         if self.is_primary() {
-            keys_in(slots).for_each(|key| self.change(Some((key, 0)), now));
+            keys_in(slots).for_each(|key| self.change(Change::Clear(key), now));
         }
     }
 
-    fn change(&mut self, change: Option<(usize, u64)>, now: Time) {
+    fn change(&mut self, change: Change, now: Time) {
         self.last_id += 1;
         self.append(Entry { id: self.last_id, change }, now);
     }
 
     fn append(&mut self, entry: Entry, now: Time) {
-        entry.change.into_iter().for_each(|(key, version)| self.versions[key] = version);
+        match entry.change {
+            Change::Nothing => {}
+            Change::Value(key, version) => self.versions[key] = version,
+            Change::Lock(key, lock) => _ = self.locks.insert(key, lock),
+            Change::Clear(key) => {
+                self.versions[key] = 0;
+                self.locks.remove(&key);
+            }
+        }
         self.log.push((entry, now));
+    }
+
+    fn append_received(&mut self, entries: Vec<Entry>, now: Time) {
+        for entry in entries {
+            self.append(entry.convert(LockRecord::received, now), now);
+        }
     }
 
     fn last(&self) -> u64 {
@@ -198,15 +266,28 @@ impl Records {
             self.session += 1;
             self.followers.clear();
             self.pending.clear();
+            self.pending_locks.clear();
         }
+    }
+
+    /// The length of the log that every counted replica has.
+    fn confirmed_length(&self) -> usize {
+        let Some(counted) = &self.counted else { return 0 };
+        let length = |id: &NodeId| self.followers.get(id).map_or(0, |follower| follower.length);
+        counted.iter().map(length).min().unwrap_or(self.log.len())
     }
 
     /// Removes the writes that every counted replica has.
     pub fn take_replicated(&mut self) -> Vec<PendingWrite> {
-        let Some(counted) = &self.counted else { return vec![] };
-        let length = |id: &NodeId| self.followers.get(id).map_or(0, |follower| follower.length);
-        let confirmed = counted.iter().map(length).min().unwrap_or(self.log.len());
+        let confirmed = self.confirmed_length();
         self.pending.extract_if(.., |write| write.length <= confirmed).collect()
+    }
+
+    /// Removes the requests whose locks every counted replica has.
+    pub fn take_replicated_locks(&mut self) -> Vec<LockRequest> {
+        let confirmed = self.confirmed_length();
+        let replicated = self.pending_locks.extract_if(.., |(_, length)| *length <= confirmed);
+        replicated.map(|(request, _)| request).collect()
     }
 
     pub fn followers(&self, now: Time) -> Followers {
@@ -242,12 +323,11 @@ impl Records {
             DataMessage::Append { session, previous, entries }
                 if is_current(session) && previous == self.last() =>
             {
-                entries.into_iter().for_each(|entry| self.append(entry, now));
+                self.append_received(entries, now);
                 self.pull().map(|(_, pull)| pull)
             }
             DataMessage::Reset { session } if is_current(session) => {
-                self.log.clear();
-                self.versions = [0; KEYS];
+                self.load(SavedLog::default(), now);
                 self.session += 1;
                 None
             }
@@ -257,7 +337,8 @@ impl Records {
                     length.into_iter().for_each(|length| self.confirm(from, copy, length, now));
                 }
                 let (session, length, versions) = (self.session, self.log.len(), self.versions);
-                Some(DataMessage::Fetched { copy, session, length, versions })
+                let locks = self.locks.iter().map(|(key, it)| (*key, it.sent(now))).collect();
+                Some(DataMessage::Fetched { copy, session, length, versions, locks })
             }
             _ => None,
         }
@@ -277,7 +358,8 @@ impl Records {
             return (!counted.contains(&from)).then_some(DataMessage::Reset { session });
         }
         self.confirm(from, session, length, now);
-        let entries: Vec<_> = self.log[length..].iter().take(BATCH).map(|(it, _)| *it).collect();
+        let batch = self.log[length..].iter().take(BATCH);
+        let entries: Vec<_> = batch.map(|(it, _)| it.convert(LockRecord::sent, now)).collect();
         (!entries.is_empty()).then_some(DataMessage::Append { session, previous: last, entries })
     }
 

@@ -2,7 +2,7 @@
 
 use ringcache_cluster::{
     ClusterId, DropReason, FormatRange, NoClaim, PlacementCommand, SettingsRequest, SlotRange,
-    StopError, Topology, WithoutMajority, settings,
+    StopError, Time, Topology, WithoutMajority, settings,
 };
 
 use crate::machine::MS;
@@ -97,7 +97,11 @@ fn a_claim_holds_a_group_whose_address_is_reused() {
         let process = world.machines[owner].process.as_mut().expect("it runs");
         let claim = process.node.leave_claim().expect("the format has risen");
         assert!(!process.node.served_slots().contains(0), "it serves after it has saved");
-        let file = MemoryFile { claim, log: Some(process.records.save()), load_time: 3_000 * MS };
+        let file = MemoryFile {
+            claim,
+            log: Some(process.records.save(Time::ZERO)),
+            load_time: 3_000 * MS,
+        };
         world.crash(owner);
         world.machines[owner].memory_file = Some(file);
         world.start(owner);
@@ -241,7 +245,7 @@ fn slots_that_moved_during_the_restart_are_neither_served_nor_kept() {
         let process = world.machines[source].process.as_mut().expect("it runs");
         let claim = process.node.leave_claim().expect("the format has risen");
         assert_ne!(process.records.versions[key], 0);
-        let file = MemoryFile { claim, log: Some(process.records.save()), load_time: 0 };
+        let file = MemoryFile { claim, log: Some(process.records.save(Time::ZERO)), load_time: 0 };
         world.crash(source);
         world.machines[source].memory_file = Some(file);
         world.write_for(600);

@@ -105,9 +105,10 @@ impl World {
     fn save_and_exit(&mut self, at: usize) {
         self.execute_queued(at);
         let machine = &mut self.machines[at];
+        let now = machine.clock(self.now);
         let process = machine.process.as_mut().expect("it has a tick");
         let loading = process.file_work.loading.take();
-        let log = loading.map_or_else(|| Some(process.records.save()), |(_, log)| log);
+        let log = loading.map_or_else(|| Some(process.records.save(now)), |(_, log)| log);
         let claim = process.node.leave_claim().ok();
         machine.memory_file = claim.map(|claim| MemoryFile { claim, log, load_time: 30 * MS });
         machine.has_exited = true;

@@ -227,11 +227,12 @@ impl Threads {
                 }
                 None
             }
-            DataMessage::Fetched { copy: number, session, length, versions } => {
+            DataMessage::Fetched { copy: number, session, length, versions, locks } => {
                 let copy = self.copy.as_mut().filter(|it| it.number == number && !it.is_finished);
                 if let Some(copy) = copy {
                     copy.has_gap |= *copy.origin.get_or_insert((from, session)) != (from, session);
                     copy.install(records, length, versions, now);
+                    records.install_locks(copy.slots, locks, now);
                 }
                 None
             }

@@ -8,6 +8,8 @@ use ringcache_cluster::{
     StoreRequest, Topology, VoterState, VoterWrite,
 };
 
+use crate::locks::clients::LockClients;
+use crate::locks::oracle::LockOracle;
 use crate::losses::LossCheck;
 use crate::machine::{MS, Machine, Micros, Process};
 use crate::network::Message;
@@ -54,6 +56,8 @@ pub enum Event {
     /// A request arrives at the store.
     StoreRequestArrives(usize, NodeId, StoreRequest),
     StoreReplyArrives(usize, NodeId, StoreReply),
+    /// The clients of locks have a turn.
+    LockClients,
 }
 
 pub struct World {
@@ -64,6 +68,8 @@ pub struct World {
     pub store: Store,
     pub oracle: Oracle,
     pub losses: LossCheck,
+    pub lock_clients: LockClients,
+    pub lock_oracle: LockOracle,
     pub has_lost_disk: bool,
     /// One-way cuts: no message from the first to the second machine arrives before this time.
     pub cuts: BTreeMap<(usize, usize), Micros>,
@@ -89,6 +95,8 @@ impl World {
             oracle,
             cuts: BTreeMap::new(),
             losses: LossCheck::default(),
+            lock_clients: LockClients::default(),
+            lock_oracle: LockOracle::default(),
             has_lost_disk: false,
             accepted_formats: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -255,6 +263,7 @@ impl World {
             return self.execute(at, process, &request);
         }
         let (at, process) = match &event {
+            Event::LockClients => return self.run_lock_clients(),
             Event::Deliver { to, .. } => (*to, None),
             Event::Tick(at, process)
             | Event::Turn(at, process)
@@ -286,7 +295,7 @@ impl World {
                 let process = self.machines[at].process.as_mut().expect("checked above");
                 process.node.persisted(write.number, now);
             }
-            Event::StoreRequestArrives(..) => unreachable!("the store has received it above"),
+            Event::StoreRequestArrives(..) | Event::LockClients => unreachable!("handled above"),
             Event::StoreReplyArrives(at, _, mut reply) => {
                 if let Some(program) = &mut self.machines[at].program {
                     reply = program.read_store(reply);
@@ -398,7 +407,14 @@ impl World {
                     process.file_work.drop_records(self.now);
                 }
                 Effect::Stop => process.file_work.suspend(self.now),
-                Effect::Publish => process.publish(),
+                Effect::Publish => {
+                    process.publish();
+                    if let (Some(known), Some(view)) =
+                        (process.node.topology(), &process.locks.view)
+                    {
+                        self.lock_oracle.note_view(known, view);
+                    }
+                }
                 Effect::SetRole(number, role) => process.threads.assign(number, role),
                 Effect::ForeignCluster { ours, theirs } => {
                     panic!("two clusters: {ours:?} and {theirs:?}")
