@@ -55,6 +55,8 @@ mod lent_shards;
 mod limits;
 /// `ringctl lock` and `ringctl locks`, and locks in statistics and metrics.
 mod lock_commands;
+/// Locks with fencing tokens.
+mod locks;
 /// Malformed requests, which are derived from valid ones.
 mod malformed;
 /// Eviction, the memory limit, and the reclaiming of expired records.
