@@ -305,6 +305,13 @@ mod tests {
     }
 
     #[test]
+    fn lock_prefixes_add_up_and_leave_the_abbreviations_of_lock_memory() {
+        let line = "-l 127.0.0.1 --cluster 127.0.0.1:1 --lock-prefix a,b --lock-prefix c --lock";
+        let cluster = read(line).unwrap().cluster.expect("it was given");
+        assert_eq!(cluster.settings.fields.lock_prefixes(), ["a", "b", "c"]);
+    }
+
+    #[test]
     fn the_format_can_be_held_back() {
         let wide = FormatRange { oldest: 2, newest: 3 };
         assert_eq!(read_formats(None, wide).unwrap(), wide);

@@ -175,7 +175,9 @@ fn process_flags() -> [Arg; 14] {
         switch("enable-coredumps", 'r', "raise the core file limit"),
         with_value("user", 'u', "user", "run as this user (only when started by root)"),
         path("pidfile", 'P', "write the process id into this file"),
-        switch("lock-memory", 'k', "lock the memory in use; a failure is only a warning"),
+        // memcached accepts these abbreviations, which --lock-prefix would make ambiguous.
+        switch("lock-memory", 'k', "lock the memory in use; a failure is only a warning")
+            .aliases(["loc", "lock", "lock-"]),
         counted(
             "verbose",
             'v',
