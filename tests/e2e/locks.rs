@@ -183,7 +183,7 @@ fn a_wait_ends_with_the_release_or_the_expiry_and_holds_up_nobody() {
         replies.filter(|reply| reply == "EN Oo\r\nMN\r\n").count() == keys.len() && are_waiting
     });
     let (client, token) = (&mut waiting[0], await_granted(&mut owner, "lock:held", 30));
-    assert_eq!(client.ask("mg lock:held Lwait c"), format!("HD c{token}"), "its second is over");
+    assert_eq!(client.ask("mg lock:held Lwait c"), format!("HD c{token}"), "after a second");
     assert_eq!(client.ask("mg other Lwait"), "EN");
     await_granted(&mut owner, "lock:brief", 1);
     assert!((0..4).any(|_| client.ask("mg lock:brief Lwait") == "EN"), "it does not poll");

@@ -313,7 +313,8 @@ impl Proxy {
                 return;
             }
             // A wait for a lock that was sent late is no sign of a silent node.
-            if matches!(request.state, RequestState::Sent { at, .. } if self.at < at + FORWARD_TIME_MAX)
+            if let RequestState::Sent { at, .. } = request.state
+                && self.at < at + FORWARD_TIME_MAX
                 && lock::is_wait(&request.command)
                 && !std::mem::replace(&mut request.is_extended, true)
             {

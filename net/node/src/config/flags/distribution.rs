@@ -144,7 +144,7 @@ pub(super) fn lock_flags() -> [Arg; 2] {
         long_only(
             "lock-prefix",
             "prefix",
-            "keys that start with this are locks with fencing tokens; can be repeated (default: none)",
+            "keys with this prefix are locks with fencing tokens; repeatable (default: none)",
         )
         .action(ArgAction::Append),
         long_only("lock-ttl-max", "seconds", "longest time to live of a lock (default: 30)"),

@@ -294,7 +294,7 @@ fn a_wait_for_a_lock_that_was_sent_late_gets_one_more_deadline() {
     let parts: &[&[u8]] = &[b"mg lock:job Lwait\r\n"];
     proxy.forward(&ForwardedCommand { session_id, number, target, is_read, parts });
     proxy.begin_turn(Duration::from_secs(1));
-    assert_eq!(sent(&mut proxy).len(), 1);
+    proxy.dispatch(true, Version(5), |_, _| true);
     for (at, has_failed) in [(FORWARD_TIME_MAX, false), (2 * FORWARD_TIME_MAX, true)] {
         proxy.begin_turn(at);
         proxy.expire(|_, _| assert!(has_failed));

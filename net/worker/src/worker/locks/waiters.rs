@@ -52,7 +52,7 @@ impl LockWaiters {
         self.unchecked.extend(self.queues.keys());
     }
 
-    /// Ends a wait whose time is over, or the oldest wait for a lock that has become free. The
+    /// Ends a wait that has timed out, or the oldest wait for a lock that has become free. The
     /// others would only lose against that one.
     pub fn next_woken(
         &mut self,
@@ -124,10 +124,10 @@ mod tests {
         for (number, key) in (1..).zip(["a", "b", "a", "a", "b"]) {
             add(&mut waiters, number, key, u64::from(number));
         }
-        assert_eq!(woken(&mut waiters, 7, 10, ""), []);
+        assert_eq!(woken(&mut waiters, 7, 10, ""), [0; 0]);
         waiters.check(KeyHash::of(b"a"));
         assert_eq!(woken(&mut waiters, 7, 20, "a"), [1]);
-        assert_eq!(woken(&mut waiters, 7, 30, "b"), [], "nothing has changed");
+        assert_eq!(woken(&mut waiters, 7, 30, "b"), [0; 0], "nothing has changed");
         assert_eq!(woken(&mut waiters, 8, 40, "b"), [2]);
         assert_eq!(
             waiters.next_timeout(Duration::from_millis(40)),
