@@ -7,7 +7,7 @@ mod tokens;
 pub(crate) use tokens::generation;
 pub use tokens::{FLOOR_MAX, TokenCounter, floor_at};
 
-use crate::ids::Time;
+use crate::ids::{NodeId, Time};
 use crate::topology::{Settings, SlotRange, Topology};
 
 /// The settings that say which keys are locks, and which commands they accept.
@@ -45,6 +45,12 @@ pub enum LockDenial {
     NotOwned,
     /// A lock that this node lacks may still have an owner. Releases are safe.
     Quiet,
+}
+
+/// Whether the node may have granted locks whose replies still wait for replicas.
+pub(crate) fn delays_grants(topology: &Topology, node: NodeId) -> bool {
+    let settings = &topology.settings;
+    settings.is_semi_sync && settings.fields.has_locks() && topology.led_by(node).is_some()
 }
 
 impl LockRules {

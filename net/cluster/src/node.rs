@@ -32,7 +32,7 @@ use crate::format::OptionalFields;
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeReport, SettingsRequest, Silence};
 use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
 use crate::lease::Lease;
-use crate::locks::{LockView, quiet};
+use crate::locks::{self, LockView, quiet};
 use crate::observations::Observations;
 use crate::ownership::{Ownership, ServedSlots};
 use crate::random::Random;
@@ -458,6 +458,10 @@ impl ClusterNode {
         }
         if old.is_none() {
             self.joined_at = now;
+        }
+        let has_lease = now < self.lease_ends_at();
+        if !has_lease && old.as_ref().is_some_and(|old| locks::delays_grants(old, self.id())) {
+            self.effects.push(Effect::DoubtWaitingWrites);
         }
         self.observations.learn(old.as_deref(), topology, now);
         self.learn_warmable(old.as_deref(), topology, now);

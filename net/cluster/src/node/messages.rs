@@ -76,6 +76,9 @@ pub enum Effect {
     /// Pass [`ClusterNode::served_slots`], [`ClusterNode::counted_replicas`] and the topology to
     /// the workers.
     Publish,
+    /// Answer the writes that wait for replicas with "in doubt". The node was cut off, so another
+    /// primary may have granted the same locks, in epochs that a recovery has dropped.
+    DoubtWaitingWrites,
     /// Give the node this role, then call [`ClusterNode::role_assumed`] with the number. A newer
     /// assignment may replace one that has not begun.
     SetRole(u64, Assignment),

@@ -265,9 +265,13 @@ impl Records {
         if std::mem::replace(&mut self.primary, primary) != primary {
             self.session += 1;
             self.followers.clear();
-            self.pending.clear();
-            self.pending_locks.clear();
+            self.doubt_waiting_writes();
         }
+    }
+
+    pub fn doubt_waiting_writes(&mut self) {
+        self.pending.clear();
+        self.pending_locks.clear();
     }
 
     /// The length of the log that every counted replica has.

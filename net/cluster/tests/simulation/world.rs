@@ -407,6 +407,7 @@ impl World {
                     process.file_work.drop_records(self.now);
                 }
                 Effect::Stop => process.file_work.suspend(self.now),
+                Effect::DoubtWaitingWrites => process.records.doubt_waiting_writes(),
                 Effect::Publish => {
                     process.publish();
                     if let (Some(known), Some(view)) =

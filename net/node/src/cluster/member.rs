@@ -177,6 +177,12 @@ impl Member {
         }
     }
 
+    fn doubt_waiting_writes(&self) {
+        let control = self.replication.control.cluster().expect("the node is in a cluster");
+        control.in_sync.depose();
+        self.tasks.iter().for_each(|tasks| tasks.wake_all());
+    }
+
     fn apply(&mut self, topology: &Topology) {
         log_topology(topology);
         self.cluster.holdings.review(topology);
@@ -218,6 +224,7 @@ impl Member {
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::SameDirectory(other) => self.handle_same_directory(other),
                 Effect::Publish => self.publish(),
+                Effect::DoubtWaitingWrites => self.doubt_waiting_writes(),
                 Effect::SetRole(number, role) => {
                     self.outboxes.roles.put(RoleTask::Assume(number, role))
                 }

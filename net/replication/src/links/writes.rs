@@ -143,6 +143,11 @@ impl WorkerLinks {
             let Some((position, last)) = self.release.current else {
                 let Some(last) = pending.last() else { break };
                 let position = self.acknowledged_version();
+                // The position may be that of a later term.
+                let cluster = self.replication.control.cluster();
+                if cluster.is_some_and(|it| it.in_sync.depositions() != writes.depositions) {
+                    return pending.give_up().map(|reply| (reply, true));
+                }
                 self.release.current = Some((position, last));
                 continue;
             };

@@ -32,7 +32,12 @@ impl InSyncReplicas {
         has_changed
     }
 
-    /// How often the node has ceased to be the primary of a group. Cost: one load.
+    /// Puts the waiting writes in doubt, as if the node had lost its role. Then wake the workers.
+    pub fn depose(&self) {
+        self.depositions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// How often the node has, or may have, ceased to be the primary of a group. Cost: one load.
     pub fn depositions(&self) -> u64 {
         self.depositions.load(Ordering::Relaxed)
     }

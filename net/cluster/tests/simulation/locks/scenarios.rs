@@ -276,6 +276,21 @@ fn a_recovered_cluster_is_quiet() {
     contest.await_rival();
 }
 
+/// The survivor continues without its replica, which has granted the lock to a rival meanwhile.
+#[test]
+fn a_recovery_acknowledges_no_grant_that_has_waited() {
+    let mut contest = Contest::new(with_locks(3, 1, "semi-sync"));
+    let survivor = contest.primary();
+    contest.world.isolate(survivor, 60_000 * MS, true, true);
+    contest.acquire().expect("the lease has not ended yet");
+    contest.world.run_until(5_000 * MS, |world| newest(world).groups[0].in_sync.is_empty());
+    contest.acquire().expect("the replica lacks the first grant");
+    contest.world.run_for(500 * MS);
+    assert_eq!(contest.world.lock_oracle.grants[contest.key], 1);
+    contest.recover_at(survivor);
+    contest.await_rival();
+}
+
 /// The survivor does not know that locks were switched on again.
 #[test]
 fn tokens_grow_after_a_recovery_while_locks_are_off() {
