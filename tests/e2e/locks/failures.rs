@@ -57,12 +57,15 @@ fn an_async_failover_and_a_missing_majority_grant_nothing() {
     let (key, primary) = ("lock:job", primary_of(&nodes, "lock:job"));
     let heir = (0..3).find(|at| nodes.address(*at) == replica_of(&nodes, key)).expect("a node");
     let mut client = nodes.node(heir).server.connect();
-    let token = await_granted(&mut client, key, 3600);
-    await_that("the replica has it", || nodes.node(heir).server.stat_number("curr_items") > 0);
+    let [token, brief] = [key, "lock:brief"].map(|key| await_granted(&mut client, key, 3600));
+    await_that("the replica has both", || nodes.node(heir).server.stat_number("curr_items") == 2);
     nodes.kill(primary);
     nodes.await_that("all slots are quiet", |status| status["locks"]["quiet_slots"] == 16384);
     assert_eq!(renew_patiently(&mut client, key, token), "NF");
     assert_eq!(acquire(&mut client, "lock:other", 5), Err("NS c0".to_owned()));
+    let release = client.ask(&format!("md lock:brief C{brief}"));
+    assert_eq!(release, "NF", "the former primary may have granted it again");
+    assert_eq!(client.ask("mg lock:brief"), "EN");
     let problems = status(nodes.node(heir))["verdict"]["problems"].to_string();
     assert!(problems.contains("quiet_locks"), "{problems}");
 

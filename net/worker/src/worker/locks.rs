@@ -78,7 +78,7 @@ impl WorkerLocks {
         !self.requests.is_empty() || self.waiters.has_work()
     }
 
-    /// The time until the oldest wait ends.
+    /// The time until the next wait may end.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
         self.waiters.next_timeout(at)
     }
@@ -146,9 +146,16 @@ impl Locks for WorkerLocks {
             Op::Store(store) if store.expiry != Expiry::PAST => Some(store.mode),
             _ => None,
         };
+        let has_token = !matches!(write.op, Op::Delete(delete) if delete.compare.is_none());
         let outcome = match (self.admit(write.hash).map(|view| view.generation), store) {
             (Err(LockDenial::NoLease), _) => LockRefusal::NoLease.outcome(),
             (Err(LockDenial::NotOwned), _) => LockRefusal::NotOwned.outcome(),
+            // Success would tell the owner that it had the lock until now. But this may be an old
+            // copy, and the former primary may have granted the lock again.
+            (Err(LockDenial::Quiet), None) if has_token => {
+                self.release(shard, write, now);
+                return Outcome::bare(Status::NotFound);
+            }
             (Ok(_) | Err(LockDenial::Quiet), None) => self.release(shard, write, now),
             (Ok(generation), Some(_)) => self.store(shard, write, generation, now),
             // The replies for a lock of somebody else, so that unchanged libraries try again.
