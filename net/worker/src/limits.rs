@@ -235,6 +235,8 @@ const _: () = assert!(LINE_BYTES_MAX < RECEIVE_BUFFER_BYTES, "a whole line fits 
 const _: () = assert!(MESH_QUEUE_MESSAGES.is_power_of_two(), "queue positions are masked");
 /// How long `mg` with `Lwait` waits for a lock at most. It is below [`FORWARD_TIME_MAX`].
 pub const LOCK_WAIT_TIME: Duration = Duration::from_secs(1);
+/// The next waiter is woken if a lock is still free this long after the previous one was.
+pub const LOCK_HEAD_START: Duration = Duration::from_millis(20);
 /// Sessions of one worker that wait for locks; further ones are answered at once. It is below
 /// [`FORWARD_RELAYS_MAX`], so that they never block the other commands of a node.
 pub const LOCK_WAITERS_MAX: u64 = 2048;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ringcache_engine::{KeyHash, Seconds};
 use ringcache_protocol::fetch::FetchRequest;
 
-use crate::limits::LOCK_WAIT_TIME;
+use crate::limits::{LOCK_HEAD_START, LOCK_WAIT_TIME};
 
 /// A request of a session, and the worker to return it to.
 pub type LockWaiter = (u16, Box<FetchRequest>);
@@ -21,6 +21,8 @@ pub struct LockWaiters {
     deadlines: VecDeque<(Duration, KeyHash)>,
     /// Locks that may be free.
     unchecked: Vec<KeyHash>,
+    /// When to check a lock again, in ascending order: a woken client may be gone.
+    head_starts: VecDeque<(Duration, KeyHash)>,
     /// Locks expire at whole seconds. This is the last one in which all were checked.
     checked_in: Seconds,
 }
@@ -63,8 +65,13 @@ impl LockWaiters {
         if std::mem::replace(&mut self.checked_in, second) != second {
             self.check_all();
         }
+        while let Some(&(_, hash)) = self.head_starts.front().filter(|(end, _)| *end <= at) {
+            self.head_starts.pop_front();
+            self.check(hash);
+        }
         while let Some(hash) = self.unchecked.pop() {
             if self.oldest(hash).is_some_and(|(_, (_, request))| is_free(request)) {
+                self.head_starts.push_back((at.saturating_add(LOCK_HEAD_START), hash));
                 return self.remove_oldest(hash);
             }
         }
@@ -78,7 +85,8 @@ impl LockWaiters {
     }
 
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        self.deadlines.front().map(|(deadline, _)| deadline.saturating_sub(at))
+        let firsts = self.deadlines.front().into_iter().chain(self.head_starts.front());
+        firsts.map(|(time, _)| time.saturating_sub(at)).min()
     }
 
     fn oldest(&self, hash: KeyHash) -> Option<&(Duration, LockWaiter)> {
@@ -94,6 +102,7 @@ impl LockWaiters {
         if self.queues.is_empty() {
             self.deadlines.clear();
             self.unchecked.clear();
+            self.head_starts.clear();
         }
         Some(waiter)
     }
@@ -129,12 +138,24 @@ mod tests {
         assert_eq!(woken(&mut waiters, 7, 20, "a"), [1]);
         assert_eq!(woken(&mut waiters, 7, 30, "b"), [0; 0], "nothing has changed");
         assert_eq!(woken(&mut waiters, 8, 40, "b"), [2]);
+        assert_eq!(woken(&mut waiters, 8, 60, ""), [0; 0], "both have got their locks");
         assert_eq!(
-            waiters.next_timeout(Duration::from_millis(40)),
-            Some(Duration::from_millis(963))
+            waiters.next_timeout(Duration::from_millis(60)),
+            Some(Duration::from_millis(943))
         );
         assert_eq!(woken(&mut waiters, 8, 1004, ""), [3, 4]);
         assert_eq!(woken(&mut waiters, 8, 1005, ""), [5]);
         assert!(waiters.is_empty() && waiters.next_timeout(Duration::ZERO).is_none());
+    }
+
+    #[test]
+    fn the_next_waiter_follows_one_that_does_not_acquire() {
+        let mut waiters = LockWaiters::default();
+        (1..=2).for_each(|number| add(&mut waiters, number, "a", 0));
+        assert_eq!(woken(&mut waiters, 7, 0, ""), [0; 0]);
+        waiters.check(KeyHash::of(b"a"));
+        assert_eq!(woken(&mut waiters, 7, 10, "a"), [1]);
+        assert_eq!(waiters.next_timeout(Duration::from_millis(10)), Some(LOCK_HEAD_START));
+        assert_eq!(woken(&mut waiters, 7, 30, "a"), [2]);
     }
 }
