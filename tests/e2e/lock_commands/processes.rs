@@ -59,7 +59,10 @@ fn no_process_outlasts_the_lock() {
         });
         cases.spawn(|| {
             let (job, processes) = start_stubborn(node, "killed --ttl 3");
-            signal("KILL", job.process.id());
+            // As `killall -9 ringctl` does.
+            let name = |id| std::fs::read_to_string(format!("/proc/{id}/comm")).expect("it runs");
+            let both = [processes[2], job.process.id().into()].into_iter();
+            both.filter(|id| name(*id) == "ringctl\n").for_each(|id| signal("KILL", id));
             assert_dead_when_free(node, "lock:killed", &processes[..2]);
         });
         cases.spawn(|| {

@@ -74,6 +74,8 @@ impl Guard {
             return Ok(Self { socket, inherited });
         }
         drop(socket);
+        // `killall ringctl` must leave a process that ends the command's descendants.
+        let _ = std::fs::write("/proc/self/comm", "lock-guard");
         if let Ok(outcome) = guard(&other_end, command, ttl) {
             send(&other_end, &outcome);
         }

@@ -68,9 +68,10 @@ pub fn run(
             };
             Err(lost(&format!("was lost, because it was not renewed in time ({cause})")))
         }
-        (CommandOutcome::Exited(_), Err(HoldError::Lost)) => {
-            Err(lost("was lost while the command ran: it was deleted, or its node has failed"))
-        }
+        (CommandOutcome::Exited(_), Err(HoldError::Lost)) => Err(lost(
+            "was lost while the command ran: it was deleted, its node has failed, or a \
+                 setting of the cluster has changed",
+        )),
         (CommandOutcome::Exited(code), release) => {
             if let Err(HoldError::Unconfirmed(reason)) = release {
                 printer.warning(&format!("the lock {key} is not released, and expires: {reason}"));
