@@ -35,7 +35,8 @@ fn run_page(page: &str) {
     let Some(mut shell) = in_namespace("--net", "true") else { return };
     let programs = ringcached_path();
     shell.current_dir(programs.parent().expect("a program is in a folder"));
-    shell.args(["unshare", "--mount", "--pid", "--kill-child", "bash", "-exo", "pipefail", "-c"]);
+    shell.args(["unshare", "--mount-proc", "--pid", "--kill-child"]);
+    shell.args(["bash", "-exo", "pipefail", "-c"]);
     let output = run_within(TIME_MAX, shell.arg(format!("{OWN_MACHINE}\n{script}")));
     assert!(output.status.success(), "{page}:\n{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -54,6 +55,7 @@ guides! {
     readme: "README.md",
     backups: "docs/backups.md",
     cluster: "docs/cluster.md",
+    locks: "docs/locks.md",
     memory: "docs/memory.md",
     migrating: "docs/migrating-from-memcached.md",
     monitoring: "docs/monitoring.md",
