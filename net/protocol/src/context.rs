@@ -10,7 +10,7 @@ use crate::counters::CommandCounters;
 use crate::dump::DumpStep;
 use crate::fetch::Upstream;
 use crate::forward::ClusterContext;
-use crate::lock::Locks;
+use crate::lock::SessionLocks;
 use crate::node_control::{NodeControl, SessionId};
 use crate::observe::{Observer, Streams};
 use crate::reply::ReadContext;
@@ -46,7 +46,7 @@ pub struct SessionContext<'a> {
     /// The cluster that the node belongs to, unless another node has forwarded the command.
     pub cluster: Option<ClusterContext<'a>>,
     /// Executes lock commands, if the cluster has a lock prefix.
-    pub locks: Option<&'a mut dyn Locks>,
+    pub locks: Option<SessionLocks<'a>>,
     /// State that all sessions of the node share.
     pub shared: &'a SharedState,
     /// The rest of the node, for administrative commands.

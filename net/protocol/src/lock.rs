@@ -27,6 +27,38 @@ pub trait Locks {
     fn wait(&mut self, request: Box<FetchRequest>);
 }
 
+/// The locks as a session gets them.
+pub struct SessionLocks<'a> {
+    /// Saves the call of [`Locks::is_lock`] for most keys.
+    pub filter: PrefixFilter,
+    /// Executes the commands.
+    pub executor: &'a mut dyn Locks,
+}
+
+/// Rules out keys by one byte. That is the second last of the shortest prefix, because the first
+/// bytes and the delimiter are often the same in all keys of an application.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PrefixFilter {
+    at: usize,
+    /// One bit for the byte of each prefix.
+    bytes: u64,
+}
+
+impl PrefixFilter {
+    /// Creates the filter for prefixes that are not empty.
+    pub fn of(prefixes: &[String]) -> Self {
+        let at = prefixes.iter().map(|prefix| prefix.len().saturating_sub(2)).min().unwrap_or(0);
+        let bits = prefixes.iter().map(|prefix| 1 << (prefix.as_bytes()[at] % 64));
+        Self { at, bytes: bits.fold(0, |all, bit| all | bit) }
+    }
+
+    /// False means that the key starts with none of the prefixes.
+    #[inline]
+    pub fn may_match(self, key: &[u8]) -> bool {
+        key.get(self.at).is_some_and(|byte| self.bytes >> (byte % 64) & 1 == 1)
+    }
+}
+
 /// Why a write to a lock was refused. The lock has not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockRefusal {
@@ -132,4 +164,21 @@ pub fn asks_to_wait(flags: &[u8]) -> bool {
 pub fn is_wait(command: &[u8]) -> bool {
     let mut tokens = Tokens::of(command.trim_ascii_end());
     tokens.next() == Some(b"mg") && tokens.next().is_some() && asks_to_wait(tokens.rest())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PrefixFilter;
+
+    #[test]
+    fn the_filter_passes_each_prefix_and_few_other_keys() {
+        for prefixes in [&["lock:"][..], &["L"], &[":1:lock:", "job:", "_lock"]] {
+            let filter =
+                PrefixFilter::of(&Vec::from_iter(prefixes.iter().map(|it| it.to_string())));
+            for key in prefixes.iter().flat_map(|it| [it.to_string(), format!("{it}name")]) {
+                assert!(filter.may_match(key.as_bytes()), "{key}");
+            }
+            assert!(!filter.may_match(b"login:7") && !filter.may_match(b""), "{prefixes:?}");
+        }
+    }
 }

@@ -14,13 +14,13 @@ impl SessionContext<'_> {
     /// Whether the key is a lock. Cost without a lock prefix: one branch.
     #[inline]
     pub fn is_lock(&self, key: &[u8]) -> bool {
-        self.locks.as_ref().is_some_and(|locks| locks.is_lock(key))
+        self.locks.as_ref().is_some_and(|it| it.filter.may_match(key) && it.executor.is_lock(key))
     }
 
     /// Like [`SessionContext::write_to`], for a key that is a lock.
     #[cold]
     pub fn write_to_lock(&mut self, owner: ShardId, write: &Write<'_>) -> WriteDispatch {
-        let ttl_max = self.locks.as_ref().expect(HAS_LOCKS).ttl_max();
+        let ttl_max = self.locks.as_ref().expect(HAS_LOCKS).executor.ttl_max();
         let write = match lock_command(write.op, ttl_max, self.now) {
             Ok(op) if self.shared.options.cas => Write { op, ..*write },
             Ok(_) => return WriteDispatch::Done(LockRefusal::NoCas.outcome()),
@@ -33,7 +33,8 @@ impl SessionContext<'_> {
         if let Some(refusal) = self.check_refusal() {
             return WriteDispatch::Done(Outcome::bare(Status::Refused(refusal)));
         }
-        let outcome = self.locks.as_mut().expect(HAS_LOCKS).apply(self.shard, &write, self.now);
+        let outcome =
+            self.locks.as_mut().expect(HAS_LOCKS).executor.apply(self.shard, &write, self.now);
         let confirmed = match self.gate.as_mut().filter(|_| outcome.status.is_change()) {
             Some(gate) => gate.confirm(self.shard, self.session_id, outcome),
             None => Some(outcome),
@@ -53,12 +54,12 @@ impl CommandContext<'_, '_, '_> {
         let text = [arguments, b"", b""];
         let number = self.pending_replies.queue_request(shard, hash, shards, Verb::MetaRead, text);
         let request = FetchRequest::new(self.session.session_id, number, hash, key, None);
-        self.session.locks.as_mut().expect(HAS_LOCKS).wait(request);
+        self.session.locks.as_mut().expect(HAS_LOCKS).executor.wait(request);
         true
     }
 
     /// Whether another session of this worker may wait for a lock.
     pub fn may_wait_for_lock(&self) -> bool {
-        self.session.locks.as_ref().is_some_and(|locks| locks.may_wait())
+        self.session.locks.as_ref().is_some_and(|locks| locks.executor.may_wait())
     }
 }

@@ -10,7 +10,7 @@ use ringcache_engine::{
     Expiry, KeyHash, Lookup, Now, Op, Outcome, Shard, ShardId, Status, StoreMode, Write,
 };
 use ringcache_protocol::fetch::FetchRequest;
-use ringcache_protocol::lock::{LockRefusal, Locks};
+use ringcache_protocol::lock::{LockRefusal, Locks, PrefixFilter, SessionLocks};
 use ringcache_uring::sys;
 
 use super::Local;
@@ -31,6 +31,8 @@ pub struct WorkerLocks {
     routes: Arc<Routes>,
     /// The version of `routes`.
     version: u64,
+    /// For the prefixes in `routes`, if they have any.
+    filter: Option<PrefixFilter>,
     tokens: TokenCounter,
     /// The waits that this worker's sessions have begun in this turn.
     #[expect(clippy::vec_box, reason = "requests are passed on as boxes")]
@@ -47,6 +49,7 @@ impl WorkerLocks {
             shard,
             routes: Arc::default(),
             version: 0,
+            filter: None,
             tokens: TokenCounter::default(),
             requests: Vec::new(),
             waiters: LockWaiters::default(),
@@ -55,8 +58,8 @@ impl WorkerLocks {
 
     /// Lends the locks to a session, or returns `None` if the cluster has no lock prefix.
     #[inline]
-    pub fn lend(&mut self) -> Option<&mut dyn Locks> {
-        self.routes.locks.is_some().then_some(self)
+    pub fn lend(&mut self) -> Option<SessionLocks<'_>> {
+        Some(SessionLocks { filter: self.filter?, executor: self })
     }
 
     /// Switches to the newest routes. Cost: one load if they have not changed.
@@ -64,6 +67,7 @@ impl WorkerLocks {
     pub fn update_routes(&mut self) {
         if let Some(newer) = self.routing.newer_routes(self.version) {
             (self.version, self.routes) = newer;
+            self.filter = self.routes.locks.as_ref().map(|it| PrefixFilter::of(&it.rules.prefixes));
             self.waiters.check_all();
         }
     }
