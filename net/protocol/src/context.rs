@@ -73,7 +73,7 @@ pub trait ShardOutbox {
         is_observed: bool,
     );
 
-    /// Like [`ShardOutbox::send_write`], for a write that the [`Locks`] of that shard execute.
+    /// Like [`ShardOutbox::send_write`], for a write to a lock of that shard.
     fn send_lock(&mut self, shard: ShardId, session_id: SessionId, write: &Write<'_>);
 
     /// Executes the write on `shard` at once, if that is possible without its worker. `None`:
