@@ -48,9 +48,9 @@ impl Shard {
     /// write to these slots meanwhile.
     pub fn clear_slots(&mut self, cursor: &mut ClearCursor) -> bool {
         let belongs = cursor.part.filter();
-        self.remove_matching(&mut cursor.keys, RemovalReason::SlotCleared, |view| {
-            belongs(view.key())
-        });
+        let is_covered = cursor.part.covers(self.id(), self.shards());
+        let (keys, reason) = (&mut cursor.keys, RemovalReason::SlotCleared);
+        self.remove_matching(keys, reason, |view| belongs(view.key()), |_| is_covered);
         let is_done = cursor.keys.is_done();
         if is_done {
             self.owner.note_cleared(cursor.slots, cursor.part, cursor.version);

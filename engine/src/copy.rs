@@ -12,12 +12,14 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::flash::Segment;
+use crate::hash::Order;
 use crate::limits::{MARKS_PER_STEP, SWEEP_KEYS};
 use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::Shared;
-use crate::slot_cursor::SlotCursor;
+use crate::slot_cursor::{SlotCursor, scan_range};
 use crate::version::Version;
 
 /// The node whose records and flushes replace those of this node in a full copy.
@@ -60,6 +62,9 @@ impl Shard {
         owner.clock.observe(authority.flushed);
         let lost = &owner.part(shared).counters.lost_before_start;
         lost.set(lost.value().max(authority.lost));
+        // Flushed segments must be gone before a lower flush version could show them again.
+        let before = owner.flushed(shared);
+        owner.flash.iter_mut().for_each(|flash| flash.tier.check_segments(before, flash.polled));
         let flushed = &owner.part(shared).flushed;
         if owner.authority == authority.number {
             flushed.fetch_max(authority.flushed.0, Ordering::AcqRel);
@@ -79,8 +84,10 @@ impl Shard {
         if !self.owner.marks.has(mark) {
             return true;
         }
+        // In each step, because records with the mark move between the tiers meanwhile.
+        self.owner.flash.iter_mut().for_each(|flash| flash.tier.void_mark(mark, flash.polled));
         let mut records = 0;
-        cursor.0.walk(self, |view| {
+        cursor.0.walk_tiers(self, (|_| true, |_| false), |view| {
             if view.mark() == mark.0 {
                 view.set_mark(0);
             }
@@ -107,7 +114,13 @@ impl Shard {
         }
         let belongs = part.filter();
         let is_unwanted = |view: RecordView<'_>| view.mark() != mark.0 && belongs(view.key());
-        self.remove_matching(&mut cursor.0, RemovalReason::NotInCopy, is_unwanted);
+        let is_covered = part.covers(self.id(), self.shards());
+        let of_segment = |segment: &Segment| match is_covered {
+            _ if segment.marks == Marks::only(mark) => Some(false),
+            Some(true) if segment.marks.has(mark) => None,
+            _ => is_covered,
+        };
+        self.remove_matching(&mut cursor.0, RemovalReason::NotInCopy, is_unwanted, of_segment);
         let owner = &mut self.owner;
         if cursor.0.is_done() && part.shards == 1 {
             owner.marks = Marks::only(mark);
@@ -120,22 +133,39 @@ impl Shard {
     }
 
     /// Removes the records for which `is_unwanted` returns true, without logging the removals. Each
-    /// call removes up to 256 keys, or scans up to 4,096 buckets.
+    /// call removes up to 256 keys from memory, or scans up to 4,096 buckets. `of_segment` is the
+    /// answer for all records of a segment on flash, or `None` if each one has to be read.
     pub(crate) fn remove_matching(
         &mut self,
         cursor: &mut SlotCursor,
         reason: RemovalReason,
         is_unwanted: impl Fn(RecordView<'_>) -> bool,
+        of_segment: impl Fn(&Segment) -> Option<bool>,
     ) {
-        let mut unwanted = Vec::new();
-        cursor.walk(self, |view| {
-            if is_unwanted(view) {
-                unwanted.push(view.location());
+        let (mut in_memory, mut on_flash, from) = (Vec::new(), Vec::new(), cursor.position());
+        cursor.walk_tiers(self, (|_| true, |segment| of_segment(segment).is_none()), |view| {
+            match view.is_in(&self.shared.arena) {
+                _ if !is_unwanted(view) => {}
+                true => in_memory.push(view.location()),
+                false => on_flash.extend(self.owner.on_flash(view.hash()).map(|it| it.entry)),
             }
-            unwanted.len() < SWEEP_KEYS
+            in_memory.len() < SWEEP_KEYS
         });
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        unwanted.into_iter().for_each(|location| owner.remove_at(shared, location, reason));
+        if let (Some(flash), Some(from)) = (&owner.flash, from) {
+            // The whole last rank, because its records can move to memory before the next step.
+            let to = cursor.position().and_then(|to| to.0.checked_add(1 << 32)).map(Order);
+            scan_range(&flash.tier, (from, to), |entry, segment| {
+                if cursor.has_slot(entry.slot()) && of_segment(segment) == Some(true) {
+                    on_flash.push(entry);
+                }
+            });
+        }
+        in_memory.into_iter().for_each(|location| owner.remove_at(shared, location, reason));
+        for entry in on_flash {
+            owner.note_removal(entry.partial_hash(), reason, None);
+            owner.flash.iter_mut().for_each(|flash| flash.tier.remove(entry, &shared.turns));
+        }
         owner.publish_items(shared);
     }
 }

@@ -279,7 +279,8 @@ impl Shard {
     }
 
     /// Appends the live records and tombstones of the keys with these hashes to `out`, and returns
-    /// how many hashes were processed: up to 2,048, or fewer once 256 KiB of records were read.
+    /// how many hashes were processed: up to 2,048, or fewer once 256 KiB of records were read,
+    /// or at a record that has yet to be read from flash.
     /// Cost: a lookup per hash, and a checksum of each record.
     pub fn digest_keys(&self, hashes: &[KeyHash], now: Now, out: &mut Vec<RecordDigest>) -> usize {
         let (owner, shared) = (&self.owner, &*self.shared);
@@ -292,8 +293,14 @@ impl Shard {
             let has_hash = |location| {
                 owner.plausible_record(shared, location).is_some_and(|view| view.hash() == *hash)
             };
-            let Some(place) = owner.index.find(index, *hash, has_hash) else { continue };
-            let view = RecordView::at(&shared.arena, place.location);
+            let view = match (owner.index.find(index, *hash, has_hash), owner.on_flash(*hash)) {
+                (Some(place), _) => RecordView::at(&shared.arena, place.location),
+                (None, None) => continue,
+                (None, Some(_)) => match owner.read_for_walk(&hashes[done..]) {
+                    Some(view) => view,
+                    None => return done,
+                },
+            };
             if matches!(state(view, self.flushed(), now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
             {
@@ -317,7 +324,10 @@ impl Shard {
         let reads_values = checksums == Checksums::Recomputed;
         cursor.walk_batches(self, accepts, reads_values, |view, hash| {
             // A record with impossible lengths is skipped, as if it were missing.
-            let record = self.owner.plausible_record(&self.shared, view.location());
+            let record = match view.is_in(&self.shared.arena) {
+                true => self.owner.plausible_record(&self.shared, view.location()),
+                false => Some(view),
+            };
             if let Some(view) = record.filter(|view| !view.is_lock()) {
                 take(view, hash, state(view, flushed, now));
                 bytes += if reads_values { view.total() } else { 0 };

@@ -1,7 +1,7 @@
 //! Opens the memory of a node, and creates its shards and readers.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
@@ -279,6 +279,7 @@ pub(crate) fn build(
         low_bytes,
         arena,
         options: options.clone(),
+        flash: OnceLock::new(),
     });
     let shards =
         (0..options.shards).map(|id| Shard::new(Arc::clone(&shared), ShardId(id))).collect();

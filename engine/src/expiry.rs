@@ -45,6 +45,15 @@ impl ExpirySpan {
         self.steady.is_empty() && self.wall.is_empty()
     }
 
+    pub(crate) fn to_words(self) -> [u32; 4] {
+        [self.steady.earliest, self.steady.latest, self.wall.earliest, self.wall.latest]
+    }
+
+    pub(crate) fn from_words([earliest, latest, wall_earliest, wall_latest]: [u32; 4]) -> Self {
+        let wall = Span { earliest: wall_earliest, latest: wall_latest };
+        Self { steady: Span { earliest, latest }, wall }
+    }
+
     /// Adds a record to the span.
     pub(crate) fn include(&mut self, expiry: Expiry) {
         let end = if expiry == Expiry::NEVER { u32::MAX } else { expiry.to_bits() };

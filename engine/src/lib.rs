@@ -24,15 +24,36 @@
 //! checksum lock                                    CRC32C; the expiry and the count of locks
 //! memory pool                                      raw memory, and the memory limit
 //! record slab index metadata                       record format and record locations
+//! marks                                            the marks of full copies
+//! flash                                            the log on disk and its index, without I/O
 //! shared                                           the state that all workers use
 //! reader send_buffer incoming                      reading, sending and receiving values
-//! write marks                                      write operations, and marks of full copies
+//! write                                            write operations
 //! shard                                            the only writer of a part of the data
 //! log slot_cursor digest repeat copy clear         records for other nodes and for files
 //! large_cursor sizing                              samples that show how the memory is used
-//! engine warm                                      opening a node's memory, and warm restarts
+//! engine warm tiered                               opening a node's memory and flash, and restarts
 //! deprecated                                       the names of earlier releases
 //! ```
+//!
+//! # Upgrading from commit 15589c2
+//!
+//! Renamed items have deprecated aliases. These changes have none:
+//!
+//! - `Now` has `wall`, and `seconds` is a steady clock. Use `Now::from_unix_millis`.
+//! - `Expiry::is_past` and `Expiry::left` take `Now` instead of `Seconds`.
+//! - `Shard::fill` takes `now` as its second argument.
+//! - `Cut::at` and `SourceShard` (`Part`) need a seed, as the first argument and as the field
+//!   `seed`: `HashSeed::own()`.
+//! - `Authority` has `lost`: `Shard::lost` of the source.
+//! - `Store` and `Delete` have `incoming` (`None`) and `is_discard` (`false`).
+//! - `Status` and `InstallOutcome` (`Installed`) have `TryAgain`: repeat the call in the next turn.
+//! - `RecordError::Ahead` is `RecordError::Version`. A version from a clock that is ahead is valid.
+//! - Instead of the patterns `Beginning::Adopted`, `Refusal::Contradiction`,
+//!   `Installed::ElsewhereHere` and `KeepError::Read`, match `Loaded`, `Inconsistent`, `WrongShard`
+//!   and `ReaderActive`.
+//! - For `use Kind::*` and the like, import from the enum's new name.
+//! - `KeyHash::of` has a seed per process: do not store hashes or slots.
 
 pub mod checksum;
 pub mod hash;
@@ -49,6 +70,7 @@ mod deprecated;
 mod digest;
 mod engine;
 mod expiry;
+mod flash;
 mod incoming;
 mod index;
 #[cfg(test)]
@@ -70,6 +92,7 @@ mod slab;
 mod slot_cursor;
 mod stats;
 mod sync;
+mod tiered;
 mod warm;
 
 pub use clear::ClearCursor;
@@ -78,6 +101,10 @@ pub use copy::{Authority, SweepCursor};
 pub use deprecated::*;
 pub use digest::{Checksums, Cut, RecordDigest, SlotDigest, SlotDigests, SlotSet};
 pub use engine::{Engine, OpenError};
+pub use flash::{
+    FLASH_BLOCK_BYTES, FlashIo, FlashLayoutError, FlashLoadError, FlashOptions, FlashRequest,
+    FlashSettings, FlashStats, SegmentStats, UnreadRecord,
+};
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;
 pub use large_cursor::LargeRecordCursor;

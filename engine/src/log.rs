@@ -23,11 +23,13 @@
 //! cursor holds no reference into the shard; a clone is a snapshot from which reading can resume.
 //! docs/decisions/0014-log-as-stream.md gives the reasons.
 
+mod flash;
 mod reading;
 
 use std::mem;
 
 use crate::hash::SlotSpan;
+use crate::log::flash::FlashCopy;
 use crate::log::reading::{ReadStep, RecordFilter};
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{Draft, RecordView};
@@ -68,9 +70,9 @@ impl LargeRecord {
         self.value.view().is_intact()
     }
 
-    /// Pins the record; `None` if it does not have its own run.
+    /// Pins the record, or copies it if it is on flash; `None` if it is too small for its own run.
     pub(crate) fn pin(record: RecordRef<'_>, view: RecordView<'_>) -> Option<Self> {
-        let value = record.pin_always()?;
+        let value = record.pin_or_copy()?;
         let mut head = Vec::new();
         view.copy_head_to(&mut head);
         Some(Self { head, value, padding: view.padding() })
@@ -103,6 +105,8 @@ pub struct LogCursor {
     has_started: bool,
     /// The unread records that were already in the log when the cursor started.
     backlog: Backlog,
+    /// The records on flash, during a full copy.
+    flash: Option<FlashCopy>,
     tail: Tail,
     /// Whether the tail is read first in this step.
     reads_tail_first: bool,
@@ -155,6 +159,7 @@ impl LogCursor {
             flush_requested: Version::ZERO,
             has_started: false,
             backlog: Backlog::default(),
+            flash: None,
             tail: Tail::default(),
             reads_tail_first: false,
             verifies_next_large: false,
@@ -197,9 +202,14 @@ impl LogCursor {
         self.verifies_next_large = true;
     }
 
-    /// Whether the backlog is read: all records that the log contained when the cursor started.
+    /// Whether the backlog is read: all records that the shard had when the cursor started.
     pub fn has_read_past(&self) -> bool {
-        self.has_started && self.backlog.is_read()
+        self.has_started && self.backlog.is_read() && self.flash.iter().all(FlashCopy::is_read)
+    }
+
+    /// Whether a full copy can continue only after [`Shard::take_flash_progress`] or a write.
+    pub fn waits_for_flash(&self, shard: &Shard) -> bool {
+        self.flash.as_ref().is_some_and(|flash| flash.is_waiting) && self.tail.is_read(shard)
     }
 
     /// The version up to which every live record was returned.
@@ -241,15 +251,20 @@ impl LogCursor {
             RecordFilter { above, origins, slots, has_locks: self.has_locks, is_full_copy };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
         self.reads_tail_first = !self.reads_tail_first;
+        let mut read_past = |reading: &mut ReadStep<'_>| {
+            self.backlog.read(reading).or_else(|| self.flash.as_mut()?.read(slots, reading))
+        };
         let step = if self.reads_tail_first {
-            self.tail.read(&mut reading).or_else(|| self.backlog.read(&mut reading))
+            self.tail.read(&mut reading).or_else(|| read_past(&mut reading))
         } else {
-            self.backlog.read(&mut reading).or_else(|| self.tail.read(&mut reading))
+            read_past(&mut reading).or_else(|| self.tail.read(&mut reading))
         };
         let mut damaged = reading.corrupt_at();
         let step = match step {
             Some(LogStep::Large(large))
-                if mem::take(&mut self.verifies_next_large) && !large.is_intact() =>
+                if mem::take(&mut self.verifies_next_large)
+                    && large.value.view().is_in(&shard.shared.arena)
+                    && !large.is_intact() =>
             {
                 let location = large.value.view().location();
                 damaged = Some((shard.owner.slab_of(&shard.shared, location), location.offset()));
@@ -265,7 +280,7 @@ impl LogCursor {
             self.reached = shard.position();
         }
         let Some(step) = step else {
-            self.position = self.reached;
+            (self.position, self.flash) = (self.reached, None);
             return LogStep::CaughtUp(self.position);
         };
         step
@@ -292,7 +307,7 @@ impl LogCursor {
         self.backlog = Backlog { sequence: 0, read_to: 0, end: LogEnd::of(slabs) };
         self.tail = Tail { open, frontier, stopped_in: 0 };
         if self.position == Version::ZERO {
-            self.reached = began;
+            (self.reached, self.flash) = (began, FlashCopy::begin(shard));
         }
         self.has_started = true;
     }

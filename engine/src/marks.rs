@@ -38,6 +38,13 @@ impl SourceShard {
         (self.seed, self.shards) == (other.seed, other.shards) && self.shard != other.shard
     }
 
+    /// Whether all keys of a shard of this node belong to this one, or none; `None` if that depends
+    /// on the key.
+    pub(crate) fn covers(self, shard: ShardId, shards: u16) -> Option<bool> {
+        let is_alike = (self.seed, self.shards) == (HashSeed::own(), shards);
+        (self.shards == 1).then_some(true).or(is_alike.then_some(self.shard == shard))
+    }
+
     /// Returns a function that checks whether a key belongs to this shard.
     pub(crate) fn filter(self) -> impl Fn(&[u8]) -> bool {
         let hasher = KeyHasher::new(self.seed);
@@ -46,7 +53,7 @@ impl SourceShard {
 }
 
 /// The set of marks that a shard's records may currently have.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Marks([u64; 4]);
 
 impl Marks {

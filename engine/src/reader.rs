@@ -1,10 +1,16 @@
 //! Lock-free reads: any worker can read any shard.
 
+mod flash;
+mod pinned;
+
 use std::cell::Cell;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+pub use pinned::PinnedValue;
+
+use crate::flash::FlashWaits;
 use crate::hash::{KeyHash, Slot};
 use crate::index::Home;
 use crate::limits::PINNED_SHARE;
@@ -44,6 +50,7 @@ pub struct Reader {
     shared: Arc<Shared>,
     /// Identifies this reader in `Turns`.
     number: usize,
+    flash: Option<Box<FlashWaits>>,
     _not_sync: PhantomData<Cell<()>>,
 }
 
@@ -107,7 +114,8 @@ impl Reader {
 
     pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
         shared.turns.begin(number);
-        Self { shared, number, _not_sync: PhantomData }
+        let flash = shared.flash.get().map(|it| Box::new(FlashWaits::new(Arc::clone(it), number)));
+        Self { shared, number, flash, _not_sync: PhantomData }
     }
 
     #[inline]
@@ -230,6 +238,17 @@ impl Reader {
             RecordState::Expired => Lookup::Miss(Miss::Expired),
             RecordState::Flushed => Lookup::Miss(Miss::Flushed),
             RecordState::Alive | RecordState::Deleted => Lookup::Miss(Miss::Absent),
+        }
+    }
+
+    /// Like [`Reader::classify`], for a record that has matched its checksum.
+    fn classify_checked<'r>(&'r self, hash: KeyHash, view: RecordView<'r>, now: Now) -> Lookup<'r> {
+        let flushed = Version(self.shard(hash).flushed.load(Ordering::Acquire));
+        match state(view, flushed, now) {
+            RecordState::Alive => Lookup::Hit(RecordRef { shared: &self.shared, view }),
+            RecordState::Expired => Lookup::Miss(Miss::Expired),
+            RecordState::Flushed => Lookup::Miss(Miss::Flushed),
+            RecordState::Deleted => Lookup::Miss(Miss::Absent),
         }
     }
 
@@ -384,7 +403,12 @@ impl<'r> RecordRef<'r> {
 
     /// Whether the record has a run of its own instead of a place in a slab.
     pub fn is_large(&self) -> bool {
-        self.view.total() as u64 > self.shared.run_bytes_min
+        self.view.total() as u64 > self.shared.run_bytes_min && !self.is_on_flash()
+    }
+
+    /// Whether this is the copy of a record on flash.
+    pub fn is_on_flash(&self) -> bool {
+        !self.view.is_in(&self.shared.arena)
     }
 
     /// Whether the record matches its CRC32C. Cost: one pass over the value.
@@ -411,54 +435,22 @@ impl<'r> RecordRef<'r> {
         let bytes = self.view.total() as u64;
         let slab = (self.view.location().offset() / self.shared.slab_bytes) as usize;
         let pinned = self.shared.pinned.load(Ordering::Relaxed);
-        bytes > self.shared.run_bytes_min
+        self.is_large()
             && pinned > 0
             && pinned + bytes > self.shared.pool.configured() / PINNED_SHARE
             && self.shared.pins.as_slice()[slab].load(Ordering::Relaxed) == 0
     }
 
-    /// Like [`RecordRef::pin`], but without the limit. For the few values that replication links
-    /// send.
-    pub(crate) fn pin_always(&self) -> Option<PinnedValue> {
-        let bytes = self.view.total() as u64;
-        if bytes <= self.shared.run_bytes_min {
-            return None;
+    /// Like [`RecordRef::pin`], without the limit and also for records on flash. For the few values
+    /// that replication links send.
+    pub(crate) fn pin_or_copy(&self) -> Option<PinnedValue> {
+        match self.view.total() as u64 > self.shared.run_bytes_min {
+            true if self.is_on_flash() => PinnedValue::copy_of(self.view),
+            _ => self.pin_always(),
         }
-        let slab = (self.view.location().offset() / self.shared.slab_bytes) as usize;
-        if self.shared.pins.as_slice()[slab].fetch_add(1, Ordering::AcqRel) == 0 {
-            self.shared.pinned.fetch_add(bytes, Ordering::Relaxed);
-        }
-        Some(PinnedValue { shared: Arc::clone(self.shared), location: self.view.location(), slab })
-    }
-}
-
-/// A large value whose memory is not reused until this is dropped. Independent of turns and
-/// threads.
-pub struct PinnedValue {
-    shared: Arc<Shared>,
-    location: Location,
-    slab: usize,
-}
-
-impl PinnedValue {
-    /// The value.
-    pub fn bytes(&self) -> &[u8] {
-        self.view().value()
     }
 
-    /// The record that contains the value.
-    pub(crate) fn view(&self) -> RecordView<'_> {
-        RecordView::at(&self.shared.arena, self.location)
-    }
-}
-
-impl Drop for PinnedValue {
-    fn drop(&mut self) {
-        let bytes = self.view().total() as u64;
-        let before = self.shared.pins.as_slice()[self.slab].fetch_sub(1, Ordering::AcqRel);
-        assert!(before > 0, "a pinned value was released twice");
-        if before == 1 {
-            self.shared.pinned.fetch_sub(bytes, Ordering::Relaxed);
-        }
+    fn pin_always(&self) -> Option<PinnedValue> {
+        self.is_large().then(|| PinnedValue::of_run(self.shared, self.view))
     }
 }

@@ -12,7 +12,7 @@
 //! through atomics; all other fields never change after publication and are covered by the CRC32C.
 //! (o): present only if its bit in `kind` is set.
 //!
-//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and three
+//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and four
 //! bits of `token` are local metadata, zero on the wire: how the record was installed, and
 //! why it was removed.
 #![allow(unsafe_code)]
@@ -44,7 +44,7 @@ pub(crate) use expiry_change::ExpiryChange;
 pub use head::RecordHead;
 pub(crate) use integrity::PartialChecksum;
 pub(crate) use lock::{TOKEN_LOCK, TOKEN_ON_WIRE, continue_lock, is_flushed};
-pub(crate) use received::{ParsedRecord, parse, parse_without_checksum};
+pub(crate) use received::{ParsedRecord, length_in_header, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
 pub use unix_time::{head_to_unix_time, records_to_unix_time};
 
@@ -76,6 +76,8 @@ pub(crate) const TOKEN_LATE: u8 = 4;
 pub(crate) const TOKEN_RESTORED: u8 = 16;
 /// The record is dead, and no newer record of its key replaced it.
 pub(crate) const TOKEN_LOST: u8 = 8;
+/// The record has returned from flash, so the log may have a dead copy with the same version.
+pub(crate) const TOKEN_LOADED: u8 = 64;
 
 const _: () = assert!(SHAPE_AT as usize + 4 == HEADER_BYTES);
 
@@ -200,6 +202,12 @@ impl<'a> RecordView<'a> {
         Location::from_offset(self.offset)
     }
 
+    /// Whether the record is in `arena`, and not in a buffer of the flash tier.
+    #[inline]
+    pub(crate) fn is_in(self, arena: &Arena) -> bool {
+        std::ptr::eq(self.arena, arena)
+    }
+
     #[inline]
     fn load32(self, at: u64) -> u32 {
         // SAFETY: the location was published (3), so a whole header lies there (1), 4-aligned (2).
@@ -241,6 +249,11 @@ impl<'a> RecordView<'a> {
     #[inline]
     pub(crate) fn fetched(self) -> bool {
         self.access() & ACCESS_FETCHED != 0
+    }
+
+    /// For the copy of a record on flash, whose entry has this bit.
+    pub(crate) fn set_fetched(self) {
+        self.set_access(self.access() | ACCESS_FETCHED);
     }
 
     #[inline]
@@ -435,6 +448,11 @@ impl<'a> RecordView<'a> {
             value: [self.value(), &[]],
             received: None,
         }
+    }
+
+    /// Like [`RecordView::draft`], with the record's checksum: a new one would hide corruption.
+    pub(crate) fn exact_draft(self) -> Draft<'a> {
+        Draft { crc: Some(self.crc()), ..self.draft() }
     }
 
     /// Appends the record in wire format, with the current values of the mutable words.

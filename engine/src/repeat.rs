@@ -1,12 +1,13 @@
 //! Appends records to the log again, for followers that have lost or skipped them.
 
 use crate::digest::SlotSet;
+use crate::flash::Purpose;
 use crate::hash::{KeyHash, KeyTrace, Order, slot_of_tag};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slot_cursor::SlotCursor;
+use crate::slot_cursor::{SlotCursor, scan_range};
 use crate::time::Now;
 
 /// Home buckets that one step of a search for a key visits.
@@ -39,6 +40,8 @@ impl Shard {
         }
         keys.iter().for_each(|key| owner.repeat(shared, key, now));
         let left = next.filter(|next| next.0 <= trace.last);
+        let to = left.map_or(trace.last, |next| next.0).checked_add(1 << 32).map(Order);
+        owner.repeat_from_flash((Order(trace.first), to), trace.tag, now);
         trace.first = left.map_or(trace.first, |next| next.0);
         left.is_none()
     }
@@ -62,7 +65,10 @@ impl Shard {
             |view| {
                 let hash = hasher.hash(view.key());
                 let is_lost = traces.iter().any(|trace| trace.fits(hash));
-                if is_lost && shard.owner.can_repeat(&shard.shared, view.location(), now) {
+                let is_on_flash = !view.is_in(&shard.shared.arena);
+                if is_lost
+                    && (is_on_flash || shard.owner.can_repeat(&shard.shared, view.location(), now))
+                {
                     keys.push(view.key().into());
                 }
                 true
@@ -88,14 +94,29 @@ impl Owner {
 
     fn repeat(&mut self, shared: &Shared, key: &[u8], now: Now) {
         let hash = KeyHash::of(key);
-        let Some(place) = self.find(shared, hash, key) else { return };
-        let view = RecordView::at(&shared.arena, place.location);
-        if self.make_room(shared, view.total(), view.expiry(), now).is_err() {
-            return;
+        if let Some(place) = self.find(shared, hash, key) {
+            let view = RecordView::at(&shared.arena, place.location);
+            if self.make_room(shared, view.total(), view.expiry(), now).is_err() {
+                return;
+            }
         }
-        // Making room may have moved or evicted it.
+        // Making room may have moved, demoted or evicted it.
         if let Some(place) = self.find(shared, hash, key) {
             self.append_as_new(shared, place, now);
+        } else if let Some(place) = self.on_flash(hash) {
+            self.load(place, Purpose::Repeat, now);
+        }
+    }
+
+    /// Loads the records on flash in a range that may have this tag.
+    fn repeat_from_flash(&mut self, range: (Order, Option<Order>), tag: u32, now: Now) {
+        let Some(flash) = &self.flash else { return };
+        let mut hashes = Vec::new();
+        scan_range(&flash.tier, range, |entry, _| {
+            hashes.extend(entry.may_have_tag(tag).then(|| entry.partial_hash()));
+        });
+        for hash in hashes {
+            self.on_flash(hash).into_iter().for_each(|it| self.load(it, Purpose::Repeat, now));
         }
     }
 }

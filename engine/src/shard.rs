@@ -16,6 +16,8 @@ mod bulk_load;
 mod clears;
 mod damage;
 mod delete;
+mod flash;
+mod flash_writes;
 mod flush;
 mod growth;
 mod install;
@@ -24,6 +26,7 @@ mod locks;
 mod price;
 mod receive;
 mod reclaim;
+mod relocate;
 mod removals;
 mod retention;
 mod retired;
@@ -42,7 +45,9 @@ pub(crate) use balance::QueueBalance;
 pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
+pub(crate) use flash::ShardFlash;
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
+pub(crate) use load::SavedClock;
 pub(crate) use price::Prices;
 pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
@@ -125,6 +130,7 @@ pub(crate) struct Owner {
     locks: LockLedger,
     /// The full copies that this shard has received since it was empty.
     bulk_load: BulkLoad,
+    pub(crate) flash: Option<Box<ShardFlash>>,
 }
 
 impl Shard {
@@ -146,6 +152,7 @@ impl Shard {
             damage: Damage::default(),
             locks: LockLedger::default(),
             bulk_load: BulkLoad::default(),
+            flash: None,
         };
         let shard = Self { shared, owner, _not_sync: PhantomData };
         shard.owner.publish_sizes(&shard.shared);
@@ -164,7 +171,15 @@ impl Shard {
     }
 
     /// Executes one write. The key must be 1 to 250 bytes long, except for a flush.
+    #[inline]
     pub fn apply(&mut self, write: &Write<'_>, now: Now) -> Outcome {
+        match self.owner.flash {
+            None => self.apply_in_memory(write, now),
+            Some(_) => self.apply_with_flash(write, now),
+        }
+    }
+
+    fn apply_in_memory(&mut self, write: &Write<'_>, now: Now) -> Outcome {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         debug_assert!(write.key.len() <= crate::limits::KEY_BYTES_MAX);
         debug_assert!(
@@ -235,6 +250,7 @@ impl Shard {
         let pool = &self.shared.pool;
         (pool.left() == 0 || pool.demand() != 0)
             && (self.shared.options.evictions || self.shared.holds_flushed())
+            && !self.owner.is_eviction_blocked()
     }
 
     /// Configures the shard for multi-primary replication, where versions must resolve all
@@ -324,7 +340,19 @@ impl Owner {
     #[inline]
     pub(crate) fn publish_items(&self, shared: &Shared) {
         let counters = &self.part(shared).counters;
-        counters.items.set(self.index.keys().saturating_sub(counters.tombstones.value()));
+        counters.items.set(self.keys().saturating_sub(counters.tombstones.value()));
+    }
+
+    /// Number of keys in both tiers.
+    #[inline]
+    pub(crate) fn keys(&self) -> u64 {
+        self.index.keys() + self.flash.as_ref().map_or(0, |flash| flash.tier.records())
+    }
+
+    /// Bytes of the indexes of both tiers.
+    #[inline]
+    fn index_bytes(&self) -> u64 {
+        self.index.bytes() + self.flash.as_ref().map_or(0, |flash| flash.charged)
     }
 
     /// Updates the size counters.
@@ -332,8 +360,8 @@ impl Owner {
         self.publish_items(shared);
         let ShardShared { index, counters, .. } = self.part(shared);
         counters.slabs_used.set(self.slabs.used());
-        counters.committed_bytes.set(self.slabs.committed() + self.index.bytes());
-        counters.index_bytes.set(self.index.bytes());
+        counters.committed_bytes.set(self.bytes_held());
+        counters.index_bytes.set(self.index_bytes());
         counters.index_buckets.set(self.index.buckets(index));
         counters.index_growing.set(u64::from(self.index.is_growing(index)));
     }

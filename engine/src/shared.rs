@@ -2,10 +2,11 @@
 //! limit, and each shard's index and counters.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
+use crate::flash::FlashShared;
 use crate::index::IndexShared;
 use crate::memory::{Arena, AtomicU32Array};
 use crate::pool::{Pool, ReservedRun, SlabNumber};
@@ -102,6 +103,7 @@ pub(crate) struct Shared {
     /// Shards evict while less than this is left in the budget: four slabs per shard.
     pub(crate) low_bytes: u64,
     pub(crate) options: EngineOptions,
+    pub(crate) flash: OnceLock<Arc<FlashShared>>,
 }
 
 impl Shared {

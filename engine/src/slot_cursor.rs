@@ -3,9 +3,14 @@
 //! Between steps it stores only a hash and no reference into the shard. So it stays valid while the
 //! index grows and records are moved or evicted, however slowly its output is consumed.
 
+mod tiers;
+
 use std::sync::Arc;
 
+pub(crate) use tiers::scan_range;
+
 use crate::SlotSet;
+use crate::flash::{Segment, first_order};
 use crate::hash::{HashRange, HashSeed, KeyHash, KeyHasher, Order, Slot};
 use crate::log::LargeRecord;
 use crate::memory::LINE_BYTES;
@@ -13,6 +18,7 @@ use crate::reader::{RecordRef, RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::Shard;
 use crate::time::Now;
+use tiers::FlashRecords;
 
 /// Maximum number of home buckets per step of a cursor. It limits the step if few keys match.
 const HOMES_PER_READ: usize = 4096;
@@ -26,6 +32,9 @@ const VALUE_PREFETCH_BYTES: usize = 2048;
 
 /// Reads the live records in a range of slots. It scans the whole index, 64 bytes per six keys, but
 /// reads only matching records; so request many slots at once.
+///
+/// A record on flash costs a read from the disk. A step that needs one returns early, so the
+/// shard's I/O has to run between the steps: see [`Shard::is_walk_waiting`].
 #[derive(Clone, Debug)]
 pub struct SlotCursor {
     next: Option<Order>,
@@ -36,6 +45,7 @@ pub struct SlotCursor {
     /// The hasher of the node that the slots and ranges refer to, if its seed differs from this
     /// node's.
     other: Option<KeyHasher>,
+    has_flash: bool,
 }
 
 impl SlotCursor {
@@ -46,7 +56,8 @@ impl SlotCursor {
             first <= last && usize::from(last.0) < crate::limits::SLOTS,
             "invalid range of slots"
         );
-        Self { next: Some(Order(0)), first, last, range: HashRange::WHOLE, only: None, other: None }
+        let (next, range) = (Some(Order(0)), HashRange::WHOLE);
+        Self { next, first, last, range, only: None, other: None, has_flash: true }
     }
 
     /// A cursor over the keys of a hash range in all slots. It scans only that part of the index.
@@ -58,6 +69,12 @@ impl SlotCursor {
     #[must_use]
     pub fn only(self, slots: Arc<SlotSet>) -> Self {
         Self { only: Some(slots), ..self }
+    }
+
+    /// Skips the records on flash.
+    #[must_use]
+    pub fn in_memory(self) -> Self {
+        Self { has_flash: false, ..self }
     }
 
     /// Interprets slots and ranges by the hashes of a node with this seed. If this node's seed
@@ -82,6 +99,16 @@ impl SlotCursor {
     /// A cursor that has reached its end.
     pub(crate) fn ended() -> Self {
         Self { next: None, ..Self::all() }
+    }
+
+    /// The position of the next step; `None` at the end.
+    pub(crate) fn position(&self) -> Option<Order> {
+        self.next
+    }
+
+    /// Whether the cursor includes this slot of its seed.
+    pub(crate) fn has_slot(&self, slot: Slot) -> bool {
+        (self.first..=self.last).contains(&slot) && self.only.as_ref().is_none_or(|it| it.has(slot))
     }
 
     /// Whether the cursor has reached its end.
@@ -148,17 +175,20 @@ impl SlotCursor {
     /// each of the sorted `slots`. Includes expired records that still take memory. Records of
     /// other slots are not read.
     pub fn measure(&mut self, shard: &Shard, slots: &[Slot], sizes: &mut [u64]) {
-        let find = |slot| slots.binary_search(&slot).ok();
-        self.walk_slots(
-            shard,
-            |slot| find(slot).is_some(),
-            |view| {
-                if let Some(at) = find(view.hash().slot()) {
-                    sizes[at] += view.total() as u64;
+        let (find, from) = (|slot| slots.binary_search(&slot).ok(), self.next);
+        self.walk_tiers(shard, (|slot| find(slot).is_some(), |_| false), |view| {
+            if let Some(at) = find(view.hash().slot()) {
+                sizes[at] += view.total() as u64;
+            }
+            true
+        });
+        if let (Some(flash), Some(from), true) = (&shard.owner.flash, from, self.has_flash) {
+            scan_range(&flash.tier, (from, self.next), |entry, _| {
+                if let Some(at) = find(entry.slot()) {
+                    sizes[at] += u64::from(entry.bytes());
                 }
-                true
-            },
-        );
+            });
+        }
     }
 
     /// Visits one home bucket after another until `visit` returns false.
@@ -175,12 +205,12 @@ impl SlotCursor {
         reads_values: bool,
         mut visit: impl FnMut(RecordView<'_>, KeyHash) -> bool,
     ) {
-        if let Some(hasher) = self.other.clone() {
+        if self.other.is_some() || shard.owner.flash.is_some() {
+            let hasher = self.hasher();
             return self.walk_slots(shard, accepts, |view| visit(view, hasher.hash(view.key())));
         }
         let (owner, shared) = (&shard.owner, &*shard.shared);
-        let (index, slots, range) = (&owner.part(shared).index, self.first..=self.last, self.range);
-        let is_listed = |slot| self.only.as_ref().is_none_or(|only| only.has(slot));
+        let (index, range) = (&owner.part(shared).index, self.range);
         let view = |location| RecordView::at(&shared.arena, location);
         let prefetch = |location: Location, lines: std::ops::Range<u64>| {
             lines.for_each(|line| shared.arena.prefetch(location.offset() + line * LINE_BYTES));
@@ -191,7 +221,7 @@ impl SlotCursor {
             let next = owner.index.collect_homes(
                 index,
                 (from, homes),
-                |slot| slots.contains(&slot) && is_listed(slot) && accepts(slot),
+                |slot| self.has_slot(slot) && accepts(slot),
                 |location| prefetch(location, 0..2),
                 |location| view(location).hash(),
                 &mut found,
@@ -218,14 +248,23 @@ impl SlotCursor {
         &mut self,
         shard: &Shard,
         accepts: impl Fn(Slot) -> bool,
+        visit: impl FnMut(RecordView<'_>) -> bool,
+    ) {
+        self.walk_tiers(shard, (accepts, |_| true), visit);
+    }
+
+    /// Like [`SlotCursor::walk_slots`], but skips the records on flash for whose segments `reads`
+    /// returns false.
+    pub(crate) fn walk_tiers(
+        &mut self,
+        shard: &Shard,
+        (accepts, reads): (impl Fn(Slot) -> bool, impl Fn(&Segment) -> bool),
         mut visit: impl FnMut(RecordView<'_>) -> bool,
     ) {
+        let Some(start) = self.next else { return };
         let (owner, shared) = (&shard.owner, &*shard.shared);
-        let index = &owner.part(shared).index;
-        let Self { next, first, last, range, only, other } = self;
-        let (slots, range, other) = (*first..=*last, *range, other.as_ref());
-        let is_listed = |slot| only.as_ref().is_none_or(|only| only.has(slot));
-        let accepts = |slot| slots.contains(&slot) && is_listed(slot) && accepts(slot);
+        let (range, other) = (self.range, self.other.as_ref());
+        let accepts = |slot| self.has_slot(slot) && accepts(slot);
         let is_wanted = |view: RecordView<'_>| match other {
             None => range.last == u64::MAX || range.has(view.hash()),
             Some(hasher) => {
@@ -233,22 +272,38 @@ impl SlotCursor {
                 range.has(hash) && accepts(hash.slot())
             }
         };
-        let mut wants_more = true;
+        let mut on_flash = owner.flash.as_ref().filter(|_| self.has_flash).map(|flash| {
+            FlashRecords::collect(&flash.tier, start, |entry, segment| {
+                let is_inside = first_order(entry.rank()).0 <= range.last && accepts(entry.slot());
+                (other.is_some() || is_inside) && reads(segment)
+            })
+        });
+        let (mut next, mut wants_more) = (Some(start), true);
         for _ in 0..HOMES_PER_READ {
-            let Some(from) = next.filter(|_| wants_more) else { return };
-            *next = owner.index.visit_home(
-                index,
+            let is_allowed = |from: &Order| on_flash.as_ref().is_none_or(|it| it.allows(*from));
+            let Some(from) = next.filter(|from| wants_more && is_allowed(from)) else { break };
+            let stop = on_flash.as_ref().and_then(FlashRecords::next_stop);
+            let after_home = owner.index.visit_home(
+                &owner.part(shared).index,
                 from,
                 |slot| other.is_some() || accepts(slot),
                 |location| RecordView::at(&shared.arena, location).hash(),
                 |location| {
                     let view = RecordView::at(&shared.arena, location);
-                    if shared.has_plausible_length(view) && is_wanted(view) {
+                    if shared.has_plausible_length(view)
+                        && stop.is_none_or(|stop| view.hash().order() < stop)
+                        && is_wanted(view)
+                    {
                         wants_more &= visit(view);
                     }
                 },
             );
-            *next = next.filter(|next| other.is_some() || next.0 <= range.last);
+            next = after_home.into_iter().chain(stop).min();
+            while let Some(view) = on_flash.as_mut().and_then(|it| it.take_before(next)) {
+                wants_more &= !is_wanted(view) || visit(view);
+            }
+            next = next.filter(|next| other.is_some() || next.0 <= range.last);
         }
+        self.next = next;
     }
 }

@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 
 /// The files that may contain `unsafe`: the engine's memory and its views, the drivers, the system
 /// calls, the queue and the loans of the mesh, and the model of memory reclamation.
-const UNSAFE_FILES: [&str; 20] = [
+const UNSAFE_FILES: [&str; 21] = [
     "engine/src/memory.rs",
     "engine/src/index/bucket.rs",
     "engine/src/record.rs",
+    "engine/src/flash/index/directory.rs",
     "net/uring/src/driver/uring.rs",
     "net/uring/src/driver/uring/buffers.rs",
     "net/uring/src/driver/uring/datagrams.rs",

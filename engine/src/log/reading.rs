@@ -1,5 +1,6 @@
 //! One step of a log cursor: which records of a slab a follower receives, and in which form.
 
+use crate::flash::FlashTier;
 use crate::hash::SlotSpan;
 use crate::limits::{SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, TOUCH_ALONE_SECONDS};
 use crate::log::{LargeRecord, LogStep};
@@ -96,6 +97,19 @@ impl<'a> ReadStep<'a> {
 
     pub(super) fn slabs(&self) -> &'a Slabs {
         &self.shard.owner.slabs
+    }
+
+    pub(super) fn flash(&self) -> Option<&'a FlashTier> {
+        Some(&self.shard.owner.flash.as_ref()?.tier)
+    }
+
+    /// Adds a record that was read from flash for a full copy. After [`LogStep::Full`] it has not
+    /// been added.
+    pub(super) fn add_from_flash(&mut self, view: RecordView<'_>) -> Option<LogStep> {
+        if view.is_flushed(self.flushed) || view.expiry().is_past(self.now) {
+            return None;
+        }
+        if self.out.len() >= self.end_len { Some(LogStep::Full) } else { self.emit(view, None) }
     }
 
     /// Whether a slab may contain records that are new to the follower.

@@ -72,6 +72,11 @@ pub fn tombstone_of(head: &[u8], now: Now) -> Result<Vec<u8>, RecordError> {
     Ok(bytes)
 }
 
+/// The length of the record with this header, including padding; `None` if the header is invalid.
+pub(crate) fn length_in_header(header: &[u8]) -> Option<usize> {
+    parse_header(header).ok().map(|(_, shape)| shape.total())
+}
+
 /// Reads the kind and the layout from a record's header.
 fn parse_header(bytes: &[u8]) -> Result<(RecordKind, Shape), RecordError> {
     if bytes.len() < HEADER_BYTES {

@@ -220,7 +220,8 @@ impl Owner {
             let is_forced = self.reclaimer.rounds.since_success
                 > ROUNDS_BEFORE_FORCE * (self.slabs.used() + 16);
             let can_wait = shared.options.evictions && self.bytes_held() <= shared.share_bytes();
-            let has_to_wait = self.reclaimer.rounds.in_turn >= ROUNDS_PER_TURN;
+            let has_to_wait =
+                self.reclaimer.rounds.in_turn >= ROUNDS_PER_TURN || self.is_eviction_blocked();
             // Evicted memory can be reused only in a later turn, so evicting helps only while other
             // memory is free.
             if can_wait

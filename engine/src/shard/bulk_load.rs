@@ -34,9 +34,10 @@ struct BulkCopy {
 }
 
 impl Shard {
-    /// Number of keys in the index, including expired and deleted ones that have not been removed.
+    /// Number of keys in memory and on flash, including expired and deleted ones that have not been
+    /// removed.
     pub fn keys(&self) -> u64 {
-        self.owner.index.keys()
+        self.owner.keys()
     }
 
     /// Number of records that this shard lost without a delete:
@@ -50,7 +51,7 @@ impl Shard {
     /// allocation of an index, about 1 ms per million keys.
     pub fn prepare_copy(&mut self, part: SourceShard, mark: CopyMark, keys: u64) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let is_empty = owner.index.keys() == 0;
+        let is_empty = owner.keys() == 0;
         let bulk_load = &mut owner.bulk_load;
         let is_other_part = |copy: &BulkCopy| copy.part.is_disjoint_from(part);
         if is_empty {
@@ -72,6 +73,7 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let index = &owner.part(shared).index;
         if !owner.index.is_growing(index) {
+            let keys = owner.keys_in_memory(keys);
             let buckets = shared.buckets_for(owner.index.keys().saturating_add(keys));
             let is_large_enough =
                 owner.index.buckets(index) >= buckets || !owner.index.can_grow(index);
@@ -133,10 +135,16 @@ impl Owner {
             .for_each(|copy| copy.is_done = true);
     }
 
+    /// The part of `keys` new keys that is certain to stay in memory.
+    fn keys_in_memory(&self, keys: u64) -> u64 {
+        if self.flash.is_some() { 0 } else { keys }
+    }
+
     /// Switches to a table for `keys` keys, if the present one is small enough to be moved at once
     /// and there is memory. Otherwise the index grows with its keys as usual.
     fn reserve_index(&mut self, shared: &Shared, keys: u64) {
         let index = &self.part(shared).index;
+        let keys = self.keys_in_memory(keys);
         let buckets = shared.buckets_for(keys.saturating_add(keys / RESERVED_SHARE));
         let (present, bytes) = (self.index.buckets(index), table_bytes(buckets));
         let is_worth_it =

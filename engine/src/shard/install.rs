@@ -101,6 +101,9 @@ impl Shard {
                 mode.expiry(draft.expiry, now)
             }
         };
+        if owner.flash.is_some() && !owner.begin_install(shared, &draft, mode, now) {
+            return Ok((InstallOutcome::TryAgain, total));
+        }
         let changes = owner.log.changes;
         let installed = match draft.kind {
             RecordKind::Flush => owner.install_flush(shared, &draft, mode)?,
@@ -109,6 +112,9 @@ impl Shard {
                 owner.install_value(shared, &draft, mode, now)
             }
         };
+        if owner.flash.is_some() {
+            owner.end_change(shared, installed != InstallOutcome::TryAgain);
+        }
         if let Some(mark) = mode.copy {
             owner.note_copied(mark, changes);
         }

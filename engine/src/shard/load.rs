@@ -66,9 +66,26 @@ impl Shard {
     }
 }
 
+/// The versions and the delayed flush of a shard of the previous process.
+pub(crate) struct SavedClock {
+    pub(crate) position: Version,
+    pub(crate) flushed: Version,
+    pub(crate) flush_at: Option<Seconds>,
+}
+
 impl Shard {
     /// Continues the clocks and flushes of the previous shards, whatever their number was.
     pub(crate) fn continue_from(&mut self, metadata: &[ShardMetadata], now: Now) {
+        let clock = |&ShardMetadata { position, flushed, flush_at, .. }| SavedClock {
+            position,
+            flushed,
+            flush_at,
+        };
+        self.continue_clocks(&metadata.iter().map(clock).collect::<Vec<_>>(), now);
+    }
+
+    /// Like [`Shard::continue_from`], without the rest of the metadata.
+    pub(crate) fn continue_clocks(&mut self, metadata: &[SavedClock], now: Now) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         metadata.iter().for_each(|saved| owner.clock.observe(saved.position.max(saved.flushed)));
         // Use the lowest version: a later flush of another shard must not hide live records.

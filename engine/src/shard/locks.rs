@@ -29,6 +29,9 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.observe_flush(shared, now);
         owner.expire_locks(shared, now);
+        if !owner.begin_in_memory(write.hash, now) {
+            return Outcome::bare(Status::TryAgain);
+        }
         let outcome = match &write.op {
             Op::Store(store) => owner.store_lock(shared, write, store, token, now),
             Op::Delete(delete) if !delete.is_discard => {
@@ -36,6 +39,7 @@ impl Shard {
             }
             _ => Outcome::bare(Status::NotStored),
         };
+        owner.end_change(shared, false);
         owner.publish_items(shared);
         owner.publish_latest(shared);
         outcome

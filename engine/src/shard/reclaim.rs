@@ -12,13 +12,12 @@ use std::sync::atomic::Ordering;
 use crate::expiry::ExpirySpan;
 use crate::hash::KeyHash;
 use crate::index::Place;
-use crate::limits::{BEYOND_LIMIT, TOMBSTONE_PERCENT};
+use crate::limits::TOMBSTONE_PERCENT;
 use crate::reader::{RecordState, state};
-use crate::record::{
-    CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, with_credit,
-};
+use crate::record::{CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Location, RecordView, with_credit};
 use crate::shard::append::ReclaimRounds;
 use crate::shard::balance::QueueBalance;
+use crate::shard::flash::Demotion;
 use crate::shard::price::Prices;
 use crate::shard::search::{SlabSearch, take_oldest_tombstones};
 use crate::shard::{Owner, RemovalReason};
@@ -93,7 +92,7 @@ impl Owner {
     /// Reclaims some records for a write while memory is short. Only shards above their share of
     /// the memory do so: otherwise the shard with the most misses and writes would evict the most,
     /// and stay small.
-    #[inline]
+    #[inline(always)]
     pub(super) fn reclaim_for_write(&mut self, shared: &Shared, now: Now) {
         if shared.is_short() && self.bytes_held() > shared.share_bytes() {
             self.reclaim(shared, now, RECORDS_PER_WRITE, false);
@@ -101,7 +100,7 @@ impl Owner {
     }
 
     pub(super) fn bytes_held(&self) -> u64 {
-        self.slabs.committed() + self.index.bytes()
+        self.slabs.committed() + self.index_bytes()
     }
 
     /// Reclaims memory in the background. Returns true if there is more work to do now.
@@ -252,7 +251,9 @@ impl Owner {
                 return self.mark_corrupt(shared, id, start + from);
             };
             for location in batch.into_iter().flatten() {
-                if self.reclaimer.job.is_none() {
+                if self.reclaimer.job.is_none()
+                    || self.flash.is_some() && self.pauses_at(shared, location, start, now)
+                {
                     return;
                 }
                 self.decide(shared, location, now, force);
@@ -263,6 +264,22 @@ impl Owner {
                 job.offset = to;
             }
         }
+    }
+
+    /// Pauses the job at a record that it may have to demote, if flash has no room for it yet.
+    /// `start` is the offset of its slab.
+    fn pauses_at(&mut self, shared: &Shared, location: Location, start: u64, now: Now) -> bool {
+        let may_evict = |job: &Job| match job.purpose {
+            Purpose::Evict => true,
+            Purpose::Clean => shared.is_short(),
+            Purpose::Sweep | Purpose::Purge => false,
+        };
+        let pauses = self.reclaimer.job.as_ref().is_some_and(may_evict)
+            && self.awaits_flash(shared, location, now);
+        if let Some(job) = self.reclaimer.job.as_mut().filter(|_| pauses) {
+            job.offset = location.offset() - start;
+        }
+        pauses
     }
 
     /// Collects the next records of a slab and prefetches their index buckets. Skips dead ones
@@ -363,6 +380,15 @@ impl Owner {
             }
             return self.relocate(shared, place, Queue::Main, access, now);
         }
+        match self.flash.is_some().then(|| self.demote(shared, hash, (place, true), now)) {
+            Some(Demotion::Done) => return,
+            Some(Demotion::Kept) => {
+                // A run whose job has kept nothing counts as corrupted.
+                self.reclaimer.job.iter_mut().for_each(|job| job.kept += 1);
+                return self.relocate(shared, place, Queue::Main, view.access(), now);
+            }
+            Some(Demotion::Refused) | None => {}
+        }
         self.reclaimer.balance.count_eviction(queue);
         self.index.remember_ghost(&self.part(shared).index, hash, queue);
         self.evict_record(shared, hash, place, now);
@@ -371,66 +397,6 @@ impl Owner {
     pub(super) fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
         self.note_eviction(shared, hash, place.location, RemovalReason::of_eviction(shared), now);
         self.remove_or_tombstone(shared, place, now);
-    }
-
-    /// Keeps a live record by copying it to the end of a queue. If no memory is left for the copy,
-    /// a full cache evicts the record. A cache that is not full abandons the job, because its free
-    /// memory becomes usable when all readers have ended their turns.
-    pub(super) fn relocate(
-        &mut self,
-        shared: &Shared,
-        place: Place,
-        queue: Queue,
-        access: u32,
-        now: Now,
-    ) {
-        let view = RecordView::at(&shared.arena, place.location);
-        let id = self.slab_of(shared, place.location);
-        if self.slabs.get(id).is_run() {
-            view.set_access(access);
-            return self.slabs.requeue(id, queue);
-        }
-        let draft = Draft { access, ..view.draft() };
-        match self.append_again(shared, place, &draft, queue, now) {
-            true => {
-                self.part(shared).counters.records_moved.add(1);
-                if queue == Queue::Moved {
-                    let class = self.class(shared, draft.expiry, now);
-                    self.slabs.include_age(class, self.slabs.get(id).age);
-                }
-            }
-            false if shared.options.evictions && shared.is_short() && !view.is_held_lock() => {
-                self.evict_record(shared, view.hash(), place, now);
-            }
-            false => self.reclaimer.job = None,
-        }
-    }
-
-    /// Replaces a record with a copy with the same checksum: a new one would hide corruption.
-    /// Returns false if there is no memory.
-    pub(super) fn append_again(
-        &mut self,
-        shared: &Shared,
-        place: Place,
-        draft: &Draft<'_>,
-        queue: Queue,
-        now: Now,
-    ) -> bool {
-        let view = RecordView::at(&shared.arena, place.location);
-        let draft = Draft { crc: Some(view.crc()), ..*draft };
-        // With a lock in each slab, no slab could be freed once the overdraft is used up.
-        let bytes_max = if view.is_held_lock() { BEYOND_LIMIT } else { shared.pool.hard_limit() };
-        let Some(location) = self.append(shared, &draft, queue, now, bytes_max) else {
-            return false;
-        };
-        let part = self.part(shared);
-        part.counters.bytes.add(draft.shape().total() as u64);
-        if draft.kind == RecordKind::Tombstone {
-            part.counters.tombstones.add(1);
-        }
-        self.index.replace(&part.index, place, location);
-        self.mark_dead(shared, place.location);
-        true
     }
 
     fn end_job(&mut self, shared: &Shared) {

@@ -170,10 +170,17 @@ impl Owner {
     /// Records that a record was removed without a successor.
     pub(super) fn log_removal(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
-        let version = view.version();
         if view.token() & TOKEN_RESTORED == 0 {
-            self.untrack(version);
+            self.untrack(view.version());
         }
+        self.keep_for_followers(shared, location);
+    }
+
+    /// Keeps a record that leaves memory in the log, until its followers have read it.
+    #[inline]
+    pub(super) fn keep_for_followers(&mut self, shared: &Shared, location: Location) {
+        let view = RecordView::at(&shared.arena, location);
+        let version = view.version();
         if !shared.options.log_changes || view.is_flushed(self.flushed(shared)) {
             return;
         }

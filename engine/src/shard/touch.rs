@@ -2,7 +2,9 @@
 //! writes, as a new record with its own version.
 
 use crate::index::Place;
-use crate::record::{Draft, ExpiryChange, RecordView, TOKEN_OF_CLIENTS, TOKEN_RESTORED};
+use crate::record::{
+    Draft, ExpiryChange, RecordView, TOKEN_LOADED, TOKEN_LOCK, TOKEN_OF_CLIENTS, TOKEN_RESTORED,
+};
 use crate::shard::Owner;
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
@@ -38,7 +40,8 @@ impl Owner {
             view.mark_access(now.seconds);
         }
         // A new record lacks the mark of a lock, which would keep it from being evicted.
-        if self.exchanged.is_none() && !view.is_lock() {
+        // The dead copy of a loaded record could give followers its old expiry again.
+        if self.exchanged.is_none() && view.token() & (TOKEN_LOCK | TOKEN_LOADED) == 0 {
             self.touch_in_place(shared, write, place, expiry, now);
             return outcome;
         }

@@ -54,10 +54,10 @@ pub struct BackupTimes {
 pub struct InstallMode {
     /// The full copy to which the record belongs. The record then replaces one without this mark,
     /// whatever the versions are, and receives the mark. Otherwise the newer version wins.
-    pub(super) copy: Option<CopyMark>,
+    pub(in crate::shard) copy: Option<CopyMark>,
     /// The clock gap to the node that sent the record.
     gap: ClockGap,
-    pub(super) is_backup: bool,
+    pub(in crate::shard) is_backup: bool,
     /// Other followers of the sending node may have everything that it had logged up to this
     /// version.
     pub(super) known: Version,

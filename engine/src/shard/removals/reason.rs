@@ -46,11 +46,15 @@ pub enum RemovalReason {
     EqualHashes,
     /// Its bytes were corrupted in memory.
     Corrupted,
+    /// The flash files were full, or their index had reached half of the memory.
+    FlashFull,
+    /// It could not be written to flash or read from there.
+    FlashFailed,
 }
 
 impl RemovalReason {
     /// All reasons, in the order of their numbers.
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::Deleted,
         Self::Discarded,
         Self::NotInCopy,
@@ -63,6 +67,8 @@ impl RemovalReason {
         Self::NoRoom,
         Self::EqualHashes,
         Self::Corrupted,
+        Self::FlashFull,
+        Self::FlashFailed,
     ];
 
     /// The class of this reason.
@@ -78,7 +84,9 @@ impl RemovalReason {
             | Self::EvictedSomewhere
             | Self::NoRoom
             | Self::EqualHashes
-            | Self::Corrupted => RemovalCause::Evicted,
+            | Self::Corrupted
+            | Self::FlashFull
+            | Self::FlashFailed => RemovalCause::Evicted,
         }
     }
 

@@ -1,0 +1,172 @@
+//! Saves the segments and the index of a shard for the next process, and loads them.
+//!
+//! ```text
+//! shard     segments 4 | bytes of a segment 4 | used segments 4 | segments | entries 8 | entries
+//! segment   number 4 | salt 4 | written 4 | class 4 | expiry 16 | sequence 8 | filled 8 | added 8
+//!           | lowest version 8 | highest version 8
+//! entry     rank 4 | word 8
+//! ```
+//!
+//! Integers are little-endian. The caller protects the bytes with a checksum.
+
+use std::io::{self, Write};
+
+use super::entry::Entry;
+use super::index::FlashIndex;
+use super::segments::{Segment, SegmentState};
+use super::tier::FlashTier;
+use super::writer::CLASSES;
+use crate::expiry::ExpirySpan;
+use crate::marks::{CopyMark, Marks};
+use crate::turn::Turns;
+use crate::version::Version;
+
+const ENTRY_BYTES: usize = 12;
+const SEGMENT_BYTES: usize = 72;
+
+/// Why the saved index of a flash tier cannot be loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FlashLoadError {
+    /// The number of shards or their segments differ.
+    #[error("the number of workers or the size of the segments has changed")]
+    OtherLayout,
+    /// The bytes are not those of [`Engine::save_flash`](crate::Engine::save_flash).
+    #[error("the saved index is malformed")]
+    Malformed,
+}
+
+/// Reads the fields of saved bytes.
+pub(crate) struct Fields<'b>(pub(crate) &'b [u8]);
+
+impl<'b> Fields<'b> {
+    fn bytes(&mut self, count: usize) -> Result<&'b [u8], FlashLoadError> {
+        self.0.split_off(..count).ok_or(FlashLoadError::Malformed)
+    }
+
+    pub(crate) fn word(&mut self) -> Result<u32, FlashLoadError> {
+        Ok(u32::from_le_bytes(self.bytes(4)?.try_into().expect("four bytes")))
+    }
+
+    pub(crate) fn long(&mut self) -> Result<u64, FlashLoadError> {
+        Ok(u64::from_le_bytes(self.bytes(8)?.try_into().expect("eight bytes")))
+    }
+}
+
+/// The saved bytes of a shard, which fit the layout of this tier.
+pub(crate) struct SavedShard<'b> {
+    segments: Vec<SavedSegment>,
+    entries: &'b [[u8; ENTRY_BYTES]],
+}
+
+struct SavedSegment {
+    number: u32,
+    salt: u32,
+    written: u32,
+    sequence: u64,
+    filled: u64,
+    added: u64,
+    segment: Segment,
+}
+
+impl SavedSegment {
+    fn read(fields: &mut Fields<'_>) -> Result<Self, FlashLoadError> {
+        let (number, salt, written) = (fields.word()?, fields.word()?, fields.word()?);
+        let class = fields.word()? as usize;
+        let expiry = [fields.word()?, fields.word()?, fields.word()?, fields.word()?];
+        let (sequence, filled, added) = (fields.long()?, fields.long()?, fields.long()?);
+        let segment = Segment {
+            expiry: ExpirySpan::from_words(expiry),
+            version_min: Version(fields.long()?),
+            version_max: Version(fields.long()?),
+            marks: Marks::only(CopyMark(0)),
+            ..Segment::new(SegmentState::Closed, class.min(CLASSES - 1))
+        };
+        Ok(Self { number, salt, written, sequence, filled, added, segment })
+    }
+}
+
+impl<'b> SavedShard<'b> {
+    pub(crate) fn read(fields: &mut Fields<'b>, tier: &FlashTier) -> Result<Self, FlashLoadError> {
+        let layout = &tier.log.flash.layout;
+        if (fields.word()?, fields.word()?) != (layout.segments(), layout.segment_bytes()) {
+            return Err(FlashLoadError::OtherLayout);
+        }
+        let used = fields.word()? as usize;
+        let listed = &mut Fields(fields.bytes(used * SEGMENT_BYTES)?);
+        let segments: Vec<_> =
+            (0..used).map(|_| SavedSegment::read(listed)).collect::<Result<_, _>>()?;
+        let is_valid = |saved: &SavedSegment| {
+            saved.number < layout.segments()
+                && saved.written <= layout.segment_bytes()
+                && saved.salt != 0
+        };
+        if !segments.iter().all(is_valid) || !segments.is_sorted_by(|a, b| a.number < b.number) {
+            return Err(FlashLoadError::Malformed);
+        }
+        let bytes =
+            usize::try_from(fields.long()?).unwrap_or(usize::MAX).saturating_mul(ENTRY_BYTES);
+        Ok(Self { segments, entries: fields.bytes(bytes)?.as_chunks().0 })
+    }
+
+    /// Fills a tier that is empty.
+    pub(crate) fn load(&self, tier: &mut FlashTier, turns: &Turns) {
+        let log = &mut tier.log;
+        for saved in &self.segments {
+            log.segments.begin(saved.number, saved.segment, saved.salt, saved.sequence);
+            let shared = log.segments.shared(saved.number);
+            shared.set_written(saved.written);
+            shared.filled.set(saved.filled);
+            shared.added.set(saved.added);
+        }
+        log.segments.update_free();
+        let directory = &log.flash.shard(log.shard).directory;
+        for bytes in self.entries {
+            let (rank, word) = bytes.split_first_chunk().expect("an entry starts with its rank");
+            let word = u64::from_le_bytes(word.try_into().expect("eight bytes"));
+            let entry = Entry { rank: u32::from_le_bytes(*rank), word };
+            let (segment, offset) = log.flash.layout.split(entry.address());
+            if (segment as usize) < log.segments.count()
+                && offset < log.segments.shared(segment).written()
+                && entry.has_length_up_to(log.flash.layout.segment_bytes())
+                && FlashIndex::has_room(directory, entry.key())
+                && directory.find(entry.key()).is_none()
+            {
+                log.index.insert(directory, entry, turns);
+                log.index.recycle(directory, turns);
+                log.segments.add_entry(entry);
+            }
+        }
+    }
+}
+
+impl FlashTier {
+    /// Writes the bytes for [`SavedShard::read`]. Records that are not on the disk are left out.
+    pub(crate) fn save(&self, out: &mut dyn Write) -> io::Result<()> {
+        let (segments, layout) = (&self.log.segments, &self.log.flash.layout);
+        let mut bytes = Vec::new();
+        let head = [layout.segments(), layout.segment_bytes(), segments.readable().count() as u32];
+        bytes.extend(head.map(u32::to_le_bytes).as_flattened());
+        for (number, segment) in segments.readable() {
+            let shared = segments.shared(number);
+            let salt = shared.salt().expect("it is readable");
+            let words =
+                [[number, salt, shared.written(), segment.class as u32], segment.expiry.to_words()];
+            words.iter().flatten().for_each(|word| bytes.extend(word.to_le_bytes()));
+            let counts = [&shared.sequence, &shared.filled, &shared.added].map(|it| it.value());
+            let longs = counts.into_iter().chain([segment.version_min.0, segment.version_max.0]);
+            longs.for_each(|long| bytes.extend(long.to_le_bytes()));
+        }
+        bytes.extend(self.records().to_le_bytes());
+        let mut next = Some(0);
+        while let Some(from) = next {
+            next = self.scan(from, |entry, _| {
+                bytes.extend(entry.rank.to_le_bytes());
+                bytes.extend(entry.word.to_le_bytes());
+            });
+            out.write_all(&bytes)?;
+            bytes.clear();
+        }
+        Ok(())
+    }
+}

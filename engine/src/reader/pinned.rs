@@ -1,0 +1,65 @@
+//! Large values that stay valid after the turn in which they were found.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::flash::FlashBuffer;
+use crate::record::{Location, RECORD_ALIGN, RecordView};
+use crate::shared::Shared;
+
+/// A large value whose memory is not reused until this is dropped. Independent of turns and
+/// threads.
+pub struct PinnedValue(PinnedMemory);
+
+enum PinnedMemory {
+    Run {
+        shared: Arc<Shared>,
+        location: Location,
+        slab: usize,
+    },
+    /// The copy of a record on flash. No record is at the offset zero.
+    Copy(Box<FlashBuffer>),
+}
+
+impl PinnedValue {
+    /// Pins a record that has its own run.
+    pub(super) fn of_run(shared: &Arc<Shared>, view: RecordView<'_>) -> Self {
+        let slab = (view.location().offset() / shared.slab_bytes) as usize;
+        if shared.pins.as_slice()[slab].fetch_add(1, Ordering::AcqRel) == 0 {
+            shared.pinned.fetch_add(view.total() as u64, Ordering::Relaxed);
+        }
+        Self(PinnedMemory::Run { shared: Arc::clone(shared), location: view.location(), slab })
+    }
+
+    /// Copies a record; `None` if the kernel has no memory.
+    pub(crate) fn copy_of(view: RecordView<'_>) -> Option<Self> {
+        let mut buffer = FlashBuffer::new(RECORD_ALIGN + view.total())?;
+        view.exact_draft().fill(&mut buffer.bytes_mut()[RECORD_ALIGN..]);
+        Some(Self(PinnedMemory::Copy(Box::new(buffer))))
+    }
+
+    /// The value.
+    pub fn bytes(&self) -> &[u8] {
+        self.view().value()
+    }
+
+    /// The record that contains the value.
+    pub(crate) fn view(&self) -> RecordView<'_> {
+        match &self.0 {
+            PinnedMemory::Run { shared, location, .. } => RecordView::at(&shared.arena, *location),
+            PinnedMemory::Copy(buffer) => buffer.record(RECORD_ALIGN),
+        }
+    }
+}
+
+impl Drop for PinnedValue {
+    fn drop(&mut self) {
+        let PinnedMemory::Run { shared, slab, .. } = &self.0 else { return };
+        let bytes = self.view().total() as u64;
+        let before = shared.pins.as_slice()[*slab].fetch_sub(1, Ordering::AcqRel);
+        assert!(before > 0, "a pinned value was released twice");
+        if before == 1 {
+            shared.pinned.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Moves records between a shard's memory and its flash tier, and runs the tier's I/O.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::flash::{
+    Admission, FlashIo, FlashPlace, FlashRequest, FlashShared, FlashTier, Loss, Purpose, Returning,
+};
+use crate::hash::{KeyHash, Order, ShardId};
+use crate::index::Place;
+use crate::reader::{RecordState, state};
+use crate::record::{
+    CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_LATE,
+    TOKEN_LOADED, with_credit,
+};
+use crate::shard::{Owner, RemovalReason, Shard};
+use crate::shared::{Shared, Shortage};
+use crate::slab::Queue;
+use crate::time::Now;
+
+/// A record above this share of the memory is not demoted: it and its successor might not fit.
+const RECORD_SHARE_MAX: u64 = 4;
+/// Keys of a list whose records are read together.
+const KEYS_AHEAD: usize = 16;
+
+/// A shard's flash tier, and the state that connects it to the shard's memory.
+pub(crate) struct ShardFlash {
+    pub(crate) tier: FlashTier,
+    /// The key of the write that is being executed. Its record must not leave memory meanwhile.
+    pub(super) writing: Option<KeyHash>,
+    /// Bytes of small records that eviction may keep. Each demoted byte adds one.
+    small_credit: u64,
+    /// Bytes of the tier's index that the memory limit includes.
+    pub(super) charged: u64,
+    /// Each cursor of a full copy has a clone.
+    pub(crate) copies: Arc<()>,
+    /// The time of the latest poll, for calls that have none.
+    pub(crate) polled: Now,
+}
+
+impl ShardFlash {
+    pub(crate) fn new(flash: Arc<FlashShared>, shard: ShardId, shared: &Shared) -> Box<Self> {
+        Box::new(Self {
+            tier: FlashTier::new(flash, shard),
+            writing: None,
+            small_credit: half_share(shared),
+            charged: 0,
+            copies: Arc::default(),
+            polled: Now::from_unix_millis(0),
+        })
+    }
+}
+
+/// Half of a shard's memory: the limit for the index of its flash.
+fn half_share(shared: &Shared) -> u64 {
+    shared.pool.configured() / u64::from(shared.options.shards) / 2
+}
+
+/// What flash does with a record at the end of an eviction queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Demotion {
+    Done,
+    /// The record stays in memory.
+    Kept,
+    Refused,
+}
+
+impl Shard {
+    /// Starts the reads that writes and cursors have asked for, puts the records that were read
+    /// into memory, and frees segments. Call this after [`Shard::finish_flash_io`], and at the end
+    /// of each turn. Returns whether work is left that does not wait for the disk.
+    pub fn poll_flash(&mut self, now: Now) -> bool {
+        let (owner, shared) = (&mut self.owner, &*self.shared);
+        let flushed = owner.flushed(shared);
+        let Some(flash) = &mut owner.flash else { return false };
+        flash.polled = now;
+        flash.tier.review_wait(now);
+        let has_work = flash.tier.poll(flushed, half_share(shared), &shared.turns, now);
+        let is_postponed = !owner.store_loaded(shared, now);
+        owner.settle_flash(shared, now);
+        has_work || is_postponed
+    }
+
+    /// Whether something has happened since the last call that a write, a request or a cursor may
+    /// have waited for. Repeat them then.
+    pub fn take_flash_progress(&mut self) -> bool {
+        self.owner.flash.as_mut().is_some_and(|flash| flash.tier.take_advanced())
+    }
+
+    /// Whether repeating a write that was told to try again is useless until
+    /// [`Shard::take_flash_progress`] returns true.
+    #[inline]
+    pub fn waits_for_flash(&self) -> bool {
+        self.owner.flash.as_ref().is_some_and(|flash| flash.tier.is_waiting())
+    }
+
+    /// Whether a cursor waits for a record on flash. Its steps then return nothing.
+    pub fn is_walk_waiting(&self) -> bool {
+        self.owner.flash.as_ref().is_some_and(|flash| flash.tier.is_walk_waiting())
+    }
+
+    /// The next read or write that this shard needs.
+    pub fn next_flash_io(&mut self) -> Option<FlashIo> {
+        self.owner.flash.as_mut()?.tier.next_io()
+    }
+
+    /// Accepts an I/O of [`Shard::next_flash_io`] with the number of bytes that it has transferred.
+    pub fn finish_flash_io(&mut self, io: FlashIo, result: &io::Result<usize>, now: Now) {
+        let flash = self.owner.flash.as_mut().expect("only a flash tier has I/O");
+        flash.tier.finish_io(io, result.as_ref().ok().copied(), &self.shared.turns, now);
+    }
+
+    /// Works on a reader's request for a record of this shard. Call it again after each
+    /// [`Shard::take_flash_progress`] until it returns true.
+    pub fn serve_flash_request(&mut self, request: &mut FlashRequest, now: Now) -> bool {
+        let flash = self.owner.flash.as_mut().expect("only a flash tier has requests");
+        flash.tier.serve(request, &self.shared.turns, now)
+    }
+
+    /// Starts to write the write buffers, however full they are. Do this before
+    /// [`Engine::save_flash`](crate::Engine::save_flash).
+    pub fn write_flash_buffers(&mut self, now: Now) {
+        self.owner.flash.iter_mut().for_each(|flash| flash.tier.write_buffers(now));
+    }
+
+    /// The number of this shard's records that were read from flash with a wrong checksum.
+    pub fn corrupted_on_flash(&self) -> u64 {
+        self.owner.flash.as_ref().map_or(0, |flash| flash.tier.corrupted())
+    }
+
+    /// The length of the key's record if it is on flash, rounded up by at most an eighth. It may
+    /// have expired.
+    pub fn bytes_on_flash(&self, key: &[u8]) -> Option<u32> {
+        Some(self.owner.on_flash(KeyHash::of(key))?.entry.bytes())
+    }
+
+    /// Moves the records to flash that it accepts at the moment, although memory is free. For
+    /// tests. Cost: a pass over all records in memory.
+    pub fn demote_all(&mut self, now: Now) {
+        let (owner, shared) = (&mut self.owner, &*self.shared);
+        let (index, view) = (&owner.part(shared).index, |at| RecordView::at(&shared.arena, at));
+        let (mut next, mut found) = (Some(Order(0)), Vec::new());
+        while let Some(from) = next {
+            let hash = |at| view(at).hash();
+            next = owner.index.visit_home(index, from, |_| true, hash, |at| found.push(at));
+        }
+        for location in found {
+            let hash = view(location).hash();
+            if state(view(location), owner.flushed(shared), now) == RecordState::Alive
+                && owner.admission(shared, view(location), hash, now) == Some(Admission::Ready)
+                && let Some(place) = owner.index.find(index, hash, |other| other == location)
+            {
+                owner.demote(shared, hash, (place, false), now);
+            }
+        }
+        owner.publish_items(shared);
+    }
+}
+
+impl Owner {
+    pub(crate) fn on_flash(&self, hash: KeyHash) -> Option<FlashPlace> {
+        self.flash.as_ref()?.tier.find(hash)
+    }
+
+    /// The record on flash of the first key, if it has been read. Otherwise asks for it, and for
+    /// those of the next keys.
+    pub(crate) fn read_for_walk(&self, hashes: &[KeyHash]) -> Option<RecordView<'_>> {
+        let tier = &self.flash.as_ref()?.tier;
+        let mut entries = hashes.iter().take(KEYS_AHEAD).filter_map(|hash| tier.find(*hash));
+        let Some(walked) = tier.walked(entries.next()?.entry, true) else {
+            entries.for_each(|place| _ = tier.walked(place.entry, false));
+            return None;
+        };
+        walked.consume();
+        Some(walked.view)
+    }
+
+    /// Whether eviction waits until the disk has caught up.
+    #[inline]
+    pub(super) fn is_eviction_blocked(&self) -> bool {
+        self.flash.as_ref().is_some_and(|flash| flash.tier.is_blocked())
+    }
+
+    /// `None` without flash, and for records that stay in memory or are evicted anyway.
+    fn admission(
+        &mut self,
+        shared: &Shared,
+        view: RecordView<'_>,
+        hash: KeyHash,
+        now: Now,
+    ) -> Option<Admission> {
+        if view.kind() != RecordKind::Value || view.is_lock() {
+            return None;
+        }
+        // Dropping a segment leaves no tombstones for peers.
+        if self.may_be_restored(view) {
+            return (!self.flash.as_ref()?.tier.is_too_small(view)).then_some(Admission::Skipped);
+        }
+        let flash = self.flash.as_mut()?;
+        if view.total() as u64 > shared.pool.configured() / RECORD_SHARE_MAX {
+            return Some(Admission::TooLarge);
+        }
+        Some(flash.tier.admit(view, hash, half_share(shared), now))
+    }
+
+    /// Whether the eviction of a record has to wait until the disk has caught up.
+    #[inline(never)]
+    pub(super) fn awaits_flash(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
+        let view = RecordView::at(&shared.arena, location);
+        !view.is_dead()
+            && state(view, self.flushed(shared), now) == RecordState::Alive
+            && self.admission(shared, view, view.hash(), now) == Some(Admission::Later)
+    }
+
+    /// Offers flash a live record that would be evicted. With `may_copy`, small records are kept
+    /// as long as that copies less than is demoted, because each of them frees little memory.
+    #[inline(never)]
+    pub(super) fn demote(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        (place, may_copy): (Place, bool),
+        now: Now,
+    ) -> Demotion {
+        let view = RecordView::at(&shared.arena, place.location);
+        let (admission, bytes) = (self.admission(shared, view, hash, now), view.total() as u64);
+        let flash = self.flash.as_mut().expect("the caller has checked it");
+        match admission {
+            Some(Admission::Ready | Admission::Later) if flash.writing == Some(hash) => {
+                return Demotion::Kept;
+            }
+            Some(Admission::Ready) => flash.tier.demote(view, hash, &shared.turns, now),
+            Some(Admission::Later) => return Demotion::Kept,
+            Some(Admission::TooSmall) if may_copy && flash.small_credit >= bytes => {
+                flash.small_credit -= bytes;
+                return Demotion::Kept;
+            }
+            Some(Admission::Skipped) => {
+                flash.tier.count_skipped();
+                return Demotion::Refused;
+            }
+            Some(Admission::TooSmall | Admission::TooLarge) | None => return Demotion::Refused,
+        }
+        flash.small_credit = (flash.small_credit + bytes).min(half_share(shared));
+        self.keep_for_followers(shared, place.location);
+        self.drop_record(shared, place);
+        Demotion::Done
+    }
+
+    /// Puts the records that were read into memory. Returns false if one has to wait for memory.
+    fn store_loaded(&mut self, shared: &Shared, now: Now) -> bool {
+        while let Some(returning) = self.flash.as_mut().and_then(|it| it.tier.next_returning()) {
+            let stored = self.store_returning(shared, &returning, now);
+            let tier = &mut self.flash.as_mut().expect("it had a record").tier;
+            if stored == Err(Shortage::Temporary) && returning.purpose() != Purpose::Recache {
+                tier.postpone_load(returning);
+                return false;
+            }
+            tier.end_load(returning, stored == Ok(true), &shared.turns);
+        }
+        true
+    }
+
+    /// Stores a record with its version and checksum. Returns false if its entry has changed.
+    fn store_returning(
+        &mut self,
+        shared: &Shared,
+        returning: &Returning,
+        now: Now,
+    ) -> Result<bool, Shortage> {
+        let (view, place) = (returning.view(), returning.place());
+        let is_current = |owner: &Self| owner.flash.iter().any(|it| it.tier.is_current(place));
+        if !is_current(self) {
+            return Ok(false);
+        }
+        self.make_room(shared, view.total(), view.expiry(), now)?;
+        // Making room may have dropped its segment.
+        if !is_current(self) {
+            return Ok(false);
+        }
+        if place.entry.is_fetched() {
+            view.set_fetched();
+        }
+        let (queue, credit, late) = match returning.purpose() {
+            Purpose::Recache => (Queue::Main, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS, 0),
+            Purpose::Command => (Queue::Small, CREDIT_OF_A_STORE, 0),
+            Purpose::Repeat => (Queue::Small, CREDIT_OF_A_STORE, TOKEN_LATE),
+        };
+        let draft = Draft {
+            access: with_credit(view.access(), credit),
+            token: view.token() | if shared.options.log_changes { TOKEN_LOADED | late } else { 0 },
+            ..view.exact_draft()
+        };
+        let bytes = draft.shape().total() as u64;
+        let location = self.append(shared, &draft, queue, now, shared.limit_for_writes());
+        let location = location.ok_or_else(|| shared.shortage(bytes))?;
+        self.part(shared).counters.bytes.add(bytes);
+        self.hold_for_copies(shared, location);
+        self.insert(shared, view.hash(), location, now).map(|()| true)
+    }
+
+    /// Keeps a record with an old version in the log until full copies have read it there. It may
+    /// be demoted when they have already passed its key on flash.
+    #[inline(never)]
+    pub(super) fn hold_for_copies(&mut self, shared: &Shared, location: Location) {
+        if self.flash.as_ref().is_some_and(|flash| Arc::strong_count(&flash.copies) > 1) {
+            let (version, id) = (self.clock.next(0), self.slab_of(shared, location));
+            self.slabs.get_mut(id).lost_max = version;
+        }
+    }
+
+    /// Counts the records that flash has lost, and charges its index to the memory limit.
+    pub(crate) fn settle_flash(&mut self, shared: &Shared, now: Now) {
+        let Some(mut flash) = self.flash.take() else { return };
+        for (entry, loss) in flash.tier.take_removed() {
+            let (reason, at) = match loss {
+                Loss::Expired => (RemovalReason::Expired, None),
+                Loss::Flushed => (RemovalReason::Flushed, None),
+                Loss::Evicted => (RemovalReason::FlashFull, Some(now.wall)),
+                Loss::Failed => (RemovalReason::FlashFailed, Some(now.wall)),
+            };
+            self.note_removal(entry.partial_hash(), reason, at);
+        }
+        let (losses, counters) = (flash.tier.take_losses(), &self.part(shared).counters);
+        counters.evictions.add(losses.evicted);
+        counters.reclaimed.add(losses.reclaimed);
+        self.untrack(losses.version);
+        let bytes = flash.tier.index_bytes();
+        let before = std::mem::replace(&mut flash.charged, bytes);
+        shared.pool.add_table(bytes.saturating_sub(before));
+        if before > bytes {
+            shared.pool.retire_table(before - bytes);
+            shared.pool.recycle_table(before - bytes);
+        }
+        self.flash = Some(flash);
+        self.publish_sizes(shared);
+    }
+}

@@ -1,0 +1,80 @@
+//! Moves a live record within a shard's memory, so that its slab can be freed.
+
+use crate::index::Place;
+use crate::limits::BEYOND_LIMIT;
+use crate::record::{Draft, RecordKind, RecordView};
+use crate::shard::Owner;
+use crate::shard::flash::Demotion;
+use crate::shared::Shared;
+use crate::slab::Queue;
+use crate::time::Now;
+
+impl Owner {
+    /// Keeps a live record by copying it to the end of a queue. If no memory is left for the copy,
+    /// a full cache evicts the record. A cache that is not full abandons the job, because its free
+    /// memory becomes usable when all readers have ended their turns.
+    pub(super) fn relocate(
+        &mut self,
+        shared: &Shared,
+        place: Place,
+        queue: Queue,
+        access: u32,
+        now: Now,
+    ) {
+        let view = RecordView::at(&shared.arena, place.location);
+        let id = self.slab_of(shared, place.location);
+        if self.slabs.get(id).is_run() {
+            view.set_access(access);
+            return self.slabs.requeue(id, queue);
+        }
+        let draft = Draft { access, ..view.draft() };
+        match self.append_again(shared, place, &draft, queue, now) {
+            true => {
+                self.part(shared).counters.records_moved.add(1);
+                if queue == Queue::Moved {
+                    let class = self.class(shared, draft.expiry, now);
+                    self.slabs.include_age(class, self.slabs.get(id).age);
+                }
+            }
+            false if shared.options.evictions && shared.is_short() && !view.is_held_lock() => {
+                let hash = view.hash();
+                match self.flash.is_some().then(|| self.demote(shared, hash, (place, false), now)) {
+                    Some(Demotion::Done) => {}
+                    Some(Demotion::Kept) => self.reclaimer.job = None,
+                    Some(Demotion::Refused) | None => self.evict_record(shared, hash, place, now),
+                }
+            }
+            false => self.reclaimer.job = None,
+        }
+    }
+
+    /// Replaces a record with a copy with the same checksum: a new one would hide corruption.
+    /// Returns false if there is no memory.
+    pub(super) fn append_again(
+        &mut self,
+        shared: &Shared,
+        place: Place,
+        draft: &Draft<'_>,
+        queue: Queue,
+        now: Now,
+    ) -> bool {
+        let view = RecordView::at(&shared.arena, place.location);
+        let draft = Draft { crc: Some(view.crc()), ..*draft };
+        // With a lock in each slab, no slab could be freed once the overdraft is used up.
+        let bytes_max = if view.is_held_lock() { BEYOND_LIMIT } else { shared.pool.hard_limit() };
+        let Some(location) = self.append(shared, &draft, queue, now, bytes_max) else {
+            return false;
+        };
+        let part = self.part(shared);
+        part.counters.bytes.add(draft.shape().total() as u64);
+        if draft.kind == RecordKind::Tombstone {
+            part.counters.tombstones.add(1);
+        }
+        self.index.replace(&part.index, place, location);
+        self.mark_dead(shared, place.location);
+        if self.flash.is_some() {
+            self.hold_for_copies(shared, location);
+        }
+        true
+    }
+}

@@ -1,0 +1,131 @@
+//! Adds a flash tier to an engine, and keeps it over a restart.
+//!
+//! ```text
+//! saved   shards 4 | for each shard: position 8 | flushed 8 | delayed flush 4 | flash/saved.rs
+//! ```
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::thread;
+
+use crate::engine::Engine;
+use crate::flash::{
+    EngineSize, Fields, FlashLayoutError, FlashLoadError, FlashOptions, FlashSettings, FlashShared,
+    FlashStats, SavedShard, SegmentStats,
+};
+use crate::shard::{SavedClock, Shard, ShardFlash};
+use crate::time::{Expiry, Now, Seconds};
+use crate::version::Version;
+
+const HAS_FLASH: &str = "the engine has a flash tier";
+
+impl Engine {
+    /// Adds a flash tier, to which records move when memory would evict them. Call it with all
+    /// shards, before the first reader is created.
+    ///
+    /// The engine does no I/O. In each turn, a worker then
+    /// - returns completed I/O with [`Shard::finish_flash_io`] and `Reader::finish_flash_io`,
+    /// - repeats the lookups of `Reader::next_woken`, and after [`Shard::take_flash_progress`] the
+    ///   writes that were told to try again,
+    /// - calls [`Shard::poll_flash`] and `Reader::poll_flash`,
+    /// - starts the I/O of [`Shard::next_flash_io`] and `Reader::next_flash_io`, and passes on the
+    ///   requests of `Reader::next_flash_request`.
+    ///
+    /// Errors: the files are too small or too large, or the engine does not evict.
+    pub fn add_flash(
+        &self,
+        shards: &mut [Shard],
+        options: &FlashOptions,
+    ) -> Result<(), FlashLayoutError> {
+        let shared = &*self.shared;
+        assert_eq!(shards.len(), shared.shards.len(), "flash is added to all shards");
+        let size = EngineSize {
+            memory_bytes: shared.options.memory_bytes,
+            item_bytes_max: shared.options.item_bytes_max,
+            shards: shared.options.shards,
+            readers: shared.turns.readers(),
+        };
+        let flash = Arc::new(FlashShared::new(options, size)?);
+        if !shared.options.evictions || shared.flash.set(Arc::clone(&flash)).is_err() {
+            return Err(FlashLayoutError::Unsuitable);
+        }
+        for shard in shards {
+            shard.owner.flash = Some(ShardFlash::new(Arc::clone(&flash), shard.id(), shared));
+        }
+        Ok(())
+    }
+
+    /// The counters of the flash tier, if there is one. Cost: a few loads per segment.
+    pub fn flash_stats(&self) -> Option<FlashStats> {
+        Some(self.shared.flash.get()?.stats())
+    }
+
+    /// The segments of the flash tier, shard after shard.
+    pub fn flash_segments(&self) -> impl Iterator<Item = SegmentStats> {
+        self.shared.flash.get().into_iter().flat_map(|flash| flash.segment_stats())
+    }
+
+    /// The settings of the flash tier, if there is one.
+    pub fn flash_settings(&self) -> Option<&FlashSettings> {
+        Some(&self.shared.flash.get()?.settings)
+    }
+
+    /// Writes the state of the flash tier for [`Engine::load_flash`]: 12 bytes per record. Call it
+    /// after the last write, when the I/O of [`Shard::write_flash_buffers`] has completed.
+    ///
+    /// Errors: those of `out`. Panics without a flash tier.
+    pub fn save_flash(&self, shards: &[Shard], out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&(shards.len() as u32).to_le_bytes())?;
+        for shard in shards {
+            out.write_all(&shard.latest().0.to_le_bytes())?;
+            out.write_all(&shard.flushed().0.to_le_bytes())?;
+            out.write_all(&shard.pending_flush().map_or(0, Expiry::to_bits).to_le_bytes())?;
+            shard.owner.flash.as_ref().expect(HAS_FLASH).tier.save(out)?;
+        }
+        Ok(())
+    }
+
+    /// Continues the flash tier of an earlier process, directly after [`Engine::add_flash`]. The
+    /// files and the hash seed must be unchanged, the steady clock must continue, and the memory
+    /// must be empty or that of the same stop. No later start may use the same bytes: writes do not
+    /// change the files at once. Uses one thread per shard.
+    ///
+    /// Errors: the tier is unchanged then. Panics without a flash tier.
+    pub fn load_flash(
+        &self,
+        shards: &mut [Shard],
+        saved: &[u8],
+        now: Now,
+    ) -> Result<(), FlashLoadError> {
+        let (fields, shared) = (&mut Fields(saved), &*self.shared);
+        if fields.word()? as usize != shards.len() {
+            return Err(FlashLoadError::OtherLayout);
+        }
+        let (mut clocks, mut parts) = (Vec::new(), Vec::new());
+        for shard in shards.iter() {
+            let (position, flushed) = (Version(fields.long()?), Version(fields.long()?));
+            let flush_at = Some(Seconds(fields.word()?)).filter(|at| at.0 != 0);
+            if !position.is_possible() || !flushed.is_possible() {
+                return Err(FlashLoadError::Malformed);
+            }
+            clocks.push(SavedClock { position, flushed, flush_at });
+            parts.push(SavedShard::read(
+                fields,
+                &shard.owner.flash.as_ref().expect(HAS_FLASH).tier,
+            )?);
+        }
+        shards.iter_mut().for_each(|shard| shard.continue_clocks(&clocks, now));
+        thread::scope(|scope| {
+            for (shard, part) in shards.iter_mut().zip(&parts) {
+                scope.spawn(move || {
+                    part.load(
+                        &mut shard.owner.flash.as_mut().expect(HAS_FLASH).tier,
+                        &shared.turns,
+                    );
+                    shard.poll_flash(now);
+                });
+            }
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Disks that fail, hang or return other bytes, and saved indexes that do not fit.
+
+use ringcache_engine::{
+    Delete, Expiry, FlashLoadError, Op, RemovalReason, Status, Store, StoreMode,
+};
+
+use crate::capacity::{fill, held, key, value};
+use crate::disk::{Disk, Faults};
+use crate::harness::Random;
+use crate::node::{FlashNode, Setup};
+
+fn setup() -> Setup {
+    Setup::new(1, 2 << 20, &[32 << 20])
+}
+
+fn filled(count: u64) -> FlashNode {
+    let mut node = FlashNode::open(&setup(), Faults::NONE, 0);
+    fill(&mut node, 0..count, 1000);
+    node.demote_all();
+    node
+}
+
+#[test]
+fn a_failing_disk_pauses_demotion_for_a_minute_while_memory_keeps_serving() {
+    let mut node = filled(100);
+    node.disk.is_broken = true;
+    fill(&mut node, 100..20_000, 1000);
+    assert_eq!(node.stats().paused_shards, 1);
+    assert_eq!(held(&mut node, 19_000..20_000, 1000), 1000);
+    assert_eq!(held(&mut node, 0..100, 1000), 0);
+    assert_eq!(node.sum(|it| it.items) + node.sum(|it| it.evictions), 20_000);
+    node.disk.is_broken = false;
+    node.pass(60_000);
+    fill(&mut node, 20_000..30_000, 1000);
+    assert_eq!(node.stats().paused_shards, 0);
+}
+
+#[test]
+fn a_hanging_disk_delays_no_command_for_more_than_a_few_seconds() {
+    let mut node = filled(400);
+    node.disk.is_hanging = true;
+    for number in 0..300 {
+        let began = node.now.unix_millis;
+        if number % 2 == 0 {
+            assert_eq!(node.get_within(&key(number), 100), None);
+        } else {
+            let op = Op::Store(Store { mode: StoreMode::Add, ..Store::set(b"", 0, Expiry::NEVER) });
+            assert_eq!(node.until(100, |it| it.try_apply(&key(number), op)).status, Status::Stored);
+        }
+        assert!(node.now.unix_millis - began <= 2500);
+    }
+    assert!(node.stats().in_flight <= 256, "{:?}", node.stats());
+    node.pass(60_000);
+    let began = node.now.unix_millis;
+    for number in 400..20_000 {
+        let value = value(number, 1000);
+        node.until(1, |it| {
+            it.try_apply(&key(number), Op::Store(Store::set(&value, 0, Expiry::NEVER)))
+        });
+    }
+    assert!(node.now.unix_millis - began < 1000 && node.stats().skipped > 0);
+    node.disk.is_hanging = false;
+    node.turn();
+    assert_eq!(held(&mut node, 300..400, 1000), 100);
+}
+
+#[test]
+fn any_changed_byte_of_a_record_makes_it_a_miss() {
+    for at in (0..64).chain([500, 1051]) {
+        let mut node = filled(1);
+        node.disk.files[0][4096 + at] ^= 4;
+        assert_eq!(node.get(&key(0)), None, "{at}");
+        node.turn();
+        let reason = node.shards[0].removal_reason(&key(0), node.now);
+        assert_eq!((node.stats().corrupted, reason), (1, Some(RemovalReason::FlashFailed)));
+    }
+}
+
+/// The old record has the same key, length and address, and a valid checksum.
+#[test]
+fn a_lost_write_does_not_bring_back_the_record_of_an_earlier_start() {
+    let old = filled(1).disk.files;
+    let mut other = setup();
+    other.flash.identity += 1;
+    let mut node = FlashNode::open(&other, Faults::NONE, 0);
+    node.set(&key(0), &value(1, 1000));
+    node.demote_all();
+    node.disk.files = old;
+    assert_eq!(node.get(&key(0)), None);
+}
+
+#[test]
+fn a_record_that_was_read_before_its_overwrite_or_delete_is_not_returned() {
+    for is_delete in [false, true] {
+        let mut node = filled(1);
+        assert!(node.try_get(&key(0), 1, false).is_none());
+        node.turn();
+        assert_eq!(node.woken, [1]);
+        match is_delete {
+            true => _ = node.apply(&key(0), Op::Delete(Delete::default())),
+            false => node.set(&key(0), b"new"),
+        }
+        node.shards[0].demote_all(node.now);
+        assert_eq!(node.get(&key(0)), (!is_delete).then(|| b"new".to_vec()));
+        assert_eq!(node.stats().reads, 1, "neither write needs a read");
+    }
+}
+
+#[test]
+fn a_restart_keeps_every_record_on_flash_and_a_pending_flush() {
+    let mut node = filled(10_000);
+    node.apply(&key(0), Op::Delete(Delete::default()));
+    node.apply(b"", Op::Flush { at: Some(node.now.plus(500).seconds) });
+    let mut node = node.restart(&setup());
+    assert_eq!(node.sum(|it| it.items), 9999);
+    fill(&mut node, 10_000..20_000, 1000);
+    assert_eq!(held(&mut node, 0..20_000, 1000), 19_999);
+    node.pass(500_000);
+    node.turn();
+    assert_eq!(held(&mut node, 0..20_000, 1000), 0);
+}
+
+#[test]
+fn a_saved_index_with_another_layout_or_with_changed_bytes_is_harmless() {
+    let (node, mut saved, mut random) = (filled(300), Vec::new(), Random(0));
+    node.engine.save_flash(&node.shards, &mut saved).expect("a vector has room");
+    let load = |setup: &Setup, saved: &[u8]| {
+        let mut next = FlashNode::on_disk(setup, Disk::new(&[], Faults::NONE, 0));
+        let result = next.engine.load_flash(&mut next.shards, saved, next.now);
+        assert!(result.is_ok() || next.stats().records == 0);
+        result
+    };
+    for other in [Setup::new(2, 2 << 20, &[32 << 20]), Setup::new(1, 2 << 20, &[33 << 20])] {
+        assert_eq!(load(&other, &saved), Err(FlashLoadError::OtherLayout));
+    }
+    for _ in 0..300 {
+        let at = random.below(saved.len() as u64) as usize >> random.below(5);
+        assert_eq!(load(&setup(), &saved[..at]), Err(FlashLoadError::Malformed));
+        let mut changed = saved.clone();
+        changed[at] = random.next() as u8;
+        _ = load(&setup(), &changed);
+    }
+}
