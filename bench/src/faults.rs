@@ -1,6 +1,9 @@
 //! `ringbench faults`: kills, stops and disconnects a primary and its replicas, and compares their
 //! records with the acknowledged writes. A seed determines the faults of each run.
 //!
+//! All nodes must be equal at the end. An `async` primary may lose only writes after the position
+//! of the promoted replica.
+//!
 //! ```text
 //! plan                       the nodes and faults that a seed determines
 //! scenario                   one run: start, write, inject faults, repair, check

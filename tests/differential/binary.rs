@@ -71,6 +71,16 @@ fn ringcached_replies_to_random_frames_like_memcached() {
     }
 }
 
+#[test]
+fn ringcached_replies_to_frames_like_memcached_when_its_records_are_on_flash() {
+    let Some(stock) = Server::memcached(&STOCK_FLAGS) else { return };
+    let directory = crate::server::Directory::create();
+    let ours = Server::ringcached_on_flash(&directory.path().join("flash"), &crate::FLAGS_ON_FLASH);
+    let count = crate::COMMANDS_ON_FLASH;
+    run(&stock, &ours, Shrinking::Never, SEED, count as usize);
+    crate::assert_flash_was_used(&ours, count);
+}
+
 /// Tests the comparison itself: it must find no differences between two equal servers.
 #[test]
 fn memcached_agrees_with_itself_on_frames() {

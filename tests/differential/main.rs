@@ -35,13 +35,16 @@ use commands::{Command, Commands, StockVersion};
 use exceptions::{Exception, ExceptionCounts};
 use replies::{Side, Uniques, compare};
 use ringcache_test_support::random::Random;
-use server::{Connection, Server};
+use server::{Connection, Directory, Server};
 
 /// Disables the threads that move items in the background. They hold references to items, and
 /// memcached pads a shorter number in place only if there are none.
 const STOCK_FLAGS: [&str; 4] = ["-m", "256", "-o", "no_lru_maintainer,no_lru_crawler"];
 /// Default number of commands for each seed.
 const COMMANDS_SHORT: usize = 50_000;
+const COMMANDS_ON_FLASH: u64 = 15_000;
+/// With one command per turn, a record is on flash again before the next command.
+const FLAGS_ON_FLASH: [&str; 6] = ["-m", "256", "-t", "2", "-R", "1"];
 /// The fixed seed. Each run also uses a random one.
 const SEED: u64 = 20_260_709;
 /// Connections that are used in turn, so that each worker handles every key.
@@ -65,6 +68,23 @@ fn ringcached_replies_to_random_commands_like_memcached() {
             run(&pair, seed_from_clock(), count.min(COMMANDS_SHORT));
         }
     }
+}
+
+#[test]
+fn ringcached_replies_like_memcached_when_its_records_are_on_flash() {
+    let Some(stock) = Server::memcached(&STOCK_FLAGS) else { return };
+    let directory = Directory::create();
+    let ours = Server::ringcached_on_flash(&directory.path().join("flash"), &FLAGS_ON_FLASH);
+    let count = number_from_env("RINGCACHE_DIFFERENTIAL_COMMANDS").unwrap_or(COMMANDS_ON_FLASH);
+    let seed = number_from_env("RINGCACHE_DIFFERENTIAL_SEED").unwrap_or(SEED);
+    run(&Pair { stock: &stock, ours: &ours, exceptions: true }, seed, count as usize);
+    assert_flash_was_used(&ours, count);
+}
+
+fn assert_flash_was_used(ours: &Server, count: u64) {
+    let [read, loaded] = ["get_extstore", "recache_from_extstore"].map(|it| ours.stat_number(it));
+    println!("{read} reads and {loaded} loads from flash");
+    assert!(read > count / 100 && loaded > count / 100);
 }
 
 /// Tests the comparison itself: it must find no differences between two equal servers.

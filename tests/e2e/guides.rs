@@ -55,6 +55,7 @@ guides! {
     readme: "README.md",
     backups: "docs/backups.md",
     cluster: "docs/cluster.md",
+    flash: "docs/flash.md",
     locks: "docs/locks.md",
     memory: "docs/memory.md",
     migrating: "docs/migrating-from-memcached.md",

@@ -39,6 +39,8 @@ mod errors;
 mod etcd;
 /// Promotions, and the guarantees that remain after them.
 mod failovers;
+/// `-o ext_path`: records on flash.
+mod flash;
 /// Forwarded commands when nodes fail: their order, their errors and their CAS uniques.
 mod forwarding;
 /// The recipes of the README and the guides.

@@ -89,7 +89,9 @@ fn latency_includes_the_wait_for_another_node() {
 /// Goal: no statistic in the table of metrics is misspelled. Its series would be omitted silently.
 #[test]
 fn every_series_of_the_table_exists() {
-    let nodes = Nodes::formed(1, &["--http", "-1", "--zone", "a"]);
+    let directory = Directory::create();
+    let flash = format!("ext_path={}:8m", directory.path().join("flash").display());
+    let nodes = Nodes::formed(1, &["--http", "-1", "--zone", "a", "-o", &flash]);
     nodes.await_that("the zone is known", |status| status["nodes"][0]["zone"] == "a");
     let server = &nodes.node(0).server;
     await_value(|| server.connect().ask("set a 0 0 1\r\nx"), |reply| reply == "STORED");

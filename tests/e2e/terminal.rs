@@ -49,7 +49,7 @@ impl Terminal {
         answer
     }
 
-    fn await_status(&self, node: &ServerWithAdmin, start: &str) -> String {
+    pub fn await_status(&self, node: &ServerWithAdmin, start: &str) -> String {
         await_value(|| self.run("", node, &["status"]).1, |screen| screen.starts_with(start))
     }
 }

@@ -1,6 +1,14 @@
 //! Replication in a deterministic simulator. It runs real shards and the server's own links in
 //! virtual time, on a network that delays, disconnects and corrupts, with nodes that stop, lose
-//! their memory and are replaced.
+//! their memory and are replaced. At any moment:
+//!
+//! - A replica shows what its primary showed at the replica's position, or something later. Evicted
+//!   and expired keys may be missing, and flushed ones never return.
+//! - A replica with an incomplete copy is promoted only with `--force`.
+//!
+//! When the faults have stopped, every write that the mode promises exists. All nodes have the same
+//! records, unless memory or clocks explain the difference. No replica needed two full copies for
+//! one reason, no link exceeded its window, and graceful restarts need no full copy.
 //!
 //! `RINGCACHE_SIMULATION_SEEDS` sets the number of seeds, `RINGCACHE_SIMULATION_FROM` the first
 //! one, and `RINGCACHE_SIMULATION_STORY=1` prints all events. A failed seed is reported with its

@@ -2,7 +2,9 @@
 //! with `--without-majority stop`.
 //!
 //! `guarantees.rs` starts the nodes and disturbs them. Meanwhile one client thread per node reads
-//! and writes the same 12 keys. `registers.rs` then checks the history of each key.
+//! and writes the same 12 keys. `registers.rs` then checks the history of each key. Writes in doubt
+//! do not count, because a failover can undo them after a read. `--features porcupine` adds a
+//! second checker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

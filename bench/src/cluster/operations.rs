@@ -1,5 +1,11 @@
 //! The row for ordinary operations: clusters of several shapes are disturbed under light writes.
 //! They must keep the records that they could keep, never bring a deleted key back, and heal.
+//!
+//! Each machine is a network namespace, and each key is written at most once between checks, so no
+//! write hides a loss. Records may be missing only if all nodes of their group were stopped or had
+//! missed writes. In `async` mode, a write within 0.5 s of a fault may be undone. The cluster has
+//! healed when all nodes agree on the topology, all replicas are in sync and spread, all voters
+//! exist, and no client gets an error.
 
 mod incident;
 

@@ -18,6 +18,16 @@ const state = (node) => element("span", { class: `state ${node.state.severity}` 
 
 const memory = (figures) => [bytes(figures.memory_bytes), figures.limit_bytes && muted(` of ${bytes(figures.limit_bytes)}`)];
 
+/**
+ * The flash tiers of some nodes together; undefined if they have none.
+ * @param {{ facts?: { flash?: { bytes: number, limit_bytes: number } } }[]} nodes
+ */
+function flash(nodes) {
+  const tiers = nodes.flatMap((node) => node.facts?.flash ?? []);
+  if (tiers.length === 0) return undefined;
+  return memory({ memory_bytes: sum(tiers.map((tier) => tier.bytes)), limit_bytes: sum(tiers.map((tier) => tier.limit_bytes)) });
+}
+
 export const hasReplication = ({ cluster, nodes }) =>
   cluster ? cluster.replicas > 0 : ["primary", "replica", "peer"].includes(nodes[0].role);
 
@@ -54,6 +64,7 @@ function mainFigures(overview) {
     "Hit ratio": percent(totals.hit_ratio),
     "Latency, p99": micros(totals.p99_us),
     [cluster?.replicas > 0 ? "Memory, all copies" : "Memory"]: memory(totals),
+    ...(flash(nodes) && { "Flash": flash(nodes) }),
     ...(!cluster && {
       "Records": count(overview.records),
       "Clients": count(nodes[0].facts?.connections),
@@ -144,6 +155,7 @@ function nodeTable(overview) {
     "p99": figure("p99_us", micros),
     "CPU": figure("cores", percent),
     "Memory": (node) => memory(node.figures),
+    ...(flash(overview.nodes) && { "Flash": (node) => flash([node]) ?? UNKNOWN }),
     "Records": (node) => count(node.facts?.records),
     "Clients": (node) => count(node.facts?.connections),
     ...(hasReplication(overview) && { "Lag": figure("lag_us", micros) }),

@@ -16,9 +16,12 @@ import { bytes, count, percent, plural } from "./units.js";
  * @typedef {{ factor: number, limit_bytes: number, hit_ratio: number }} SizeEstimate
  * @typedef {{ reads: number, sampled_keys: number, sizes: SizeEstimate[] }} SizingReport
  *
+ * @typedef {{ records: number, bytes: number, limit_bytes: number, index_bytes: number }} FlashUsage
+ *
  * @typedef {object} MemoryReport
  * @property {number} nodes
  * @property {number} limit_bytes
+ * @property {FlashUsage} [flash]
  * @property {RecordGroup} total
  * @property {number} sampled_records
  * @property {boolean} is_exact
@@ -74,7 +77,8 @@ function showReport(report) {
   const hasRecords = report.total.records > 0;
   show("memory",
     element("div", {}, errors),
-    element("p", {}, element("strong", {}, summary(report)), " ", advice(report.sizing)),
+    element("p", {}, element("strong", {}, summary(report)), " ",
+      report.flash ? tiers(report, report.flash) : advice(report.sizing)),
     element("div", { class: "tables" },
       hasRecords && [
         prefixTable(report),
@@ -92,13 +96,26 @@ const warning = (text) => element("p", { class: "notice warning" }, withCommands
 const neverRead = (group) => percent(group.never_read_bytes / Math.max(group.bytes, 1));
 
 /** @param {MemoryReport} report */
-function summary({ total, nodes, limit_bytes }) {
-  const limit = bytes(limit_bytes);
+function summary({ total, nodes, limit_bytes, flash }) {
+  const limit = bytes(limit_bytes + (flash?.limit_bytes ?? 0));
   const memory = nodes > 1 ? `the ${limit} of ${nodes} primaries` : limit;
   if (total.records === 0) return `There are no records in ${memory}.`;
   const records = total.records === 1 ? "1 record takes" : `${count(total.records)} records take`;
   const unread = `${neverRead(total)} of that was never read`;
   return `${records} ${bytes(total.bytes)} of ${memory}; ${unread}.`;
+}
+
+/**
+ * @param {MemoryReport} report
+ * @param {FlashUsage} flash
+ */
+function tiers({ total, limit_bytes }, flash) {
+  /** @type {(records: number, used: number, limit: number) => string} */
+  const tier = (records, used, limit) => `${count(records)} with ${bytes(used)} of ${bytes(limit)}`;
+  const memory = tier(total.records - flash.records, total.bytes - flash.bytes, limit_bytes);
+  const disk = tier(flash.records, flash.bytes, flash.limit_bytes);
+  const index = `their index takes ${bytes(flash.index_bytes)} of the memory`;
+  return `In memory: ${memory}. On flash: ${disk}; ${index}.`;
 }
 
 /** @param {SizingReport | null} sizing */

@@ -10,6 +10,7 @@ mod tests;
 
 use std::collections::HashMap;
 
+use ringcache_engine::FlashStats;
 use serde::{Deserialize, Serialize};
 
 pub use census::{Census, SampledRecord};
@@ -62,7 +63,10 @@ pub struct MemoryReport {
     pub nodes: u32,
     /// The sum of their `-m`.
     pub limit_bytes: u64,
-    /// All live records.
+    /// The part on flash; `None` if none of the nodes has a flash tier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flash: Option<FlashUsage>,
+    /// All live records, in memory and on flash.
     pub total: RecordGroup,
     /// The number of records that were examined.
     pub sampled_records: u64,
@@ -79,10 +83,40 @@ pub struct MemoryReport {
     pub value_sizes: Vec<RecordGroup>,
     /// Records by their remaining time to live, in ascending order. Groups may be empty.
     pub times_to_live: Vec<RecordGroup>,
-    /// The effect of less or more memory; `None` while there are too few reads.
+    /// The effect of less or more memory; `None` while there are too few reads, and with flash,
+    /// which the estimates do not simulate.
     pub sizing: Option<SizingReport>,
     /// Why records are missing from this report.
     pub errors: Vec<String>,
+}
+
+/// The records on flash, and the room for them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlashUsage {
+    /// The number of records.
+    pub records: u64,
+    /// Their keys, values and headers.
+    pub bytes: u64,
+    /// The size of the files.
+    pub limit_bytes: u64,
+    /// The memory of their index.
+    pub index_bytes: u64,
+}
+
+impl FlashUsage {
+    /// The usage of a whole node.
+    pub fn of(stats: FlashStats) -> Self {
+        let FlashStats { records, live_bytes, capacity_bytes, index_bytes, .. } = stats;
+        Self { records, bytes: live_bytes, limit_bytes: capacity_bytes, index_bytes }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.records += other.records;
+        self.bytes += other.bytes;
+        self.limit_bytes += other.limit_bytes;
+        self.index_bytes += other.index_bytes;
+    }
 }
 
 /// Records that have something in common.
@@ -149,6 +183,7 @@ impl MemoryReport {
         add_by_name(&mut self.value_sizes, other.value_sizes);
         add_by_name(&mut self.times_to_live, other.times_to_live);
         self.errors.extend(other.errors);
+        other.flash.into_iter().for_each(|flash| self.flash.get_or_insert_default().add(flash));
         if let Some(sizing) = other.sizing {
             self.sizing.get_or_insert_default().add(sizing);
         }
@@ -160,6 +195,7 @@ impl MemoryReport {
         for group in self.prefixes.split_off(limit.min(self.prefixes.len())) {
             self.other_prefixes.add(&group);
         }
+        self.sizing.take_if(|_| self.flash.is_some());
         self.is_exact = self.sampled_records == self.total.records;
         let all_bytes = self.total.bytes.max(1) as f64;
         let lists = [&mut self.prefixes, &mut self.value_sizes, &mut self.times_to_live];

@@ -9,6 +9,7 @@ use crate::events::{self, Event, Notice, Severity};
 use crate::history::{ChartPeriod, Sample, SampleHistory};
 use crate::latency::LatencySums;
 use crate::layout::{ClusterLayout, ShownRole, SlotMove};
+use crate::memory::FlashUsage;
 
 /// Events that are kept in each list, and that an overview shows.
 pub(crate) const EVENTS_MAX: usize = 50;
@@ -29,6 +30,8 @@ pub struct NodeReading {
     pub rejected_connections: u64,
     pub damaged_records: u64,
     pub differing_moves: u64,
+    pub flash_errors: u64,
+    pub flash_skipped: u64,
     pub cpu_micros: u64,
     pub memory_bytes: u64,
     pub limit_bytes: u64,
@@ -55,6 +58,9 @@ pub struct NodeSummary {
     pub records: u64,
     /// The locks among them.
     pub locks: u64,
+    /// With a flash tier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flash: Option<FlashUsage>,
     /// Why `/readyz?scope=node` fails.
     pub unready: Option<String>,
 }
@@ -139,7 +145,7 @@ pub(crate) fn advice_for(problem: &str) -> &'static str {
     known.map_or("run `ringctl status` on that node", |symptom| symptom.advice)
 }
 
-const SYMPTOMS: [Symptom; 9] = [
+const SYMPTOMS: [Symptom; 11] = [
     Symptom::problem(
         |node| node.writes_refused,
         "refused writes, because it lacks replicas or is not the primary.",
@@ -174,6 +180,16 @@ const SYMPTOMS: [Symptom; 9] = [
         |node| node.differing_moves,
         "cancelled a move of slots, because its copy differed from the source.",
         "`ringctl cluster status` names the slots and the remedy",
+    ),
+    Symptom::problem(
+        |node| node.flash_errors,
+        "lost records on flash, because its disk failed, hung or returned other bytes.",
+        "look for disk errors in its log, and with `journalctl -k` on its machine",
+    ),
+    Symptom::problem(
+        |node| node.flash_skipped,
+        "evicted records that flash did not take: its disk is slow, failing or at its wear limit.",
+        "`ringctl status` on that node shows whether flash is paused or limited",
     ),
     Symptom::news(|node| node.evictions, 600, "is full and began to evict records."),
     Symptom::news(|node| node.flushes, 10, "received flush_all, which deletes all records."),

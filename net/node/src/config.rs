@@ -8,6 +8,7 @@ mod amounts;
 mod cluster;
 mod error;
 mod flags;
+mod flash;
 mod http;
 mod listen;
 mod operator;
@@ -41,6 +42,7 @@ pub use error::ConfigError;
 use error::{failure, usage};
 use flags::Flags;
 pub use flags::command as command_line;
+pub use flash::{FlashConfig, tune_flash};
 pub use http::HttpOptions;
 pub use listen::Listen;
 pub use operator::{AdminSocket, ServiceManager};
@@ -64,6 +66,8 @@ pub struct Config {
     pub clients: ClientOptions,
     /// The memory of the records.
     pub memory: MemoryOptions,
+    /// The flash tier.
+    pub flash: FlashConfig,
     /// The process and its environment.
     pub process: ProcessOptions,
     /// The backups to load at the start.
@@ -109,6 +113,7 @@ impl Default for Config {
             sockets: SocketOptions::default(),
             clients: ClientOptions::default(),
             memory: MemoryOptions::default(),
+            flash: FlashConfig::default(),
             process: ProcessOptions::default(),
             restore: RestoreOptions::default(),
             reported: ReportedOptions::default(),
@@ -181,6 +186,7 @@ impl Config {
         }
         options::set_debug_clock(&mut config, env)?;
         tuning::check(&config.tuning)?;
+        config.read_flash(&flags, env)?;
         config.read_encryption(&flags)?;
         config.check_links()?;
         config.check_cluster()?;

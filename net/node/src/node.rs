@@ -12,6 +12,7 @@ use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clients::Clients;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::counters::WorkerStats;
+use ringcache_worker::options::WorkerFlashOptions;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::traffic::Traffic;
 
@@ -109,6 +110,10 @@ impl Node {
                 None => (!config.upstream.servers.is_empty()).then(Arc::default),
             },
             routing: parts.cluster.as_ref().map(|cluster| Arc::clone(&cluster.routing)),
+            flash: (!config.flash.files.is_empty()).then(|| WorkerFlashOptions {
+                paths: config.flash.files.iter().map(|(path, _)| path.clone()).collect(),
+                demotes_everything: config.flash.demotes_everything,
+            }),
         });
         Self {
             memory_bytes_max: machine::memory_bytes().max(config.memory.bytes),

@@ -6,8 +6,8 @@ use ringcache_protocol::node_control::{ClockChange, DelayedReply, Misuse, NodeCo
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::sys::{self, Signal};
 
-use crate::log;
 use crate::node::Node;
+use crate::{config, log};
 
 impl NodeControl for Node {
     fn write_stats(&self, what: &[u8], now: Now, out: &mut Vec<u8>) -> bool {
@@ -29,6 +29,10 @@ impl NodeControl for Node {
 
     fn set_memory_limit(&self, bytes: u64) -> bool {
         bytes <= self.memory_bytes_max && self.shared.engine.set_memory_limit(bytes)
+    }
+
+    fn apply_tuning(&self) {
+        config::tune_flash(&self.shared.engine, &self.shared.sessions.tuning());
     }
 
     fn reload_certificates(&self, worker: u16, session_id: SessionId) -> DelayedReply {

@@ -10,6 +10,7 @@ use ringcache_monitor::latency::LatencySums;
 use ringcache_monitor::layout::{
     ClusterLayout, MemberCondition, MemberLayout, MoveProgress, OwnedSlots, ShownRole, SlotMove,
 };
+use ringcache_monitor::memory::FlashUsage;
 use ringcache_monitor::overview::ShownVerdict;
 use ringcache_monitor::report::{NodeReading, NodeSummary};
 use ringcache_replication::role::Role;
@@ -36,6 +37,7 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
     let deletes = commands.delete_hits + commands.delete_misses;
     let arithmetic =
         commands.incr_hits + commands.incr_misses + commands.decr_hits + commands.decr_misses;
+    let flash = shared.engine.flash_stats();
     NodeReading {
         // `gat` and `mg` with a new time to live count only as touches.
         hits: commands.get_hits + commands.touch_hits,
@@ -53,6 +55,8 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
             .replication
             .as_ref()
             .map_or(0, |links| links.comparisons.different.load(Ordering::Relaxed)),
+        flash_errors: flash.map_or(0, |flash| flash.errors + flash.corrupted),
+        flash_skipped: flash.map_or(0, |flash| flash.skipped),
         cpu_micros: (user + system).as_micros() as u64,
         memory_bytes: shared.engine.memory_used(),
         limit_bytes: shared.engine.memory_limit(),
@@ -69,6 +73,7 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
             connections: counters.curr_connections,
             records: records.items,
             locks: shared.engine.lock_usage().count,
+            flash: flash.map(FlashUsage::of),
             unready: None,
         },
     }

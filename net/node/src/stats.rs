@@ -5,6 +5,7 @@
 
 mod classes;
 mod conns;
+mod flash;
 mod general;
 mod replication;
 mod settings;
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringcache_engine::{LockUsage, Now, ShardStats};
+use ringcache_engine::{FlashStats, LockUsage, Now, ShardStats};
 use ringcache_protocol::fetch::FetchableShards;
 use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
@@ -26,6 +27,7 @@ use ringcache_worker::shared::WorkerShared;
 
 use crate::certificates::{Tls, TlsCounts};
 use crate::config::Config;
+use flash::FlashSnapshot;
 pub use replication::lag_millis;
 
 /// The source of the replies to `stats`. It only reads the node's counters.
@@ -36,7 +38,7 @@ pub struct NodeStats {
     tls: Arc<Tls>,
     verbosity: AtomicU8,
     /// Counter values at the last `stats reset`.
-    baseline: Mutex<Baseline>,
+    baseline: Mutex<(Baseline, FlashStats)>,
 }
 
 impl NodeStats {
@@ -68,6 +70,11 @@ impl NodeStats {
                 out.extend_from_slice(b"END\r\n");
                 return true;
             }
+            b"extstore" => {
+                flash::write_segments(&self.shared.engine, &mut Lines { out });
+                out.extend_from_slice(b"END\r\n");
+                return true;
+            }
             _ => return false,
         };
         write(&Snapshot::take(self, now), &mut Lines { out });
@@ -78,7 +85,8 @@ impl NodeStats {
     /// Sets the counters to zero: stores their sums as the baseline of later reports.
     pub fn reset(&self) {
         let latest = Baseline::take(&self.shared.workers, &self.shared.engine);
-        *self.baseline.lock().expect("no thread panics while it holds the lock") = latest;
+        let flash = self.shared.engine.flash_stats().unwrap_or_default();
+        *self.baseline.lock().expect("no thread panics while it holds the lock") = (latest, flash);
         self.tls.reset();
     }
 
@@ -95,6 +103,7 @@ struct Snapshot<'n> {
     counters: CounterSums,
     records: ShardStats,
     locks: LockUsage,
+    flash: Option<FlashSnapshot>,
     memory_limit: u64,
     verbosity: u8,
     tuning: Tuning,
@@ -115,7 +124,7 @@ struct Snapshot<'n> {
 
 impl<'n> Snapshot<'n> {
     fn take(stats: &'n NodeStats, now: Now) -> Self {
-        let baseline =
+        let (baseline, flash) =
             stats.baseline.lock().expect("no thread panics while it holds the lock").clone();
         let Baseline { counters, records } =
             Baseline::take(&stats.shared.workers, &stats.shared.engine).since(&baseline);
@@ -126,6 +135,11 @@ impl<'n> Snapshot<'n> {
             counters,
             records,
             locks: stats.shared.engine.lock_usage(),
+            flash: stats
+                .shared
+                .engine
+                .flash_stats()
+                .map(|latest| FlashSnapshot { latest, baseline: flash }),
             memory_limit: stats.shared.engine.memory_limit(),
             verbosity: stats.verbosity.load(Ordering::Relaxed),
             tuning,

@@ -5,7 +5,7 @@
 //! through a [`CommandContext`].
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Status, StoreMode};
+use ringcache_engine::{Status, StoreMode, UnreadRecord};
 
 use crate::context::pending_replies::ReadyReply;
 use crate::context::{CommandContext, Flow};
@@ -71,7 +71,7 @@ pub fn run_line<'i>(
         b"stats" => text::admin::stats(context, command),
         b"flush_all" => text::admin::flush_all(context, command),
         b"verbosity" | b"cache_memlimit" | b"refresh_certs" | b"debugtime" | b"slabs" | b"lru"
-        | b"lru_crawler"
+        | b"lru_crawler" | b"extstore"
             if !context.session.shared.options.admin_enabled =>
         {
             context.reply_unless(is_noreply(command.args), FORBIDDEN, line_bytes)
@@ -83,6 +83,7 @@ pub fn run_line<'i>(
         b"debugtime" => text::admin::debugtime(context, command),
         b"slabs" => text::tuning::slabs(context, command),
         b"lru" => text::tuning::lru(context, command),
+        b"extstore" => text::tuning::extstore(context, command),
         b"lru_crawler" => text::crawler::lru_crawler(context, command),
         b"watch" => text::watch::watch(context, command),
         _ if line::is_http(command.args) => Flow::Close(CloseReason::Error),
@@ -91,16 +92,19 @@ pub fn run_line<'i>(
 }
 
 /// Encodes the reply to a command that had to wait. `command` is its stored text; see [`Verb`].
+///
+/// Errors: the reply needs this record from flash. Nothing was encoded or counted.
 pub fn encode_deferred_reply(
     ready: &ReadyReply,
     command: &[u8],
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
-) {
+) -> Result<(), UnreadRecord> {
     let (outcome, silent, counters) =
         (&ready.outcome, ready.template.silent, read_context.counters);
     if let Status::Refused(_) = outcome.status {
-        return refused::encode_reply(outcome, ready.template, command, output);
+        refused::encode_reply(outcome, ready.template, command, output);
+        return Ok(());
     }
     match ready.template.verb {
         Verb::Store | Verb::Concatenate | Verb::CompareAndStore => {
@@ -113,13 +117,13 @@ pub fn encode_deferred_reply(
         Verb::Flush if !silent => output.push(OK),
         Verb::Flush | Verb::Internal => {}
         Verb::Get { cas, last } => {
-            text::get::encode_deferred_read(command, cas, last, read_context, output)
+            text::get::encode_deferred_read(command, cas, last, read_context, output)?
         }
-        Verb::MetaRead => meta::get::encode_deferred_read(command, read_context, output),
+        Verb::MetaRead => meta::get::encode_deferred_read(command, read_context, output)?,
         Verb::GetAndTouch { cas } => {
-            text::get::encode_deferred_touch(command, outcome, cas, read_context, output)
+            text::get::encode_deferred_touch(command, outcome, cas, read_context, output)?
         }
-        Verb::MetaGet => meta::get::encode_deferred_reply(command, outcome, read_context, output),
+        Verb::MetaGet => meta::get::encode_deferred_reply(command, outcome, read_context, output)?,
         Verb::MetaSet => meta::set::encode_deferred_reply(command, outcome, read_context, output),
         Verb::MetaDelete => {
             meta::delete::encode_deferred_reply(command, outcome, read_context, output)
@@ -129,9 +133,10 @@ pub fn encode_deferred_reply(
         }
         Verb::Binary => binary::encode_deferred_reply(command, outcome, read_context, output),
         Verb::BinaryGetAndTouch => {
-            binary::touch::encode_deferred_reply(command, outcome, read_context, output)
+            binary::touch::encode_deferred_reply(command, outcome, read_context, output)?
         }
-        Verb::BinaryGet => binary::get::encode_deferred_read(command, read_context, output),
+        Verb::BinaryGet => binary::get::encode_deferred_read(command, read_context, output)?,
         Verb::Forwarded { .. } => output.push(command),
     }
+    Ok(())
 }

@@ -19,6 +19,7 @@ use crate::shared::SharedState;
 
 pub mod command;
 pub mod fetching;
+pub mod flash;
 pub mod forwarding;
 pub mod locking;
 pub mod pending_replies;

@@ -28,6 +28,10 @@ pub trait NodeControl {
     /// possible.
     fn set_memory_limit(&self, bytes: u64) -> bool;
 
+    /// Passes `ext_item_size`, `ext_recache_rate` and `ext_max_frag` to the flash tier, if there is
+    /// one, after they may have changed.
+    fn apply_tuning(&self) {}
+
     /// Starts reloading the certificates for new connections. `worker` is the number of the
     /// session's worker.
     fn reload_certificates(&self, worker: u16, session_id: SessionId) -> DelayedReply;

@@ -55,10 +55,19 @@ pub fn push_value(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer)
 /// As [`push_value`], without `\r\n`.
 #[inline]
 pub fn push_data(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer) {
-    match (value.len() >= PINNED_VALUE_BYTES_MIN).then(|| record.pin()).flatten() {
-        Some(pinned) => output.push_pinned(pinned),
-        None => output.push(value),
+    match value.len() >= PINNED_VALUE_BYTES_MIN {
+        true => push_large(record, value, output),
+        false => output.push(value),
     }
+}
+
+fn push_large(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer) {
+    if let Some(pinned) = record.pin() {
+        return output.push_pinned(pinned);
+    }
+    // Otherwise the end of the reply would double the buffer.
+    output.bytes.reserve(value.len() + b"\r\nEND\r\n".len());
+    output.push(value);
 }
 
 /// Appends a text that is nearly always short. For up to 16 bytes, inline copies are faster than a

@@ -7,7 +7,6 @@
 //! wait for it.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Outcome, ShardId};
 
 use crate::command::{self, binary, text};
 use crate::context::pending_replies::PendingReplies;
@@ -17,7 +16,6 @@ use crate::context::upload::Upload;
 use crate::context::write_prefetch::WritePrefetch;
 use crate::context::{CommandContext, Flow, KeyList, Login, SessionContext};
 use crate::dump::DumpStep;
-use crate::fetch::FetchRequest;
 use crate::limits::{LINE_BYTES_MIN, LOOKUP_BATCH};
 use crate::node_control::Misuse;
 use crate::observe::events::CloseReason;
@@ -30,6 +28,7 @@ use crate::wire::{line, scan};
 
 pub mod datagram;
 pub mod dialect;
+mod outcomes;
 pub mod relayed;
 #[cfg(test)]
 mod tests;
@@ -131,54 +130,6 @@ impl Session {
         self.resume(context, output)
     }
 
-    /// Accepts the outcome of a write that went to `shard`, then resumes processing buffered input.
-    pub fn handle_outcome(
-        &mut self,
-        shard: ShardId,
-        outcome: &Outcome,
-        context: &mut SessionContext<'_>,
-        output: &mut SendBuffer,
-    ) -> SessionProgress {
-        self.record_outcome(shard, outcome, context, output);
-        self.resume(context, output)
-    }
-
-    fn record_outcome(
-        &mut self,
-        shard: ShardId,
-        outcome: &Outcome,
-        context: &mut SessionContext<'_>,
-        output: &mut SendBuffer,
-    ) {
-        self.pending_replies.handle_outcome(shard, outcome);
-        self.encode_ready_replies(context, output);
-    }
-
-    /// Accepts the result of a read from the upstream, then resumes processing buffered input.
-    pub fn handle_fetched(
-        &mut self,
-        request: &FetchRequest,
-        context: &mut SessionContext<'_>,
-        output: &mut SendBuffer,
-    ) -> SessionProgress {
-        self.pending_replies.handle_fetched(request.number, &request.outcome);
-        self.encode_ready_replies(context, output);
-        self.resume(context, output)
-    }
-
-    fn encode_ready_replies(&mut self, context: &SessionContext<'_>, output: &mut SendBuffer) {
-        let read_context = context.read_context();
-        while let Some(ready) = self.pending_replies.next_ready() {
-            command::encode_deferred_reply(
-                &ready,
-                self.pending_replies.text(&ready),
-                read_context,
-                output,
-            );
-            self.pending_replies.pop_ready(output);
-        }
-    }
-
     /// Accepts a completed step of the session's dump from another worker.
     pub fn handle_step(
         &mut self,
@@ -202,8 +153,8 @@ impl Session {
         self.resume(context, output)
     }
 
-    /// Number of operations in flight: writes, fetches, forwarded commands and steps of a stream.
-    /// Their results arrive even if the connection has been closed.
+    /// Number of operations in flight: writes, fetches, forwarded commands, steps of a stream and
+    /// waits for flash. Their results arrive even if the connection has been closed.
     pub fn writes_waiting(&self) -> usize {
         self.pending_replies.writes_waiting()
             + usize::from(self.stream.as_ref().is_some_and(|stream| stream.is_in_flight()))
@@ -277,6 +228,9 @@ impl Session {
             || self.input.len() - self.consumed < self.needed
         {
             return SessionProgress::Receive;
+        }
+        if self.pending_replies.flash_wait.is_some() {
+            return SessionProgress::Hold;
         }
         let mut buffered = std::mem::take(&mut self.input);
         let from = std::mem::take(&mut self.consumed);

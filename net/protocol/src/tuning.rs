@@ -2,7 +2,8 @@
 //! page mover.
 //!
 //! They can be set with `-o` and changed by commands at runtime. They are validated as in memcached
-//! and shown by `stats settings`, but have no other effect.
+//! and shown by `stats settings`, but have no other effect. The exceptions are some of those of the
+//! flash tier: see [`NodeControl::apply_tuning`](crate::node_control::NodeControl::apply_tuning).
 
 use std::collections::BTreeMap;
 
@@ -33,6 +34,16 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("temporary_ttl", "61"),
     ("drop_privileges", "no"),
     ("slab_automove_freeratio", "0.010"),
+    ("ext_item_size", "512"),
+    ("ext_item_age", "4294967295"),
+    ("ext_low_ttl", "0"),
+    ("ext_recache_rate", "2000"),
+    ("ext_wbuf_size", "4194304"),
+    ("ext_compact_under", "0"),
+    ("ext_drop_under", "0"),
+    ("ext_max_sleep", "1000000"),
+    ("ext_max_frag", "0.80"),
+    ("ext_drop_unread", "no"),
 ];
 
 impl Tuning {

@@ -420,7 +420,7 @@ impl LogSender {
                 return Err(LinkError::Lost);
             }
             let is_done = self.send_some(shard, moment, left.min(room).min(LINK_BATCH_BYTES), out);
-            if is_done {
+            if is_done || self.cursor.waits_for_flash(shard) {
                 return Ok(false);
             }
             // A step without output may have scanned as much of the log as one with output.

@@ -59,3 +59,6 @@ const _: () = assert!(UDP_BUFFERS.is_power_of_two() && UDP_BUFFER_BYTES > 64 * 1
 const _: () =
     assert!(COMPLETIONS_MAX >= 4 * SUBMISSIONS_MAX, "multishot requests complete more than once");
 const _: () = assert!(RECEIVE_BUFFERS.is_power_of_two() && RECEIVE_BUFFERS_WHOLE.is_power_of_two());
+
+/// Threads of each worker that read from flash if it has no io_uring.
+pub const FILE_READ_THREADS: usize = 8;

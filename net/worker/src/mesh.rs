@@ -285,6 +285,14 @@ impl<M> Inbox<M> {
         assert!(before.is_none(), "messages are taken one at a time");
     }
 
+    /// Whether all messages are those that were put back, or were sent after them.
+    pub fn is_held_up(&mut self) -> bool {
+        let mut lanes = self.deferred.iter().zip(&mut self.sources);
+        lanes.all(|(deferred, source)| {
+            deferred.is_some() || source.iter_mut().all(Consumer::is_empty)
+        })
+    }
+
     /// Whether there is no message. The worker checks this last before it sleeps.
     pub fn is_empty(&mut self) -> bool {
         self.deferred.iter().all(Option::is_none)

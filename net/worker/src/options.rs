@@ -1,5 +1,6 @@
 //! The options of workers. The node fills them in from its command line.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ringcache_protocol::options::Binding;
@@ -64,4 +65,13 @@ pub enum Encryption {
     ServerOnly,
     /// `mtls:`: encrypted, with required client certificates.
     Mutual,
+}
+
+/// What workers need to know about the flash tier.
+#[derive(Clone, Debug)]
+pub struct WorkerFlashOptions {
+    /// The names of the files, for messages.
+    pub paths: Vec<PathBuf>,
+    /// For tests: move records to flash in each turn, although memory is free.
+    pub demotes_everything: bool,
 }

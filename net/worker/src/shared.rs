@@ -13,7 +13,7 @@ use crate::backup_state::Backups;
 use crate::clients::Clients;
 use crate::clock::Clock;
 use crate::counters::WorkerStats;
-use crate::options::WorkerOptions;
+use crate::options::{WorkerFlashOptions, WorkerOptions};
 use crate::routing::Routing;
 use crate::traffic::Traffic;
 use crate::upstream::UpstreamState;
@@ -58,4 +58,6 @@ pub struct WorkerShared {
     pub upstream: Option<Arc<UpstreamState>>,
     /// Routes and lease, with `--cluster`.
     pub routing: Option<Arc<Routing>>,
+    /// With `-o ext_path`.
+    pub flash: Option<WorkerFlashOptions>,
 }

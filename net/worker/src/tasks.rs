@@ -17,12 +17,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, Thread};
+use std::time::Duration;
 
 use crossbeam_utils::CachePadded;
 use ringcache_engine::{Now, Reader, Shard};
 use ringcache_replication::verify::VerifyError;
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
+
+/// The pause before the next step of a cursor that waits for the disk: about one read.
+const FLASH_PAUSE: Duration = Duration::from_micros(100);
 
 /// The state that a task can access while it runs on a worker.
 pub struct ShardContext<'a> {
@@ -150,7 +154,9 @@ impl TaskSender {
         let result = Arc::new(Mutex::new(None));
         let result_sender =
             ResultSender { result: Some(Arc::clone(&result)), waiting: thread::current() };
-        let run = move |context: &mut ShardContext<'_>| result_sender.return_result(step(context));
+        let run = move |context: &mut ShardContext<'_>| {
+            result_sender.return_result((step(context), context.shard.is_walk_waiting()))
+        };
         // If the worker has exited, this drops the step and its result sender, and `wait` returns
         // `Stopped`.
         let _ = self.send(worker, Box::new(run));
@@ -206,7 +212,8 @@ impl<R> Drop for ResultSender<R> {
 
 /// The result of a step in flight, for the thread that started it.
 pub struct PendingResult<R> {
-    result: Arc<Mutex<Option<R>>>,
+    /// With whether a cursor of the shard waits for flash.
+    result: Arc<Mutex<Option<(R, bool)>>>,
     of_this_thread: PhantomData<*const ()>,
 }
 
@@ -217,10 +224,12 @@ impl<R> PendingResult<R> {
         loop {
             match Arc::try_unwrap(result) {
                 Ok(result) => {
-                    return result
-                        .into_inner()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .ok_or(Stopped);
+                    let result = result.into_inner().unwrap_or_else(PoisonError::into_inner);
+                    let (result, waits_for_flash) = result.ok_or(Stopped)?;
+                    if waits_for_flash {
+                        thread::sleep(FLASH_PAUSE);
+                    }
+                    return Ok(result);
                 }
                 Err(shared) => result = shared,
             }

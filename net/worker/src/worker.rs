@@ -8,6 +8,8 @@
 mod accepting;
 mod datagrams;
 mod deliveries;
+mod dispatch;
+mod flash;
 mod forwarding;
 pub mod handshakes;
 mod host;
@@ -32,24 +34,21 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Shard, ShardId};
-use ringcache_protocol::session::Session;
-use ringcache_replication::log_receiver::shard_job::LinkId;
+use ringcache_engine::Shard;
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::driver::{Completion, Driver, Outgoing, Received, Wait};
+use ringcache_uring::driver::{Completion, Driver, Wait};
 
-use crate::endpoint::Endpoint;
-use crate::limits::{MESH_QUEUE_MESSAGES, TASKS_PER_TURN};
-use crate::mesh::Message;
+use crate::limits::TASKS_PER_TURN;
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
 use datagrams::DatagramServer;
 use deliveries::Deliveries;
+use flash::WorkerFlash;
 use forwarding::{ForwardHost, Forwarding};
 use host::{Host, host};
 use links::Links;
 use local::Local;
-use message::{WorkerInbox, WorkerMessage, WorkerRequest};
+use message::WorkerInbox;
 use serving::ClientServer;
 use sleeping::Sleeper;
 pub use start::{WorkerInit, WorkerIo};
@@ -89,6 +88,8 @@ pub struct Worker {
     upstream: Option<Box<WorkerUpstream>>,
     /// Forwarded commands, with `--cluster`.
     forwarding: Option<Box<Forwarding>>,
+    /// The flash tier, with `-o ext_path`.
+    flash: Option<Box<WorkerFlash>>,
     /// The second in which `run_periodic` last ran.
     periodic_second: u32,
     shutdown: Option<Shutdown>,
@@ -101,8 +102,10 @@ impl Worker {
         let options = shared.options.clients;
         let links = shared.replication.clone().map(|replication| Box::new(Links::new(replication)));
         let upstream = WorkerUpstream::of(&shared);
-        // Links and the upstream must learn of every write, so the owner has to wake anyway.
-        let lends = links.is_none() && upstream.is_none() && shared.workers.len() > 1;
+        let flash = WorkerFlash::of(&shared);
+        // These parts must learn of every write, so the owner has to wake anyway.
+        let lends =
+            links.is_none() && upstream.is_none() && flash.is_none() && shared.workers.len() > 1;
         accepting::count_cores(&shared.clients);
         let spin_time = Duration::from_micros(u64::from(options.spin_us));
         let local = Local::new(shared, init.control, init.shard, init.reader, mesh.outbox);
@@ -118,6 +121,7 @@ impl Worker {
             datagrams,
             links,
             upstream,
+            flash,
             forwarding: local
                 .shared
                 .routing
@@ -135,6 +139,9 @@ impl Worker {
             self.turn();
             self.clients.note_turn_start(Instant::now());
         }
+        if let Some(flash) = &mut self.flash {
+            flash.stop(&mut self.local, &mut self.driver, &self.sleeper.wakers);
+        }
         self.local.shard
     }
 
@@ -148,7 +155,11 @@ impl Worker {
         }
         self.forward(Forwarding::begin_turn);
         self.clients.begin_turn(host!(self));
+        self.flash.iter_mut().for_each(|flash| flash.begin_turn(&mut self.local, &mut self.driver));
         self.handle_messages();
+        while let Some(waiter) = self.local.reader.next_woken() {
+            self.deliveries().woken(ConnectionId::from_bits(waiter));
+        }
         self.handle_completions();
         self.clients.resume_waiting(host!(self));
         self.accept_clients();
@@ -163,7 +174,10 @@ impl Worker {
         observing::publish_events(&mut self.local);
         self.clients.end_turn(host!(self));
         self.datagrams.iter_mut().for_each(|datagrams| datagrams.start_sends(&mut self.driver));
-        let needs_maintenance = self.local.maintain();
+        let mut needs_maintenance = self.local.maintain();
+        if let Some(flash) = &mut self.flash {
+            needs_maintenance |= flash.end_turn(&mut self.local, &mut self.driver);
+        }
         self.sleeper.send_messages(&mut self.local, &mut self.driver);
         self.local.reader.end_turn();
         if self.has_work() {
@@ -180,147 +194,6 @@ impl Worker {
     fn forward(&mut self, step: impl FnOnce(&mut Forwarding, &mut ForwardHost<'_>)) {
         if let Self { forwarding: Some(forwarding), local, driver, clients, .. } = self {
             step(forwarding, &mut ForwardHost { local, driver, clients });
-        }
-    }
-
-    fn handle_completions(&mut self) {
-        while !self.completions.is_empty() {
-            for _ in 0..lookahead::prefetch(&self.completions, &self.driver, &self.local.reader) {
-                let completion = self.completions.pop_front().expect("it was counted");
-                self.handle_completion(completion);
-                if self.clients.has_replied_enough() {
-                    return;
-                }
-            }
-        }
-    }
-
-    fn handle_completion(&mut self, completion: Completion) {
-        match completion {
-            Completion::Received { connection_id, received, more } => {
-                self.handle_received(connection_id, received, more)
-            }
-            Completion::ReceivedValue { connection_id, value } => {
-                self.clients.handle_value(connection_id, value, host!(self))
-            }
-            Completion::Sent { connection_id, outgoing, result } => {
-                self.handle_sent(connection_id, outgoing, result)
-            }
-            Completion::Datagram { socket, received, more } => {
-                let datagrams = self.datagrams.as_mut().expect(PART);
-                datagrams.handle_received(socket, received, more, host!(self));
-            }
-            Completion::DatagramSent { datagram, result } => {
-                let datagrams = self.datagrams.as_mut().expect(PART);
-                datagrams.handle_sent(datagram, result, &self.local, &mut self.driver);
-            }
-            Completion::Accepted { listener, socket } => {
-                let (clients, counters) = (&self.local.shared.clients, self.local.counters());
-                let acceptor = self.acceptor.as_mut().expect(PART);
-                let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
-                admitted.into_iter().for_each(|client| self.assign(client));
-            }
-        }
-    }
-
-    fn handle_received(&mut self, id: ConnectionId, received: Received, more: bool) {
-        let Self { local, driver, links, upstream, .. } = self;
-        match Endpoint::of(id) {
-            Endpoint::Client(_) => self.clients.handle_received(id, received, more, host!(self)),
-            Endpoint::Link(index) => {
-                let link = LinkId { index, generation: id.generation };
-                links.as_mut().expect(PART).handle_received(link, received, more, local, driver);
-            }
-            Endpoint::Upstream(server) => {
-                upstream.as_mut().expect(PART).handle_received(
-                    server,
-                    (received, more),
-                    local,
-                    driver,
-                );
-            }
-            Endpoint::Forward(_) => {
-                self.forward(|part, host| part.handle_received(id, received, more, host))
-            }
-            Endpoint::Datagram(_) | Endpoint::Relay(_) => unreachable!("they have no connection"),
-        }
-    }
-
-    fn handle_sent(&mut self, id: ConnectionId, sent: Box<Outgoing>, result: Result<usize, i32>) {
-        let Self { local, driver, links, upstream, .. } = self;
-        match Endpoint::of(id) {
-            Endpoint::Client(_) => self.clients.handle_sent(id, sent, result, host!(self)),
-            Endpoint::Link(index) => {
-                let link = LinkId { index, generation: id.generation };
-                links.as_mut().expect(PART).handle_sent(link, sent, result, local, driver);
-            }
-            Endpoint::Upstream(server) => {
-                upstream.as_mut().expect(PART).handle_sent(server, sent, result, driver)
-            }
-            Endpoint::Forward(_) => {
-                self.forward(|part, host| part.handle_sent(id, sent, result, host.driver))
-            }
-            Endpoint::Datagram(_) | Endpoint::Relay(_) => unreachable!("they have no connection"),
-        }
-    }
-
-    /// Handles the messages of every other worker, at most `MESH_QUEUE_MESSAGES` from each.
-    fn handle_messages(&mut self) {
-        for worker in 0..self.inbox.workers() {
-            for _ in 0..MESH_QUEUE_MESSAGES {
-                match self.inbox.take(worker) {
-                    None => break,
-                    Some(Message::Writes(batch)) => {
-                        if let Err(rest) = writes::execute_batch(&mut self.local, worker, batch) {
-                            self.inbox.put_back(worker, Message::Writes(rest));
-                            break;
-                        }
-                    }
-                    Some(Message::Outcomes(batch)) => {
-                        observing::note_executed(&self.local, &batch);
-                        for (connection_id, outcome) in batch.outcomes() {
-                            self.deliveries().outcome(connection_id, ShardId(worker), outcome);
-                        }
-                        self.local.outbox.recycle(worker, batch);
-                    }
-                    Some(Message::Other(message)) => self.handle_message(worker, message),
-                }
-            }
-        }
-    }
-
-    fn handle_message(&mut self, worker: u16, message: WorkerMessage) {
-        let Self { local, driver, links, upstream, forwarding, .. } = self;
-        match message {
-            WorkerMessage::Dump(id, mut step) => {
-                local.outbox.borrowed.return_all();
-                step.run(&local.shard, local.now);
-                local.outbox.send(worker, WorkerMessage::Dumped(id, step));
-            }
-            WorkerMessage::Dumped(id, step) => {
-                self.clients.resume(id, host!(self), |session, context, output| {
-                    session.handle_step(step, context, output)
-                });
-            }
-            WorkerMessage::Link(message) => {
-                links.as_mut().expect(PART).handle_message(worker, message, local, driver);
-            }
-            WorkerMessage::Fetch(request) => {
-                upstream.as_mut().expect(PART).request(
-                    (worker, request),
-                    local,
-                    forwarding.as_deref(),
-                );
-            }
-            WorkerMessage::Fetched(request) => self.deliveries().fetched(&request),
-            WorkerMessage::AwaitLock(request) => {
-                local.locks.as_mut().expect(PART).park((worker, request), local.at)
-            }
-            WorkerMessage::AwaitedLock(request) => self.deliveries().awaited_lock(&request),
-            WorkerMessage::Connection(socket, settings) => {
-                self.clients.open(socket, settings, host!(self))
-            }
-            WorkerMessage::WritesFinished(done) => drop(done),
         }
     }
 
@@ -354,41 +227,6 @@ impl Worker {
             self.local.outbox.borrowed.return_all();
             let has_installs = self.links.as_ref().is_some_and(|links| links.has_jobs());
             task(&mut self.local.shard_context(has_installs));
-        }
-    }
-
-    fn handle_request(&mut self, request: WorkerRequest) {
-        let Self { local, driver, links, upstream, forwarding, clients, .. } = self;
-        match request {
-            WorkerRequest::OpenLink(new) => links.as_mut().expect(PART).open(*new, local, driver),
-            WorkerRequest::CloseLinks { to_replicas, to_sources } => {
-                links.iter_mut().for_each(|links| links.close(to_replicas, to_sources));
-            }
-            WorkerRequest::ConnectUpstream(new) => {
-                upstream.as_mut().expect(PART).connect(new, local, driver)
-            }
-            WorkerRequest::OpenForwardLink(new) => {
-                self.forward(|part, host| part.open(*new, host.local, host.driver))
-            }
-            WorkerRequest::DialFailed(node) => {
-                self.forward(|part, host| part.handle_dial_failure(node, host.local.at))
-            }
-            WorkerRequest::FinishWrites(done) => {
-                forwarding.iter_mut().for_each(|forwarding| forwarding.cluster.update_routes());
-                for worker in local.other_workers() {
-                    local.outbox.send(worker, WorkerMessage::WritesFinished(done.clone()));
-                }
-            }
-            WorkerRequest::FindReads(slots, found) => {
-                let is_relayed = forwarding.iter().any(|part| part.has_pending_reads(slots));
-                if is_relayed || clients.has_pending_reads(slots) {
-                    // Fails if another worker was faster.
-                    let _ = found.send(());
-                }
-            }
-            WorkerRequest::Resume(id) => {
-                self.clients.resume(id, host!(self), Session::handle_resume)
-            }
         }
     }
 
@@ -456,6 +294,7 @@ impl Worker {
             || self.upstream.as_ref().is_some_and(|upstream| upstream.has_work(&self.local))
             || self.forwarding.as_ref().is_some_and(|forwarding| forwarding.has_work())
             || self.local.locks.as_ref().is_some_and(|locks| locks.has_work())
+            || self.flash.as_ref().is_some_and(|flash| flash.has_work())
             || self.queues.has_work()
     }
 
@@ -469,6 +308,7 @@ impl Worker {
             needs_maintenance.then_some(MAINTENANCE_PAUSE),
             waits_for_state.then_some(STATE_CHECK_PAUSE),
             self.clients.next_timeout(),
+            WorkerFlash::next_timeout(&self.local),
             self.local.gate.writes.next_timeout(at).map(at_least),
             self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)).map(at_least),
             self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)).map(at_least),

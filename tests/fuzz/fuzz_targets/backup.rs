@@ -40,7 +40,8 @@ fuzz_target!(|data: &[u8]| {
             assert!(!is_same, "an unchanged file is accepted");
             continue;
         };
-        into_shards(&files, &mut node.shards, &Clock::new(None)).expect("the file does not change");
+        into_shards(&files, &mut node.shards, &Clock::new(None), &[])
+            .expect("the file does not change");
         if !is_forged {
             assert!(salvage == CheckMode::Salvage || is_same, "a changed file is refused");
             node.check(is_same);

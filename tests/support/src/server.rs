@@ -4,6 +4,7 @@
 //! Each server listens on loopback, on a port that the kernel chose or on a Unix socket in its own
 //! directory, so tests run in parallel. Dropping the value stops the server by its process id.
 
+mod directory;
 mod programs;
 mod stream;
 
@@ -14,9 +15,9 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+pub use directory::Directory;
 pub use programs::{forced_io, io_flags, ringcached_command, ringcached_path, ringctl_path};
 use stream::Stream;
 
@@ -67,6 +68,16 @@ impl Server {
     pub fn ringcached_with_file(variable: &str, file: &Path, flags: &[&str]) -> Server {
         let mut command = ringcached_command();
         command.env(variable, file);
+        Server::start(command, Transport::Tcp, None, flags)
+    }
+
+    /// Starts `ringcached` with `flags` and a flash file, to which it moves every record at the end
+    /// of each turn.
+    pub fn ringcached_on_flash(file: &Path, flags: &[&str]) -> Server {
+        let mut command = ringcached_command();
+        let options = "ext_item_size=0,ext_recache_rate=0,relaxed_privileges";
+        command.env("RINGCACHE_FLASH_EVERYTHING", "1").args(["--flash-wait-ms", "10000", "-o"]);
+        command.arg(format!("ext_path={}:256m,{options}", file.display()));
         Server::start(command, Transport::Tcp, None, flags)
     }
 
@@ -260,36 +271,6 @@ impl Drop for Server {
         if std::thread::panicking() {
             eprintln!("standard error of the server on {:?}:\n{}", self.address, self.stderr());
         }
-    }
-}
-
-/// A directory below the system's temporary one, removed when dropped.
-pub struct Directory(PathBuf);
-
-impl Directory {
-    /// Creates an empty directory.
-    pub fn create() -> Directory {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name =
-            format!("ringcache-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        fs::create_dir_all(&path).expect("the temporary directory is writable");
-        Directory(path)
-    }
-
-    /// Its path.
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.0.join(name)).unwrap_or_default()
-    }
-}
-
-impl Drop for Directory {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 

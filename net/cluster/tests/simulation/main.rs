@@ -16,7 +16,16 @@
 //!   given up needlessly, `truth` the status, and `healing` that the cluster is whole afterwards.
 //!
 //! A `world` has machines and a `network`. On each `machine`, `threads` execute the steps of the
-//! shipped state machines on a model of the `records`.
+//! shipped state machines on a model of the `records`. No workers run, and links have no bandwidth,
+//! so tests with real nodes catch the mistakes in those parts.
+//!
+//! The properties in addition to the guarantees:
+//!
+//! - **No needless loss.** No group is given up while a node with its records was reachable for
+//!   1.5 s.
+//! - **Healing.** Within 30 s of the last fault, all slots are served, all replicas and voters
+//!   exist, and they are spread as well as the machines allow.
+//! - **Truth.** When the requests of a node's clients have failed for 2 s, its status says so.
 //!
 //! `RINGCACHE_CLUSTER_SEEDS` is the number of seeds of each test; `locks` runs a fifth of them.
 //! `RINGCACHE_CLUSTER_SEED` runs a single one and prints each change of the topology (with

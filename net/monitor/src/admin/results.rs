@@ -17,6 +17,9 @@ pub struct ListedKey {
     pub ttl_seconds: Option<u32>,
     /// Time since its last access.
     pub idle_seconds: u32,
+    /// Whether it is on flash. Reads from there do not update `idle_seconds`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub on_flash: bool,
     /// Only in a list of locks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<ListedLock>,
@@ -39,6 +42,7 @@ impl ListedKey {
             value_bytes: record.value().len(),
             ttl_seconds: record.expiry().left(now),
             idle_seconds: record.idle_seconds(now.seconds),
+            on_flash: record.is_on_flash(),
             lock: None,
         }
     }
@@ -140,6 +144,8 @@ pub enum MissReason {
     NoRoom,
     EqualHashes,
     Corrupted,
+    FlashFull,
+    FlashFailed,
     /// A reason of a later release.
     #[serde(other)]
     Other,
@@ -160,6 +166,8 @@ impl MissReason {
             RemovalReason::NoRoom => Self::NoRoom,
             RemovalReason::EqualHashes => Self::EqualHashes,
             RemovalReason::Corrupted => Self::Corrupted,
+            RemovalReason::FlashFull => Self::FlashFull,
+            RemovalReason::FlashFailed => Self::FlashFailed,
             _ => Self::Other,
         })
     }

@@ -131,6 +131,9 @@ struct Listing<'a, 's> {
 impl Listing<'_, '_> {
     fn scan(&mut self, shard: u16, filter: &Arc<Filter>) -> Result<(), AdminError> {
         let (mut cursor, mut sent_at) = (SlotCursor::all(), Instant::now());
+        if filter.prefix.is_none() {
+            cursor = cursor.in_memory();
+        }
         while !cursor.is_done() && !self.end.has_more {
             let filter = Arc::clone(filter);
             let step =

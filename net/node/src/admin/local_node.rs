@@ -181,6 +181,11 @@ impl LocalNode {
         Self { shared, replication, tasks, seed: HashSeed::own() }
     }
 
+    /// Bytes of the records on flash, which the counters of the shards lack.
+    pub fn flash_bytes(&self) -> u64 {
+        self.shared.engine.flash_stats().unwrap_or_default().live_bytes
+    }
+
     /// Returns the counters of each shard.
     pub fn shard_stats(&self) -> Vec<ShardStats> {
         (0..self.tasks.workers()).map(|id| self.shared.engine.stats(ShardId(id))).collect()

@@ -2,6 +2,9 @@
 //!
 //! - `sampling`: the sample of this node's records.
 //! - `latest`: the reports of the live page, which never waits for a sample.
+//!
+//! `ringcache_monitor::memory` sums the sample by prefix, size and time to live. The hit ratios at
+//! other sizes come from a thread that replays sampled accesses in the engine's miniature caches.
 
 mod latest;
 mod sampling;

@@ -1,11 +1,14 @@
 //! `ringctl explain-miss`: reports whether a key was evicted, has expired or was deleted, from the
 //! history of the node that serves it.
 
+use std::sync::Arc;
+
 use ringcache_engine::limits::KEY_BYTES_MAX;
-use ringcache_engine::{KeyHash, Seconds};
-use ringcache_monitor::admin::{AdminRequest, KeyState, MissExplanation, MissReason};
+use ringcache_engine::{HashRange, KeyHash, KeyTrace, Seconds, SlotCursor};
+use ringcache_monitor::admin::{AdminRequest, KeyState, ListedKey, MissExplanation, MissReason};
 use ringcache_monitor::key_text::{escape, unescape};
 use ringcache_worker::routes::Destination;
+use ringcache_worker::tasks::ShardContext;
 
 use super::{AdminError, KeyContext};
 use crate::limits::MEMBER_SILENCE_MAX;
@@ -38,16 +41,43 @@ pub(super) fn explain(
         }
     }
     let slot = routes.map(|_| hash.slot().0);
-    Ok(context.tasks.run_on(hash.shard(context.tasks.workers()).0, move |worker| {
-        MissExplanation {
-            key: escape(&key),
-            state: KeyState::of(worker.shard.history(&key, worker.now), worker.now),
-            reason: worker.shard.removal_reason(&key, worker.now).and_then(MissReason::of),
-            slot,
-            node: None,
-            uptime_seconds: worker.now.seconds.0.saturating_sub(started.0),
+    let (shard, key) = (hash.shard(context.tasks.workers()).0, Arc::<[u8]>::from(key));
+    loop {
+        let key = Arc::clone(&key);
+        let step = move |worker: &mut ShardContext<'_>| {
+            Some(MissExplanation {
+                key: escape(&key),
+                state: state(&key, worker)?,
+                reason: worker
+                    .shard
+                    .removal_reason(&key, worker.now)
+                    .and_then(MissReason::of)
+                    .filter(|_| worker.shard.bytes_on_flash(&key).is_none()),
+                slot,
+                node: None,
+                uptime_seconds: worker.now.seconds.0.saturating_sub(started.0),
+            })
+        };
+        if let Some(explanation) = context.tasks.run_on(shard, step)? {
+            return Ok(explanation);
         }
-    })?)
+    }
+}
+
+/// Returns `None` until a record on flash has been read.
+fn state(key: &[u8], worker: &ShardContext<'_>) -> Option<KeyState> {
+    let (shard, now) = (&*worker.shard, worker.now);
+    if shard.bytes_on_flash(key).is_none() {
+        return Some(KeyState::of(shard.history(key, now), now));
+    }
+    let KeyTrace { first, last, .. } = KeyTrace::of(KeyHash::of(key));
+    let mut cursor = SlotCursor::within(HashRange { first, last });
+    let mut state = KeyState::Expired { seconds_ago: None };
+    cursor.visit(shard, now, |record| {
+        state = KeyState::Present { record: ListedKey::of(&record, now) };
+        true
+    });
+    cursor.is_done().then_some(state)
 }
 
 fn explain_remotely(

@@ -337,7 +337,9 @@ fn describe_source(source: &Source) -> Value {
 /// The number of records of a node, and their size in bytes.
 fn record_totals(local: &LocalNode) -> (u64, u64) {
     let shards = local.shard_stats().into_iter();
-    shards.fold((0, 0), |(records, bytes), shard| (records + shard.items, bytes + shard.bytes))
+    shards.fold((0, local.flash_bytes()), |(records, bytes), shard| {
+        (records + shard.items, bytes + shard.bytes)
+    })
 }
 
 /// The address of the node that this one follows.

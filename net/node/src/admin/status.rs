@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use ringcache_engine::ShardId;
+use ringcache_monitor::memory::FlashUsage;
 use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_worker::shared::WorkerShared;
 use serde_json::{Value, json};
@@ -21,6 +22,12 @@ pub fn report(
     let connections: u64 =
         shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
     let replication = commands.map(ReplicationCommands::status);
+    let flash = shared.engine.flash_stats().map(|stats| {
+        let mut flash = json!(FlashUsage::of(stats));
+        flash["paused"] = json!(stats.paused_shards > 0);
+        flash["limited"] = json!(stats.limited_shards > 0);
+        flash
+    });
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "memcached_version": MEMCACHED_VERSION,
@@ -29,11 +36,13 @@ pub fn report(
         "workers": workers,
         "connections": connections,
         "records": sum(|shard| shard.items),
-        "record_bytes": sum(|shard| shard.bytes),
+        "record_bytes": sum(|shard| shard.bytes)
+            + flash.as_ref().and_then(|it| it["bytes"].as_u64()).unwrap_or(0),
         "evictions": sum(|shard| shard.evictions),
         "damaged_records": sum(|shard| shard.damaged),
         "memory_used_bytes": shared.engine.memory_used(),
         "memory_limit_bytes": shared.engine.memory_limit(),
+        "flash": flash,
         "last_backup": shared.backups.last(),
         "logs_changes": logs_changes,
         "stopping": shared.stopping.load(Ordering::Relaxed),

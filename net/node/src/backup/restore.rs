@@ -4,6 +4,7 @@
 //! shards' owners. At a start, the owners are dedicated threads; in a running node, they are the
 //! workers. If a key exists already, the newer version wins, so a running node keeps later writes.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
@@ -14,6 +15,7 @@ use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     BackupTimes, Expiry, InstallOutcome, Now, RecordHead, RecordKind, Seconds, Shard,
 };
+use ringcache_uring::driver::execute_file_io;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
 use serde_json::{Value, json};
@@ -153,9 +155,11 @@ pub fn into_shards(
     files: &[CheckedBackup],
     shards: &mut [Shard],
     clock: &Clock,
+    flash_files: &[File],
 ) -> Result<RestoreCounts, BackupError> {
     let count = shards.len() as u16;
     let keys = keys_per_shard(files, count);
+    let maintain = |shard: &mut Shard| maintain_alone(shard, flash_files, clock.now());
     thread::scope(|scope| {
         let (senders, owners): (Vec<_>, Vec<_>) = shards
             .iter_mut()
@@ -166,8 +170,8 @@ pub fn into_shards(
                     let mut counts = RestoreCounts::default();
                     let now = clock.now();
                     shard.fill(keys, now, |shard| {
-                        while let Some(mut batch) = next_batch(&batches, shard, clock) {
-                            batch.install_all(shard, clock, &mut counts);
+                        while let Some(mut batch) = next_batch(&batches, shard, &maintain) {
+                            batch.install_all(shard, clock, &maintain, &mut counts);
                         }
                     });
                     shard.mark_idle();
@@ -193,18 +197,32 @@ pub fn into_shards(
 /// Waits for the next batch of a shard; returns `None` after the last one. Other shards may need
 /// memory that this shard holds, and its next batch may only follow after all of theirs, so it
 /// evicts for them while it waits.
-fn next_batch(batches: &Receiver<Batch>, shard: &mut Shard, clock: &Clock) -> Option<Batch> {
+fn next_batch(
+    batches: &Receiver<Batch>,
+    shard: &mut Shard,
+    maintain: &impl Fn(&mut Shard) -> bool,
+) -> Option<Batch> {
     let mut pause = Duration::ZERO;
     loop {
         match batches.recv_timeout(pause) {
             Ok(batch) => return Some(batch),
             Err(RecvTimeoutError::Disconnected) => return None,
             Err(RecvTimeoutError::Timeout) => {
-                let has_more = shard.maintain(clock.now());
+                let has_more = maintain(shard);
                 pause = if has_more { Duration::ZERO } else { RESTORE_PAUSE };
             }
         }
     }
+}
+
+/// Does the background work and the I/O of a shard without a worker. Returns whether work is left.
+fn maintain_alone(shard: &mut Shard, flash_files: &[File], now: Now) -> bool {
+    let has_more = shard.maintain(now) | shard.poll_flash(now);
+    while let Some(io) = shard.next_flash_io() {
+        let (io, result) = execute_file_io(flash_files, io);
+        shard.finish_flash_io(io, &result, now);
+    }
+    shard.poll_flash(now) | shard.take_flash_progress() || has_more
 }
 
 /// Installs checked files in a running node. `on_progress` receives the progress, and returns false
@@ -350,11 +368,16 @@ impl Batch {
     }
 
     /// Installs the whole batch in a shard that has no readers yet.
-    fn install_all(&mut self, shard: &mut Shard, clock: &Clock, counts: &mut RestoreCounts) {
+    fn install_all(
+        &mut self,
+        shard: &mut Shard,
+        clock: &Clock,
+        maintain: &impl Fn(&mut Shard) -> bool,
+        counts: &mut RestoreCounts,
+    ) {
         while !self.is_done() {
-            let now = clock.now();
-            self.install_some(shard, now, usize::MAX, counts);
-            shard.maintain(now);
+            self.install_some(shard, clock.now(), usize::MAX, counts);
+            maintain(shard);
         }
     }
 }

@@ -5,6 +5,10 @@
 //! Writes during the walk may or may not be included. The closing block contains the positions from
 //! before the walk, so the next incremental backup, which reads the log from these positions,
 //! includes them.
+//!
+//! A task on a shard's owner copies up to 64 KiB of records, which this thread checks and writes as
+//! blocks. The complete file is synced and renamed. For `ringcache-bridge backup`, the node sends
+//! such files to the operator's connection instead (`admin/backup/parts.rs`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -113,6 +113,7 @@ pub fn command() -> Command {
         .args(operator_flags())
         .args(http_flags())
         .args(upstream_flags())
+        .args(flash_flags())
         .next_help_heading("Replication")
         .args(replication_flags())
         .args(link_flags())
@@ -370,6 +371,21 @@ fn upstream_flags() -> [Arg; 2] {
             "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
         ),
         long_only("warm-timeout-ms", "num", "how long a miss waits for them (default: 100)"),
+    ]
+}
+
+fn flash_flags() -> [Arg; 3] {
+    [
+        long_only(
+            "flash-wait-ms",
+            "num",
+            "writes wait for the disk of ext_path unless it is slower than this (default: 100)",
+        ),
+        long_only("flash-write-limit", "size", "bytes per day to write to it (default: any)"),
+        Arg::new("flash-buffered")
+            .long("flash-buffered")
+            .help("use the page cache for it instead of direct I/O")
+            .action(ArgAction::SetTrue),
     ]
 }
 

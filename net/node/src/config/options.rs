@@ -4,7 +4,7 @@
 //! crawler. They are validated, ignored and reported, so that existing command lines keep working.
 
 use super::amounts::{Unit, without_remark};
-use super::{Config, ConfigError, EXIT_FAILURE, EXIT_USAGE, tuning};
+use super::{Config, ConfigError, EXIT_FAILURE, EXIT_USAGE, flash, tuning};
 
 /// Applies one `-o` list to `config`, from left to right.
 ///
@@ -27,6 +27,9 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
     if let Some((_, what)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == name) {
         return Err(ConfigError::new(EXIT_USAGE, format!("-o {name}: ringcached has no {what}")));
     }
+    if name == "ext_path" {
+        return config.flash.add_file(value);
+    }
     let Some(known) = SUB_OPTIONS.iter().find(|known| known.name == name) else {
         return Err(ConfigError::new(EXIT_FAILURE, format!("Illegal suboption \"{part}\" (-o)")));
     };
@@ -48,6 +51,10 @@ fn apply_one(part: &str, config: &mut Config) -> Result<(), ConfigError> {
         "worker_logbuf_size" => config.sessions.worker_log_bytes = kibibytes(value),
         "lru_crawler" | "no_lru_crawler" => {}
         "relaxed_privileges" => config.debug_clock = Some(0),
+        "ext_page_size" => {
+            config.flash.segment_bytes_max = Some(kibibytes(value) as u64 * 1024);
+            config.ignored_options.push(format!("-o {part}"));
+        }
         "read_buf_mem_limit" => {
             config.ignored_options.push(format!("-o {part}"));
             let text = "-o read_buf_mem_limit has no effect: the limit for buffers follows from -m";
@@ -111,8 +118,9 @@ fn kibibytes(value: Option<&str>) -> usize {
 
 /// Returns the part of `-h` that describes `-o`.
 pub fn help() -> String {
+    let is_ignored = |name: &&str| !APPLIED.contains(name) && !flash::APPLIED.contains(name);
     let ignored: Vec<&str> =
-        SUB_OPTIONS.iter().map(|known| known.name).filter(|name| !APPLIED.contains(name)).collect();
+        SUB_OPTIONS.iter().map(|known| known.name).filter(is_ignored).collect();
     let mut text = String::from(
         "Extended options (-o):
   maxconns_fast         refuse connections past the limit with an error (default)
@@ -132,6 +140,13 @@ pub fn help() -> String {
   ssl_session_cache     let clients resume sessions
   ssl_wbuf_size=<KiB>   data encrypted for one send (default: 16, at most 16384)
   no_lru_crawler        refuse dumps by lru_crawler until it is enabled
+  ext_path=<file>:<size>
+                        move evicted records to this file, such as /data/flash:64g; can be repeated
+  ext_item_size=<bytes> the smallest value to move there (default: 512)
+  ext_recache_rate=<n>  one in n hits on flash moves its record back (default: 100; 0: none)
+  ext_max_frag=<share>  clean a segment of which less is live (default: 0.8)
+  ext_page_size=<MiB>, ext_wbuf_size=<MiB>
+                        the largest segment (64), and the write buffers of each worker (4)
 Accepted for compatibility, without effect; -v lists those that were given:",
     );
     for line in ignored.chunks(4) {
@@ -203,9 +218,8 @@ impl SubOption {
 }
 
 /// Options that enable a feature of memcached that Ringcache lacks, and that is too important to
-/// ignore. The other `ext_*` options are harmless: without `ext_path`, memcached ignores them too.
-const UNSUPPORTED: [(&str, &str); 2] =
-    [("ext_path", "storage on flash"), ("proxy_config", "proxy")];
+/// ignore.
+const UNSUPPORTED: [(&str, &str); 1] = [("proxy_config", "proxy")];
 
 const fn sub(name: &'static str, value_kind: ValueKind) -> SubOption {
     SubOption { name, value_kind }
@@ -338,10 +352,9 @@ mod tests {
         }
     }
 
-    /// Goal: replacing memcached's binary never silently results in a much smaller cache.
     #[test]
-    fn storage_on_flash_and_the_proxy_are_refused() {
-        for part in ["ext_path=/flash/file:64G", "ext_path", "proxy_config=/etc/proxy.lua"] {
+    fn the_proxy_is_refused() {
+        for part in ["proxy_config", "proxy_config=/etc/proxy.lua"] {
             let refusal = apply(&format!("modern,{part}"), &mut Config::default()).unwrap_err();
             assert_eq!(refusal.exit_code, EXIT_USAGE, "{part}");
             assert!(refusal.text.contains("ringcached has no "), "{}", refusal.text);

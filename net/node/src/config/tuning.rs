@@ -56,6 +56,16 @@ pub(super) fn apply_option(tuning: &mut Tuning, option: &str, value: Option<&str
         }
         "drop_privileges" => tuning.switch("drop_privileges", true),
         "no_drop_privileges" => tuning.switch("drop_privileges", false),
+        "ext_item_size" => tuning.set("ext_item_size", text),
+        "ext_item_age" => tuning.set("ext_item_age", text),
+        "ext_low_ttl" => tuning.set("ext_low_ttl", text),
+        "ext_recache_rate" => tuning.set("ext_recache_rate", text),
+        "ext_wbuf_size" => set_scaled(tuning, "ext_wbuf_size", text, 1 << 20),
+        "ext_compact_under" => tuning.set("ext_compact_under", text),
+        "ext_drop_under" => tuning.set("ext_drop_under", text),
+        "ext_max_sleep" => tuning.set("ext_max_sleep", text),
+        "ext_max_frag" => set_fraction(tuning, "ext_max_frag", text, 2),
+        "ext_drop_unread" => tuning.switch("ext_drop_unread", true),
         "no_modern" => disable_modern(tuning),
         _ => return false,
     }

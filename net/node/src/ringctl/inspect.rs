@@ -165,6 +165,8 @@ fn because(reason: Option<MissReason>) -> Option<&'static str> {
         MissReason::NoRoom => "because no memory was free when it came from a node or a backup",
         MissReason::EqualHashes => "because too many keys had the same hash",
         MissReason::Corrupted => "because its memory was corrupted",
+        MissReason::FlashFull => "from flash, because its file or its half of the memory was full",
+        MissReason::FlashFailed => "because it could not be written to flash or read from there",
         MissReason::Other => return None,
     })
 }
@@ -175,8 +177,10 @@ fn explanation(answer: &MissExplanation) -> String {
     };
     let state = match &answer.state {
         KeyState::Present { record } => format!(
-            "is in the cache: {} bytes, last used {} ago, {}",
+            "is in the cache{}: {} bytes, last used {}{} ago, {}",
+            if record.on_flash { ", on flash" } else { "" },
             record.value_bytes,
+            if record.on_flash { "in memory " } else { "" },
             duration(record.idle_seconds),
             record.ttl_seconds.map_or("no expiry".to_owned(), |ttl| duration(ttl) + " to live"),
         ),

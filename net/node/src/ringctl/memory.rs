@@ -4,7 +4,7 @@ use clap::Args;
 use ringcache_monitor::admin::AdminRequest;
 use ringcache_monitor::key_text::{printable, readable, unescape};
 use ringcache_monitor::memory::{
-    MemoryQuery, MemoryReport, MemoryScope, RecordGroup, SizingReport,
+    FlashUsage, MemoryQuery, MemoryReport, MemoryScope, RecordGroup, SizingReport,
 };
 use ringcache_monitor::units::{bytes, count, percent};
 
@@ -63,10 +63,13 @@ pub fn describe(report: &MemoryReport) -> String {
         text += "See `ringctl cluster status`. The figures below are those of the other nodes.\n\n";
     }
     text += &summary(report);
-    text += &report.sizing.as_ref().map_or_else(
-        || "Whether more memory would help is unknown: there are too few recent reads.\n".into(),
-        advice,
-    );
+    text += &match (&report.flash, &report.sizing) {
+        (Some(flash), _) => tiers(report, flash),
+        (None, Some(sizing)) => advice(sizing),
+        (None, None) => {
+            "Whether more memory would help is unknown: there are too few recent reads.\n".into()
+        }
+    };
     if report.total.records > 0 {
         let name = |group: &RecordGroup| match group.name.as_str() {
             "" => "(no delimiter)".to_owned(),
@@ -84,8 +87,21 @@ pub fn describe(report: &MemoryReport) -> String {
     text + &sources(report)
 }
 
-fn summary(MemoryReport { total, nodes, limit_bytes, .. }: &MemoryReport) -> String {
-    let limit = bytes(*limit_bytes as f64);
+fn tiers(MemoryReport { total, limit_bytes, .. }: &MemoryReport, flash: &FlashUsage) -> String {
+    let tier = |records: u64, used: u64, limit: u64| {
+        format!("{} with {} of {}", count(records as f64), bytes(used as f64), bytes(limit as f64))
+    };
+    let (records, used) = (total.records - flash.records, total.bytes - flash.bytes);
+    format!(
+        "In memory: {}. On flash: {}; their index takes {} of the memory.\n",
+        tier(records, used, *limit_bytes),
+        tier(flash.records, flash.bytes, flash.limit_bytes),
+        bytes(flash.index_bytes as f64)
+    )
+}
+
+fn summary(MemoryReport { total, nodes, limit_bytes, flash, .. }: &MemoryReport) -> String {
+    let limit = bytes((limit_bytes + flash.unwrap_or_default().limit_bytes) as f64);
     let memory = if *nodes > 1 { format!("the {limit} of {nodes} primaries") } else { limit };
     let records = match total.records {
         0 => return format!("There are no records in {memory}.\n"),

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use ringcache_engine::OpenError;
 use ringcache_uring::driver::UnsupportedMachine;
 
+use super::flash_files::FlashFileError;
 use super::memory_file::MemoryFileError;
 use crate::auth::UserFileError;
 use crate::backup::BackupError;
@@ -71,6 +72,14 @@ pub enum ServeError {
         path: String,
         /// The problem with the file.
         source: MemoryFileError,
+    },
+    /// A file of `-o ext_path` cannot be used.
+    #[error("-o ext_path={path}: {source}")]
+    FlashFile {
+        /// The path of the file.
+        path: String,
+        /// The problem with the file.
+        source: FlashFileError,
     },
     /// A node of a cluster was asked to keep its records, and has failed.
     #[error("-e: the records were not saved, so the next start is empty: {0}")]

@@ -72,7 +72,7 @@ pub(super) fn set(given: Option<HashSeed>, metadata: Option<&[u8]>) {
     given.or_else(saved).unwrap_or_else(new).set_own();
 }
 
-fn random<const BYTES: usize>() -> [u8; BYTES] {
+pub(super) fn random<const BYTES: usize>() -> [u8; BYTES] {
     let mut bytes = [0; BYTES];
     SystemRandom::new().fill(&mut bytes).expect("the kernel provides random bytes");
     bytes

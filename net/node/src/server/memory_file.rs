@@ -126,6 +126,8 @@ pub(super) struct InitialState {
     pub replication_state: ReplicationState,
     /// Whether the records of an earlier process were loaded.
     pub is_loaded: bool,
+    /// The saved clock of that process, which identifies its stop.
+    pub stop_clock: Option<Vec<u8>>,
     /// The memory file of the records; `None` without `-e`.
     pub memory_file: Option<OpenMemoryFile>,
 }
@@ -190,8 +192,9 @@ impl LockedMemoryFile {
         let failed = |source| ServeError::MemoryFile { path: path.display().to_string(), source };
         let (saved, memory) = take().map_err(failed)?;
         let metadata = ReservedMetadata::new(metadata, options);
-        let (replication_state, saved) =
-            saved.as_deref().map(|saved| saved_state::split(clock.resume(saved))).unzip();
+        let split_clock = |saved: &'_ [u8]| saved.len() - clock.resume(saved).len();
+        let (stop_clock, saved) = saved.as_deref().map(|it| it.split_at(split_clock(it))).unzip();
+        let (replication_state, saved) = saved.map(saved_state::split).unzip();
         let saved = saved.map(saved_claim::split).map(|(found, metadata)| {
             if may_load && found == claim { metadata } else { saved_claim::TRUNCATED }
         });
@@ -207,6 +210,7 @@ impl LockedMemoryFile {
             shards,
             replication_state,
             is_loaded,
+            stop_clock: stop_clock.filter(|_| is_loaded).map(<[u8]>::to_vec),
             memory_file: Some(OpenMemoryFile { metadata, file }),
         })
     }
@@ -218,12 +222,12 @@ impl OpenMemoryFile {
     pub(super) fn save(
         &mut self,
         shared: &WorkerShared,
-        claim: Option<Claim>,
+        (stop_clock, claim): (Vec<u8>, Option<Claim>),
         shards: Vec<Shard>,
     ) -> io::Result<()> {
         let now = shared.clock.now();
         let node_state = [
-            shared.clock.save(),
+            stop_clock,
             saved_state::to_bytes(saved_state::of(shared.replication.as_deref(), &shards)),
             claim.map(saved_claim::to_bytes).unwrap_or_default(),
         ]

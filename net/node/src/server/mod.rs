@@ -7,13 +7,15 @@
 //!   `scrubbing` for corrupted memory, `signals`, `reload` (files, at SIGHUP), `watchdog` for
 //!   blocked workers, `http`.
 //! - Records at the start: `records`, with `memory_file` (`-e`), `saved_state` and `saved_claim`
-//!   (the replication state and a cluster's claim in it), `restoring` (`--restore`), `hash_seed`.
+//!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
+//!   `restoring` (`--restore`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
 //!   `permissions` (warnings about unprotected files).
 
 mod addresses;
 mod admin_socket;
 mod error;
+mod flash_files;
 mod handshakes;
 mod hash_seed;
 mod http;
@@ -64,6 +66,7 @@ use crate::retry;
 use crate::socket_file::SocketFile;
 use admin_socket::AdminListener;
 pub use error::ServeError;
+use flash_files::FlashFiles;
 use handshakes::Handshakes;
 use memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
 use open_files::{DescriptorNeeds, DescriptorShares};
@@ -116,9 +119,9 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     )?;
     parts.auth.load()?;
     permissions::warn(&config.secret_files(), config.process.user.as_deref());
-    let (records, sources) = prepare_records(&config, &parts.clock)?;
+    let (records, mut sources) = prepare_records(&config, &parts.clock)?;
     let start_report = StartReport::of(&sockets, become_daemon(&config)?);
-    let worker_parts = WorkerParts::new(&config, sockets, http_access)?;
+    let worker_parts = WorkerParts::new(&config, sockets, http_access, sources.flash.as_ref())?;
     let stop = signals::start(Arc::clone(&parts.reload))?;
     parts.replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
     parts.cluster = opened.as_ref().and_then(|opened| opened.cluster());
@@ -129,8 +132,9 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
             return Ok(());
         }
     }
-    let InitialState { engine, shards, replication_state, is_loaded, memory_file } =
-        records.open(sources)?;
+    let InitialState { engine, shards, replication_state, is_loaded, memory_file, .. } =
+        records.open(&mut sources, &config.tuning)?;
+    let end = EndParts { stop, memory_file, flash: sources.flash };
     if let Some(opened) = &mut opened {
         let mut stats = (0..config.workers).map(|id| engine.stats(ShardId(id)));
         opened.begin(replication_state, is_loaded, stats.all(|shard| shard.items == 0));
@@ -138,7 +142,6 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started));
     register_reloads(&node);
-    let end = EndParts { stop, memory_file };
     run(&node, shards, worker_parts, start_report, opened, admin_listener, end)
 }
 
@@ -150,7 +153,7 @@ fn prepare_records<'a>(
 ) -> Result<(Records, RecordSources<'a>), ServeError> {
     let (options, seed) = (engine_options(config), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
-    let sources = RecordSources { options, seed, backups, clock };
+    let sources = RecordSources { options, seed, backups, clock, flash: FlashFiles::lock(config)? };
     let cluster_seed = seed.filter(|_| config.cluster.is_some());
     let records = match &config.memory.file {
         Some(path) => {
@@ -223,6 +226,7 @@ fn register_reloads(node: &Node) {
 struct EndParts {
     stop: Arc<StopRequest>,
     memory_file: Option<OpenMemoryFile>,
+    flash: Option<FlashFiles>,
 }
 
 /// Runs the workers of a node until all of them have ended. Then it saves their records if that was
@@ -234,15 +238,14 @@ fn run(
     start_report: StartReport,
     opened: Option<replication::OpenedReplication>,
     admin_listener: Option<AdminListener>,
-    EndParts { stop, mut memory_file }: EndParts,
+    EndParts { stop, mut memory_file, flash }: EndParts,
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
     let http = worker_parts.http.take();
-    worker_parts
-        .listeners
-        .iter()
-        .for_each(|listener| node.shared.clients.add_listener(listener.socket.as_raw_fd()));
+    for listener in &worker_parts.listeners {
+        node.shared.clients.add_listener(listener.socket.as_raw_fd());
+    }
     for (worker, sockets) in (0..).zip(&worker_parts.datagram_sockets) {
         sockets.iter().for_each(|socket| node.shared.clients.add_udp_socket(worker, *socket));
     }
@@ -276,12 +279,21 @@ fn run(
     let _ = retry::until_released(|| shared.backups.begin().ok_or(()), |()| true);
     drop(admin_socket_file);
     drop(socket_file);
-    let outcome = records::save(memory_file.as_mut(), &stop, shared, cluster, shards);
+    let alone = flash.as_ref().filter(|_| memory_file.is_none());
+    let saved_alone = records::save_flash_alone(alone, &stop, shared, &shards);
+    let files = (memory_file.as_mut(), flash.as_ref());
+    let outcome = records::save(files, &stop, shared, cluster, shards);
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
     drop(memory_file);
+    let has_flash = flash.map(FlashFiles::unlock).is_some();
     drop(pid_file);
-    let Some(cluster) = cluster else { return Ok(()) };
+    let Some(cluster) = cluster else {
+        return match outcome {
+            SaveOutcome::Failed { reason } if has_flash => Err(ServeError::Save(reason)),
+            _ => saved_alone,
+        };
+    };
     cluster.saves.publish(outcome.clone());
     match (cluster.take_failure(), outcome) {
         (Some(error), _) => Err(records::explain_late(error, config.memory.file.as_deref())),
@@ -347,12 +359,18 @@ struct WorkerParts {
 }
 
 impl WorkerParts {
-    fn new(config: &Config, sockets: Sockets, http_access: HttpAccess) -> Result<Self, ServeError> {
+    fn new(
+        config: &Config,
+        sockets: Sockets,
+        http_access: HttpAccess,
+        flash: Option<&FlashFiles>,
+    ) -> Result<Self, ServeError> {
         let (ends, wakers) = mesh::mesh(config.workers)
             .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
         let raw_fds = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let datagram_sockets = sockets.datagrams.iter().map(raw_fds).collect();
-        let worker_threads = WorkerThread::spawn_all(sockets.datagrams, &wakers, config)?;
+        let worker_threads =
+            WorkerThread::spawn_all(sockets.datagrams, &wakers, config, flash.map(|it| &it.files))?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
         Ok(Self {
             worker_threads,
@@ -440,6 +458,7 @@ fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
         has_replication_port: config.replication.port.is_some(),
         is_in_cluster: config.cluster.is_some(),
         has_http: config.http.is_some(),
+        flash_files: config.flash.files.len(),
     }
 }
 

@@ -30,6 +30,7 @@ pub(super) struct DescriptorNeeds<'a> {
     pub has_replication_port: bool,
     pub is_in_cluster: bool,
     pub has_http: bool,
+    pub flash_files: usize,
 }
 
 /// The connections that the limit of open files allows.
@@ -106,7 +107,10 @@ impl DescriptorNeeds<'_> {
         let per_worker = DESCRIPTORS_PER_WORKER + datagram_sockets + self.sources as u64;
         // An address can have a listener for clients and one for other nodes.
         let further_listeners = 2 * self.sockets.listen.len().saturating_sub(2) as u64;
-        DESCRIPTORS_AT_START + further_listeners + u64::from(self.workers) * per_worker
+        DESCRIPTORS_AT_START
+            + further_listeners
+            + self.flash_files as u64
+            + u64::from(self.workers) * per_worker
     }
 
     /// Descriptors for operators, backups and HTTP, which are rarely all in use.
@@ -143,6 +147,7 @@ mod tests {
 
     fn needs(sockets: &SocketOptions, is_in_cluster: bool) -> DescriptorNeeds<'_> {
         DescriptorNeeds {
+            flash_files: 0,
             sockets,
             connections_max: 4096,
             workers: 4,

@@ -7,15 +7,18 @@ use std::time::Duration;
 use ringcache_cluster::Claim;
 use ringcache_engine::{Engine, EngineOptions, HashSeed, Shard};
 use ringcache_monitor::admin::SaveOutcome;
+use ringcache_protocol::tuning::Tuning;
 use ringcache_replication::history::ReplicationState;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
+use super::flash_files::FlashFiles;
 use super::memory_file::{InitialState, LockedMemoryFile, MemoryFileError, OpenMemoryFile};
 use super::restoring::VerifiedBackups;
 use super::signals::StopRequest;
 use super::{ServeError, hash_seed};
 use crate::cluster::{Cluster, ClusterError};
+use crate::config;
 
 /// How often a node that waits for its cluster checks whether it has found one.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -35,14 +38,17 @@ pub(super) struct RecordSources<'a> {
     pub seed: Option<HashSeed>,
     pub backups: VerifiedBackups,
     pub clock: &'a Clock,
+    pub flash: Option<FlashFiles>,
 }
 
 impl Records {
-    /// Creates the engine in anonymous memory, and restores the backups.
+    /// Creates the engine in anonymous memory, and restores the backups unless they need flash.
     pub fn anonymous(sources: &RecordSources<'_>) -> Result<Self, ServeError> {
-        hash_seed::set(sources.seed, None);
+        hash_seed::set(sources.seed.or_else(|| sources.flash.as_ref()?.seed()), None);
         let (engine, mut shards) = Engine::open(&sources.options, sources.options.shards)?;
-        sources.backups.install(&engine, &mut shards, sources.clock)?;
+        if sources.flash.is_none() {
+            sources.backups.install(&engine, &mut shards, (sources.clock, &[]))?;
+        }
         Ok(Records::Anonymous(engine, shards))
     }
 
@@ -85,21 +91,37 @@ impl Records {
 
     /// Opens the engine. This consumes the records of an earlier process: if the start fails after
     /// this call, they are lost.
-    pub fn open(self, sources: RecordSources<'_>) -> Result<InitialState, ServeError> {
-        match self {
-            Records::Anonymous(engine, shards) => Ok(InitialState {
+    pub fn open(
+        self,
+        sources: &mut RecordSources<'_>,
+        tuning: &Tuning,
+    ) -> Result<InitialState, ServeError> {
+        let RecordSources { options, seed, backups, clock, flash } = sources;
+        let mut state = match self {
+            Records::Anonymous(engine, shards) => InitialState {
                 engine,
                 shards,
                 replication_state: ReplicationState::default(),
                 is_loaded: false,
+                stop_clock: None,
                 memory_file: None,
-            }),
-            Records::File(file) => {
-                let mut state = file.open(&sources.options, sources.seed, sources.clock)?;
-                sources.backups.install(&state.engine, &mut state.shards, sources.clock)?;
-                Ok(state)
+            },
+            Records::File(file) => file.open(options, *seed, clock)?,
+        };
+        let InitialState { engine, shards, replication_state, stop_clock, memory_file, .. } =
+            &mut state;
+        if let Some(flash) = flash {
+            let memory = memory_file.as_ref().map(|_| stop_clock.as_deref());
+            if !flash.open((engine, shards), memory, clock)? {
+                // The saved positions would claim the records that were on flash.
+                *replication_state = ReplicationState::default();
             }
+            config::tune_flash(engine, tuning);
         }
+        if flash.is_some() || memory_file.is_some() {
+            backups.install(engine, shards, (clock, flash.as_ref().map_or(&[], |it| &it.files)))?;
+        }
+        Ok(state)
     }
 }
 
@@ -114,10 +136,22 @@ pub(super) fn explain_late(error: ClusterError, path: Option<&Path>) -> ServeErr
     }
 }
 
-/// Saves the records for the next start, if the node has a memory file and was asked to. Call this
-/// after the workers have ended.
+/// Saves the records on flash of a node without a memory file, if it was asked to. Call this after
+/// the workers have ended.
+pub(super) fn save_flash_alone(
+    flash: Option<&FlashFiles>,
+    stop: &StopRequest,
+    shared: &WorkerShared,
+    shards: &[Shard],
+) -> Result<(), ServeError> {
+    let flash = flash.filter(|flash| flash.stands_alone() && stop.keeps_records());
+    flash.map_or(Ok(()), |flash| flash.save(&shared.engine, shards, &shared.clock.save()))
+}
+
+/// Saves the records of both tiers for the next start, if the node has a memory file and was asked
+/// to. Call this after the workers have ended.
 pub(super) fn save(
-    file: Option<&mut OpenMemoryFile>,
+    (file, flash): (Option<&mut OpenMemoryFile>, Option<&FlashFiles>),
     stop: &StopRequest,
     shared: &WorkerShared,
     cluster: Option<&Cluster>,
@@ -140,8 +174,11 @@ pub(super) fn save(
     };
     let stats = shards.iter().map(|shard| shared.engine.stats(shard.id()));
     let records = stats.map(|shard| shard.items).sum();
-    match file.save(shared, claim, shards) {
-        Ok(()) => SaveOutcome::Saved { records },
-        Err(error) => SaveOutcome::Failed { reason: error.to_string() },
+    let stop_clock = shared.clock.save();
+    let on_flash = flash.map_or(Ok(()), |flash| flash.save(&shared.engine, &shards, &stop_clock));
+    match (file.save(shared, (stop_clock, claim), shards), on_flash) {
+        (Ok(()), Ok(())) => SaveOutcome::Saved { records },
+        (Err(error), _) => SaveOutcome::Failed { reason: error.to_string() },
+        (_, Err(error)) => SaveOutcome::Failed { reason: error.to_string() },
     }
 }

@@ -1,6 +1,7 @@
 //! Restores backups at the start (`--restore`). Until the restore has finished, new connections
 //! wait in the listeners' queues.
 
+use std::fs::File;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{Engine, Shard};
@@ -40,7 +41,7 @@ impl VerifiedBackups {
         &self,
         engine: &Engine,
         shards: &mut [Shard],
-        clock: &Clock,
+        (clock, flash_files): (&Clock, &[File]),
     ) -> Result<(), BackupError> {
         if self.files.is_empty() {
             return Ok(());
@@ -56,7 +57,7 @@ impl VerifiedBackups {
         }
         let started = Instant::now();
         engine.prepare_for_bulk(true);
-        let counts = into_shards(&self.files, shards, clock)?;
+        let counts = into_shards(&self.files, shards, clock, flash_files)?;
         engine.prepare_for_bulk(false);
         let took = RestoreDurations { check: self.check, install: started.elapsed() };
         let warnings = past_changes(shards).warnings(before, &self.files, counts);

@@ -17,8 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{
-    CorruptionReport, Delete, HashSeed, KeyHash, KeyTrace, Lookup, LostRecord, Op, ScrubCursor,
-    ShardId, ShardStats, Write,
+    CorruptionReport, Delete, HashSeed, KeyHash, KeyTrace, LostRecord, Op, ScrubCursor, ShardId,
+    ShardStats, Write,
 };
 use ringcache_replication::role::Role;
 use ringcache_replication::state::LinkInfo;
@@ -166,7 +166,7 @@ impl Scrubber {
             let hash = KeyHash::of(&key);
             let step = move |context: &mut ShardContext<'_>| {
                 // A client may have written the key again.
-                if matches!(context.reader.get(hash, &key, context.now), Lookup::Miss(_)) {
+                if !context.reader.contains(hash, &key, context.now) {
                     let op = Op::Delete(Delete { is_discard: true, ..Delete::default() });
                     context.shard.apply(&Write { hash, key: &key, op }, context.now);
                 }

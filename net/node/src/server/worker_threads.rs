@@ -5,6 +5,7 @@
 //! file is opened: if the start fails, the records of an earlier process remain available to the
 //! next one.
 
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
@@ -62,6 +63,7 @@ impl WorkerThread {
         datagram_sockets: Vec<Vec<OwnedFd>>,
         wakers: &Arc<Wakers>,
         config: &Config,
+        flash_files: Option<&Arc<[File]>>,
     ) -> Result<Vec<WorkerThread>, ServeError> {
         let (cores, workers) = (sys::allowed_processors(), datagram_sockets.len());
         let (is_pinned, interface) = (config.process.pins_workers, config.process.io_interface());
@@ -74,10 +76,15 @@ impl WorkerThread {
         let mut worker_threads = Vec::with_capacity(workers);
         for (number, sockets) in (0..).zip(datagram_sockets) {
             let ((init_sender, init), ready) = (mpsc::channel(), ready.clone());
-            let wakers = Arc::clone(wakers);
+            let (wakers, flash_files) = (Arc::clone(wakers), flash_files.cloned());
             let run = move || {
-                let created = Driver::new(interface, &wakers, number, buffer_bytes)
-                    .and_then(|driver| WorkerIo::new(driver, sockets));
+                let created =
+                    Driver::new(interface, &wakers, number, buffer_bytes).and_then(|mut driver| {
+                        let mut files = flash_files.iter();
+                        let used = files.try_for_each(|it| driver.use_files(it, &wakers, number));
+                        used.map_err(UnsupportedMachine::Epoll)?;
+                        WorkerIo::new(driver, sockets)
+                    });
                 let (io, result) = match created {
                     Ok(io) => (Some(io), Ok(())),
                     Err(refusal) => (None, Err(refusal)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringcache_protocol::MEMCACHED_VERSION;
 
-use super::{Lines, Snapshot};
+use super::{Lines, Snapshot, flash};
 use crate::limits::{DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED};
 
 pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
@@ -16,6 +16,7 @@ pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
     write_memory(snapshot, lines);
     write_records(snapshot, lines);
     write_extensions(snapshot, lines);
+    snapshot.flash.iter().for_each(|it| flash::write_storage(&it.latest, lines));
 }
 
 fn write_process(snapshot: &Snapshot, lines: &mut Lines) {
@@ -58,6 +59,7 @@ fn write_commands(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("get_misses", counters.commands.get_misses);
     lines.line("get_expired", counters.commands.get_expired);
     lines.line("get_flushed", counters.commands.get_flushed);
+    snapshot.flash.iter().for_each(|it| flash::write_reads(it, lines));
     lines.line("delete_misses", counters.commands.delete_misses);
     lines.line("delete_hits", counters.commands.delete_hits);
     lines.line("incr_misses", counters.commands.incr_misses);

@@ -123,20 +123,20 @@ fn write_queues(snapshot: &Snapshot, lines: &mut Lines) {
 }
 
 fn write_storage(snapshot: &Snapshot, lines: &mut Lines) {
-    for (name, value) in [
-        ("ext_item_size", "512"),
-        ("ext_item_age", "4294967295"),
-        ("ext_low_ttl", "0"),
-        ("ext_recache_rate", "2000"),
-        ("ext_wbuf_size", "4194304"),
-        ("ext_compact_under", "0"),
-        ("ext_drop_under", "0"),
-        ("ext_max_sleep", "1000000"),
-        ("ext_max_frag", "0.80"),
-        ("slab_automove_freeratio", snapshot.tuning.shown("slab_automove_freeratio")),
-        ("ext_drop_unread", "no"),
+    for name in [
+        "ext_item_size",
+        "ext_item_age",
+        "ext_low_ttl",
+        "ext_recache_rate",
+        "ext_wbuf_size",
+        "ext_compact_under",
+        "ext_drop_under",
+        "ext_max_sleep",
+        "ext_max_frag",
+        "slab_automove_freeratio",
+        "ext_drop_unread",
     ] {
-        lines.line(name, value);
+        lines.line(name, snapshot.tuning.shown(name));
     }
 }
 

@@ -59,6 +59,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         config,
         counters: CounterSums::default(),
         records: ShardStats::default(),
+        flash: None,
         locks: LockUsage::default(),
         memory_limit: config.memory.bytes,
         verbosity: 0,

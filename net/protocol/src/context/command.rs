@@ -159,9 +159,13 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
             {
                 continue;
             }
+            if let ReplyDelay::NeedsFlash(_, unread) = delay {
+                self.await_reads(unread);
+            }
             self.waits_for_sends = matches!(delay, ReplyDelay::PinLimit(_));
             let (ReplyDelay::OutputFull(read)
             | ReplyDelay::NeedsFetch(read)
+            | ReplyDelay::NeedsFlash(read, _)
             | ReplyDelay::PinLimit(read)) = delay;
             self.reads.discard_pending();
             self.unanswered = Some(read);
@@ -299,7 +303,9 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 refused::encode_reply(&outcome, template, text, self.sink());
                 WriteProgress::Pending
             }
-            WriteDispatch::Done(Outcome { status: Status::TryAgain, .. }) if !self.is_datagram => {
+            WriteDispatch::Done(Outcome { status: Status::TryAgain, .. })
+                if self.await_shard() || !self.is_datagram =>
+            {
                 WriteProgress::Wait
             }
             WriteDispatch::Done(mut outcome) => {

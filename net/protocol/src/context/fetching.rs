@@ -1,7 +1,7 @@
 //! Read-through: fetches missing keys from the upstream. Replies still leave in the order of their
 //! commands.
 
-use ringcache_engine::{Expiry, KeyHash, Lookup};
+use ringcache_engine::{Expiry, KeyHash};
 
 use super::command::CommandContext;
 use super::pending_replies::Keys;
@@ -25,8 +25,7 @@ impl<'i> CommandContext<'_, 'i, '_> {
     /// earlier write of the session seems to concern the key: that test has false positives.
     pub(super) fn needs_fetch(&self, hash: KeyHash, key: &[u8]) -> bool {
         let context = self.read_context();
-        context.should_fetch(hash, key)
-            && !matches!(context.reader.get(hash, key, context.now), Lookup::Hit(_))
+        context.should_fetch(hash, key) && !context.reader.contains(hash, key, context.now)
     }
 
     /// Requests the missing key of a read from the upstream. Returns false if the read has to wait;

@@ -19,6 +19,7 @@ use std::ops::Range;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Outcome, ShardId, Slot, SlotSpan, Status};
 
+use super::flash::FlashWait;
 use crate::limits::{
     BACKLOG_KEPT_BYTES, BACKLOG_KEPT_REPLIES, FORWARDED_BYTES_INITIAL, OUTPUT_BYTES_HIGH,
     SESSION_READS_WAITING_MAX, SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
@@ -38,11 +39,18 @@ pub struct PendingReplies {
     forwarded_bytes: u32,
     /// Whether the latest read was a key that further keys follow, or a quiet binary get.
     pub is_within_multi_get: bool,
+    /// Set while a command or the oldest reply waits for the flash tier.
+    pub flash_wait: Option<FlashWait>,
 }
 
 impl Default for PendingReplies {
     fn default() -> Self {
-        Self { backlog: None, forwarded_bytes: FORWARDED_BYTES_INITIAL, is_within_multi_get: false }
+        Self {
+            backlog: None,
+            forwarded_bytes: FORWARDED_BYTES_INITIAL,
+            is_within_multi_get: false,
+            flash_wait: None,
+        }
     }
 }
 
@@ -196,9 +204,10 @@ impl PendingReplies {
         self.backlog.is_none()
     }
 
-    /// Number of pending replies that still wait for an outcome.
+    /// Number of pending replies that still wait for an outcome, and of waits for flash.
     pub fn writes_waiting(&self) -> usize {
         self.backlog.as_ref().map_or(0, |backlog| backlog.unfinished)
+            + usize::from(self.flash_wait.is_some())
     }
 
     /// Whether a pending reply will read a record of this node in these slots.

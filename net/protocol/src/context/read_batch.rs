@@ -9,7 +9,7 @@
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Candidate, KeyHash, Lookup, PrefetchedBucket, Reader};
+use ringcache_engine::{Candidate, KeyHash, Lookup, PrefetchedBucket, Reader, UnreadRecord};
 
 use crate::limits::{LOOKUP_BATCH, PINNED_VALUE_BYTES_MIN};
 use crate::reply::meta::PlainGet;
@@ -91,6 +91,8 @@ pub enum ReplyDelay<'i> {
     PinLimit(BatchedRead<'i>),
     /// The key is missing here, but the upstream may have it.
     NeedsFetch(BatchedRead<'i>),
+    /// The record has to be read from flash.
+    NeedsFlash(BatchedRead<'i>, UnreadRecord),
 }
 
 /// Storage for the reads of a batch. It stays on the stack during one call into a session and is
@@ -168,6 +170,11 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         Ok(())
     }
 
+    /// The hashes of the reads that have not been answered.
+    pub fn hashes(&self) -> impl Iterator<Item = KeyHash> {
+        self.slots[self.answered..self.added].iter().flatten().map(|pending| pending.read.hash)
+    }
+
     /// Discards all pending reads.
     #[inline]
     pub fn discard_pending(&mut self) {
@@ -204,8 +211,10 @@ fn answer<'i, 'r>(
         return Err(ReplyDelay::OutputFull(*read));
     }
     let found = read_context.reader.compare(*candidate, read.hash, read.key, read_context.now);
-    if matches!(found, Lookup::Miss(_)) && read_context.should_fetch(read.hash, read.key) {
-        return Err(ReplyDelay::NeedsFetch(*read));
+    if matches!(found, Lookup::Miss(_))
+        && (read_context.reader.has_flash() || read_context.fetchable.is_some())
+    {
+        return answer_miss(read, found, read_context, output);
     }
     if let Lookup::Hit(record) = &found
         && record.value().len() >= PINNED_VALUE_BYTES_MIN
@@ -219,7 +228,27 @@ fn answer<'i, 'r>(
     Ok(())
 }
 
-#[inline]
+/// Answers a read whose key may be on flash or at the upstream.
+#[inline(never)]
+fn answer_miss<'i, 'r>(
+    read: &BatchedRead<'i>,
+    mut found: Lookup<'r>,
+    read_context: &ReadContext<'r>,
+    output: &mut SendBuffer,
+) -> Result<(), ReplyDelay<'i>> {
+    if read_context.reader.has_flash() {
+        let plain = if let ReadReply::Meta(plain) = &read.reply { Some(plain) } else { None };
+        let on_flash = read_context.read_flash(read.hash, read.key, plain);
+        found = on_flash.map_err(|unread| ReplyDelay::NeedsFlash(*read, unread))?;
+    }
+    if matches!(found, Lookup::Miss(_)) && read_context.should_fetch(read.hash, read.key) {
+        return Err(ReplyDelay::NeedsFetch(*read));
+    }
+    encode_read(read, found, read_context, output);
+    Ok(())
+}
+
+#[inline(always)]
 fn encode_read(
     read: &BatchedRead<'_>,
     found: Lookup<'_>,

@@ -1,6 +1,6 @@
 //! Reads that set a new expiry: a touch by the worker that owns the key, then a read.
 
-use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, Status, Write};
+use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, Status, UnreadRecord, Write};
 
 use super::command::{CommandContext, WriteProgress};
 use super::fetching::FetchProgress;
@@ -62,7 +62,9 @@ impl<'r> CommandContext<'_, '_, 'r> {
                 WriteProgress::Wait => TouchProgress::Wait,
                 WriteProgress::Pending => TouchProgress::Pending,
                 WriteProgress::Done(outcome) => {
-                    TouchProgress::Found(read_after_touch(key, &outcome, read_context))
+                    // The touch has left the record in the memory of this worker's shard.
+                    let found = read_after_touch(key, &outcome, read_context);
+                    TouchProgress::Found(found.unwrap_or(Lookup::Miss(Miss::Absent)))
                 }
             };
         }
@@ -71,7 +73,7 @@ impl<'r> CommandContext<'_, '_, 'r> {
         if !self.may_read(hash) {
             return TouchProgress::Wait;
         }
-        let record = read_context.reader.get(hash, key, read_context.now);
+        let Some(record) = self.read_or_wait(hash, key, None) else { return TouchProgress::Wait };
         match self.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[]) {
             WriteProgress::Wait => TouchProgress::Wait,
             WriteProgress::Pending | WriteProgress::Done(_) => {
@@ -87,12 +89,12 @@ pub fn read_after_touch<'r>(
     key: &[u8],
     outcome: &Outcome,
     read_context: ReadContext<'r>,
-) -> Lookup<'r> {
+) -> Result<Lookup<'r>, UnreadRecord> {
     let hash = KeyHash::of(key);
     let found = match outcome.status {
-        Status::Touched => read_context.reader.get(hash, key, read_context.now),
+        Status::Touched => read_context.read(hash, key, None)?,
         _ => Lookup::Miss(Miss::Absent),
     };
     read_context.sample(hash, key, &found);
-    found
+    Ok(found)
 }

@@ -53,6 +53,15 @@ impl<'i> PlainGet<'i> {
         self.value
     }
 
+    /// Whether the reply may take the record's win token.
+    pub fn may_win(&self, record: &RecordRef<'_>) -> bool {
+        let (Token { stale, taken }, expiry) = (record.token(), record.expiry());
+        // With `T`, the flag `R` may refer to another expiry.
+        let is_due = expiry != Expiry::NEVER && expiry.to_bits() < self.recache.to_bits()
+            || self.recache != Expiry::NEVER && Tokens::of(self.text).any(|flag| flag[0] == b'T');
+        !taken && (stale || is_due)
+    }
+
     /// Extracts the flags that the reply needs.
     pub fn of(flags: &Flags<'i>, read_context: ReadContext<'_>) -> Self {
         Self {

@@ -1,7 +1,8 @@
 //! The read-only part of a worker's state, which is enough to execute reads and encode replies.
 
-use ringcache_engine::{KeyHash, Lookup, Now, Reader};
+use ringcache_engine::{KeyHash, Lookup, Miss, Now, Reader, UnreadRecord};
 
+use super::meta::PlainGet;
 use crate::counters::CommandCounters;
 use crate::fetch::{FetchableShards, is_fetchable_key};
 use crate::observe::Observer;
@@ -33,7 +34,36 @@ pub struct ReadContext<'r> {
     pub may_wait: bool,
 }
 
-impl ReadContext<'_> {
+impl<'r> ReadContext<'r> {
+    /// Looks up a key in memory and on flash. `plain` has the flags of an `mg`.
+    ///
+    /// Errors: the lookup has to be repeated when this record has been read.
+    #[inline]
+    pub fn read(
+        &self,
+        hash: KeyHash,
+        key: &[u8],
+        plain: Option<&PlainGet<'_>>,
+    ) -> Result<Lookup<'r>, UnreadRecord> {
+        match self.reader.get(hash, key, self.now) {
+            Lookup::Miss(Miss::Absent) if self.reader.has_flash() => {
+                self.read_flash(hash, key, plain)
+            }
+            found => Ok(found),
+        }
+    }
+
+    /// Like [`ReadContext::read`], after a miss in memory.
+    #[inline(never)]
+    pub fn read_flash(
+        &self,
+        hash: KeyHash,
+        key: &[u8],
+        plain: Option<&PlainGet<'_>>,
+    ) -> Result<Lookup<'r>, UnreadRecord> {
+        self.reader.get_with_flash(hash, key, self.now, |it| plain.is_some_and(|mg| mg.may_win(it)))
+    }
+
     /// Reports a read to the sampler and to watchers.
     #[inline]
     pub fn report_read(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {

@@ -33,7 +33,7 @@ pub enum DatagramReply<'o> {
 /// The progress of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DatagramStage {
-    /// A command waits for the outcome of a write.
+    /// A command waits for the outcome of a write, or for the flash tier.
     Waiting,
     /// Every command was executed.
     Done,
@@ -71,6 +71,16 @@ impl Datagram {
         on_reply: impl FnMut(DatagramReply<'_>),
     ) -> DatagramStage {
         self.session.record_outcome(shard, outcome, context, &mut self.output);
+        self.resume(SessionProgress::Hold, context, on_reply)
+    }
+
+    /// Ends a wait for the flash tier and executes the remaining commands.
+    pub fn handle_flash(
+        &mut self,
+        context: &mut SessionContext<'_>,
+        on_reply: impl FnMut(DatagramReply<'_>),
+    ) -> DatagramStage {
+        self.session.end_flash_wait(context, &mut self.output);
         self.resume(SessionProgress::Hold, context, on_reply)
     }
 

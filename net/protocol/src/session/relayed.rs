@@ -9,6 +9,7 @@ use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
 use crate::command::routing::{is_forwarded_line, is_forwarded_request};
 use crate::command::{binary, text};
+use crate::context::flash::FlashWait;
 use crate::context::{CommandContext, Flow, SessionContext};
 use crate::fetch::FetchRequest;
 use crate::forward::{DISCARD, ForwardError};
@@ -29,9 +30,12 @@ pub struct RelayedCommand {
 /// The progress of a relayed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayStage {
-    /// The command waits for the outcome of a write or of a fetch: pass it to
-    /// [`RelayedCommand::handle_outcome`] or [`RelayedCommand::handle_fetched`].
+    /// The command waits for the outcome of a write, of a fetch or of a read from flash: call
+    /// [`RelayedCommand::handle_outcome`], [`RelayedCommand::handle_fetched`] or
+    /// [`RelayedCommand::handle_flash`].
     Outcome,
+    /// The command may write, and has not been executed: call [`RelayedCommand::handle_flash`].
+    Flash,
     /// The command waits for memory: call [`RelayedCommand::resume`] in a later turn.
     LaterTurn,
     /// The reply is complete.
@@ -69,6 +73,17 @@ impl RelayedCommand {
         self.stage(progress)
     }
 
+    /// Ends a wait for the flash tier. A command that has not been executed is left for
+    /// [`RelayedCommand::resume`], because its slot may have moved meanwhile.
+    pub fn handle_flash(&mut self, context: &mut SessionContext<'_>) -> RelayStage {
+        if self.session.pending_replies.is_empty() {
+            self.session.end_flash_wait(context, &mut self.reply);
+            return RelayStage::LaterTurn;
+        }
+        let progress = self.session.handle_flash(context, &mut self.reply);
+        self.stage(progress)
+    }
+
     /// Tries again to execute the command.
     pub fn resume(&mut self, context: &mut SessionContext<'_>) -> RelayStage {
         let progress = self.session.handle_resume(context, &mut self.reply);
@@ -82,6 +97,9 @@ impl RelayedCommand {
 
     fn stage(&self, progress: SessionProgress) -> RelayStage {
         match progress {
+            _ if self.session.pending_replies.flash_wait == Some(FlashWait::Write) => {
+                RelayStage::Flash
+            }
             _ if self.session.writes_waiting() > 0 => RelayStage::Outcome,
             SessionProgress::Hold | SessionProgress::WaitForMemory => RelayStage::LaterTurn,
             // There is no further input, so an incomplete command has no reply.

@@ -1,13 +1,17 @@
 //! The requests that a worker can make, whichever interface of the kernel executes them.
 
 use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use ringcache_engine::IncomingRecord;
+use ringcache_engine::{FlashIo, IncomingRecord};
 
 use super::epoll::EpollDriver;
+use super::files::{FileCompletion, FileThreads};
 use super::uring::UringDriver;
 use super::uring::buffers::Buffering;
 use super::{
@@ -191,6 +195,40 @@ impl Driver {
         match &mut self.0 {
             Backend::Uring(driver) => driver.send_datagram(socket, datagram, nonblocking),
             Backend::Epoll(driver) => driver.send_datagram(datagram, nonblocking),
+        }
+    }
+
+    /// Sets the files of [`Driver::start_file_io`]. This is `worker` among the `wakers`.
+    ///
+    /// Errors: without io_uring, a thread cannot be started.
+    pub fn use_files(
+        &mut self,
+        files: &Arc<[File]>,
+        wakers: &Arc<Wakers>,
+        worker: u16,
+    ) -> io::Result<()> {
+        match &mut self.0 {
+            Backend::Uring(driver) => driver.files.files = Arc::clone(files),
+            Backend::Epoll(driver) => {
+                driver.files = Some(FileThreads::start(files, wakers, worker)?)
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a read or write of a flash file. Its completion ends a wait of [`Driver::submit`].
+    pub fn start_file_io(&mut self, io: FlashIo) {
+        match &mut self.0 {
+            Backend::Uring(driver) => driver.start_file_io(io),
+            Backend::Epoll(driver) => driver.files.as_ref().expect("it has files").push(io),
+        }
+    }
+
+    /// A read or write that has completed. Call this after [`Driver::take_completions`].
+    pub fn take_file_completion(&mut self) -> Option<FileCompletion> {
+        match &mut self.0 {
+            Backend::Uring(driver) => driver.files.completed.pop_front(),
+            Backend::Epoll(driver) => driver.files.as_ref()?.completed.try_recv().ok(),
         }
     }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use ringcache_engine::IncomingRecord;
 use rustix::event::epoll::Event;
 
+use super::files::FileThreads;
 use super::{
     Chunk, Completion, DatagramEnds, Outgoing, OutgoingDatagram, UnsupportedMachine, Wait,
 };
@@ -46,6 +47,7 @@ pub(super) struct EpollDriver {
     datagrams: DatagramSockets,
     pub(super) buffers: ReceiveArea,
     completed: Completed,
+    pub(super) files: Option<FileThreads>,
 }
 
 /// The completions that the worker has not taken yet.
@@ -73,6 +75,7 @@ impl EpollDriver {
             receivable: VecDeque::new(),
             listeners: Listeners::default(),
             datagrams: DatagramSockets::default(),
+            files: None,
             buffers: ReceiveArea::new(buffer_bytes)?,
             completed: Completed::default(),
         })

@@ -1,14 +1,15 @@
 //! A worker's requests to the kernel, and their completions.
 //!
-//! [`Driver`] does the I/O of all sockets of a worker, through io_uring or epoll, and returns each
-//! result as a [`Completion`]. Buffers move into the driver with a request and come back with its
-//! completion, so callers need no unsafe code. [`check_uring`] finds out at startup whether
-//! io_uring works.
+//! [`Driver`] does the I/O of all sockets and flash files of a worker, through io_uring or epoll,
+//! and returns each result as a [`Completion`]. Buffers move into the driver with a request and
+//! come back with its completion, so callers need no unsafe code. [`check_uring`] finds out at
+//! startup whether io_uring works.
 
 mod chunk;
 mod datagram;
 mod dispatch;
 mod epoll;
+mod files;
 mod outgoing;
 mod support;
 mod uring;
@@ -20,6 +21,7 @@ use std::os::fd::OwnedFd;
 pub use chunk::Chunk;
 pub use datagram::{DatagramEnds, OutgoingDatagram};
 pub use dispatch::Driver;
+pub use files::{FileCompletion, execute_file_io};
 pub use outgoing::Outgoing;
 pub use support::{UnsupportedMachine, check_uring};
 pub use zero_copy::ZeroCopy;

@@ -5,14 +5,15 @@
 //! ownership rules by number:
 //!
 //! 1. Receive buffers alternate between the kernel and the worker; see `buffers`.
-//! 2. `sends` owns everything that is being sent until its last completion, and `values` every
-//!    large value that is being received.
+//! 2. `sends` owns everything that is being sent until its last completion, `values` every large
+//!    value that is being received, and `files` every read and write of a file.
 //! 3. The ring, the receive buffers, the eventfd's counter and the alarm's timespec are never
 //!    freed: a worker lives as long as the process, and the kernel may access them at any time.
 #![allow(unsafe_code)]
 
 pub(super) mod buffers;
 mod datagrams;
+mod files;
 mod in_flight;
 mod request_table;
 mod tag;
@@ -27,7 +28,7 @@ use std::time::Duration;
 use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{CompletionQueue, EnterFlags, IoUring, SubmissionQueue, Submitter, cqueue, opcode};
-use ringcache_engine::IncomingRecord;
+use ringcache_engine::{FlashIo, IncomingRecord};
 
 use super::{
     Chunk, Completion, DatagramEnds, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine,
@@ -38,6 +39,7 @@ use crate::limits::{COMPLETIONS_MAX, RECEIVE_BUFFER_BYTES, SUBMISSIONS_MAX};
 use crate::wakers::Wakers;
 use buffers::{BUFFER_GROUP, Buffering, ReceiveBuffers};
 use datagrams::DatagramRing;
+use files::FileRing;
 use in_flight::{IncomingValue, Sends};
 use request_table::RequestTable;
 use tag::Tag;
@@ -56,6 +58,7 @@ pub(super) struct UringDriver {
     datagrams: Option<Box<DatagramRing>>,
     sends: Sends,
     values: RequestTable<Box<IncomingValue>>,
+    pub(super) files: FileRing,
     event: Event,
     alarm: Alarm,
     /// Whether `IORING_OP_MSG_RING` can wake other workers. Otherwise their eventfds are used.
@@ -113,6 +116,7 @@ impl UringDriver {
             datagrams: None,
             sends: Sends::default(),
             values: RequestTable::default(),
+            files: FileRing::default(),
             event: Event { descriptor: event.as_raw_fd(), counter: Box::leak(Box::new(0)) },
             alarm: Alarm { time: Box::leak(Box::new(Timespec::new())), is_set: false },
             supports_messages: true,
@@ -264,6 +268,12 @@ impl UringDriver {
         unsafe { self.enqueue(entry, Tag::SendDatagram(index)) }
     }
 
+    pub fn start_file_io(&mut self, io: FlashIo) {
+        let (index, entry) = self.files.start(io);
+        // SAFETY: `files` keeps the memory in place and untouched until the completion (2).
+        unsafe { self.enqueue(entry, Tag::File(index)) }
+    }
+
     pub fn close(&mut self, socket: OwnedFd) {
         let entry = opcode::Close::new(Fd(socket.into_raw_fd())).build().flags(Flags::SKIP_SUCCESS);
         // SAFETY: the entry has no pointers.
@@ -385,6 +395,7 @@ impl UringDriver {
                         value: ReceivedValue { record, next, result },
                     });
                 }
+                Tag::File(index) => self.files.complete(index, result),
                 Tag::ReceiveDatagrams(socket) => {
                     let datagrams = self.datagrams.as_mut().expect("UDP is in use");
                     let received = datagrams.received(result, entry.flags());
@@ -452,5 +463,6 @@ impl Drop for UringDriver {
     fn drop(&mut self) {
         mem::forget(mem::take(&mut self.sends));
         mem::forget(mem::take(&mut self.values));
+        mem::forget(mem::take(&mut self.files));
     }
 }

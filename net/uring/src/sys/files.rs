@@ -3,10 +3,10 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 use memmap2::Mmap;
-use rustix::fs::Mode;
+use rustix::fs::{Advice, AtFlags, FallocateFlags, Mode, OFlags, StatxFlags};
 
 /// Sets the umask and returns the previous one.
 pub fn set_umask(mask: u32) -> u32 {
@@ -25,6 +25,50 @@ pub fn reserve_files(count: u64) {
 pub fn free_bytes(file: BorrowedFd<'_>) -> io::Result<Option<u64>> {
     let sizes = rustix::fs::fstatvfs(file)?;
     Ok((sizes.f_blocks != 0).then(|| sizes.f_bavail.saturating_mul(sizes.f_frsize)))
+}
+
+/// Reserves disk space for the first `bytes` of a file, and leaves its length and contents.
+pub fn reserve_space(file: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
+    Ok(rustix::io::retry_on_intr(|| {
+        rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes)
+    })?)
+}
+
+/// Takes or releases the kind of lock that `fcntl` sets, which `flock` does not see. It belongs to
+/// the open file, so a daemon inherits it.
+///
+/// Errors: `WouldBlock` if another process has such a lock.
+pub fn lock_contents(file: BorrowedFd<'_>, is_locked: bool) -> io::Result<()> {
+    // SAFETY: all-zero is a valid flock: the whole file, and no process.
+    let mut lock: libc::flock = unsafe { std::mem::zeroed() };
+    lock.l_type = if is_locked { libc::F_WRLCK } else { libc::F_UNLCK } as libc::c_short;
+    // SAFETY: the kernel reads the lock during the call.
+    let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Makes reads and writes of a file bypass the page cache, and returns the alignment that they
+/// need. It is `alignment_max` if the kernel does not tell.
+///
+/// Errors: the file system has no direct I/O, or needs a larger alignment.
+pub fn use_direct_io(file: BorrowedFd<'_>, alignment_max: u32) -> io::Result<u32> {
+    let status = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok();
+    let known = status.filter(|status| status.stx_mask & StatxFlags::DIOALIGN.bits() != 0);
+    let alignment = known.map_or(alignment_max, |status| status.stx_dio_offset_align);
+    if !alignment.is_power_of_two() || alignment > alignment_max {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    rustix::fs::fcntl_setfl(file, OFlags::DIRECT)?;
+    Ok(alignment)
+}
+
+/// Makes reads and writes of a file use the page cache, without reading ahead. Like
+/// [`use_direct_io`], this clears `O_NONBLOCK`, with which a ring would not wait for the disk.
+pub fn use_page_cache(file: BorrowedFd<'_>) -> io::Result<()> {
+    rustix::fs::fcntl_setfl(file, OFlags::empty())?;
+    // Only a hint.
+    _ = rustix::fs::fadvise(file, 0, None, Advice::Random);
+    Ok(())
 }
 
 /// Maps a file for reading.

@@ -89,8 +89,8 @@ impl WriteBatch {
 
     /// Executes, in order, the writes that have no outcome yet, and prefetches the records of later
     /// ones. If `refusal` is given, no write is executed, and the refusal is their outcome. Returns
-    /// false if the shard is temporarily out of memory: call it again in the next turn.
-    /// `apply_to_lock` executes the writes to locks.
+    /// false if the shard is temporarily out of memory, or has to read from flash: call it again in
+    /// a later turn. `apply_to_lock` executes the writes to locks.
     pub fn apply(
         &mut self,
         shard: &mut Shard,
@@ -126,6 +126,8 @@ impl WriteBatch {
                 shard.apply(&write, now)
             };
             if outcome.status == Status::TryAgain {
+                let later = self.writes[number + 1..].iter().filter(|_| reader.has_flash());
+                later.for_each(|write| shard.prepare_write(write.hash, &write.op, now));
                 return false;
             }
             self.outcomes.push(outcome);

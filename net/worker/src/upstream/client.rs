@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
-    Delete, Expiry, KeyHash, Lookup, Now, Op, Outcome, Reader, Seconds, Shard, SlotSet, Status,
-    Store, StoreMode, Write, WriteRefusal,
+    Delete, Expiry, KeyHash, Now, Op, Outcome, Reader, Seconds, Shard, SlotSet, Status, Store,
+    StoreMode, Write, WriteRefusal,
 };
 use ringcache_protocol::options::SessionOptions;
 
@@ -154,8 +154,7 @@ impl UpstreamClient {
         outputs: impl IntoIterator<Item = &'o mut Vec<u8>>,
     ) {
         let request = &waiting.1;
-        let is_present =
-            matches!(context.reader.get(request.hash, &request.key, context.now), Lookup::Hit(_));
+        let is_present = context.reader.contains(request.hash, &request.key, context.now);
         if is_present || !context.may_store(request.hash) || !self.is_open(context) {
             return self.complete_requests([waiting], context);
         }
@@ -379,8 +378,7 @@ mod tests {
     use std::time::Duration;
 
     use ringcache_engine::{
-        Engine, EngineOptions, Expiry, KeyHash, Lookup, Now, Op, Reader, Shard, Status, Store,
-        Write,
+        Engine, EngineOptions, Expiry, KeyHash, Now, Op, Reader, Shard, Status, Store, Write,
     };
     use ringcache_protocol::node_control::SessionId;
     use ringcache_protocol::options::SessionOptions;
@@ -447,7 +445,7 @@ mod tests {
             assert_eq!(client.poll(context), Ok(false));
             assert_eq!((client.take_complete().len(), client.is_full(0)), (1, false));
         });
-        assert!(matches!(reader.get(KeyHash::of(b"cold"), b"cold", NOW), Lookup::Hit(_)));
+        assert!(reader.contains(KeyHash::of(b"cold"), b"cold", NOW));
         assert_eq!((counters.warm_hits.value(), counters.warm_bytes.value()), (1, 1_000_000));
     }
 

@@ -178,13 +178,12 @@ impl DatagramServer {
         self.store_or_free(index, pending, stage);
     }
 
-    /// Passes the outcome of a write to the request that sent it.
+    /// Passes the outcome of a write to the request that sent it. `None` ends its wait for flash.
     pub fn handle_outcome(
         &mut self,
         index: u32,
         connection_id: ConnectionId,
-        shard: ShardId,
-        outcome: &Outcome,
+        outcome: Option<(ShardId, &Outcome)>,
         Host { local, cluster, .. }: &mut Host<'_>,
     ) {
         let pending = self.requests.take(index, connection_id.generation);
@@ -192,8 +191,11 @@ impl DatagramServer {
         let stage = pending.resume(
             local.context_and_shared(connection_id, cluster.as_deref_mut()),
             &mut self.replies,
-            |datagram, context, send_reply| {
-                datagram.handle_outcome(shard, outcome, context, send_reply)
+            |datagram, context, send_reply| match outcome {
+                Some((shard, outcome)) => {
+                    datagram.handle_outcome(shard, outcome, context, send_reply)
+                }
+                None => datagram.handle_flash(context, send_reply),
             },
         );
         self.store_or_free(index, pending, stage);

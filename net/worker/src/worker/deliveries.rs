@@ -3,6 +3,8 @@
 
 use ringcache_engine::{Outcome, ShardId};
 use ringcache_protocol::fetch::FetchRequest;
+use ringcache_protocol::session::Session;
+use ringcache_protocol::session::relayed::RelayedCommand;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Driver;
 
@@ -38,7 +40,12 @@ impl Deliveries<'_> {
             }
             Endpoint::Datagram(index) => {
                 let host = &mut host_of(local, driver, forwarding);
-                datagrams.as_mut().expect(PART).handle_outcome(index, id, shard, outcome, host);
+                datagrams.as_mut().expect(PART).handle_outcome(
+                    index,
+                    id,
+                    Some((shard, outcome)),
+                    host,
+                );
             }
             Endpoint::Relay(index) => {
                 let host = &mut ForwardHost { local, driver, clients };
@@ -67,6 +74,23 @@ impl Deliveries<'_> {
         clients.resume(id, &mut host_of(local, driver, forwarding), |session, context, output| {
             session.handle_fetched(request, context, output)
         });
+    }
+
+    /// Ends the wait of a session for the flash tier.
+    pub fn woken(self, id: ConnectionId) {
+        let Self { local, driver, clients, datagrams, forwarding } = self;
+        if let Endpoint::Relay(index) = Endpoint::of(id) {
+            let host = &mut ForwardHost { local, driver, clients };
+            let part = forwarding.as_mut().expect(PART);
+            return part.resume_relay(index, host, RelayedCommand::handle_flash);
+        }
+        let host = &mut host_of(local, driver, forwarding);
+        match Endpoint::of(id) {
+            Endpoint::Datagram(index) => {
+                datagrams.as_mut().expect(PART).handle_outcome(index, id, None, host)
+            }
+            _ => clients.resume(id, host, Session::handle_flash),
+        }
     }
 
     /// Ends the wait of a session of this worker for a lock.

@@ -6,7 +6,7 @@ use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{Now, Outcome, ShardId, SlotSpan, Write};
+use ringcache_engine::{FlashRequest, Now, Outcome, ShardId, SlotSpan, Write};
 use ringcache_protocol::context::ShardOutbox;
 use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::fetch::FetchRequest;
@@ -37,6 +37,10 @@ pub enum WorkerMessage {
     AwaitLock(Box<FetchRequest>),
     /// The end of such a wait.
     AwaitedLock(Box<FetchRequest>),
+    /// A request of the sender's reader for a record on the receiver's flash.
+    FlashRequest(Box<FlashRequest>),
+    /// Such a request when it is done.
+    FlashServed(Box<FlashRequest>),
     /// A new connection for the receiver, and the settings of its listener.
     Connection(OwnedFd, ListenerSettings),
     /// A barrier: the receiver drops it after executing all earlier writes of the sender. See

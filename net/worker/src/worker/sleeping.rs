@@ -60,7 +60,8 @@ impl Sleeper {
         }
         let flag = self.wakers.sleep_flag(local.number);
         flag.set_asleep();
-        if !inbox.is_empty() {
+        let may_sleep = inbox.is_empty() || local.shard.waits_for_flash() && inbox.is_held_up();
+        if !may_sleep {
             driver.submit(Wait::No);
             return flag.set_awake();
         }

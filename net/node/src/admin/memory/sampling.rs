@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{Engine, HashRange, LargeRecordCursor, Now, RecordRef, ShardId, SlotCursor};
-use ringcache_monitor::memory::{Census, MemoryQuery, MemoryReport, SampledRecord};
+use ringcache_monitor::memory::{Census, FlashUsage, MemoryQuery, MemoryReport, SampledRecord};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
@@ -18,6 +18,9 @@ const ROUND_RECORDS: u64 = 10_000;
 /// Bounds of the small records to visit. A node with fewer than the minimum is counted exactly.
 const RECORDS_MIN: u64 = 100_000;
 const RECORDS_MAX: u64 = 2_000_000;
+/// Records on flash between two checks of the time, and the most rounds.
+const FLASH_ROUND_RECORDS: u64 = 250;
+const FLASH_ROUNDS_MAX: u32 = 40;
 /// The standard error of a share at which the sample is large enough.
 const SHARE_ERROR_MAX: f64 = 0.004;
 /// No round begins after this time.
@@ -40,10 +43,17 @@ pub(super) fn sample(
         large = large.scan(tasks, worker, LargeRecordCursor::default(), Tally::step_large)?;
     }
     let records: u64 = (0..engine.shards()).map(|shard| engine.stats(ShardId(shard)).items).sum();
+    let flash = engine.flash_stats().map(FlashUsage::of);
+    let records = records.saturating_sub(flash.unwrap_or_default().records);
     let (rounds, mut fraction) = (records.div_ceil(ROUND_RECORDS).max(1) as u32, 0.0);
     for (round, range) in (1_u32..).zip(HashRange::parts(rounds)) {
         for worker in 0..tasks.workers() {
-            small = small.scan(tasks, worker, SlotCursor::within(range), Tally::step_small)?;
+            small = small.scan(
+                tasks,
+                worker,
+                SlotCursor::within(range).in_memory(),
+                Tally::step_small,
+            )?;
         }
         fraction = f64::from(round) / f64::from(rounds);
         let visited = u64::from(round) * ROUND_RECORDS;
@@ -57,7 +67,32 @@ pub(super) fn sample(
     }
     let mut report = small.census.into_report(fraction);
     report.add(large.census.into_report(1.0));
+    if let Some(flash) = flash {
+        report.add(sample_flash(new_tally(), tasks, flash)?);
+    }
     Ok(report)
+}
+
+/// Samples the records on flash. Each one costs a read from the disk.
+fn sample_flash(
+    mut tally: Box<Tally>,
+    tasks: &TaskSender,
+    usage: FlashUsage,
+) -> Result<MemoryReport, Stopped> {
+    let (began, mut fraction) = (Instant::now(), 0.0);
+    let rounds = usage.records.div_ceil(FLASH_ROUND_RECORDS).max(1) as u32;
+    for (round, range) in (1..=FLASH_ROUNDS_MAX).zip(HashRange::parts(rounds)) {
+        for worker in 0..tasks.workers() {
+            tally = tally.scan(tasks, worker, SlotCursor::within(range), Tally::step_flash)?;
+        }
+        fraction = f64::from(round) / f64::from(rounds);
+        if began.elapsed() > TIME_MAX {
+            break;
+        }
+    }
+    let report = tally.census.into_report(fraction);
+    let usage = FlashUsage { records: report.total.records, bytes: report.total.bytes, ..usage };
+    Ok(MemoryReport { flash: Some(usage), ..report })
 }
 
 /// A census that travels between this thread and the workers.
@@ -93,6 +128,18 @@ impl Tally {
         let mut visited = 0;
         cursor.visit(worker.shard, worker.now, |record| {
             if !record.is_large() {
+                self.add(&record, worker.now, 1);
+            }
+            visited += 1;
+            visited < STEP_RECORDS
+        });
+        !cursor.is_done()
+    }
+
+    fn step_flash(&mut self, cursor: &mut SlotCursor, worker: &ShardContext<'_>) -> bool {
+        let mut visited = 0;
+        cursor.visit(worker.shard, worker.now, |record| {
+            if record.is_on_flash() {
                 self.add(&record, worker.now, 1);
             }
             visited += 1;

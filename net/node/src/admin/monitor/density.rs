@@ -91,7 +91,7 @@ impl ServedSample {
     fn add(&self, worker: &ShardContext<'_>, ranges: &[HashRange], records: u64) {
         let (mut visited, mut others) = (0, 0);
         for range in ranges {
-            SlotCursor::within(*range).visit(worker.shard, worker.now, |record| {
+            SlotCursor::within(*range).in_memory().visit(worker.shard, worker.now, |record| {
                 visited += 1;
                 others += u64::from(!self.routes.served.has(record.slot()));
                 true

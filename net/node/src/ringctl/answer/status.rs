@@ -50,6 +50,11 @@ fn add_figures(status: &Value, answer: &mut Answer) {
     let [used, limit] = ["memory_used_bytes", "memory_limit_bytes"].map(|name| &status[name]);
     let share = units::percent(number(used) as f64 / number(limit).max(1) as f64);
     answer.row("memory", format!("{} of {} ({share})", bytes(used), bytes(limit)));
+    let flash = &status["flash"];
+    if flash.is_object() {
+        let (used, limit) = (bytes(&flash["bytes"]), bytes(&flash["limit_bytes"]));
+        answer.row("flash", format!("{used} of {limit} in {}", records(&flash["records"])));
+    }
     let [count, evicted] =
         ["records", "evictions"].map(|name| units::count(number(&status[name]) as f64));
     let size = bytes(&status["record_bytes"]);

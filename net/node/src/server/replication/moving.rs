@@ -73,11 +73,14 @@ impl MoveHost for ThreadContext {
 
     fn record_bytes(&self) -> u64 {
         let shards = 0..self.tasks.workers();
-        shards.map(|shard| self.shared.engine.stats(ShardId(shard)).bytes).sum()
+        let in_memory: u64 =
+            shards.map(|shard| self.shared.engine.stats(ShardId(shard)).bytes).sum();
+        in_memory + self.shared.engine.flash_stats().unwrap_or_default().live_bytes
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.shared.engine.memory_limit()
+        let engine = &self.shared.engine;
+        engine.memory_limit() + engine.flash_stats().unwrap_or_default().capacity_bytes
     }
 
     fn slot_volumes(&self) -> Vec<Volume> {

@@ -5,8 +5,8 @@
 //! response  extras: client flags, 4 bytes · key (getk) · value
 //! ```
 
-use ringcache_engine::KeyHash;
 use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::{KeyHash, UnreadRecord};
 
 use super::BinaryRequest;
 use crate::context::read_batch::ReadReply;
@@ -27,10 +27,15 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, request: &BinaryRequest
 
 /// Encodes the reply to a get that waited for a write. `stored` is the stored request data,
 /// followed by the key.
-pub fn encode_deferred_read(stored: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
+pub fn encode_deferred_read(
+    stored: &[u8],
+    read_context: ReadContext<'_>,
+    output: &mut SendBuffer,
+) -> Result<(), UnreadRecord> {
     let (tag, key) = RequestTag::from_bytes(stored);
     let hash = KeyHash::of(key);
-    let found = read_context.reader.get(hash, key, read_context.now);
+    let found = read_context.read(hash, key, None)?;
     read_context.report_read(hash, key, &found);
     reply::binary::encode_reply(found, key, tag, read_context, output);
+    Ok(())
 }

@@ -8,7 +8,7 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Expiry, Lookup, Op, Outcome, Status};
+use ringcache_engine::{Expiry, Lookup, Op, Outcome, Status, UnreadRecord};
 
 use super::BinaryRequest;
 use crate::context::touching::{TouchProgress, read_after_touch};
@@ -76,9 +76,10 @@ pub fn encode_deferred_reply(
     outcome: &Outcome,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
-) {
+) -> Result<(), UnreadRecord> {
     let (tag, key) = RequestTag::from_bytes(stored);
-    encode_lookup(read_after_touch(key, outcome, read_context), key, tag, read_context, output);
+    encode_lookup(read_after_touch(key, outcome, read_context)?, key, tag, read_context, output);
+    Ok(())
 }
 
 fn encode_lookup(

@@ -33,9 +33,10 @@ pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
     if !context.may_read(hash) {
         return Flow::Wait;
     }
+    let Some(found) = context.read_or_wait(hash, key, None) else { return Flow::Wait };
     let read_context = context.read_context();
     read_context.counters.cmd_meta.add(1);
-    match read_context.reader.get(hash, key, read_context.now) {
+    match found {
         Lookup::Hit(record) => push_record(&record, key_token, read_context, context.sink()),
         Lookup::Miss(_) => context.sink().push(b"EN\r\n"),
     }

@@ -6,7 +6,9 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, RecordRef, Status, Write};
+use ringcache_engine::{
+    Expiry, KeyHash, Lookup, Miss, Op, Outcome, RecordRef, Status, UnreadRecord, Write,
+};
 
 use crate::context::fetching::FetchProgress;
 use crate::context::read_batch::ReadReply;
@@ -62,13 +64,18 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
 
 /// Encodes the reply to an `mg` that only reads and that waited for a write. `text` is its key and
 /// flags.
-pub fn encode_deferred_read(text: &[u8], read_context: ReadContext<'_>, output: &mut SendBuffer) {
+pub fn encode_deferred_read(
+    text: &[u8],
+    read_context: ReadContext<'_>,
+    output: &mut SendBuffer,
+) -> Result<(), UnreadRecord> {
     let mut key_buffer = [0; KEY_BYTES_MAX];
     let (key, flags) = Flags::parse_again(text, &mut key_buffer);
-    let hash = KeyHash::of(key.bytes);
-    let found = read_context.reader.get(hash, key.bytes, read_context.now);
+    let (plain, hash) = (PlainGet::of(&flags, read_context), KeyHash::of(key.bytes));
+    let found = read_context.read(hash, key.bytes, Some(&plain))?;
     read_context.report_read(hash, key.bytes, &found);
-    encode_plain_get(found, &PlainGet::of(&flags, read_context), &key, read_context, output);
+    encode_plain_get(found, &plain, &key, read_context, output);
+    Ok(())
 }
 
 /// Encodes the reply to an `mg` whose write another worker has executed. `text` is the line after
@@ -78,10 +85,12 @@ pub fn encode_deferred_reply(
     outcome: &Outcome,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
-) {
+) -> Result<(), UnreadRecord> {
     let mut key_buffer = [0; KEY_BYTES_MAX];
     let (key, flags) = Flags::parse_again(text, &mut key_buffer);
-    encode_after_write(&key, &flags, outcome, read_context, output);
+    let found = read_after_write(&key, &flags, outcome, read_context)?;
+    encode_after_write(&key, &flags, (outcome, found), read_context, output);
+    Ok(())
 }
 
 /// Executes an `mg` with a binary key, or one that may write.
@@ -109,11 +118,11 @@ fn get_with_write(
             Op::Touch { expiry: touch, fetches: false }
         }
         _ => {
-            if !context.may_read(hash) {
-                return Flow::Wait;
-            }
-            match (read_context.reader.get(hash, key.bytes, read_context.now), touch, flags.vivify)
-            {
+            let plain = PlainGet::of(flags, read_context);
+            let read =
+                context.may_read(hash).then(|| context.read_or_wait(hash, key.bytes, Some(&plain)));
+            let Some(found) = read.flatten() else { return Flow::Wait };
+            match (found, touch, flags.vivify) {
                 (Lookup::Hit(record), Some(touch), _) if touch.is_past(read_context.now) => {
                     return touch_into_past(context, command, &record, touch, key, flags);
                 }
@@ -134,13 +143,7 @@ fn get_with_write(
                 }
                 (found, None, _) => {
                     read_context.report_read(hash, key.bytes, &found);
-                    encode_plain_get(
-                        found,
-                        &PlainGet::of(flags, read_context),
-                        key,
-                        read_context,
-                        context.sink(),
-                    );
+                    encode_plain_get(found, &plain, key, read_context, context.sink());
                     return Flow::Consumed(command.line_bytes);
                 }
             }
@@ -149,7 +152,10 @@ fn get_with_write(
     let write = Write { hash, key: key.bytes, op };
     let template = ReplyTemplate { verb: Verb::MetaGet, silent: false };
     context.execute(&write, template, command.args, command.line_bytes, |outcome, output| {
-        encode_after_write(key, flags, outcome, read_context, output)
+        // The write has left the record in the memory of this worker's shard.
+        let found = read_after_write(key, flags, outcome, read_context);
+        let found = found.unwrap_or(Lookup::Miss(Miss::Absent));
+        encode_after_write(key, flags, (outcome, found), read_context, output)
     })
 }
 
@@ -189,11 +195,28 @@ fn touch_into_past(
     Flow::Consumed(command.line_bytes)
 }
 
-/// Encodes the reply after the key's owner has executed a touch or a vivify.
-fn encode_after_write(
+/// Reads the record after the key's owner has executed a touch or a vivify.
+fn read_after_write<'r>(
     key: &Key<'_>,
     flags: &Flags<'_>,
     outcome: &Outcome,
+    read_context: ReadContext<'r>,
+) -> Result<Lookup<'r>, UnreadRecord> {
+    let (plain, hash) = (PlainGet::of(flags, read_context), KeyHash::of(key.bytes));
+    match outcome.status {
+        Status::Touched | Status::Exists | Status::Created => {
+            read_context.read(hash, key.bytes, Some(&plain))
+        }
+        // Removed since it was read, or no memory to create it.
+        _ => Ok(Lookup::Miss(Miss::Absent)),
+    }
+}
+
+/// Encodes the reply after a touch or a vivify, with the result of [`read_after_write`].
+fn encode_after_write(
+    key: &Key<'_>,
+    flags: &Flags<'_>,
+    (outcome, found): (&Outcome, Lookup<'_>),
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
@@ -211,9 +234,8 @@ fn encode_after_write(
         push_shown(&shown, &plain, key, read_context, output);
         // The reply counts as a fetch of the new record, unless a later write has already replaced
         // it.
-        let created = read_context.reader.get(hash, key.bytes, read_context.now);
-        read_context.sample(hash, key.bytes, &created);
-        if let Lookup::Hit(record) = created
+        read_context.sample(hash, key.bytes, &found);
+        if let Lookup::Hit(record) = found
             && !plain.keeps_access
             && record.cas() == outcome.cas
         {
@@ -221,13 +243,6 @@ fn encode_after_write(
         }
         return;
     }
-    let found = match outcome.status {
-        Status::Touched | Status::Exists => {
-            read_context.reader.get(hash, key.bytes, read_context.now)
-        }
-        // Removed since it was read, or no memory to create it.
-        _ => Lookup::Miss(Miss::Absent),
-    };
     read_context.sample(hash, key.bytes, &found);
     match found {
         Lookup::Hit(record) => {

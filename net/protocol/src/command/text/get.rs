@@ -7,7 +7,7 @@
 //! ```
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Expiry, KeyHash, Lookup, Outcome};
+use ringcache_engine::{Expiry, KeyHash, Lookup, Outcome, UnreadRecord};
 
 use crate::context::read_batch::ReadReply;
 use crate::context::touching::{TouchProgress, read_after_touch};
@@ -107,14 +107,15 @@ pub fn encode_deferred_read(
     last: bool,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
-) {
+) -> Result<(), UnreadRecord> {
     let hash = KeyHash::of(key);
-    let found = read_context.reader.get(hash, key, read_context.now);
+    let found = read_context.read(hash, key, None)?;
     read_context.report_read(hash, key, &found);
     text::encode_reply(found, cas, read_context, output);
     if last {
         output.push(text::END);
     }
+    Ok(())
 }
 
 /// Encodes the reply for a key of gat or gats after another worker has touched it.
@@ -124,8 +125,9 @@ pub fn encode_deferred_touch(
     cas: bool,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
-) {
-    push_touched(read_after_touch(key, outcome, read_context), cas, read_context, output);
+) -> Result<(), UnreadRecord> {
+    push_touched(read_after_touch(key, outcome, read_context)?, cas, read_context, output);
+    Ok(())
 }
 
 /// Executes one key of `gat` or `gats`. Returns false if the command has to wait.

@@ -1,6 +1,6 @@
 //! `slabs` and `lru`, which tune parts of memcached that this node does not have. They validate
 //! their arguments and reply like a memcached that has no spare pages. The settings appear in
-//! `stats settings` and have no other effect.
+//! `stats settings` and have no other effect. `extstore` also changes the flash tier.
 
 use std::sync::MutexGuard;
 
@@ -53,6 +53,41 @@ pub fn lru(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
         [b"temp_ttl", seconds, ..] => set_temporary(&mut tuning(context), seconds),
         _ => UNKNOWN,
     };
+    context.reply_unless(is_noreply(command.args), line, command.line_bytes)
+}
+
+/// `extstore <setting> <value>`.
+pub fn extstore(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -> Flow {
+    const NUMBERS: [&str; 7] = [
+        "ext_item_size",
+        "ext_item_age",
+        "ext_low_ttl",
+        "ext_recache_rate",
+        "ext_compact_under",
+        "ext_drop_under",
+        "ext_max_sleep",
+    ];
+    let words: Vec<&[u8]> = Tokens::of(command.args).take(3).collect();
+    let changed = match words[..] {
+        [b"max_frag", share, ..] => {
+            let line = set_ratio(&mut tuning(context), "ext_max_frag", share, 2);
+            (line == OK).then_some(())
+        }
+        [b"drop_unread", on, ..] => {
+            parse_u32(on).map(|on| tuning(context).switch("ext_drop_unread", on != 0))
+        }
+        [b"free_memchunks", class, chunks] => {
+            parse_u32(class).filter(|class| *class < CLASSES).and(parse_u32(chunks)).map(drop)
+        }
+        [name, value, ..] => {
+            let setting =
+                NUMBERS.iter().find(|it| it.as_bytes().strip_prefix(b"ext_") == Some(name));
+            setting.zip(parse_u32(value)).map(|(name, value)| tuning(context).set(name, value))
+        }
+        _ => None,
+    };
+    context.session.node.apply_tuning();
+    let line = if changed.is_some() { OK } else { UNKNOWN };
     context.reply_unless(is_noreply(command.args), line, command.line_bytes)
 }
 

@@ -36,6 +36,8 @@ pub enum Tag {
     SendDatagram(u32),
     /// Receiving the large value at this index.
     ReceiveValue(u32),
+    /// The read or write of a flash file at this index.
+    File(u32),
 }
 
 /// Upper bound (exclusive) of connection numbers and indexes.
@@ -60,6 +62,7 @@ impl Tag {
             Tag::SendDatagram(index) => (9, index, 0),
             Tag::ReceiveValue(index) => (10, index, 0),
             Tag::SendZeroCopy(index) => (11, index, 0),
+            Tag::File(index) => (12, index, 0),
         };
         debug_assert!(index < INDEXES_MAX, "an index fits into 28 bits");
         kind << KIND_SHIFT | u64::from(index) << INDEX_SHIFT | u64::from(generation)
@@ -81,6 +84,7 @@ impl Tag {
             9 => Tag::SendDatagram(index),
             10 => Tag::ReceiveValue(index),
             11 => Tag::SendZeroCopy(index),
+            12 => Tag::File(index),
             kind => panic!("completion of unknown kind {kind}"),
         }
     }
@@ -108,6 +112,7 @@ mod tests {
             Tag::SendDatagram(3),
             Tag::ReceiveValue(4),
             Tag::SendZeroCopy(5),
+            Tag::File(6),
         ];
         for tag in tags {
             assert_eq!(Tag::from_bits(tag.to_bits()), tag);

@@ -31,6 +31,8 @@ pub(super) struct Relays {
     commands: Table<(Box<RelayedCommand>, Origin)>,
     /// Commands that wait for memory.
     waiting_for_memory: Vec<u32>,
+    /// Commands that may write, and wait for the flash tier.
+    waiting_for_flash: Vec<u32>,
     #[expect(clippy::vec_box, reason = "the boxes themselves are reused")]
     spare: Vec<Box<RelayedCommand>>,
 }
@@ -63,6 +65,7 @@ impl Relays {
         let command = self.commands.value(index).take();
         let (mut relayed, origin) =
             command.expect("a command is kept until all outcomes have arrived");
+        self.waiting_for_flash.retain(|other| *other != index);
         let stage = step(&mut relayed, &mut local.context(connection_id, None));
         Some((origin, self.store_or_release(index, relayed, origin, stage)?))
     }
@@ -80,8 +83,10 @@ impl Relays {
             return Some(relayed);
         }
         *self.commands.value(index) = Some((relayed, origin));
-        if stage == RelayStage::LaterTurn {
-            self.waiting_for_memory.push(index);
+        match stage {
+            RelayStage::LaterTurn => self.waiting_for_memory.push(index),
+            RelayStage::Flash => self.waiting_for_flash.push(index),
+            RelayStage::Outcome | RelayStage::Done => {}
         }
         None
     }
@@ -100,11 +105,12 @@ impl Relays {
         self.commands.release(index);
     }
 
-    /// Whether an earlier command from this connection waits for memory, and concerns `slot`, or
-    /// any slot for `None`. The proxy may have given it up, so later commands must be refused.
+    /// Whether an earlier command from this connection waits for memory or flash, and concerns
+    /// `slot`, or any slot for `None`. The proxy may have given it up, so later commands must be
+    /// refused.
     #[inline]
     pub fn would_overtake(&mut self, from: ConnectionId, slot: Option<Slot>) -> bool {
-        self.waiting_for_memory.iter().any(|index| {
+        self.waiting_for_memory.iter().chain(&self.waiting_for_flash).any(|index| {
             self.commands.value(*index).as_ref().is_some_and(|(_, origin)| {
                 origin.connection_id == Some(from) && slot.is_none_or(|slot| slot == origin.slot)
             })

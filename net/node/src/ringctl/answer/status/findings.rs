@@ -39,6 +39,7 @@ pub(super) fn all(
         findings.extend(sources.filter_map(|source| of_source(replication, source, background)));
     }
     findings.extend(of_readiness(status, background));
+    findings.extend(of_flash(&status["flash"]));
     findings.extend(items(&background.report["problems"]).iter().map(|problem| {
         let text = format!("This node recently {}", text(&problem["text"]));
         finding(
@@ -56,6 +57,15 @@ fn of_cluster(background: &Background) -> Option<Finding> {
     let step =
         format!("{} shows each problem and what helps", background.command("cluster status"));
     (health != Healthy).then(|| finding(health, text, step))
+}
+
+fn of_flash(flash: &Value) -> Option<Finding> {
+    if flash["paused"] == true {
+        let text = "Flash takes no records for a minute, after several disk errors in a row.";
+        return Some(finding(Degraded, text, "see the node's log, and `journalctl -k`"));
+    }
+    let text = "Flash takes fewer records, because of --flash-write-limit.";
+    (flash["limited"] == true).then(|| finding(Healthy, text, "raise it if the disk allows that"))
 }
 
 fn of_readiness(status: &Value, background: &Background) -> Option<Finding> {

@@ -1,0 +1,83 @@
+//! Commands that wait for the flash tier.
+//!
+//! A command that needs the disk is not executed. Its session parses nothing more until the worker
+//! calls `Session::handle_flash`, and then repeats it. A reply that reads its record waits in the
+//! same way.
+
+use ringcache_engine::{KeyHash, Lookup, Reader, UnreadRecord};
+
+use super::command::CommandContext;
+use super::pending_replies::PendingReplies;
+use crate::limits::OUTPUT_BYTES_HIGH;
+use crate::node_control::SessionId;
+use crate::reply::meta::PlainGet;
+
+/// The kind of command that waits for the flash tier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlashWait {
+    /// It only reads.
+    Read,
+    /// It may write.
+    Write,
+}
+
+impl PendingReplies {
+    /// Starts a wait with `start`, unless one is in progress: its end repeats everything.
+    fn await_flash(&mut self, wait: FlashWait, start: impl FnOnce()) {
+        if self.flash_wait.is_none() {
+            self.flash_wait = Some(wait);
+            start();
+        }
+    }
+
+    /// Waits for the record of the oldest reply.
+    #[cold]
+    pub fn await_record(&mut self, reader: &Reader, session_id: SessionId, unread: UnreadRecord) {
+        self.await_flash(FlashWait::Read, || reader.await_flash(session_id.0, unread, []));
+    }
+}
+
+impl<'r> CommandContext<'_, '_, 'r> {
+    /// Waits for the record of a read, and for as many of the batch's next ones as fit into the
+    /// output.
+    #[cold]
+    pub(super) fn await_reads(&mut self, unread: UnreadRecord) {
+        let (reader, waiter) = (self.session.reader, self.session.session_id.0);
+        let mut bytes = unread.bytes();
+        let next =
+            self.reads.hashes().filter_map(|hash| reader.on_flash(hash)).take_while(|next| {
+                bytes += next.bytes();
+                bytes <= OUTPUT_BYTES_HIGH
+            });
+        self.pending_replies
+            .await_flash(FlashWait::Read, || reader.await_flash(waiter, unread, next));
+    }
+
+    /// Reads a key outside of the batch. Returns `None` if the command has to wait. `plain` has the
+    /// flags of an `mg`.
+    pub fn read_or_wait(
+        &mut self,
+        hash: KeyHash,
+        key: &[u8],
+        plain: Option<&PlainGet<'_>>,
+    ) -> Option<Lookup<'r>> {
+        let (reader, waiter) = (self.session.reader, self.session.session_id.0);
+        let start = |unread| {
+            let start = || reader.await_flash(waiter, unread, []);
+            self.pending_replies.await_flash(FlashWait::Write, start);
+        };
+        self.read_context.read(hash, key, plain).map_err(start).ok()
+    }
+
+    /// Waits until this worker's shard has loaded a record or written a buffer. Returns false if a
+    /// write that has to try again does not depend on that.
+    #[cold]
+    pub(super) fn await_shard(&mut self) -> bool {
+        let (reader, waiter) = (self.session.reader, self.session.session_id.0);
+        let waits = self.session.shard.waits_for_flash();
+        if waits {
+            self.pending_replies.await_flash(FlashWait::Write, || reader.await_shard(waiter));
+        }
+        waits
+    }
+}
