@@ -264,6 +264,7 @@ def main() -> None:
     add("--seconds", type=int, default=1, help="of each measurement of gets")
     add("--rounds", type=int, default=3, help="of which a figure of gets is the median")
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stops the server too.
     for row, size in ((row, size) for row in options.rows for size in options.sizes):
         for program in options.servers:
             with tempfile.TemporaryDirectory(dir=options.folder) as folder:
