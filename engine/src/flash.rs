@@ -12,7 +12,7 @@
 //! Nothing here does I/O. Readers and shards return a [`FlashIo`] for each read and write, and
 //! accept it again with its result. A lookup, write or walk that needs an unread record does
 //! nothing but ask for it, and is repeated when it has arrived. A record that was read counts only
-//! while the index still refers to its place, so no delay can make it an old one.
+//! while the index still refers to its place, so a delayed read never returns an old value.
 //! docs/decisions/0067-flash.md gives the reasons.
 
 mod cleaner;

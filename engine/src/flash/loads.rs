@@ -65,7 +65,7 @@ impl FlashRequest {
 /// Why a record is loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
-    /// It has been fetched, and may be fetched again.
+    /// A client has fetched the record, and may fetch it again.
     Recache,
     /// A command needs it in memory.
     Command,

@@ -55,7 +55,7 @@ impl FlashLog {
         &self.flash.shard(self.shard).counters
     }
 
-    /// Appends a record after [`Writer::prepare`], and makes it that of its key.
+    /// Appends a record after [`Writer::prepare`], and points its key's entry to it.
     pub(super) fn append(
         &mut self,
         class: usize,

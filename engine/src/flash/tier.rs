@@ -35,12 +35,12 @@ pub(super) fn elapsed(since: Now, now: Now) -> Duration {
     Duration::from_millis(now.unix_millis.abs_diff(since.unix_millis))
 }
 
-/// Whether the tier takes a record.
+/// Whether the tier accepts a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Call [`FlashTier::demote`].
     Ready,
-    /// It will have room when the disk has caught up.
+    /// The tier will have room when the disk has caught up.
     Later,
     /// The disk is too slow or failing, the wear limit is reached, or a peer may lack the record.
     Skipped,

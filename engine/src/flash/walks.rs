@@ -38,7 +38,7 @@ pub(crate) struct Walked<'w> {
 }
 
 impl Walked<'_> {
-    /// Lets its buffer be reused after this step.
+    /// Releases the record's buffer for reuse after this step.
     pub(crate) fn consume(self) {
         self.used.set(self.used.get() | 1 << self.slot);
     }

@@ -44,7 +44,7 @@ struct PendingWrite {
     start: u32,
     end: u32,
     since: Now,
-    /// It has completed, but an earlier write to its segment has not.
+    /// The write has completed, but an earlier one to its segment has not.
     is_done: bool,
 }
 

@@ -67,7 +67,7 @@ pub enum Encryption {
     Mutual,
 }
 
-/// What workers need to know about the flash tier.
+/// The flash files and settings that workers need.
 #[derive(Clone, Debug)]
 pub struct WorkerFlashOptions {
     /// The names of the files, for messages.

@@ -149,7 +149,7 @@ impl FlashFiles {
         Ok(outcome == Some(Ok(())))
     }
 
-    /// Checks that no write can have happened since the stop, as far as this node can know.
+    /// Refuses the saved records if there is a sign of writes since their stop.
     fn check_stop(&self, stop: &StopHeader, memory: Option<Option<&[u8]>>) -> Result<(), &str> {
         match memory {
             Some(clock) if clock != Some(&stop.clock) => {

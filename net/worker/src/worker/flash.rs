@@ -12,7 +12,7 @@ use super::Local;
 use super::message::WorkerMessage;
 use crate::shared::WorkerShared;
 
-/// Longest sleep while writes wait for the disk. No event shows that it has become too slow.
+/// Longest sleep while writes wait for the disk, because no event reports a slow disk.
 const WAIT_CHECK_PAUSE: Duration = Duration::from_millis(10);
 /// Time limit for the last writes when the node stops.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
@@ -142,7 +142,7 @@ impl WorkerFlash {
         }
     }
 
-    /// Returns whether this has been left for a later turn, so that a loaded record can be used.
+    /// Returns true if it postpones the demotion, so that a command can use a loaded record.
     fn demote_everything(&mut self, local: &mut Local) -> bool {
         let Some(turns) = &mut self.demotes_in else { return false };
         if *turns == 0 {
