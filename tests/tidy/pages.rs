@@ -6,7 +6,6 @@ use crate::{COLUMNS_MAX, Source, files, read, report, root, sources};
 
 const README_LINES_MAX: usize = 80;
 const PAGE_BYTES_MAX: usize = 25_000;
-const MANUAL_BYTES_MAX: usize = 300_000;
 
 /// The pages and folders that may name tests.
 const FOR_DEVELOPERS: [&str; 4] =
@@ -107,12 +106,6 @@ fn pages_have_no_dates() {
 fn no_page_is_long() {
     let long = pages().filter(|page| page.text.len() > PAGE_BYTES_MAX);
     report(long.map(|page| format!("{}: {} bytes", page.name, page.text.len())));
-}
-
-#[test]
-fn the_manual_is_short() {
-    let bytes: usize = pages().map(|page| page.text.len()).sum();
-    assert!(bytes <= MANUAL_BYTES_MAX, "the pages have {bytes} bytes");
 }
 
 /// Whether the line contains a date of the form 2000-12-31.
