@@ -1,7 +1,17 @@
 //! CRC32C, the checksum of records, frames and files. It uses carry-less multiplication if the
 //! processor has it.
 
+mod combine;
+#[cfg(target_arch = "x86_64")]
+mod x86;
+
 use crc_fast::{CrcAlgorithm, Digest};
+
+pub(crate) use combine::combine;
+
+/// Starting at this length, the library is faster on processors with wide vectors.
+#[cfg(target_arch = "x86_64")]
+const LIBRARY_BYTES_MIN: usize = 2048;
 
 /// The CRC32C of `bytes`.
 #[inline]
@@ -12,14 +22,45 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
 /// The CRC32C of earlier bytes, whose checksum is `crc`, followed by `bytes`.
 #[inline]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if bytes.len() < LIBRARY_BYTES_MIN
+        && let Some(crc) = x86::append(crc, bytes)
+    {
+        return crc;
+    }
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
     digest.update(bytes);
     digest.finalize() as u32
 }
 
+/// Copies `source` to `target`, which has the same length. Returns the CRC32C of earlier bytes,
+/// whose checksum is `crc`, followed by `source`.
+#[inline]
+pub(crate) fn copy_with_crc32c(crc: u32, target: &mut [u8], source: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(crc) = x86::copy(crc, target, source) {
+        return crc;
+    }
+    target.copy_from_slice(source);
+    crc32c_append(crc, source)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_length_is_copied_with_the_standard_checksum() {
+        let all: Vec<u8> =
+            (0..70_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        for length in (0..1100).chain([12_287, 12_288, 12_289, 24_700, 65_537]) {
+            let (before, source) = all[..length % 67 + length].split_at(length % 67);
+            let mut target = vec![0; length];
+            let crc = copy_with_crc32c(crc32c::crc32c(before), &mut target, source);
+            assert_eq!(crc, crc32c::crc32c(&all[..before.len() + length]), "{length}");
+            assert_eq!(target, source);
+        }
+    }
 
     /// Goal: stored checksums stay valid. Method: compares with the library of earlier releases, at
     /// the lengths and alignments where the algorithm changes.

@@ -8,8 +8,8 @@ use crossbeam_utils::CachePadded;
 use crate::hash::ShardId;
 use crate::index::{IndexShared, buckets_for, table_bytes};
 use crate::limits::{
-    ARENA_BYTES_MAX, BUCKETS_MIN, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MEDIUM, SLAB_BYTES_MIN,
-    SLABS_PER_SHARD, SLABS_PER_SHARD_MEDIUM,
+    ARENA_BYTES_MAX, BUCKETS_MIN, MEDIUM_RECORD_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX,
+    SLAB_BYTES_MEDIUM, SLAB_BYTES_MIN, SLABS_PER_SHARD, SLABS_PER_SHARD_MEDIUM,
 };
 use crate::lock::LockUsage;
 use crate::memory::{Arena, AtomicU32Array, page_bytes};
@@ -147,7 +147,7 @@ impl Engine {
         usages.fold(LockUsage::default(), LockUsage::plus)
     }
 
-    /// Bytes in use by slabs, runs and index tables.
+    /// Bytes in use by slabs, extents, the holes between them, and index tables.
     pub fn memory_used(&self) -> u64 {
         self.shared.pool.used()
     }
@@ -207,7 +207,7 @@ pub(crate) fn check(options: &EngineOptions) -> Result<u64, OpenError> {
 pub(crate) struct Contents {
     /// Space that belongs to no shard.
     pub(crate) free: FreeSpace,
-    /// Bytes of slabs and runs that the shards will own.
+    /// Bytes of the slabs that the shards will own.
     pub(crate) slab_bytes_used: u64,
     /// Number of keys per shard.
     pub(crate) keys: Vec<u64>,
@@ -225,6 +225,16 @@ impl Contents {
     }
 }
 
+fn in_slab_bytes_max(slab_bytes: u64) -> u64 {
+    (slab_bytes * page_bytes()).isqrt()
+}
+
+/// The longest record that is not large. A small cache has less memory for the buffers in which
+/// other values wait.
+fn medium_bytes_max(slab_bytes: u64) -> u64 {
+    in_slab_bytes_max(slab_bytes).min(MEDIUM_RECORD_BYTES_MAX)
+}
+
 /// Number of slabs in a mapping.
 pub(crate) fn slabs(arena: &Arena, slab_bytes: u64) -> u32 {
     u32::try_from(arena.bytes() / slab_bytes).expect("slab numbers fit 32 bits")
@@ -240,10 +250,11 @@ pub(crate) fn build(
     contents: Contents,
 ) -> Result<(Engine, Vec<Shard>), OpenError> {
     let slabs = slabs(&arena, slab_bytes) as usize;
-    let words = || {
-        AtomicU32Array::zeroed(slabs)
-            .map_err(|source| OpenError::Map { bytes: slabs as u64 * 4, source })
+    let words = |count: usize| {
+        AtomicU32Array::zeroed(count)
+            .map_err(|source| OpenError::Map { bytes: count as u64 * 4, source })
     };
+    let medium_bytes_max = medium_bytes_max(slab_bytes);
     let small_bytes = small_table_bytes(options.memory_bytes, options.shards);
     let mut tables_bytes = 0;
     let mut shard = |keys: &u64| {
@@ -257,6 +268,8 @@ pub(crate) fn build(
             latest: CachePadded::new(AtomicU64::new(0)),
             counters: ShardCounters::default(),
             is_drained: AtomicBool::new(true),
+            has_surplus: AtomicBool::new(false),
+            shared_heap: CachePadded::default(),
             swept: AtomicU64::new(u64::MAX),
             ghost_misses: GhostMisses::default(),
         })
@@ -268,14 +281,15 @@ pub(crate) fn build(
     let shared = Arc::new(Shared {
         pool: Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used),
         turns: Turns::new(usize::from(readers)),
-        pins: words()?,
+        pins: words((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1)?,
         pinned: AtomicU64::new(0),
-        ids: words()?,
+        slab_ids: words(slabs)?,
         shards,
         pending_flush: PendingFlush::default(),
         incoming_bytes: AtomicU64::new(0),
         slab_bytes,
-        run_bytes_min: (slab_bytes * page_bytes()).isqrt(),
+        medium_bytes_max,
+        in_slab_bytes_max: in_slab_bytes_max(slab_bytes),
         low_bytes,
         arena,
         options: options.clone(),

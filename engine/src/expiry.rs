@@ -62,6 +62,19 @@ impl ExpirySpan {
         span.latest = span.latest.max(end);
     }
 
+    /// Adds the records of another span.
+    pub(crate) fn merge(&mut self, other: ExpirySpan) {
+        for (span, other) in [(&mut self.steady, other.steady), (&mut self.wall, other.wall)] {
+            span.earliest = span.earliest.min(other.earliest);
+            span.latest = span.latest.max(other.latest);
+        }
+    }
+
+    /// The first expiry by the steady and by the wall clock; `None` if nothing expires by it.
+    pub(crate) fn earliest(self) -> [Option<u32>; 2] {
+        [self.steady, self.wall].map(|span| Some(span.earliest).filter(|at| *at != u32::MAX))
+    }
+
     /// Whether all records have expired.
     pub(crate) fn is_past(self, now: Now) -> bool {
         let is_past = |span: Span, now: Seconds| span.is_empty() || span.latest <= now.0;

@@ -1,11 +1,11 @@
 //! Receives large values directly into their final memory.
 //!
-//! A large record has its own run, so its value is received there instead of being copied into it:
+//! A large record has its own extent, so its value is received there instead of being copied:
 //!
 //! ```text
-//! Shard::receive        reserves the run and writes the key    any worker
-//! IncomingRecord::room  receives the value as it arrives       the same worker, or the kernel
-//! Store::incoming       hands the run to the record's shard,   the shard's owner
+//! Shard::receive        reserves the extent and writes the key   any worker
+//! IncomingRecord::room  receives the value as it arrives         the same worker, or the kernel
+//! Store::incoming       hands the extent to the record's shard,  the shard's owner
 //!                       which adds header and index entry
 //! ```
 //!
@@ -16,13 +16,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::checksum::{crc32c, crc32c_append};
+use crate::checksum::{copy_with_crc32c, crc32c, crc32c_append};
+use crate::hash::ShardId;
+use crate::heap::Span;
 use crate::limits::INCOMING_SHARE;
 use crate::memory::Reservation;
-use crate::pool::{ReservedRun, SlabNumber};
-use crate::record::{Draft, HEADER_BYTES, ReceivedRun, Shape};
+use crate::record::{Draft, HEADER_BYTES, ReceivedExtent, Shape};
 use crate::shared::Shared;
-use crate::slab::{RUN_MARGIN, records_start};
 
 /// A large record whose value is being received.
 ///
@@ -33,7 +33,9 @@ use crate::slab::{RUN_MARGIN, records_start};
 /// released.
 pub struct IncomingRecord {
     shared: Arc<Shared>,
-    number: SlabNumber,
+    /// The extent, and the shard whose heap it is in.
+    shard: ShardId,
+    span: Span,
     /// The whole record.
     room: Reservation,
     shape: Shape,
@@ -41,7 +43,7 @@ pub struct IncomingRecord {
     received: usize,
     /// CRC32C of the bytes after the header that have arrived.
     crc: u32,
-    /// The run has been passed to another owner.
+    /// The extent has been passed to another owner.
     is_detached: AtomicBool,
 }
 
@@ -61,17 +63,18 @@ impl Shared {
 }
 
 impl IncomingRecord {
-    /// Prepares a run for the record of `draft`, whose value will have the length in `shape`.
+    /// Prepares an extent for the record of `draft`, whose value will have the length in `shape`.
     pub(crate) fn new(
         shared: &Arc<Shared>,
-        run: ReservedRun,
+        (shard, span): (ShardId, Span),
         draft: &Draft<'_>,
         shape: Shape,
     ) -> Self {
-        let offset = records_start(run.number, true, shared.slab_bytes);
+        let offset = span.record_offset();
         let mut record = Self {
             shared: Arc::clone(shared),
-            number: run.number,
+            shard,
+            span,
             room: Reservation { offset, bytes: shape.total() },
             shape,
             received: 0,
@@ -114,8 +117,8 @@ impl IncomingRecord {
     /// Copies the next bytes of the value from the start of `input`, and returns the rest.
     pub fn fill<'i>(&mut self, input: &'i [u8]) -> &'i [u8] {
         let (value, rest) = input.split_at(input.len().min(self.missing()));
-        self.room()[..value.len()].copy_from_slice(value);
-        self.advance(value.len());
+        self.crc = copy_with_crc32c(self.crc, &mut self.room()[..value.len()], value);
+        self.received += value.len();
         rest
     }
 
@@ -135,10 +138,11 @@ impl IncomingRecord {
         if self.is_detached.swap(true, Ordering::Relaxed) {
             return None;
         }
-        let Self { ref shared, number, ref room, shape, received, crc, .. } = *self;
+        let Self { ref shared, shard, span, ref room, shape, received, crc, .. } = *self;
         Some(Self {
             shared: Arc::clone(shared),
-            number,
+            shard,
+            span,
             room: Reservation { ..*room },
             shape,
             received,
@@ -147,22 +151,18 @@ impl IncomingRecord {
         })
     }
 
-    /// Transfers the run to the caller, who must publish the record and later free its memory.
-    pub(crate) fn take_run(&self, shape: Shape) -> ReceivedRun {
+    /// Transfers the extent to its shard, which must publish the record and later free its memory.
+    pub(crate) fn take_extent(&self, shard: ShardId, shape: Shape) -> ReceivedExtent {
         assert!(
-            self.missing() == 0 && self.shape == shape,
-            "the stored record must have the announced lengths"
+            self.missing() == 0 && self.shape == shape && self.shard == shard,
+            "the stored record must have the announced key and lengths"
         );
         assert!(
             !self.is_detached.swap(true, Ordering::Relaxed),
             "an incoming record was stored twice"
         );
         self.shared.refund_incoming(shape.total() as u64);
-        ReceivedRun { number: self.shared.pool.hand_over_run(self.run()), crc: self.crc }
-    }
-
-    fn run(&self) -> ReservedRun {
-        ReservedRun { number: self.number, bytes: self.shape.total() as u64 + RUN_MARGIN }
+        ReceivedExtent { span: self.span, crc: self.crc }
     }
 
     fn value_at(&self) -> usize {
@@ -180,7 +180,8 @@ impl Drop for IncomingRecord {
             return;
         }
         self.shared.refund_incoming(self.shape.total() as u64);
-        self.shared.pool.cancel_run(&self.shared.arena, self.run());
+        let heap = &self.shared.shards[usize::from(self.shard.0)].shared_heap;
+        heap.change(|heap| heap.cancel(self.shared.memory(), self.span));
     }
 }
 

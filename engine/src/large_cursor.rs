@@ -1,17 +1,17 @@
-//! A cursor that samples the records that have a run of their own.
+//! A cursor that samples the large records.
 //!
 //! A few of them can take most of the memory, so a sample of keys would often miss them.
 
+use crate::extent::ExtentState;
 use crate::reader::{RecordRef, RecordState, state};
-use crate::record::{Location, RecordView};
+use crate::record::RecordView;
 use crate::shard::Shard;
-use crate::slab::SlabState;
 use crate::time::Now;
 
-/// A run is always visited if it has at least `1 / SAMPLES` of the memory of its shard.
+/// A record is always visited if it has at least `1 / SAMPLES` of the memory of its shard.
 const SAMPLES: u64 = 16_384;
 /// Limits of one step.
-const SLABS_PER_STEP: usize = 1024;
+const ENTRIES_PER_STEP: u32 = 8192;
 const RECORDS_PER_STEP: usize = 64;
 /// 2^64 over the golden ratio. Its multiples are spread evenly, whatever the order of the writes.
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -20,8 +20,8 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 /// record's chance is proportional to its size, and the sample has at most about 32,000 records.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LargeRecordCursor {
-    /// The next entry of the slab table.
-    position: usize,
+    /// The next entry of the table of extents.
+    position: u32,
 }
 
 impl LargeRecordCursor {
@@ -33,22 +33,21 @@ impl LargeRecordCursor {
         now: Now,
         mut visit: impl FnMut(RecordRef<'_>, u64),
     ) -> bool {
-        let (slabs, shared) = (&shard.owner.slabs, &shard.shared);
-        let (flushed, certain_bytes) = (shard.owner.flushed(shared), slabs.committed() / SAMPLES);
-        let (end, mut visited) = (slabs.len().min(self.position + SLABS_PER_STEP), 0);
+        let (extents, shared) = (&shard.owner.extents, &shard.shared);
+        let (flushed, certain_bytes) =
+            (shard.owner.flushed(shared), shard.owner.bytes_held() / SAMPLES);
+        let (end, mut visited) = (extents.end().min(self.position + ENTRIES_PER_STEP), 0);
         while self.position < end && visited < RECORDS_PER_STEP {
             self.position += 1;
-            let Some((_, slab)) = slabs.at(self.position - 1) else { continue };
-            let is_intact = matches!(slab.state, SlabState::Open | SlabState::Sealed);
-            if !slab.is_run() || !is_intact || slab.records == 0 {
+            let Some(extent) = extents.entry(self.position - 1) else { continue };
+            if extent.bytes() <= shared.medium_bytes_max || extent.state != ExtentState::Live {
                 continue;
             }
-            let weight = (certain_bytes / slab.run_bytes).max(1);
-            if slab.sequence.wrapping_mul(GOLDEN) > u64::MAX / weight {
+            let weight = (certain_bytes / extent.bytes()).max(1);
+            if extent.sequence.wrapping_mul(GOLDEN) > u64::MAX / weight {
                 continue;
             }
-            let location = Location::from_offset(slab.start(shared.slab_bytes));
-            let view = RecordView::at(&shared.arena, location);
+            let view = RecordView::at(&shared.arena, extent.location());
             let record = RecordRef::new(shared, view);
             if state(view, flushed, now) == RecordState::Alive
                 && shared.has_plausible_length(view)
@@ -58,6 +57,6 @@ impl LargeRecordCursor {
             }
             visited += 1;
         }
-        self.position < slabs.len()
+        self.position < extents.end()
     }
 }

@@ -22,8 +22,8 @@
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
 //! checksum lock                                    CRC32C; the expiry and the count of locks
-//! memory pool                                      raw memory, and the memory limit
-//! record slab index metadata                       record format and record locations
+//! memory pool table heap                           raw memory, its limit, and its allocators
+//! record slab extent home index metadata           record format and record locations
 //! marks                                            the marks of full copies
 //! flash                                            the log on disk and its index, without I/O
 //! shared                                           the state that all workers use
@@ -70,7 +70,10 @@ mod deprecated;
 mod digest;
 mod engine;
 mod expiry;
+mod extent;
 mod flash;
+mod heap;
+mod home;
 mod incoming;
 mod index;
 #[cfg(test)]
@@ -92,6 +95,7 @@ mod slab;
 mod slot_cursor;
 mod stats;
 mod sync;
+mod table;
 mod tiered;
 mod warm;
 

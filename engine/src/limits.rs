@@ -58,6 +58,11 @@ pub const SLABS_PER_SHARD_MEDIUM: u64 = 2048;
 /// Slabs grow up to this size in bytes before their number grows. Smaller slabs waste a larger
 /// share of their memory at the end, where the next record does not fit.
 pub const SLAB_BYTES_MEDIUM: u32 = 128 * 1024;
+/// A longer record has an extent of its own instead of a place in a slab. For a shorter one, the 80
+/// bytes that describe an extent would cost more than cleaning does.
+pub(crate) const SLAB_RECORD_BYTES_MAX: u64 = 1536;
+/// A longer record is always large: its value is received and sent without a copy.
+pub(crate) const MEDIUM_RECORD_BYTES_MAX: u64 = 16 * 1024;
 /// Largest mapping in bytes: a location has 40 bits and counts in units of 4 bytes.
 pub const ARENA_BYTES_MAX: u64 = 4 << 40;
 /// If the clocks of two nodes differ by fewer seconds than this, they are treated as equal, so that

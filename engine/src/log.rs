@@ -7,6 +7,8 @@
 //!             log when the cursor started
 //! ```
 //!
+//! An extent is in the log like a full slab with one record, wherever its memory is.
+//!
 //! A cursor stores a position in the log, not a time: how far it has read each slab that is still
 //! open, and that all earlier slabs are read. Of the records it reads, it returns those that are
 //! new to its follower, which means that their version is above the position that the follower had.
@@ -29,12 +31,12 @@ mod reading;
 use std::mem;
 
 use crate::hash::SlotSpan;
+use crate::home::Home;
 use crate::log::flash::FlashCopy;
 use crate::log::reading::{ReadStep, RecordFilter};
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{Draft, RecordView};
 use crate::shard::{LogEnd, Shard, SlotClear};
-use crate::slab::{SlabId, SlabState};
 use crate::time::Now;
 use crate::version::Version;
 
@@ -42,8 +44,8 @@ use crate::version::Version;
 pub enum LogStep {
     /// The requested number of bytes, or the limit of one step, was reached. More records follow.
     Full,
-    /// A large record with its own run. Send it after all bytes that were appended so far, which
-    /// may end with a touch of this record.
+    /// A large record. Send it after all bytes that were appended so far, which may
+    /// end with a touch of this record.
     Large(LargeRecord),
     /// The cursor has caught up: all changes up to this version were returned.
     CaughtUp(Version),
@@ -70,7 +72,7 @@ impl LargeRecord {
         self.value.view().is_intact()
     }
 
-    /// Pins the record, or copies it if it is on flash; `None` if it is too small for its own run.
+    /// Pins the record, or copies it if it is on flash; `None` if it is not large.
     pub(crate) fn pin(record: RecordRef<'_>, view: RecordView<'_>) -> Option<Self> {
         let value = record.pin_or_copy()?;
         let mut head = Vec::new();
@@ -140,7 +142,7 @@ struct Tail {
 
 #[derive(Clone, Copy, Debug)]
 struct OpenSlab {
-    id: SlabId,
+    home: Home,
     sequence: u64,
     read_to: u64,
 }
@@ -267,13 +269,13 @@ impl LogCursor {
                     && !large.is_intact() =>
             {
                 let location = large.value.view().location();
-                damaged = Some((shard.owner.slab_of(&shard.shared, location), location.offset()));
+                damaged = Some((shard.owner.home_of(&shard.shared, location), location.offset()));
                 Some(LogStep::Full)
             }
             step => step,
         };
-        if let Some((id, offset)) = damaged {
-            shard.owner.mark_corrupt(&shard.shared, id, offset);
+        if let Some((home, offset)) = damaged {
+            shard.owner.mark_corrupt(&shard.shared, home, offset);
         }
         let is_backlog_read = self.backlog.is_read();
         if self.tail.is_read(shard) && (is_full_copy || is_backlog_read) {
@@ -297,7 +299,7 @@ impl LogCursor {
         self.clears = shard.owner.clears.end();
         let slabs = &shard.owner.slabs;
         let open = slabs.all_open().map(|(id, slab)| OpenSlab {
-            id,
+            home: Home::Slab(id),
             sequence: slab.sequence,
             read_to: slab.filled,
         });
@@ -337,17 +339,18 @@ impl LogCursor {
 impl Backlog {
     fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
         reading.enter_backlog();
-        while let Some((id, slab)) = reading.slabs().first_from(self.sequence) {
-            let (sequence, filled, may_be_new) =
-                (slab.sequence, slab.filled, reading.may_have_new_records(slab));
+        while let Some(part) = reading.log().first_from(self.sequence) {
+            let sequence = part.sequence;
             if sequence >= self.end.until {
                 break;
             }
             if sequence != self.sequence {
                 (self.sequence, self.read_to) = (sequence, 0);
             }
-            let end = self.end.filled(sequence).unwrap_or(filled);
-            if may_be_new && let Some(step) = reading.read_slab(id, &mut self.read_to, end) {
+            let end = self.end.filled(sequence).unwrap_or(part.filled);
+            if reading.may_have_new_records(part.home)
+                && let Some(step) = reading.read_part(part, &mut self.read_to, end)
+            {
                 return Some(step);
             }
             (self.sequence, self.read_to) = (sequence + 1, 0);
@@ -375,38 +378,34 @@ impl Tail {
                     return Some(step);
                 }
             }
-            let slabs = reading.slabs();
-            let can_grow = |open: &OpenSlab| {
-                slabs
-                    .in_log(open.id, open.sequence)
-                    .is_some_and(|slab| slab.state == SlabState::Open)
-            };
-            self.open.retain(can_grow);
-            if self.frontier == slabs.next_sequence() {
+            let log = reading.log();
+            self.open
+                .retain(|open| log.find(open.home, open.sequence).is_some_and(|it| it.is_open));
+            if self.frontier == log.slabs.next_sequence() {
                 return None;
             }
-            let Some((id, slab)) = slabs.first_from(self.frontier) else {
-                self.frontier = slabs.next_sequence();
+            let Some(part) = log.first_from(self.frontier) else {
+                self.frontier = log.slabs.next_sequence();
                 return None;
             };
-            self.frontier = slab.sequence + 1;
-            self.open.push(OpenSlab { id, sequence: slab.sequence, read_to: 0 });
+            self.frontier = part.sequence + 1;
+            self.open.push(OpenSlab { home: part.home, sequence: part.sequence, read_to: 0 });
         }
     }
 
     /// Whether everything written so far has been read.
     fn is_read(&self, shard: &Shard) -> bool {
-        let slabs = &shard.owner.slabs;
+        let log = shard.owner.log_order();
         let is_read = |open: &OpenSlab| {
-            slabs.in_log(open.id, open.sequence).is_none_or(|slab| slab.filled == open.read_to)
+            log.find(open.home, open.sequence).is_none_or(|part| part.filled == open.read_to)
         };
-        self.frontier == slabs.next_sequence() && self.open.iter().all(is_read)
+        self.frontier == log.slabs.next_sequence() && self.open.iter().all(is_read)
     }
 }
 
 impl OpenSlab {
     fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
-        let filled = reading.slabs().in_log(self.id, self.sequence)?.filled;
-        reading.read_slab(self.id, &mut self.read_to, filled)
+        let part = reading.log().find(self.home, self.sequence)?;
+        reading.read_part(part, &mut self.read_to, part.filled)
     }
 }

@@ -14,13 +14,17 @@
 //! 5. *Unused*: nobody reads or writes the bytes, or will do so before they are reserved again.
 #![allow(unsafe_code)]
 
+mod atomics;
+
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+
+pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, LINE_BYTES};
 
 /// Size of the kernel's pages in bytes: 4 KiB, or 16 or 64 KiB on some Arm machines. Memory is
 /// committed and released in pages.
@@ -42,17 +46,12 @@ pub(crate) fn whole_pages(bytes: u64) -> u64 {
 }
 
 /// The whole pages inside a range of a mapping. Releasing a part of a page would erase all of it.
-fn inner_pages(offset: u64, bytes: u64) -> Range<u64> {
+pub(crate) fn inner_pages(offset: u64, bytes: u64) -> Range<u64> {
     whole_pages(offset)..(offset + bytes) & !(page_bytes() - 1)
 }
 
 /// Bytes of a huge page, on x86-64 and on most of ARM.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
-
-/// Tables of at least this size have huge pages, because random accesses to small pages would
-/// nearly always miss the TLB. While such a table is filled, it can use one huge page more than the
-/// memory limit accounts for.
-const HUGE_TABLE_BYTES_MIN: usize = 8 << 20;
 
 /// Whether the kernel gives huge pages to mappings that do not ask for them. Found out once, by
 /// writing one byte and checking whether the next page has come with it.
@@ -67,17 +66,20 @@ static HAS_HUGE_PAGES_BY_DEFAULT: LazyLock<bool> = LazyLock::new(|| {
     unsafe { libc::mincore(next.cast(), 1, &raw mut resident) == 0 && resident & 1 != 0 }
 });
 
+/// The part of a range that [`Arena::populate_start`] allocates.
+const POPULATED_BYTES_MAX: u64 = 2 * HUGE_PAGE_BYTES;
+
 /// How far ahead [`Arena::prefetch_ahead`] prefetches.
 const PREFETCH_AHEAD_BYTES: u64 = 2048;
 
-/// Proof of clause 5 for a range. Only the pool creates it, for slabs and runs without an owner.
+/// Proof of clause 5 for a range. Only the pool creates it, for slabs and pages without an owner.
 pub(crate) struct UnusedRange {
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
 
 /// Proof of clauses 1 and 4 for a range: it is reserved for one owner, either in a slab for a
-/// record or as the run of a value that is being received.
+/// record or as the extent of a value that is being received.
 pub(crate) struct Reservation {
     pub(crate) offset: u64,
     pub(crate) bytes: usize,
@@ -154,6 +156,26 @@ impl Arena {
     /// page fault per page. If this fails, the page faults happen later.
     pub(crate) fn populate(&self, offset: u64, bytes: u64) {
         let _ = self.map.advise_range(Advice::PopulateWrite, offset as usize, bytes as usize);
+    }
+
+    /// Like [`Arena::populate`], with huge pages where they fit, and only for the first
+    /// [`POPULATED_BYTES_MAX`] of a range: other clients wait meanwhile.
+    pub(crate) fn populate_start(&self, range: Range<u64>) {
+        let (mut at, end) = (range.start, range.end.min(range.start + POPULATED_BYTES_MAX));
+        while at < end {
+            let next = self.next_huge_page(at + 1).min(end);
+            match next - at == HUGE_PAGE_BYTES && self.can_be_huge(at) {
+                true => self.populate_huge(at),
+                false => self.populate(at, next - at),
+            }
+            at = next;
+        }
+    }
+
+    /// The first offset, starting at `offset`, whose address is aligned like a huge page.
+    pub(crate) fn next_huge_page(&self, offset: u64) -> u64 {
+        let start = self.map.as_ptr() as u64;
+        (start + offset).next_multiple_of(HUGE_PAGE_BYTES) - start
     }
 
     /// Whether a huge page can start at `offset`. Memory files use pages of their file system.
@@ -234,6 +256,25 @@ impl Arena {
         // SAFETY: a reservation guarantees clauses 1 and 4, and nobody writes to it while it is
         // borrowed (3).
         unsafe { self.published(reservation.offset, reservation.bytes) }
+    }
+
+    /// Reads the first or the last word of an extent or a hole (`heap.rs`).
+    #[inline]
+    pub(crate) fn tag(&self, offset: u64) -> u32 {
+        self.tag_word(offset).load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn set_tag(&self, offset: u64, tag: u32) {
+        self.tag_word(offset).store(tag, Ordering::Relaxed);
+    }
+
+    #[inline]
+    fn tag_word(&self, offset: u64) -> &AtomicU32 {
+        assert!(offset < self.bytes && offset.is_multiple_of(4), "clauses 1 and 2: not a tag");
+        // SAFETY: checked above (1, 2). Heaps keep their tags outside of all reservations, so
+        // nobody writes them as plain bytes (3).
+        unsafe { self.word32(offset) }
     }
 
     /// Length of the mapping in bytes.
@@ -378,87 +419,6 @@ unsafe fn release_pages(map: &MmapRaw, range: Range<u64>) {
 
 fn checked(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-/// Eight words that share a cache line.
-#[repr(C, align(64))]
-pub(crate) struct CacheLine(pub(crate) [AtomicU64; 8]);
-
-/// Bytes of a cache line.
-pub(crate) const LINE_BYTES: u64 = 64;
-
-const _: () = assert!(size_of::<CacheLine>() as u64 == LINE_BYTES, "a bucket is one cache line");
-
-/// Zeroed lines in their own mapping, so that they use memory only where they are accessed.
-pub(crate) struct CacheLines {
-    map: MmapRaw,
-    count: usize,
-}
-
-impl CacheLines {
-    /// Maps `count` zeroed lines.
-    pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
-        let map = MmapRaw::from(
-            MmapOptions::new().len(count * size_of::<CacheLine>()).no_reserve_swap().map_anon()?,
-        );
-        if map.len() >= HUGE_TABLE_BYTES_MIN {
-            let _ = map.advise(Advice::HugePage);
-        }
-        Ok(Self { map, count })
-    }
-
-    /// All lines.
-    #[inline]
-    pub(crate) fn as_slice(&self) -> &[CacheLine] {
-        // SAFETY: the mapping is page-aligned, zeroed, `count` lines long and lives as long as
-        // `self`; zeros are valid atomics, and every access to it goes through them.
-        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
-    }
-
-    /// Allocates the memory of all lines at once, before they are filled. Otherwise a page that is
-    /// read before it is written would cost a TLB shootdown. Uses huge pages if available. Kernels
-    /// without support allocate each page on its first use.
-    pub(crate) fn populate(&self) {
-        let _ = self.map.advise(Advice::HugePage);
-        let _ = self.map.advise(Advice::PopulateWrite);
-    }
-
-    /// Releases the whole pages among some lines. They stay readable as zeros. Cost: one system
-    /// call.
-    pub(crate) fn decommit_range(&self, lines: Range<usize>) {
-        assert!(lines.end <= self.count, "clause 1: the range is outside the mapping");
-        let pages = inner_pages(lines.start as u64 * LINE_BYTES, lines.len() as u64 * LINE_BYTES);
-        // SAFETY: as for `decommit`.
-        unsafe { release_pages(&self.map, pages) };
-    }
-
-    /// Releases the memory of all lines, which stay readable as zeros. For a table that the index
-    /// has outgrown.
-    pub(crate) fn decommit(&self) {
-        // SAFETY: the lines are atomics; zeros appear in them as if they had been stored.
-        unsafe { release_pages(&self.map, 0..self.map.len() as u64) };
-    }
-}
-
-/// Zeroed atomics in their own mapping, for tables with one entry per slab.
-pub(crate) struct AtomicU32Array {
-    map: MmapRaw,
-    count: usize,
-}
-
-impl AtomicU32Array {
-    /// Maps `count` words of zero.
-    pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
-        let map = MmapRaw::from(MmapOptions::new().len(count * 4).no_reserve_swap().map_anon()?);
-        Ok(Self { map, count })
-    }
-
-    /// All words.
-    #[inline]
-    pub(crate) fn as_slice(&self) -> &[AtomicU32] {
-        // SAFETY: as for `CacheLines::as_slice`.
-        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
-    }
 }
 
 /// Prefetches the cache line of `place`. Never faults.

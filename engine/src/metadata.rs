@@ -1,5 +1,5 @@
-//! The metadata of a memory file: a description of its slabs, written when a node exits and
-//! verified when the next one starts.
+//! The metadata of a memory file: a description of its slabs and extents, written when a node
+//! exits and verified when the next one starts.
 //!
 //! ```text
 //! header  magic 8 bytes, format u32, record format u32, length u64, crc u32, identity 16 bytes,
@@ -7,8 +7,11 @@
 //!         then the shards
 //! shard   position u64, flushed u64, time of a delayed flush u32, eviction prices 3 x u64,
 //!         number of slabs u32; then the slabs
-//! slab    number u32, queue u8, class u8, form u8 (0 sealed, 1 open, 2 run), zero u8, filled u64,
-//!         records u32, crc u32, then one bit per record that is set if the record is live
+//! slab    number u32, queue u8, class u8, form u8 (0 sealed, 1 open), zero u8, filled u32, zero
+//!         u32, records u32, crc u32, then one bit per record that is set if the record is live
+//! extent  like a slab with one live record: the slab in which it starts, queue, heap (0 private,
+//!         1 shared), form 3, unused bytes after the record u8, the record's length, its offset in
+//!         that slab, 1, crc, and the bit
 //! ```
 //!
 //! Little-endian. The first CRC32C covers everything after it. A slab's CRC32C covers its filled
@@ -24,11 +27,12 @@ use std::ops::Range;
 use crate::checksum::crc32c;
 use crate::expiry::TTL_CLASSES;
 use crate::hash::HashSeed;
+use crate::heap::{HeapKind, Span, TAG_BYTES};
 use crate::limits::{ARENA_BYTES_MAX, ITEM_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 use crate::memory::{Arena, FrozenRange, LABEL_BYTES};
-use crate::pool::{FreeSpace, SlabNumber, run_slabs};
-use crate::record::HEADER_BYTES;
-use crate::slab::{Queue, RUN_MARGIN, records_start};
+use crate::pool::{FreeSpace, SlabNumber};
+use crate::record::{HEADER_BYTES, RECORD_ALIGN};
+use crate::slab::Queue;
 use crate::time::Seconds;
 use crate::version::Version;
 
@@ -70,66 +74,56 @@ pub(crate) struct ShardMetadata {
     pub(crate) slabs: Vec<SlabMetadata>,
 }
 
-/// The metadata of one slab.
+/// The metadata of one slab or extent.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SlabMetadata {
     pub(crate) number: SlabNumber,
+    /// Offset of the first record in that slab.
+    pub(crate) at: u32,
+    /// Unused bytes of an extent after its record.
+    pub(crate) rest: u8,
     pub(crate) queue: Queue,
     pub(crate) class: usize,
     pub(crate) form: SlabForm,
     pub(crate) filled: u64,
     pub(crate) records: u32,
     pub(crate) crc: u32,
-    /// A bit for each record, in order: whether it is the current one of its key.
-    pub(crate) live: Vec<u8>,
+    /// A bit for each record, in order: whether it is the current one of its key. Empty for an
+    /// extent, whose record always is.
+    pub(crate) live: Box<[u8]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlabForm {
     Sealed = 0,
     Open = 1,
-    Run = 2,
-    /// A run of format 1, whose record starts at its first byte. It is never loaded in place.
-    RunWithoutMargin = 3,
+    Extent = 3,
 }
 
 impl ShardMetadata {
     /// Number of keys.
     pub(crate) fn keys(&self) -> u64 {
-        self.slabs.iter().flat_map(|slab| &slab.live).map(|bits| u64::from(bits.count_ones())).sum()
+        let bits = self.slabs.iter().flat_map(|slab| &slab.live);
+        bits.map(|bits| u64::from(bits.count_ones())).sum::<u64>() + self.extents().count() as u64
+    }
+
+    pub(crate) fn extents(&self) -> impl Iterator<Item = &SlabMetadata> {
+        self.slabs.iter().filter(|slab| slab.is_extent())
     }
 }
 
 impl SlabMetadata {
-    pub(crate) fn run_bytes(&self) -> u64 {
-        match self.form {
-            SlabForm::Run => self.filled + RUN_MARGIN,
-            SlabForm::RunWithoutMargin => self.filled,
-            SlabForm::Sealed | SlabForm::Open => 0,
-        }
-    }
-
-    fn is_run(&self) -> bool {
-        matches!(self.form, SlabForm::Run | SlabForm::RunWithoutMargin)
+    pub(crate) fn is_extent(&self) -> bool {
+        self.form == SlabForm::Extent
     }
 
     pub(crate) fn is_alive(&self, record: u32) -> bool {
-        self.live[record as usize / 8] >> (record % 8) & 1 != 0
-    }
-
-    /// Bytes that the slab counts towards the memory limit.
-    pub(crate) fn cost(&self, slab_bytes: u64) -> u64 {
-        match self.form {
-            SlabForm::Run | SlabForm::RunWithoutMargin => {
-                crate::memory::whole_pages(self.run_bytes())
-            }
-            SlabForm::Sealed | SlabForm::Open => slab_bytes,
-        }
+        self.is_extent() || self.live[record as usize / 8] >> (record % 8) & 1 != 0
     }
 
     /// Offset of its first record in the arena.
     pub(crate) fn start(&self, slab_bytes: u64) -> u64 {
-        records_start(self.number, self.form == SlabForm::Run, slab_bytes)
+        u64::from(self.number.0) * slab_bytes + u64::from(self.at)
     }
 
     /// The filled bytes, if they match their checksum.
@@ -151,11 +145,22 @@ impl SlabMetadata {
         arena.frozen(&FrozenRange { offset: self.start(slab_bytes), bytes: self.filled })
     }
 
-    /// The range of slab numbers that it occupies.
-    pub(crate) fn extent(&self, slab_bytes: u64) -> Range<u64> {
-        let first = u64::from(self.number.0);
-        let slabs = if self.is_run() { run_slabs(self.run_bytes(), slab_bytes) } else { 1 };
-        first..first + u64::from(slabs)
+    /// The bytes of the arena that it occupies, without the tag of an extent.
+    pub(crate) fn range(&self, slab_bytes: u64) -> Range<u64> {
+        let start = self.start(slab_bytes);
+        start
+            ..start + if self.is_extent() { self.filled + u64::from(self.rest) } else { slab_bytes }
+    }
+
+    /// The heap of an extent.
+    pub(crate) fn heap(&self) -> HeapKind {
+        if self.class == HeapKind::Private as usize { HeapKind::Private } else { HeapKind::Shared }
+    }
+
+    /// The memory of an extent in its new heap.
+    pub(crate) fn span(&self, slab_bytes: u64) -> Span {
+        let range = self.range(slab_bytes);
+        Span::between(range.start.saturating_sub(TAG_BYTES), range.end)
     }
 }
 
@@ -204,7 +209,7 @@ impl Metadata {
         let (arena_bytes, slab_bytes, shards) =
             (decoder.u64()?, u64::from(decoder.u32()?), decoder.u32()?);
         let (seed, lost) = match format {
-            Format::Current => (Some(HashSeed(decoder.u128()?)), decoder.u64()?),
+            Format::Current | Format::WithRuns => (Some(HashSeed(decoder.u128()?)), decoder.u64()?),
             Format::WithoutSeed => (None, 0),
             Format::First => format::skip_free_space(&mut decoder).map(|()| (None, 0))?,
         };
@@ -240,7 +245,7 @@ impl Metadata {
             let mut opened = [[false; TTL_CLASSES]; 2];
             for slab in &shard.slabs {
                 slab.check(self.slab_bytes)?;
-                if slab.is_run() {
+                if slab.is_extent() {
                     continue;
                 }
                 let opened = &mut opened[slab.queue as usize][slab.class];
@@ -252,51 +257,60 @@ impl Metadata {
                 *opened = slab.form == SlabForm::Open;
             }
         }
-        self.check_extents()
+        self.check_ranges()
     }
 
-    /// Checks that slabs do not overlap and are inside the arena.
-    fn check_extents(&self) -> Result<(), LoadRefusal> {
-        let slabs = self.arena_bytes / self.slab_bytes;
-        let mut extents: Vec<Range<u64>> = self.extents().collect();
-        extents.sort_unstable_by_key(|extent| extent.start);
-        let mut end = 1;
-        for extent in extents {
-            if extent.start < end {
+    /// Checks that slabs and extents do not overlap and are inside the arena.
+    fn check_ranges(&self) -> Result<(), LoadRefusal> {
+        let mut ranges: Vec<Range<u64>> = self.ranges().collect();
+        ranges.sort_unstable_by_key(|range| range.start);
+        let mut end = self.slab_bytes;
+        for range in ranges {
+            if range.start < end {
                 return Err(LoadRefusal::Inconsistent("overlapping slabs"));
             }
-            end = extent.end;
+            end = range.end;
         }
-        if end > slabs {
+        if end > self.arena_bytes {
             Err(LoadRefusal::Inconsistent("a slab outside the arena"))
         } else {
             Ok(())
         }
     }
 
-    /// The ranges of slab numbers that are in use.
-    fn extents(&self) -> impl Iterator<Item = Range<u64>> {
-        self.shards.iter().flat_map(|shard| &shard.slabs).map(|slab| slab.extent(self.slab_bytes))
+    /// The bytes of the arena that are in use. The runs of format 1 have no room for a tag.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.shards.iter().flat_map(|shard| &shard.slabs).map(|slab| self.range_of(slab))
+    }
+
+    pub(crate) fn range_of(&self, slab: &SlabMetadata) -> Range<u64> {
+        let (range, span) = (slab.range(self.slab_bytes), slab.span(self.slab_bytes));
+        if slab.is_extent() && self.format != Format::First {
+            span.offset..range.end
+        } else {
+            range
+        }
+    }
+
+    /// The slab numbers that a range of bytes touches.
+    pub(crate) fn slabs_of(&self, range: Range<u64>) -> Range<u32> {
+        (range.start / self.slab_bytes) as u32..range.end.div_ceil(self.slab_bytes) as u32
     }
 
     /// The unused part of a mapping of `slabs` slabs, which contains at least [`Metadata::end`].
     pub(crate) fn free_space(&self, slabs: u32) -> FreeSpace {
-        let taken = self.extents().map(|extent| extent.start as u32..extent.end as u32);
-        FreeSpace::around(taken.collect(), slabs)
+        FreeSpace::around(self.ranges().map(|range| self.slabs_of(range)).collect(), slabs)
     }
 
-    /// End of the last slab or run in use, in bytes.
+    /// End of the last slab of address space that is in use, in bytes.
     pub(crate) fn end(&self) -> u64 {
-        self.extents().map(|extent| extent.end * self.slab_bytes).max().unwrap_or(0)
+        self.ranges().map(|range| range.end.next_multiple_of(self.slab_bytes)).max().unwrap_or(0)
     }
 
-    /// Bytes of all slabs and runs in use.
+    /// Bytes of all slabs in use.
     pub(crate) fn slab_bytes_used(&self) -> u64 {
-        self.shards
-            .iter()
-            .flat_map(|shard| &shard.slabs)
-            .map(|slab| slab.cost(self.slab_bytes))
-            .sum()
+        let slabs = self.shards.iter().flat_map(|shard| &shard.slabs);
+        slabs.filter(|slab| !slab.is_extent()).count() as u64 * self.slab_bytes
     }
 }
 
@@ -313,11 +327,17 @@ impl ShardMetadata {
         out.extend_from_slice(&(self.slabs.len() as u32).to_le_bytes());
         for slab in &self.slabs {
             out.extend_from_slice(&slab.number.0.to_le_bytes());
-            out.extend_from_slice(&[slab.queue as u8, slab.class as u8, slab.form as u8, 0]);
-            out.extend_from_slice(&slab.filled.to_le_bytes());
+            out.extend_from_slice(&[
+                slab.queue as u8,
+                slab.class as u8,
+                slab.form as u8,
+                slab.rest,
+            ]);
+            out.extend_from_slice(&(slab.filled as u32).to_le_bytes());
+            out.extend_from_slice(&slab.at.to_le_bytes());
             out.extend_from_slice(&slab.records.to_le_bytes());
             out.extend_from_slice(&slab.crc.to_le_bytes());
-            out.extend_from_slice(&slab.live);
+            out.extend_from_slice(if slab.is_extent() { &[1] } else { &slab.live });
         }
     }
 
@@ -327,16 +347,17 @@ impl ShardMetadata {
         let prices = [decoder.u64()?, decoder.u64()?, decoder.u64()?];
         let count = decoder.u32()?;
         let slabs = (0..count)
-            .map(|_| SlabMetadata::decode(decoder, format))
+            .filter_map(|_| SlabMetadata::decode(decoder, format).transpose())
             .collect::<Result<Vec<_>, _>>()?;
         Ok(Self { position, flushed, flush_at, prices, slabs })
     }
 }
 
 impl SlabMetadata {
-    fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Self, LoadRefusal> {
+    /// `None`: the run of a dead record.
+    fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Option<Self>, LoadRefusal> {
         let number = SlabNumber(decoder.u32()?);
-        let &[queue, class, form, _] = decoder.bytes(4).ok_or(LoadRefusal::Corrupted)? else {
+        let &[queue, class, form, rest] = decoder.bytes(4).ok_or(LoadRefusal::Corrupted)? else {
             return Err(LoadRefusal::Corrupted);
         };
         let queue = match queue {
@@ -344,34 +365,44 @@ impl SlabMetadata {
             1 => Queue::Main,
             _ => return Err(LoadRefusal::Inconsistent("the queue of a slab")),
         };
-        let form = match form {
-            0 => SlabForm::Sealed,
-            1 => SlabForm::Open,
-            2 => format.run_form()?,
+        let (filled, at) = (u64::from(decoder.u32()?), decoder.u32()?);
+        let class = if form == 2 { HeapKind::Shared as usize } else { usize::from(class) };
+        let (form, at) = match (form, at) {
+            (0, 0) => (SlabForm::Sealed, 0),
+            (1, 0) => (SlabForm::Open, 0),
+            (2, 0) => (SlabForm::Extent, format.run_margin()? as u32),
+            (3, _) if format == Format::Current => (SlabForm::Extent, at),
             _ => return Err(LoadRefusal::Inconsistent("the form of a slab")),
         };
-        let (filled, records, crc) = (decoder.u64()?, decoder.u32()?, decoder.u32()?);
-        let live =
-            decoder.bytes((records as usize).div_ceil(8)).ok_or(LoadRefusal::Corrupted)?.to_vec();
-        Ok(Self { number, queue, class: usize::from(class), form, filled, records, crc, live })
+        let (records, crc) = (decoder.u32()?, decoder.u32()?);
+        let live = decoder.bytes((records as usize).div_ceil(8)).ok_or(LoadRefusal::Corrupted)?;
+        let live = match (form, live) {
+            (SlabForm::Extent, [0]) => return Ok(None),
+            (SlabForm::Extent, [1]) => Box::default(),
+            (SlabForm::Extent, _) => {
+                return Err(LoadRefusal::Inconsistent("the lengths of a slab"));
+            }
+            (SlabForm::Sealed | SlabForm::Open, live) => live.into(),
+        };
+        Ok(Some(Self { number, at, rest, queue, class, form, filled, records, crc, live }))
     }
 
     fn check(&self, slab_bytes: u64) -> Result<(), LoadRefusal> {
         let most = match self.form {
             // A record has its key, flags and CAS in addition to the value.
-            SlabForm::Run | SlabForm::RunWithoutMargin => {
-                u64::from(ITEM_BYTES_MAX) + u64::from(SLAB_BYTES_MIN)
-            }
+            SlabForm::Extent => u64::from(ITEM_BYTES_MAX) + u64::from(SLAB_BYTES_MIN),
             SlabForm::Sealed | SlabForm::Open => slab_bytes,
         };
-        let is_run_of_one = !self.is_run() || (self.records == 1 && self.filled > 0);
+        let is_aligned = (self.filled | u64::from(self.at) | u64::from(self.rest))
+            .is_multiple_of(RECORD_ALIGN as u64);
+        let has_form = is_aligned && (!self.is_extent() || self.records == 1);
         let fits =
             self.filled <= most && u64::from(self.records) * HEADER_BYTES as u64 <= self.filled;
         let surplus = self.live.last().map_or(0, |last| match self.records % 8 {
             0 => 0,
             used => last >> used,
         });
-        if self.class >= TTL_CLASSES || !is_run_of_one || !fits || surplus != 0 {
+        if self.class >= TTL_CLASSES || !has_form || !fits || surplus != 0 {
             return Err(LoadRefusal::Inconsistent("the lengths of a slab"));
         }
         Ok(())

@@ -1,23 +1,25 @@
 //! The node's memory budget: allocates parts of the mapping and enforces the memory limit `-m`.
 //!
-//! The mapping is many times larger than `-m`, because address space is free and contiguous runs
-//! must always be available. The limit applies to the memory in use. Two kinds of memory can exceed
-//! it, together by at most [`Pool::overdraft`]:
+//! The mapping is many times larger than `-m`, because address space is free and contiguous
+//! ranges must always be available. The limit applies to the memory in use: slabs, the pages of
+//! heaps, and tables. Three kinds of memory can exceed it, together by at most [`Pool::overdraft`]:
 //!
 //! - Memory allocated before other shards have evicted as much, and retired memory that readers may
 //!   use until their current turns end.
-//! - *Warm* memory: free memory that was not returned to the kernel, because a page fault costs
+//! - *Parked* memory: the first holes of each shard's heaps, which would otherwise take the place
+//!   of records. At most half of the overdraft.
+//! - *Warm* memory: free slabs that were not returned to the kernel, because a page fault costs
 //!   more than filling the page. At most [`WARM_BYTES_MAX`], and less each second while it is not
 //!   needed.
 //!
 //! ```text
-//! slab, run  free --take--> used --retire--> retired --recycle--> warm --take--> used
+//!      slab  free --take--> used --retire--> retired --recycle--> warm --take--> used
 //!             ^                                                    |
 //!             +---------------- returned to the kernel ------------+
 //! ```
 //!
-//! The pool has one lock. It is taken once per slab (up to 1 MiB of records), run or index table,
-//! never per request.
+//! The pool has one lock. It is taken once per slab (up to 1 MiB of records) and when a heap grows
+//! or shrinks, never per request.
 
 mod fill_rate;
 mod limit;
@@ -29,37 +31,34 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use crate::limits::{self, OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
-use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange, whole_pages};
+use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
 use fill_rate::FillRate;
 use limit::Limit;
-use lists::{FreeLists, WarmRun};
+use lists::FreeLists;
 pub(crate) use space::FreeSpace;
+
+/// Most slabs of address space that a heap takes at once, unless a record needs more.
+const ZONE_SLABS_MAX: u64 = 512;
 
 /// Number of a slab in the mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SlabNumber(pub(crate) u32);
 
-/// A reserved run that belongs to no shard yet. It must be passed to a shard with
-/// [`Pool::hand_over_run`] or released with [`Pool::cancel_run`].
-#[derive(Debug)]
-#[must_use = "its memory stays in use"]
-pub(crate) struct ReservedRun {
-    pub(crate) number: SlabNumber,
-    pub(crate) bytes: u64,
-}
-
 /// The memory budget of all shards.
 pub(crate) struct Pool {
     slab_bytes: u64,
+    /// Slabs of address space that a heap takes at once.
+    zone_slabs: u32,
     limit: Limit,
     /// The lowest limit with which every shard can work.
     bytes_min: u64,
-    /// Maximum bytes by which used, retired and warm memory may exceed the limit.
+    /// Maximum bytes by which used, retired, parked and warm memory may exceed the limit.
     overdraft: AtomicU64,
     used: AtomicU64,
     retired: AtomicU64,
-    /// The part of `used` that belongs to no shard: runs that are being received, and dead runs
+    parked: AtomicU64,
+    /// The part of `used` that belongs to no shard: values that are being received, and dead ones
     /// that are still being sent.
     unowned: AtomicU64,
     /// The largest reservation that is waiting for memory.
@@ -75,7 +74,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Creates a pool with a limit of `limit` bytes and the slabs in `free`. `used` is the number
-    /// of bytes that tables, slabs and runs with an owner already use.
+    /// of bytes that tables, slabs and heaps already use.
     pub(crate) fn new(
         slab_bytes: u64,
         shards: u16,
@@ -83,13 +82,18 @@ impl Pool {
         free: FreeSpace,
         used: u64,
     ) -> Self {
+        // The unused parts of all zones must leave most of the address space to slabs.
+        let slabs: u64 = free.ranges().map(|(_, count)| u64::from(count)).sum();
         let pool = Self {
             slab_bytes,
+            zone_slabs: ((slabs / 16).min(limit / slab_bytes / 4) / u64::from(shards))
+                .clamp(1, ZONE_SLABS_MAX) as u32,
             limit: Limit::new(limit, used),
             bytes_min: 16 * u64::from(shards) * slab_bytes,
             overdraft: AtomicU64::new(0),
             used: AtomicU64::new(used),
             retired: AtomicU64::new(0),
+            parked: AtomicU64::new(0),
             unowned: AtomicU64::new(0),
             demand: AtomicU64::new(0),
             lists: Mutex::new(FreeLists::new(slab_bytes, free)),
@@ -154,7 +158,7 @@ impl Pool {
         self.update_overdraft();
     }
 
-    /// Bytes in use by slabs, runs and index tables.
+    /// Bytes in use by slabs, heaps and tables.
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
@@ -164,6 +168,19 @@ impl Pool {
         self.unowned.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn add_unowned(&self, bytes: u64) {
+        self.unowned.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn subtract_unowned(&self, bytes: u64) {
+        subtract(&self.unowned, bytes);
+    }
+
+    /// Bytes that shards keep free by evicting: four slabs per shard.
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.bytes_min / 4
+    }
+
     /// Free bytes below the limit; zero if the limit is exceeded.
     pub(crate) fn left(&self) -> u64 {
         self.limit().saturating_sub(self.used())
@@ -171,9 +188,8 @@ impl Pool {
 
     /// Adapts the overdraft to a changed limit.
     fn update_overdraft(&self) {
-        let four_slabs_per_shard = self.bytes_min / 4;
         let share = self.limit().max(self.configured()) / OVERDRAFT_SHARE;
-        let bytes = share.clamp(OVERDRAFT_BYTES_MIN, OVERDRAFT_BYTES).max(four_slabs_per_shard);
+        let bytes = share.clamp(OVERDRAFT_BYTES_MIN, OVERDRAFT_BYTES).max(self.reserve_bytes());
         self.overdraft.store(bytes, Ordering::Relaxed);
     }
 
@@ -182,15 +198,15 @@ impl Pool {
         self.limit() + self.overdraft.load(Ordering::Relaxed)
     }
 
-    /// Like [`Pool::hard_limit`], for runs. A quarter of the overdraft is reserved for small
-    /// records.
-    pub(crate) fn hard_limit_for_runs(&self) -> u64 {
+    /// Like [`Pool::hard_limit`], for large records. A quarter of the overdraft is reserved for
+    /// small records.
+    pub(crate) fn hard_limit_for_large(&self) -> u64 {
         self.limit() + self.overdraft.load(Ordering::Relaxed) / 4 * 3
     }
 
     /// Bytes that can be allocated before retired memory must be recycled.
     pub(crate) fn writable(&self) -> u64 {
-        self.hard_limit().saturating_sub(self.used() + self.retired.load(Ordering::Relaxed))
+        self.used_max().saturating_sub(self.used())
     }
 
     /// Whether memory will become free once all readers have ended their turns.
@@ -233,12 +249,31 @@ impl Pool {
 
     /// The highest value of `used` that `bytes_max` and the retired memory allow.
     fn ceiling(&self, bytes_max: u64) -> u64 {
-        let most = self.hard_limit().saturating_sub(self.retired.load(Ordering::Relaxed));
-        if bytes_max == limits::BEYOND_LIMIT { bytes_max } else { most.min(bytes_max) }
+        if bytes_max == limits::BEYOND_LIMIT { bytes_max } else { self.used_max().min(bytes_max) }
+    }
+
+    fn used_max(&self) -> u64 {
+        let unused = self.retired.load(Ordering::Relaxed) + self.parked.load(Ordering::Relaxed);
+        self.hard_limit().saturating_sub(unused)
+    }
+
+    /// Bytes that all shards together may park.
+    pub(crate) fn parked_max(&self) -> u64 {
+        (self.overdraft.load(Ordering::Relaxed) / 2).min(self.limit() / OVERDRAFT_SHARE)
+    }
+
+    /// Changes the bytes that a shard has parked. They must be resident in its heaps.
+    pub(crate) fn park(&self, before: u64, bytes: u64) {
+        self.parked.fetch_add(bytes, Ordering::Relaxed);
+        match bytes.checked_sub(before) {
+            Some(more) => self.refund(more),
+            None => self.add_table(before - bytes),
+        }
+        subtract(&self.parked, before);
     }
 
     /// Charges `bytes` to the budget, unless more than `bytes_max` bytes would be in use.
-    fn charge(&self, bytes: u64, bytes_max: u64) -> bool {
+    pub(crate) fn charge(&self, bytes: u64, bytes_max: u64) -> bool {
         let ceiling = self.ceiling(bytes_max);
         let charged = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
             Some(used + bytes).filter(|after| *after <= ceiling)
@@ -265,11 +300,17 @@ impl Pool {
             return None;
         }
         let mut lists = self.lists();
-        if let Some(number) = lists.slabs.pop() {
-            lists.use_warm(self.slab_bytes);
+        if let Some(number) = lists.take_warm() {
             return Some(SlabNumber(number));
         }
-        let number = self.take_space(&mut lists, arena, 1, self.slab_bytes)?;
+        let number = self.retry_without_warm(&mut lists, arena, self.slab_bytes, |free| {
+            let number = free.take(1)?;
+            if !arena.commit(self.offset(number), self.slab_bytes) {
+                free.put(number..number + 1);
+                return None;
+            }
+            Some(number)
+        })?;
         drop(lists);
         self.fill_rate.add(self.slab_bytes);
         if self.populates.load(Ordering::Relaxed) {
@@ -278,32 +319,35 @@ impl Pool {
         Some(SlabNumber(number))
     }
 
-    /// Allocates contiguous free slabs and makes `bytes` of them writable. The caller has already
-    /// charged the bytes. If address space or disk space runs out, this first releases warm memory.
-    /// If that is not enough, it lowers the limit to the memory in use and returns `None`.
-    fn take_space(
+    /// Calls `attempt`, which needs address space or disk space for `bytes` that are already
+    /// charged. While it fails, releases warm memory. If that is not enough, [gives
+    /// up](Pool::give_up).
+    fn retry_without_warm<T>(
         &self,
         lists: &mut FreeLists,
         arena: &Arena,
-        slabs: u32,
         bytes: u64,
-    ) -> Option<u32> {
+        attempt: impl Fn(&mut FreeSpace) -> Option<T>,
+    ) -> Option<T> {
         lists.trim(arena, self.writable());
         loop {
-            if let Some(number) = lists.free.take(slabs) {
-                if arena.commit(self.offset(number), bytes) {
-                    return Some(number);
-                }
-                lists.free.put(number..number + slabs);
+            if let Some(result) = attempt(&mut lists.free) {
+                return Some(result);
             }
             if !lists.release_one_warm(arena) {
-                self.refund(bytes);
-                // Retired memory counts because it can soon be reused. With a higher limit no shard
-                // would evict, and writes would wait indefinitely.
-                self.limit.restrict(self.used() + self.retired.load(Ordering::Relaxed));
+                self.give_up(bytes);
                 return None;
             }
         }
+    }
+
+    /// Refunds `bytes` for which there is no address space or disk space, and lowers the limit to
+    /// the memory in use.
+    fn give_up(&self, bytes: u64) {
+        self.refund(bytes);
+        // Retired memory counts because it can soon be reused. With a higher limit no shard would
+        // evict, and writes would wait indefinitely.
+        self.limit.restrict(self.used() + self.retired.load(Ordering::Relaxed));
     }
 
     /// Sets whether the pages of a slab are allocated at once. This pays off while whole slabs are
@@ -316,7 +360,7 @@ impl Pool {
     /// soon fill them all. This takes the kernel a fifth of the time that single pages take.
     pub(crate) fn warm_up(&self, arena: &Arena) {
         let mut lists = self.lists();
-        if !lists.slabs.is_empty() || self.left() < lists.warm + HUGE_PAGE_BYTES {
+        if !lists.slabs.is_empty() || self.left() < HUGE_PAGE_BYTES {
             return;
         }
         let slabs = (HUGE_PAGE_BYTES / self.slab_bytes) as u32;
@@ -325,7 +369,6 @@ impl Pool {
         else {
             return;
         };
-        lists.warm += HUGE_PAGE_BYTES;
         lists.slabs.extend((first..first + slabs).rev());
         drop(lists);
         self.fill_rate.add(HUGE_PAGE_BYTES);
@@ -341,98 +384,52 @@ impl Pool {
     pub(crate) fn recycle_slab(&self, arena: &Arena, number: SlabNumber) {
         self.recycle(self.slab_bytes);
         let mut lists = self.lists();
-        lists.put_warm_slab(number.0);
+        lists.slabs.push(number.0);
         lists.trim(arena, self.warm_bytes_max());
     }
 
-    /// Allocates a contiguous run for `bytes`, unless more than `bytes_max` bytes would be in use.
-    /// Only its pages are charged.
-    pub(crate) fn take_run(&self, arena: &Arena, bytes: u64, bytes_max: u64) -> Option<SlabNumber> {
-        let pages = whole_pages(bytes);
-        if !self.charge(pages, bytes_max) {
-            return None;
+    /// Takes address space for a heap that has charged `bytes` for its growth. After a failure the
+    /// bytes are refunded.
+    pub(crate) fn take_zone(&self, arena: &Arena, bytes: u64) -> Option<Range<u64>> {
+        let least = bytes.div_ceil(self.slab_bytes) as u32;
+        self.retry_without_warm(&mut self.lists(), arena, bytes, |free| {
+            let mut counts = [self.zone_slabs.max(least), least].into_iter();
+            let (first, count) = counts.find_map(|count| Some((free.take(count)?, count)))?;
+            Some(self.offset(first)..self.offset(first + count))
+        })
+    }
+
+    /// Takes back the whole slabs in a heap's cold address space, if they are as long as a zone or
+    /// the pool is short of space. Returns them.
+    pub(crate) fn return_zone(&self, cold: Range<u64>) -> Option<Range<u64>> {
+        let slabs =
+            cold.start.div_ceil(self.slab_bytes) as u32..(cold.end / self.slab_bytes) as u32;
+        let least = if self.is_restricted() { 1 } else { self.zone_slabs as usize };
+        (slabs.len() >= least).then(|| {
+            self.add_free(slabs.clone());
+            self.offset(slabs.start)..self.offset(slabs.end)
+        })
+    }
+
+    /// Makes charged pages of a heap writable. After a failure they are refunded.
+    pub(crate) fn commit_pages(&self, arena: &Arena, pages: Range<u64>) -> bool {
+        let bytes = pages.end - pages.start;
+        let commit = |_: &mut FreeSpace| arena.commit(pages.start, bytes).then_some(());
+        let is_committed =
+            self.retry_without_warm(&mut self.lists(), arena, bytes, commit).is_some();
+        if !is_committed {
+            // The file system may have allocated a part of them.
+            arena.decommit(UnusedRange { offset: pages.start, bytes });
         }
-        let slabs = run_slabs(bytes, self.slab_bytes);
-        let mut lists = self.lists();
-        let Some(run) = lists.take_warm_run(slabs) else {
-            return self.take_space(&mut lists, arena, slabs, pages).map(SlabNumber);
-        };
-        let start = self.offset(run.number);
-        if run.resident > pages {
-            // The run was recycled, so no reader uses it.
-            arena.decommit(UnusedRange { offset: start + pages, bytes: run.resident - pages });
-        } else if !arena.commit(start, pages) {
-            lists.release(arena, run);
-            return self.take_space(&mut lists, arena, slabs, pages).map(SlabNumber);
-        }
-        lists.trim(arena, self.writable());
-        Some(SlabNumber(run.number))
+        is_committed
     }
 
-    /// Like [`Pool::take_run`], for a run that belongs to no shard yet. If there is no memory,
-    /// shards above their share evict for it.
-    pub(crate) fn reserve_run(
-        &self,
-        arena: &Arena,
-        bytes: u64,
-        bytes_max: u64,
-    ) -> Option<ReservedRun> {
-        let Some(number) = self.take_run(arena, bytes, bytes_max) else {
-            self.add_demand(bytes);
-            return None;
-        };
-        self.unowned.fetch_add(whole_pages(bytes), Ordering::Relaxed);
-        Some(ReservedRun { number, bytes })
-    }
-
-    /// Passes a reserved run to a shard.
-    pub(crate) fn hand_over_run(&self, run: ReservedRun) -> SlabNumber {
-        subtract(&self.unowned, whole_pages(run.bytes));
-        run.number
-    }
-
-    /// Releases a reserved run whose value will not arrive. No reader can refer to it.
-    pub(crate) fn cancel_run(&self, arena: &Arena, run: ReservedRun) {
-        let bytes = run.bytes;
-        let number = self.hand_over_run(run);
-        self.retire_run(bytes);
-        self.recycle_run(arena, number, bytes);
-    }
-
-    /// Retires a run whose record is dead.
-    pub(crate) fn retire_run(&self, bytes: u64) {
-        self.retire(whole_pages(bytes));
-    }
-
-    /// Charges a retired run again while its value is still being sent, until
-    /// [`Pool::release_run`].
-    pub(crate) fn hold_run(&self, bytes: u64) {
-        let bytes = whole_pages(bytes);
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-        self.unowned.fetch_add(bytes, Ordering::Relaxed);
-        subtract(&self.retired, bytes);
-    }
-
-    /// Retires a held run again after its value was sent, so that it can be recycled.
-    pub(crate) fn release_run(&self, bytes: u64) {
-        subtract(&self.unowned, whole_pages(bytes));
-        self.retire_run(bytes);
-    }
-
-    /// Recycles a retired run that no reader uses any more.
-    pub(crate) fn recycle_run(&self, arena: &Arena, number: SlabNumber, bytes: u64) {
-        let resident = whole_pages(bytes);
-        self.recycle(resident);
-        let mut lists = self.lists();
-        let slabs = run_slabs(bytes, self.slab_bytes);
-        lists.put_warm_run(arena, WarmRun { number: number.0, slabs, resident });
-        lists.trim(arena, self.warm_bytes_max());
-    }
-
-    /// Charges an index table, which has its own mapping, unless more than `bytes_max` bytes would
-    /// be in use.
-    pub(crate) fn take_table(&self, bytes: u64, bytes_max: u64) -> bool {
-        self.charge(bytes, bytes_max)
+    /// Returns pages of a hole to the kernel. No reader uses a hole.
+    pub(crate) fn release_pages(&self, arena: &Arena, pages: Range<u64>) {
+        let bytes = pages.end - pages.start;
+        arena.decommit(UnusedRange { offset: pages.start, bytes });
+        self.retire(bytes);
+        self.recycle(bytes);
     }
 
     /// Charges memory that an index already uses, even beyond the limit.
@@ -446,6 +443,12 @@ impl Pool {
     /// Retires a table that the index has outgrown.
     pub(crate) fn retire_table(&self, bytes: u64) {
         self.retire(bytes);
+    }
+
+    /// Refunds a table that no reader uses, after its memory was returned to the kernel.
+    pub(crate) fn release_table(&self, bytes: u64) {
+        self.retire(bytes);
+        self.recycle(bytes);
     }
 
     /// Removes a retired table from the budget after the table's memory was returned to the kernel.
@@ -487,11 +490,6 @@ impl Pool {
 fn subtract(count: &AtomicU64, bytes: u64) {
     let before = count.fetch_sub(bytes, Ordering::Relaxed);
     assert!(before >= bytes, "returned more than was taken: {before} < {bytes}");
-}
-
-/// Number of slabs of address space that a run of `bytes` needs.
-pub(crate) fn run_slabs(bytes: u64, slab_bytes: u64) -> u32 {
-    bytes.div_ceil(slab_bytes) as u32
 }
 
 #[cfg(test)]

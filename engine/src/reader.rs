@@ -401,9 +401,11 @@ impl<'r> RecordRef<'r> {
         self.view.total()
     }
 
-    /// Whether the record has a run of its own instead of a place in a slab.
+    /// Whether the record is large enough to be [pinned](RecordRef::pin), and is in memory.
     pub fn is_large(&self) -> bool {
-        self.view.total() as u64 > self.shared.run_bytes_min && !self.is_on_flash()
+        self.view.total() as u64 > self.shared.medium_bytes_max
+            && !self.is_on_flash()
+            && self.shared.is_in_heap(self.view.location().offset())
     }
 
     /// Whether this is the copy of a record on flash.
@@ -422,9 +424,8 @@ impl<'r> RecordRef<'r> {
     }
 
     /// Keeps the value's memory from being reused until the returned [`PinnedValue`] is dropped,
-    /// even after the turn. `None` means that the caller must copy the value. Only large records,
-    /// which have their own run, can be pinned, and at most a [quarter](PINNED_SHARE) of the node's
-    /// memory.
+    /// even after the turn. `None` means that the caller must copy the value. Only large records
+    /// can be pinned, and at most a [quarter](PINNED_SHARE) of the node's memory.
     pub fn pin(&self) -> Option<PinnedValue> {
         if self.is_pin_limit_reached() { None } else { self.pin_always() }
     }
@@ -433,24 +434,23 @@ impl<'r> RecordRef<'r> {
     /// Cost: up to four loads.
     pub fn is_pin_limit_reached(&self) -> bool {
         let bytes = self.view.total() as u64;
-        let slab = (self.view.location().offset() / self.shared.slab_bytes) as usize;
         let pinned = self.shared.pinned.load(Ordering::Relaxed);
         self.is_large()
             && pinned > 0
             && pinned + bytes > self.shared.pool.configured() / PINNED_SHARE
-            && self.shared.pins.as_slice()[slab].load(Ordering::Relaxed) == 0
+            && !self.shared.is_pinned(self.view.location().offset())
     }
 
     /// Like [`RecordRef::pin`], without the limit and also for records on flash. For the few values
     /// that replication links send.
     pub(crate) fn pin_or_copy(&self) -> Option<PinnedValue> {
-        match self.view.total() as u64 > self.shared.run_bytes_min {
+        match self.view.total() as u64 > self.shared.medium_bytes_max {
             true if self.is_on_flash() => PinnedValue::copy_of(self.view),
             _ => self.pin_always(),
         }
     }
 
     fn pin_always(&self) -> Option<PinnedValue> {
-        self.is_large().then(|| PinnedValue::of_run(self.shared, self.view))
+        self.is_large().then(|| PinnedValue::of_extent(self.shared, self.view))
     }
 }

@@ -18,7 +18,6 @@
 #![allow(unsafe_code)]
 
 mod access;
-mod combine;
 mod content;
 mod dead;
 mod draft;
@@ -39,7 +38,7 @@ use crate::version::Version;
 pub(crate) use access::*;
 pub use content::RecordContent;
 pub(crate) use dead::*;
-pub(crate) use draft::{Draft, ReceivedRun, Shape};
+pub(crate) use draft::{Draft, ReceivedExtent, Shape};
 pub(crate) use expiry_change::ExpiryChange;
 pub use head::RecordHead;
 pub(crate) use integrity::PartialChecksum;
@@ -121,8 +120,8 @@ pub struct RecordParts<'r> {
 /// The place of a published record in the arena, in units of 4 bytes; 40 bits, never zero.
 ///
 /// A `Location` proves to [`RecordView::at`] that a record was published. It is created only by the
-/// owner, for a record in its slabs, and by a bucket, from a word that the owner stored. A reader
-/// must drop it before its turn ends, and an owner before it retires the slab.
+/// owner, for a record in its log, and by a bucket, from a word that the owner stored. A reader
+/// must drop it before its turn ends, and an owner before it retires the memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location(u64);
 
@@ -159,9 +158,9 @@ impl Location {
 /// Writes a record into reserved memory. Readers find it once its location is stored in a bucket.
 pub(crate) fn publish(arena: &Arena, mut reservation: Reservation, draft: &Draft<'_>) -> Location {
     match draft.received {
-        Some(run) => {
+        Some(extent) => {
             reservation.bytes = HEADER_BYTES;
-            draft.fill_header_of(run, arena.unfilled(&mut reservation));
+            draft.fill_header_of(extent, arena.unfilled(&mut reservation));
         }
         None => draft.fill(arena.unfilled(&mut reservation)),
     }

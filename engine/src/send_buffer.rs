@@ -6,7 +6,7 @@
 //! ```text
 //! bytes    [VALUE k 0 1048576\r\n][\r\nEND\r\n][VALUE ...]
 //!                                ^ at
-//! pinned                         [ 1 MiB of the value, in slab memory ]
+//! pinned                         [ 1 MiB of the value, in its extent ]
 //! ```
 
 use std::collections::VecDeque;

@@ -6,7 +6,8 @@
 //! ```text
 //! apply -> store | delete | arithmetic | touch | flush   one operation per write
 //!            \--> append                                 reserve -> fill -> publish
-//!                   \--> reclaim                         expiry, cleaning and eviction, in steps
+//!                   \--> room                            when memory is reclaimed
+//!                          \--> reclaim | compaction     expiry, cleaning and eviction, in steps
 //! ```
 
 mod append;
@@ -14,12 +15,15 @@ mod arithmetic;
 mod balance;
 mod bulk_load;
 mod clears;
+mod compaction;
 mod damage;
 mod delete;
+mod eviction;
 mod flash;
 mod flash_writes;
 mod flush;
 mod growth;
+mod heaps;
 mod install;
 mod load;
 mod locks;
@@ -30,6 +34,7 @@ mod relocate;
 mod removals;
 mod retention;
 mod retired;
+mod room;
 mod save;
 mod scrub;
 mod search;
@@ -53,7 +58,9 @@ pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
 
+use crate::extent::Extents;
 use crate::hash::{KeyHash, ShardId};
+use crate::home::{Home, LogOrder};
 use crate::index::{Index, Place};
 use crate::lock::LockLedger;
 use crate::marks::Marks;
@@ -61,14 +68,16 @@ use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::bulk_load::BulkLoad;
 use crate::shard::clears::Clears;
+use crate::shard::compaction::Compactor;
 use crate::shard::damage::Damage;
 use crate::shard::flush::FlushRules;
+use crate::shard::heaps::{SHRINK_ENTRIES, ShardHeaps};
 use crate::shard::reclaim::Reclaimer;
 use crate::shard::removals::Removals;
 use crate::shard::retention::LogState;
 use crate::shard::retired::RetiredMemory;
 use crate::shared::{ShardShared, Shared};
-use crate::slab::{SlabId, Slabs};
+use crate::slab::{Queue, SlabId, Slabs};
 use crate::time::Now;
 use crate::version::{Version, VersionClock};
 use crate::write::{Op, Outcome, Write};
@@ -78,6 +87,8 @@ const GROW_HOMES_PER_TURN: u64 = 64;
 /// Home buckets per turn while the memory limit falls, so that a smaller index soon replaces the
 /// present one.
 const GROW_HOMES_WHILE_SHRINKING: u64 = 512;
+/// Bytes of retired extents that may wait until the shard is used again.
+const IDLE_RETIRED_BYTES: u64 = 4 << 20;
 
 /// The single writer of one part of the data. One thread uses it at a time, and it can change
 /// threads. The time of a call may be slightly earlier than that of the previous one.
@@ -105,13 +116,16 @@ pub struct Shard {
     _not_sync: PhantomData<Cell<()>>,
 }
 
-/// The state of a shard that only its owner accesses. All operations use the index, the slabs and
-/// the clock. Every other field belongs to the module that defines its type.
+/// The state of a shard that only its owner accesses. All operations use the index, the slabs, the
+/// extents and the clock. Every other field belongs to the module that defines its type.
 pub(crate) struct Owner {
     id: ShardId,
     pub(crate) index: Index,
     pub(crate) slabs: Slabs,
+    pub(crate) extents: Extents,
     pub(crate) clock: VersionClock,
+    heaps: ShardHeaps,
+    compactor: Compactor,
     reclaimer: Reclaimer,
     retired: RetiredMemory,
     removals: Removals,
@@ -140,6 +154,9 @@ impl Shard {
             index: Index::new(&shared.shards[usize::from(id.0)].index),
             slabs: Slabs::new(shared.slab_bytes),
             clock: VersionClock::new(shared.options.node, id, shared.options.shards),
+            extents: Extents::new(),
+            heaps: ShardHeaps::new(id),
+            compactor: Compactor::default(),
             reclaimer: Reclaimer::default(),
             retired: RetiredMemory::default(),
             removals: Removals::new(&shared.options),
@@ -210,7 +227,9 @@ impl Shard {
         owner.flush_if_due(shared, now);
         owner.expire_locks(shared, now);
         owner.reclaimer.rounds.in_turn = 0;
-        owner.recycle(shared);
+        owner.recycle_blocks(shared);
+        let is_shrinking = owner.heaps.maintain(shared, now.seconds)
+            | owner.extents.shrink(&shared.arena, SHRINK_ENTRIES);
         shared.lower_limit();
         shared.pool.tick(&shared.arena, now.seconds);
         owner.shrink_index(shared);
@@ -219,11 +238,15 @@ impl Shard {
         let is_growing = owner.grow_index(shared, homes, now);
         let is_reclaiming = owner.reclaim_in_background(shared, now);
         let is_evacuating = owner.evacuate(shared, now);
+        owner.heaps.stamp(shared);
         owner.publish_sizes(shared);
-        let swept = owner.reclaimer.search.swept();
+        let swept = owner.reclaimer.search.swept().min(owner.extents.swept());
         owner.part(shared).swept.store(swept.0, Ordering::Relaxed);
         let is_sweeping = swept < owner.flushed(shared);
-        is_growing || is_reclaiming || is_evacuating || is_sweeping || !owner.retired.is_empty()
+        // A few retired extents are no reason to wake up: the next write recycles them.
+        let is_recycling =
+            !owner.retired.is_empty() || owner.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
+        is_growing || is_reclaiming || is_evacuating || is_sweeping || is_shrinking || is_recycling
     }
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
@@ -231,6 +254,7 @@ impl Shard {
     pub fn mark_idle(&mut self) {
         let part = self.owner.part(&self.shared);
         part.is_drained.store(true, Ordering::Relaxed);
+        part.has_surplus.store(false, Ordering::Relaxed);
         part.swept.store(u64::MAX, Ordering::Relaxed);
     }
 
@@ -244,12 +268,12 @@ impl Shard {
 
     /// Whether the memory limit is exceeded or writes wait for memory. In that case no worker
     /// should sleep, because its shard may be the one that has to evict. Without evictions,
-    /// this applies only while flushed records hold memory.
+    /// this applies only while flushed records or holes hold memory.
     #[inline]
     pub fn is_memory_short(&self) -> bool {
         let pool = &self.shared.pool;
         (pool.left() == 0 || pool.demand() != 0)
-            && (self.shared.options.evictions || self.shared.holds_flushed())
+            && (self.shared.options.evictions || self.shared.holds_unused())
             && !self.owner.is_eviction_blocked()
     }
 
@@ -306,11 +330,7 @@ impl Owner {
         match state(view, self.flushed(shared), now) {
             RecordState::Alive if shared.has_plausible_length(view) => Some(place),
             RecordState::Alive => {
-                self.mark_corrupt(
-                    shared,
-                    self.slab_of(shared, place.location),
-                    place.location.offset(),
-                );
+                self.mark_corrupt_at(shared, place.location);
                 None
             }
             RecordState::Deleted => None,
@@ -359,17 +379,39 @@ impl Owner {
     fn publish_sizes(&self, shared: &Shared) {
         self.publish_items(shared);
         let ShardShared { index, counters, .. } = self.part(shared);
-        counters.slabs_used.set(self.slabs.used());
+        counters
+            .slabs_used
+            .set(self.slabs.used() + self.heaps.bytes_held().div_ceil(shared.slab_bytes));
         counters.committed_bytes.set(self.bytes_held());
         counters.index_bytes.set(self.index_bytes());
         counters.index_buckets.set(self.index.buckets(index));
         counters.index_growing.set(u64::from(self.index.is_growing(index)));
     }
 
-    /// The id of the slab that contains a location.
-    pub(crate) fn slab_of(&self, shared: &Shared, location: Location) -> SlabId {
-        // The size of a slab is a power of two, and a shift is faster than a division.
-        let number = (location.offset() >> shared.slab_bytes.trailing_zeros()) as usize;
-        SlabId(shared.ids.as_slice()[number].load(Ordering::Relaxed))
+    /// The slab or extent of a record in the log.
+    #[inline]
+    pub(crate) fn home_of(&self, shared: &Shared, location: Location) -> Home {
+        match shared.slab_id_at(location.offset()).load(Ordering::Relaxed).checked_sub(1) {
+            Some(id) => Home::Slab(SlabId(id)),
+            None => Home::Extent(self.extents.of(&shared.arena, location)),
+        }
+    }
+
+    /// The small or the main queue: the one that a record is in.
+    #[inline]
+    fn queue_of(&self, shared: &Shared, location: Location) -> Queue {
+        match self.home_of(shared, location) {
+            Home::Slab(id) => self.slabs.get(id).queue.base(),
+            Home::Extent(id) => {
+                // The caller is about to replace the record.
+                self.extents.prefetch_neighbours(&shared.arena, id);
+                self.extents.get(id).queue
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn log_order(&self) -> LogOrder<'_> {
+        LogOrder { slabs: &self.slabs, extents: &self.extents }
     }
 }

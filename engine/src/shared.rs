@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use crossbeam_utils::CachePadded;
 
 use crate::flash::FlashShared;
+use crate::hash::ShardId;
+use crate::heap::{SharedHeap, Span};
 use crate::index::IndexShared;
-use crate::memory::{Arena, AtomicU32Array};
-use crate::pool::{Pool, ReservedRun, SlabNumber};
+use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
+use crate::pool::Pool;
 use crate::record::RecordView;
-use crate::slab::{Queue, RUN_MARGIN};
+use crate::slab::Queue;
 use crate::stats::ShardCounters;
 use crate::time::{Expiry, Now};
 use crate::turn::Turns;
@@ -66,6 +68,9 @@ pub(crate) struct ShardShared {
     pub(crate) counters: ShardCounters,
     /// The shard has nothing left to evict, or no thread runs it.
     pub(crate) is_drained: AtomicBool,
+    /// Without evictions: the shard has holes that it will return to the pool if that is short.
+    pub(crate) has_surplus: AtomicBool,
+    pub(crate) shared_heap: CachePadded<SharedHeap>,
     /// The flushed version up to which the shard has removed its records; `u64::MAX` while no
     /// thread runs the shard.
     pub(crate) swept: AtomicU64,
@@ -87,19 +92,22 @@ pub(crate) struct Shared {
     pub(crate) arena: Arena,
     pub(crate) pool: Pool,
     pub(crate) turns: Turns,
-    /// By slab number: the number of sends that are reading from the run.
+    /// The number of sends that are reading from a large record: see [`Shared::pins_at`].
     pub(crate) pins: AtomicU32Array,
-    /// Total bytes of pinned runs.
+    /// Total bytes of pinned records.
     pub(crate) pinned: AtomicU64,
-    /// By slab number: the slab's id in its owner's slab table.
-    pub(crate) ids: AtomicU32Array,
+    /// By slab number: one more than the slab's id in its owner's table; zero in a heap.
+    pub(crate) slab_ids: AtomicU32Array,
     pub(crate) shards: Box<[ShardShared]>,
     pub(crate) pending_flush: PendingFlush,
     /// Bytes of records whose values are still being received.
     pub(crate) incoming_bytes: AtomicU64,
     pub(crate) slab_bytes: u64,
-    /// Records larger than this many bytes get their own run.
-    pub(crate) run_bytes_min: u64,
+    /// Longer records are large: they can be received in place, and pinned.
+    pub(crate) medium_bytes_max: u64,
+    /// The longest record in a slab. Only slabs from the memory file of an earlier release have
+    /// records above [`SLAB_RECORD_BYTES_MAX`](crate::limits::SLAB_RECORD_BYTES_MAX).
+    pub(crate) in_slab_bytes_max: u64,
     /// Shards evict while less than this is left in the budget: four slabs per shard.
     pub(crate) low_bytes: u64,
     pub(crate) options: EngineOptions,
@@ -112,18 +120,51 @@ impl Shared {
         small_table_bytes(self.pool.limit(), self.options.shards)
     }
 
-    /// Whether the record's length is plausible: only a record with its own run can exceed
-    /// `run_bytes_min`. This check keeps a corrupted length from causing reads outside the mapping
-    /// or far into other records. Cost: one comparison.
+    /// Whether the record's length is plausible: only a record with its own extent can exceed
+    /// `in_slab_bytes_max`. This check keeps a corrupted length from causing reads outside the
+    /// mapping or far into other records. Cost: one comparison.
     #[inline]
     pub(crate) fn has_plausible_length(&self, view: RecordView<'_>) -> bool {
-        view.value_len() <= self.run_bytes_min || self.may_be_run(view)
+        view.value_len() <= self.in_slab_bytes_max || self.may_be_large(view)
     }
 
-    #[cold]
-    fn may_be_run(&self, view: RecordView<'_>) -> bool {
+    #[inline(never)]
+    fn may_be_large(&self, view: RecordView<'_>) -> bool {
         let offset = view.location().offset();
-        offset % self.slab_bytes == RUN_MARGIN && offset + view.total() as u64 <= self.arena.bytes()
+        self.is_in_heap(offset) && offset + view.total() as u64 <= self.arena.bytes()
+    }
+
+    #[inline]
+    pub(crate) fn memory(&self) -> (&Arena, &Pool) {
+        (&self.arena, &self.pool)
+    }
+
+    /// The entry of [`Shared::slab_ids`] for an offset in the arena.
+    #[inline]
+    pub(crate) fn slab_id_at(&self, offset: u64) -> &AtomicU32 {
+        // The size of a slab is a power of two, and a shift is faster than a division.
+        &self.slab_ids.as_slice()[(offset >> self.slab_bytes.trailing_zeros()) as usize]
+    }
+
+    /// Whether the record at `offset` has an extent. The entry was written before the record was
+    /// published, and changes only after its memory was recycled.
+    #[inline]
+    pub(crate) fn is_in_heap(&self, offset: u64) -> bool {
+        self.slab_id_at(offset).load(Ordering::Relaxed) == 0
+    }
+
+    /// The count of pins for the large record at `offset`. No two of them start in the same part of
+    /// the arena.
+    #[inline]
+    pub(crate) fn pins_at(&self, offset: u64) -> &AtomicU32 {
+        &self.pins.as_slice()[(offset >> self.medium_bytes_max.ilog2()) as usize]
+    }
+
+    /// The shortest hole that is returned to the kernel while there is a choice. Shorter gaps would
+    /// cost too many system calls, and keep holes from merging.
+    #[inline]
+    pub(crate) fn release_bytes_min(&self) -> u64 {
+        (self.slab_bytes / 2).min(64 << 10).max(2 * page_bytes())
     }
 
     /// Free bytes to keep in the budget; shards evict while less is left.
@@ -179,25 +220,27 @@ impl Shared {
         self.limit_for(false)
     }
 
-    /// Memory limit in bytes that applies to a new run or slab. Without evictions no overdraft is
-    /// allowed, because nothing would free it again.
-    pub(crate) fn limit_for(&self, is_run: bool) -> u64 {
-        match (self.options.evictions, is_run) {
+    /// Memory limit in bytes that applies to a new slab or extent. Without evictions no overdraft
+    /// is allowed, because nothing would free it again.
+    pub(crate) fn limit_for(&self, is_large: bool) -> u64 {
+        match (self.options.evictions, is_large) {
             (false, _) => self.pool.limit(),
-            (true, true) => self.pool.hard_limit_for_runs(),
+            (true, true) => self.pool.hard_limit_for_large(),
             (true, false) => self.pool.hard_limit(),
         }
     }
 
-    /// Whether a send still reads from a run.
-    pub(crate) fn is_pinned(&self, number: SlabNumber) -> bool {
-        self.pins.as_slice()[number.0 as usize].load(Ordering::Acquire) != 0
+    /// Whether a send still reads from the large record at `offset`.
+    pub(crate) fn is_pinned(&self, offset: u64) -> bool {
+        self.pins_at(offset).load(Ordering::Acquire) != 0
     }
 
-    /// Whether a shard has yet to free the memory of flushed records.
-    pub(crate) fn holds_flushed(&self) -> bool {
+    /// Whether a shard has yet to free the memory of flushed records, or of holes.
+    pub(crate) fn holds_unused(&self) -> bool {
         let load = |version: &AtomicU64| version.load(Ordering::Relaxed);
-        self.shards.iter().any(|shard| load(&shard.swept) < load(&shard.flushed))
+        self.shards.iter().any(|shard| {
+            load(&shard.swept) < load(&shard.flushed) || shard.has_surplus.load(Ordering::Relaxed)
+        })
     }
 
     /// Whether a write that found no memory for `bytes` should be retried.
@@ -205,33 +248,39 @@ impl Shared {
         let can_evict = |shard: &ShardShared| !shard.is_drained.load(Ordering::Relaxed);
         let is_temporary = match self.options.evictions {
             true => self.pool.has_retired() || self.shards.iter().any(can_evict),
-            false => self.pool.has_retired() && self.pool.left() >= bytes || self.holds_flushed(),
+            false => self.pool.has_retired() && self.pool.left() >= bytes || self.holds_unused(),
         };
         if is_temporary { Shortage::Temporary } else { Shortage::Permanent }
     }
 
-    /// Reserves memory for a value of `bytes` that is received in parts, for any shard. The
+    /// Reserves the extent for a large record of `bytes` that is received in parts. The
     /// reservation may exceed the memory limit by part of the overdraft; shards above their share
     /// evict in the meantime.
     ///
     /// Errors: after a temporary shortage the caller retries in its next turn; after a permanent
     /// one the write fails.
-    pub(crate) fn reserve_run(&self, bytes: u64) -> Result<ReservedRun, Shortage> {
+    pub(crate) fn reserve_extent(&self, shard: ShardId, bytes: u64) -> Result<Span, Shortage> {
         if bytes + self.low_bytes > self.pool.configured() {
             return Err(Shortage::Permanent);
         }
-        if self.options.evictions && self.has_to_yield(bytes) {
-            return Err(Shortage::Temporary);
-        }
-        self.pool
-            .reserve_run(&self.arena, bytes, self.limit_for(true))
-            .ok_or_else(|| self.shortage(bytes))
+        let (bytes, pages) = (Span::bytes_for(bytes), whole_pages(Span::bytes_for(bytes)));
+        self.shards[usize::from(shard.0)].shared_heap.change(|heap| {
+            if self.options.evictions && !heap.has_hole(bytes) && self.has_to_yield(pages) {
+                return Err(Shortage::Temporary);
+            }
+            let Some(span) = heap.allocate(self.memory(), bytes, self.limit_for(true)) else {
+                self.pool.add_demand(pages);
+                return Err(self.shortage(pages));
+            };
+            heap.lend(&self.pool, span);
+            Ok(span)
+        })
     }
 
     /// Whether an allocation of `bytes` must leave the memory to a larger one that is waiting. If
     /// nothing can be evicted for the larger one, its demand is dropped.
     pub(crate) fn has_to_yield(&self, bytes: u64) -> bool {
-        if self.pool.leaves_room_for_demand(bytes, self.pool.hard_limit_for_runs()) {
+        if self.pool.leaves_room_for_demand(bytes, self.pool.hard_limit_for_large()) {
             return false;
         }
         let is_temporary = self.shortage(bytes) == Shortage::Temporary;

@@ -4,16 +4,21 @@
 //! A slab is filled front to back (reserve -> fill -> publish) and sealed when the next record does
 //! not fit. It is retired when it has no live records, and recycled when no reader can be in it. If
 //! followers of the log have not yet read a change that only this slab contains, the dead slab is
-//! held until they have. A run is a slab for one large record.
+//! held until they have.
 //!
 //! Whether a slab is dead is determined by its number of live records. Their total length is only
 //! an estimate, because corrupted records may have wrong lengths.
 
-use std::collections::{BTreeMap, VecDeque};
+mod rankings;
+
+use std::collections::BTreeMap;
 
 use crate::expiry::{ExpirySpan, TTL_CLASSES};
+use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::pool::SlabNumber;
+use crate::time::Now;
 use crate::version::Version;
+use rankings::{Rank, Rankings};
 
 /// The two queues of S3-FIFO. The small queue has two parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,33 +60,23 @@ pub(crate) enum SlabState {
 }
 
 /// Index of a slab in the owner's slab table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SlabId(pub(crate) u32);
 
-/// Offset of a run's record from the start of its first page, in bytes. Without it, received values
-/// would be a few bytes further into the page than in the sender's memory, and processors copy such
-/// data at half the speed.
-pub(crate) const RUN_MARGIN: u64 = 64;
-
-/// Where the records of a slab or run start in the arena.
-pub(crate) fn records_start(number: SlabNumber, is_run: bool, slab_bytes: u64) -> u64 {
-    u64::from(number.0) * slab_bytes + if is_run { RUN_MARGIN } else { 0 }
-}
-
-/// One slab or run.
+/// One slab.
 #[derive(Debug)]
 pub(crate) struct Slab {
     pub(crate) number: SlabNumber,
     pub(crate) state: SlabState,
     pub(crate) queue: Queue,
     pub(crate) class: usize,
-    /// Position of the slab in the log: slabs are numbered in the order in which they were opened.
-    /// Never reused.
+    /// Position of the slab in the log: slabs and extents are numbered in the order in which they
+    /// were opened. Never reused.
     pub(crate) sequence: u64,
-    /// Identifies the slab's current entry in its queue.
+    /// The slab's key in its queue.
     queued: u64,
-    /// Orders slabs by the age of their records: the sequence of the slab in which the newest one
-    /// was stored.
+    /// Orders slabs by the age of their records: the end of the log when the newest one was first
+    /// stored.
     pub(crate) age: u64,
     /// Bytes appended.
     pub(crate) filled: u64,
@@ -89,8 +84,9 @@ pub(crate) struct Slab {
     pub(crate) records: u32,
     /// Bytes of the live records; at most `filled`.
     pub(crate) live: u64,
-    /// Length of the run and its margin in bytes; zero for an ordinary slab.
-    pub(crate) run_bytes: u64,
+    /// [`Slabs::rerank`] is due when `live` falls below this.
+    pub(crate) live_min: u64,
+    rank: Rank,
     pub(crate) expiry: ExpirySpan,
     /// Highest version appended.
     pub(crate) version_max: Version,
@@ -105,18 +101,9 @@ pub(crate) struct Slab {
 }
 
 impl Slab {
-    pub(crate) fn is_run(&self) -> bool {
-        self.run_bytes != 0
-    }
-
     /// Where its records start in the arena.
     pub(crate) fn start(&self, slab_bytes: u64) -> u64 {
-        records_start(self.number, self.is_run(), slab_bytes)
-    }
-
-    /// Bytes charged to the memory budget.
-    pub(crate) fn cost(&self, slab_bytes: u64) -> u64 {
-        if self.is_run() { crate::memory::whole_pages(self.run_bytes) } else { slab_bytes }
+        u64::from(self.number.0) * slab_bytes
     }
 }
 
@@ -125,17 +112,17 @@ pub(crate) struct Slabs {
     slabs: Vec<Option<Slab>>,
     free: Vec<u32>,
     open: [[Option<SlabId>; TTL_CLASSES]; 3],
-    /// Sealed slabs, oldest first, with the stamp of their entry. Entries of slabs that have left
-    /// the queue are skipped.
-    queues: [VecDeque<(SlabId, u64)>; 3],
+    /// Sealed slabs in the order in which they were sealed.
+    queues: [BTreeMap<u64, SlabId>; 3],
+    next_queued: u64,
+    rankings: Rankings,
     /// All slabs that are not retired, in log order.
     log: BTreeMap<u64, SlabId>,
-    /// Bytes of the slabs in each queue, including open ones.
-    queue_bytes: [u64; 3],
+    /// Number of slabs in each queue, including open ones.
+    queue_slabs: [u64; 3],
     next_sequence: u64,
     slab_bytes: u64,
     used: u64,
-    committed: u64,
 }
 
 impl Slabs {
@@ -144,13 +131,14 @@ impl Slabs {
             slabs: Vec::new(),
             free: Vec::new(),
             open: [[None; TTL_CLASSES]; 3],
-            queues: [const { VecDeque::new() }; 3],
+            queues: [const { BTreeMap::new() }; 3],
+            next_queued: 0,
+            rankings: Rankings::default(),
             log: BTreeMap::new(),
-            queue_bytes: [0; 3],
+            queue_slabs: [0; 3],
             next_sequence: 0,
             slab_bytes,
             used: 0,
-            committed: 0,
         }
     }
 
@@ -166,14 +154,18 @@ impl Slabs {
             .expect("an id is used only while its slab is in the table")
     }
 
-    /// Number of slabs and runs, without retired ones.
+    pub(crate) fn slab_bytes(&self) -> u64 {
+        self.slab_bytes
+    }
+
+    /// Number of slabs, without retired ones.
     pub(crate) fn used(&self) -> u64 {
         self.used
     }
 
-    /// Bytes that these slabs and runs use of the memory budget.
+    /// Bytes that these slabs use of the memory budget.
     pub(crate) fn committed(&self) -> u64 {
-        self.committed
+        self.used * self.slab_bytes
     }
 
     /// The open slab for records of this queue and class.
@@ -181,37 +173,29 @@ impl Slabs {
         self.open[queue as usize][class]
     }
 
-    /// Adds a new open slab, or a sealed run, to the table.
-    pub(crate) fn add(
-        &mut self,
-        number: SlabNumber,
-        queue: Queue,
-        class: usize,
-        run_bytes: u64,
-    ) -> SlabId {
+    /// Adds a new open slab to the table.
+    pub(crate) fn add(&mut self, number: SlabNumber, queue: Queue, class: usize) -> SlabId {
+        let sequence = self.take_sequence();
         let slab = Slab {
             number,
-            state: if run_bytes == 0 { SlabState::Open } else { SlabState::Sealed },
+            state: SlabState::Open,
             queue,
             class,
-            sequence: self.next_sequence,
-            queued: self.next_sequence,
-            age: if queue == Queue::Moved { 0 } else { self.next_sequence },
+            sequence,
+            queued: 0,
+            age: 0,
             filled: 0,
             records: 0,
             live: 0,
-            run_bytes,
+            live_min: 0,
+            rank: Rank::default(),
             expiry: ExpirySpan::EMPTY,
             version_max: Version::ZERO,
             lost_max: Version::ZERO,
             has_late: false,
             tombstone_bytes: 0,
         };
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
-        let cost = slab.cost(self.slab_bytes);
-        self.queue_bytes[queue as usize] += cost;
-        self.committed += cost;
+        self.queue_slabs[queue as usize] += 1;
         self.used += 1;
         let id = self.free.pop().map_or(SlabId(self.slabs.len() as u32), SlabId);
         if id.0 as usize == self.slabs.len() {
@@ -219,27 +203,57 @@ impl Slabs {
         }
         self.slabs[id.0 as usize] = Some(slab);
         self.log.insert(sequence, id);
-        if run_bytes == 0 {
-            assert!(
-                self.open[queue as usize][class].replace(id).is_none(),
-                "the previous open slab was sealed"
-            );
-        } else {
-            self.enqueue(id);
-        }
+        assert!(
+            self.open[queue as usize][class].replace(id).is_none(),
+            "the previous open slab was sealed"
+        );
         id
+    }
+
+    /// Extends the log by a slab or an extent, and returns its sequence.
+    #[inline]
+    pub(crate) fn take_sequence(&mut self) -> u64 {
+        self.next_sequence += 1;
+        self.next_sequence - 1
     }
 
     /// Seals the open slab of a queue and class.
     pub(crate) fn seal(&mut self, queue: Queue, class: usize) {
-        if let Some(id) = self.open[queue as usize][class].take() {
-            self.get_mut(id).state = SlabState::Sealed;
-            self.enqueue(id);
-        }
+        let Some(id) = self.open[queue as usize][class].take() else { return };
+        let (queued, end) = (self.next_queued, self.next_sequence);
+        self.next_queued += 1;
+        let slab = self.get_mut(id);
+        (slab.state, slab.queued) = (SlabState::Sealed, queued);
+        slab.age = if queue == Queue::Moved { slab.age } else { end };
+        self.queues[queue as usize].insert(queued, id);
+        self.rerank(id);
+    }
+
+    /// Updates the rankings after a slab's state, expiry, tombstones or live bytes have changed.
+    #[inline(never)]
+    pub(crate) fn rerank(&mut self, id: SlabId) {
+        let slab_bytes = self.slab_bytes;
+        let slab = self.get_mut(id);
+        let (rank, live_min) = match slab.state {
+            SlabState::Sealed => Rank::of(slab, slab_bytes, SLAB_RECORD_BYTES_MAX),
+            _ => Default::default(),
+        };
+        slab.live_min = live_min;
+        let old = std::mem::replace(&mut slab.rank, rank);
+        self.rankings.update(id, old, rank);
+    }
+
+    /// Changes the state of a sealed or damaged slab, which leaves its queue.
+    fn set_aside(&mut self, id: SlabId, state: SlabState) {
+        let slab = self.get_mut(id);
+        let (queue, queued) = (slab.queue, slab.queued);
+        slab.state = state;
+        self.queues[queue as usize].remove(&queued);
+        self.rerank(id);
     }
 
     /// The sealed slab with the oldest records of the small or the main queue.
-    pub(crate) fn oldest(&mut self, queue: Queue) -> Option<SlabId> {
+    pub(crate) fn oldest(&self, queue: Queue) -> Option<SlabId> {
         let first = self.front(queue);
         let moved = if queue == Queue::Small { self.front(Queue::Moved) } else { None };
         first.into_iter().chain(moved).min_by_key(|&id| self.get(id).age)
@@ -259,31 +273,8 @@ impl Slabs {
         (0..TTL_CLASSES).for_each(|class| self.seal(Queue::Moved, class));
     }
 
-    fn front(&mut self, queue: Queue) -> Option<SlabId> {
-        while let Some(&queued) = self.queues[queue as usize].front() {
-            if self.is_queued(queued, queue) {
-                return Some(queued.0);
-            }
-            self.queues[queue as usize].pop_front();
-        }
-        None
-    }
-
-    fn is_queued(&self, (id, stamp): (SlabId, u64), queue: Queue) -> bool {
-        self.slabs[id.0 as usize].as_ref().is_some_and(|slab| {
-            slab.state == SlabState::Sealed && slab.queue == queue && slab.queued == stamp
-        })
-    }
-
-    fn enqueue(&mut self, id: SlabId) {
-        let slab = self.get(id);
-        let (queue, stamp) = (slab.queue, slab.queued);
-        if self.queues[queue as usize].len() > 2 * self.used as usize + 64 {
-            let mut queued = std::mem::take(&mut self.queues[queue as usize]);
-            queued.retain(|&queued| self.is_queued(queued, queue));
-            self.queues[queue as usize] = queued;
-        }
-        self.queues[queue as usize].push_back((id, stamp));
+    fn front(&self, queue: Queue) -> Option<SlabId> {
+        self.queues[queue as usize].first_key_value().map(|(_, id)| *id)
     }
 
     /// Removes a corrupted slab from its queue.
@@ -292,47 +283,27 @@ impl Slabs {
         if state == SlabState::Open {
             self.seal(queue, class);
         }
-        let slab = self.get_mut(id);
-        assert_eq!(slab.state, SlabState::Sealed, "only open and sealed slabs hold live records");
-        slab.state = SlabState::Damaged;
+        let state = self.get(id).state;
+        assert_eq!(state, SlabState::Sealed, "only open and sealed slabs hold live records");
+        self.set_aside(id, SlabState::Damaged);
     }
 
-    /// Moves a run to the end of a queue. Its record keeps its place in memory and in the log.
-    pub(crate) fn requeue(&mut self, id: SlabId, queue: Queue) {
-        let (stamp, slab_bytes) = (self.next_sequence, self.slab_bytes);
-        self.next_sequence += 1;
-        let slab = self.get_mut(id);
-        assert!(
-            slab.is_run() && slab.state == SlabState::Sealed,
-            "only sealed runs can be requeued"
-        );
-        let (before, cost) = (slab.queue, slab.cost(slab_bytes));
-        slab.queue = queue;
-        slab.queued = stamp;
-        slab.age = stamp;
-        self.queue_bytes[before as usize] -= cost;
-        self.queue_bytes[queue as usize] += cost;
-        self.enqueue(id);
-    }
-
-    /// The small queue's share of the bytes of both queues, from 0 to 1.
-    pub(crate) fn small_share(&self) -> f64 {
-        let [small, main, moved] = self.queue_bytes;
-        (small + moved) as f64 / (small + main + moved).max(1) as f64
+    /// Bytes of the small and of the main queue.
+    pub(crate) fn queue_bytes(&self) -> [u64; 2] {
+        let [small, main, moved] = self.queue_slabs;
+        [(small + moved) * self.slab_bytes, main * self.slab_bytes]
     }
 
     /// Removes a dead slab from its queue because followers still need it. Its bytes stay charged.
     pub(crate) fn hold(&mut self, id: SlabId) {
-        let slab_bytes = self.slab_bytes;
-        let slab = self.get_mut(id);
+        let slab = self.get(id);
         assert_eq!(slab.records, 0, "only dead slabs are held");
         assert!(
             matches!(slab.state, SlabState::Sealed | SlabState::Damaged),
             "open slabs may receive records"
         );
-        slab.state = SlabState::Held;
-        let (queue, cost) = (slab.queue as usize, slab.cost(slab_bytes));
-        self.queue_bytes[queue] -= cost;
+        self.queue_slabs[slab.queue as usize] -= 1;
+        self.set_aside(id, SlabState::Held);
     }
 
     /// Retires a slab: removes it from its queue and the log, and its bytes from the shard's
@@ -341,13 +312,11 @@ impl Slabs {
         if self.get(id).state != SlabState::Held {
             self.hold(id);
         }
-        let slab_bytes = self.slab_bytes;
         let slab = self.get_mut(id);
         assert_eq!(slab.state, SlabState::Held, "only sealed and held slabs are retired");
         slab.state = SlabState::Retired;
-        let (sequence, cost) = (slab.sequence, slab.cost(slab_bytes));
+        let sequence = slab.sequence;
         self.log.remove(&sequence);
-        self.committed -= cost;
         self.used -= 1;
     }
 
@@ -369,7 +338,7 @@ impl Slabs {
         self.open.iter().flatten().flatten().map(|&id| (id, self.get(id)))
     }
 
-    /// The sequence of the next slab to be opened: the end of the log.
+    /// The sequence of the next slab or extent: the end of the log.
     pub(crate) fn next_sequence(&self) -> u64 {
         self.next_sequence
     }
@@ -385,14 +354,11 @@ impl Slabs {
         (slab.sequence == sequence && slab.state != SlabState::Retired).then_some(slab)
     }
 
-    /// All open and sealed slabs in the order in which they can be added again after a restart: the
-    /// sealed ones of each queue, oldest first, then the open ones.
-    pub(crate) fn in_order(&self) -> Vec<SlabId> {
-        let sealed = [Queue::Moved, Queue::Small, Queue::Main].into_iter().flat_map(|queue| {
-            let queued = self.queues[queue as usize].iter();
-            queued.filter(move |&&queued| self.is_queued(queued, queue)).map(|&(id, _)| id)
-        });
-        sealed.chain(self.open.iter().flatten().flatten().copied()).collect()
+    /// The sealed slabs of the small or the main queue, oldest first.
+    pub(crate) fn in_queue(&self, queue: Queue) -> Vec<SlabId> {
+        let parts = [Queue::Moved, Queue::Small, Queue::Main].into_iter();
+        let parts = parts.filter(|part| part.base() == queue);
+        parts.flat_map(|part| self.queues[part as usize].values().copied()).collect()
     }
 
     /// Length of the table, including free entries.
@@ -407,17 +373,23 @@ impl Slabs {
             .then_some((SlabId(position as u32), slab))
     }
 
-    /// The sealed slab that frees the most memory when its live records are copied elsewhere, and
-    /// that memory in percent of a slab. Runs are excluded. Of the unused end of the slab, only the
-    /// part beyond the largest record (`tail_bytes`) counts, because a copy would leave a similar
-    /// gap.
-    pub(crate) fn sparsest(&self, tail_bytes: u64) -> Option<(SlabId, u64)> {
-        let gain = |slab: &Slab| {
-            slab.filled - slab.live + (self.slab_bytes - slab.filled).saturating_sub(tail_bytes)
-        };
-        let sealed =
-            self.iter().filter(|(_, slab)| slab.state == SlabState::Sealed && !slab.is_run());
-        let (id, slab) = sealed.max_by_key(|(_, slab)| gain(slab))?;
-        Some((id, gain(slab) * 100 / self.slab_bytes))
+    /// One of the sealed slabs that free the most memory when their live records are copied
+    /// elsewhere, and the percentage of a slab that it frees at least.
+    pub(crate) fn sparsest(&self) -> Option<(SlabId, u64)> {
+        self.rankings.sparsest()
+    }
+
+    /// The sealed slab with the record that expired first.
+    pub(crate) fn most_overdue(&self, now: Now) -> Option<SlabId> {
+        self.rankings.most_overdue(now)
+    }
+
+    /// Returns the oldest sealed slab with tombstones if all tombstones together exceed
+    /// `bytes_max`. Resets the slab's count, because the caller removes them.
+    pub(crate) fn take_oldest_tombstones(&mut self, bytes_max: u64) -> Option<SlabId> {
+        let id = self.rankings.oldest_with_tombstones(bytes_max)?;
+        self.get_mut(id).tombstone_bytes = 0;
+        self.rerank(id);
+        Some(id)
     }
 }

@@ -172,7 +172,7 @@ shard_stats! {
     no_memory: Resettable,
     /// Slabs and runs that contain records.
     slabs_used: Gauge,
-    /// Bytes of committed memory: slabs, runs and index.
+    /// Bytes of committed memory: slabs, heaps and index.
     committed_bytes: Gauge,
     /// Size of the index in bytes.
     index_bytes: Gauge,

@@ -204,7 +204,6 @@ fn compare_and_swap(checker: &mut ModelCheck, random: &mut Random, key: Vec<u8>)
     };
     if outcome.status == Status::NoMemory {
         checker.refused += 1;
-        checker.model.remove(&key);
         return;
     }
     assert_eq!(outcome.status, wanted);
@@ -437,6 +436,10 @@ fn a_value_larger_than_the_limit_evicts_nothing() {
     let value = vec![3; 10 << 20];
     let outcome = checker.apply(b"large", Op::Store(Store::set(&value, 0, Expiry::NEVER)));
     assert_eq!(outcome.status, Status::NoMemory);
+    let compare = Some(checker.apply(b"small", Op::Store(Store::set(b"v", 0, Expiry::NEVER))).cas);
+    let swap = Op::Store(Store { compare, ..Store::set(&value, 0, Expiry::NEVER) });
+    assert_eq!(checker.apply(b"small", swap).status, Status::NoMemory);
+    assert!(checker.read(b"small").is_some(), "a refused cas keeps the old record");
     for _ in 0..1000 {
         checker.maintain();
     }

@@ -82,7 +82,7 @@ fn large_records_are_sampled_by_their_size() {
     let mut node = Node::open(&options);
     let huge = vec![0; 500_000];
     let key = |kind: u8, number: u32| [&[kind][..], &number.to_le_bytes()].concat();
-    for number in 0..24_000 {
+    for number in 0..40_000 {
         for (kind, value) in [(0, &VALUE[..100]), (1, &VALUE[..5000]), (2, &huge)] {
             if kind < 2 || number % 1000 == 0 {
                 node.apply(&key(kind, number), Op::Store(Store::set(value, 0, Expiry::NEVER)));
@@ -91,8 +91,8 @@ fn large_records_are_sampled_by_their_size() {
     }
     node.apply(&key(2, 0), Op::Delete(Delete::default()));
     let ([small, large, huge], visited) = sample_large(&node);
-    assert_eq!((small, huge), (0, 23));
-    assert!(large.abs_diff(24_000) < 500 && visited < 13_000, "{large} of {visited}");
+    assert_eq!((small, huge), (0, 39));
+    assert!(large.abs_diff(40_000) < 500 && visited < 21_000, "{large} of {visited}");
     node.flush(None);
     assert_eq!(sample_large(&node).1, 0);
 }

@@ -27,7 +27,7 @@ impl Upload {
     }
 }
 
-/// Goal: whether uploads are completed or aborted, no run is lost or used twice.
+/// Goal: whether uploads are completed or aborted, no extent is lost or used twice.
 #[test]
 fn uploads_become_complete_records_or_free_their_memory() {
     let options = EngineOptions { memory_bytes: 32 << 20, shards: 2, ..EngineOptions::default() };
@@ -64,7 +64,11 @@ fn uploads_become_complete_records_or_free_their_memory() {
         drop(uploads);
         node.flush(None);
         (0..1_000).for_each(|_| node.maintain());
-        assert_eq!(node.engine.memory_used(), used_before, "seed {seed}: every run is free again");
+        assert_eq!(
+            node.engine.memory_used(),
+            used_before,
+            "seed {seed}: every extent is free again"
+        );
     }
 }
 
@@ -127,7 +131,9 @@ fn an_upload_evicts_as_much_as_it_stores() {
         let before = node.evictions();
         (0..10).for_each(|number| upload(&mut node, filling + number));
         let evictions = node.evictions() - before;
-        assert!((9..=20).contains(&evictions), "{evictions} values of {value_bytes} bytes");
+        // The first uploads use the holes that a full cache keeps.
+        assert!((6..=20).contains(&evictions), "{evictions} values of {value_bytes} bytes");
+        assert!(node.engine.stats(node.shards[0].id()).bytes < memory_bytes);
     }
 }
 

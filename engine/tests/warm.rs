@@ -2,6 +2,8 @@
 //! before. If the metadata or the file is corrupted, outdated or from another node, the engine
 //! starts empty.
 
+#[path = "warm/full_cache.rs"]
+mod full_cache;
 mod harness;
 #[path = "warm/other_shards.rs"]
 mod other_shards;
@@ -17,8 +19,6 @@ use ringcache_engine::{
     Write,
 };
 
-/// Bytes before a large record in its first page.
-const RUN_MARGIN: usize = 64;
 const START: u64 = 1_800_000_000_000;
 
 /// An unlinked temporary file, in memory if possible.
@@ -374,17 +374,15 @@ fn metadata_belongs_to_one_state_of_one_file() {
 fn a_changed_slab_is_refused() {
     let (_, stopped) = small();
     let length = stopped.0.metadata().expect("a file").len();
-    let mut page = [0; 4096];
-    // Slabs are taken from the front of the file.
-    let used: Vec<u64> = (1..4096)
-        .filter_map(|number| {
-            stopped.0.read_exact_at(&mut page, number * 4096).expect("the offset is in the file");
-            // A large record has a margin before it.
-            let begin =
-                if page[..RUN_MARGIN].iter().all(|byte| *byte == 0) { RUN_MARGIN } else { 0 };
-            page[begin..].iter().any(|byte| *byte != 0).then_some(number * 4096 + begin as u64)
-        })
-        .collect();
+    let mut page = vec![0; 1 << 20];
+    stopped.0.read_exact_at(&mut page, 0).expect("the file is longer");
+    // The first record of each slab, and the extent. They are taken from the front of the file.
+    let has_key = |at: usize, key: &[u8]| page[at + 28..].starts_with(key);
+    let is_first =
+        |at: &usize| at.is_multiple_of(4096) && has_key(*at, b"key") || has_key(*at, b"large");
+    let used: Vec<u64> = (4096..page.len() - 64).filter(is_first).map(|at| at as u64).collect();
+    let in_extent = used.iter().find(|start| *start % 4096 != 0).expect("the large record");
+    let used = [&used[..], &[in_extent + 4096, in_extent + 19_990]].concat();
     assert!(used.len() > 3);
     drop(stopped);
     for start in used {

@@ -12,10 +12,13 @@ mod promises;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files that may contain `unsafe`: the engine's memory and its views, the drivers, the system
-/// calls, the queue and the loans of the mesh, and the model of memory reclamation.
-const UNSAFE_FILES: [&str; 21] = [
+/// The files that may contain `unsafe`: the engine's memory and its views, the instructions for
+/// checksums, the drivers, the system calls, the queue and the loans of the mesh, and the model of
+/// memory reclamation.
+const UNSAFE_FILES: [&str; 23] = [
+    "engine/src/checksum/x86.rs",
     "engine/src/memory.rs",
+    "engine/src/memory/atomics.rs",
     "engine/src/index/bucket.rs",
     "engine/src/record.rs",
     "engine/src/flash/index/directory.rs",

@@ -2,22 +2,24 @@
 
 use crate::flash::FlashTier;
 use crate::hash::SlotSpan;
-use crate::limits::{SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, TOUCH_ALONE_SECONDS};
+use crate::home::{Home, LogOrder, LogPart};
+use crate::limits::{
+    SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, SLAB_RECORD_BYTES_MAX, TOUCH_ALONE_SECONDS,
+};
 use crate::log::{LargeRecord, LogStep};
 use crate::memory::LINE_BYTES;
 use crate::reader::RecordRef;
 use crate::record::{
-    Draft, ExpiryChange, Location, RecordKind, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_ON_WIRE,
-    TOKEN_RESTORED, token_after_expiry,
+    Draft, ExpiryChange, Location, RecordKind, RecordView, Shape, TOKEN_LATE, TOKEN_LOST,
+    TOKEN_ON_WIRE, TOKEN_RESTORED, token_after_expiry,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slab::{Slab, SlabId, Slabs};
 use crate::time::Now;
 use crate::version::Version;
 
 /// How far ahead of the current record memory is prefetched, in bytes.
-const PREFETCH_AHEAD_BYTES: u64 = 32 * 1024;
+const PREFETCH_AHEAD_BYTES: u64 = 4 * 1024;
 
 /// Selects the records that are new to a follower.
 #[derive(Clone, Copy)]
@@ -51,7 +53,7 @@ pub(super) struct ReadStep<'a> {
     /// Whether the records were written long ago, so that they are not in the processor's caches.
     is_cold: bool,
     /// The slab, and the offset in the memory mapping, at which no valid record was found.
-    corrupt: Option<(SlabId, u64)>,
+    corrupt: Option<(Home, u64)>,
 }
 
 impl<'a> ReadStep<'a> {
@@ -95,8 +97,8 @@ impl<'a> ReadStep<'a> {
         self.is_cold = false;
     }
 
-    pub(super) fn slabs(&self) -> &'a Slabs {
-        &self.shard.owner.slabs
+    pub(super) fn log(&self) -> LogOrder<'a> {
+        self.shard.owner.log_order()
     }
 
     pub(super) fn flash(&self) -> Option<&'a FlashTier> {
@@ -112,27 +114,34 @@ impl<'a> ReadStep<'a> {
         if self.out.len() >= self.end_len { Some(LogStep::Full) } else { self.emit(view, None) }
     }
 
-    /// Whether a slab may contain records that are new to the follower.
-    pub(super) fn may_have_new_records(&self, slab: &Slab) -> bool {
+    /// Whether a slab or an extent may contain records that are new to the follower.
+    pub(super) fn may_have_new_records(&self, home: Home) -> bool {
+        let Home::Slab(id) = home else { return true };
+        let slab = self.shard.owner.slabs.get(id);
         slab.version_max > self.filter.above || slab.has_late
     }
 
     /// The slab and offset at which corruption prevented further reading. The step ends there; the
     /// next one finds the intact records at their new places.
-    pub(super) fn corrupt_at(&self) -> Option<(SlabId, u64)> {
+    pub(super) fn corrupt_at(&self) -> Option<(Home, u64)> {
         self.corrupt
     }
 
-    /// Reads a slab from `read_to` to `end`, or until the step is full.
-    pub(super) fn read_slab(&mut self, id: SlabId, read_to: &mut u64, end: u64) -> Option<LogStep> {
-        let (owner, shared) = self.parts();
-        let start = owner.slabs.get(id).start(shared.slab_bytes);
+    /// Reads a slab or an extent from `read_to` to `end`, or until the step is full.
+    pub(super) fn read_part(
+        &mut self,
+        part: LogPart,
+        read_to: &mut u64,
+        end: u64,
+    ) -> Option<LogStep> {
+        let (shared, start) = (self.parts().1, part.start);
+        let is_slab = matches!(part.home, Home::Slab(_));
         let mut prefetched_to = *read_to;
         while *read_to < end {
             if self.left == 0 {
                 return Some(LogStep::Full);
             }
-            if self.is_cold {
+            if self.is_cold && is_slab {
                 // A record's length gives the start of the next one, so without prefetching every
                 // record would cost a cache miss.
                 let ahead = (*read_to + PREFETCH_AHEAD_BYTES).min(end);
@@ -142,8 +151,9 @@ impl<'a> ReadStep<'a> {
                 prefetched_to = ahead.next_multiple_of(LINE_BYTES);
             }
             let view = RecordView::at(&shared.arena, Location::from_offset(start + *read_to));
-            let Some(shape) = view.plausible_shape(end - *read_to) else {
-                self.corrupt = Some((id, start + *read_to));
+            let fills_extent = |shape: &Shape| is_slab || shape.total() as u64 == end;
+            let Some(shape) = view.plausible_shape(end - *read_to).filter(fills_extent) else {
+                self.corrupt = Some((part.home, start + *read_to));
                 return Some(LogStep::Full);
             };
             let bytes = shape.total() as u64;
@@ -161,7 +171,8 @@ impl<'a> ReadStep<'a> {
                     None => {}
                 }
             }
-            self.left = self.left.saturating_sub(bytes);
+            // Only the header of a record that is passed over is read.
+            self.left = self.left.saturating_sub(bytes.min(SLAB_RECORD_BYTES_MAX));
             *read_to += bytes;
         }
         None
@@ -191,7 +202,10 @@ impl<'a> ReadStep<'a> {
             view.copy_lock_to(self.now, self.out);
             return None;
         }
-        let large = LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view);
+        let is_large = view.total() as u64 > self.shard.shared.medium_bytes_max;
+        let large = is_large
+            .then(|| LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view))
+            .flatten();
         if large.is_some() && self.out.len() > self.before {
             return Some(LogStep::Full);
         }

@@ -1,6 +1,10 @@
 //! The versions of a memory file and its metadata, and how the earlier ones differ.
 //!
-//! Format 1 differs from the current one as follows:
+//! Format 4 has no extents. Records of up to `sqrt(slab * page)` bytes are in slabs. A longer one
+//! has a run (form 2): it starts [`RUN_MARGIN`] bytes into slabs of its own, and is loaded as an
+//! extent.
+//!
+//! Format 1 differs from format 4 as follows:
 //!
 //! - Its header has no seed and no count of lost records. Lists of the free space follow it: 26
 //!   lists of slab numbers (count u32, numbers u32), then one of ranges (count u32, 2 x u32 each).
@@ -12,7 +16,7 @@
 
 use std::fmt;
 
-use super::{Decoder, Identity, LoadRefusal, SlabForm};
+use super::{Decoder, Identity, LoadRefusal};
 use crate::memory::LABEL_BYTES;
 use crate::time::Now;
 
@@ -23,6 +27,8 @@ const FILE_FORMAT: u32 = 2;
 const FIRST_FILE_FORMAT: u32 = 1;
 /// Version of the record's format (docs/internals/formats.md).
 pub(super) const RECORD_FORMAT: u32 = 1;
+/// Offset of a large record of format 4 in its run.
+const RUN_MARGIN: u64 = 64;
 /// Format 1 lists warm slabs, cold slabs, and 24 classes of runs.
 const FIRST_FREE_LISTS: usize = 26;
 /// The bits of a record's access word that contain the time, in all formats.
@@ -33,9 +39,10 @@ const ACCESS_SECONDS_MASK: u32 = (1 << 27) - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     First = 1,
-    /// Like the current one without the seed and the count of lost records. No release wrote it.
+    /// Like format 4 without the seed and the count of lost records. No release wrote it.
     WithoutSeed = 2,
-    Current = 4,
+    WithRuns = 4,
+    Current = 8,
 }
 
 /// A memory file or its metadata has a format that this release can't read.
@@ -57,8 +64,9 @@ pub(super) struct ReadableFormats;
 
 impl fmt::Display for ReadableFormats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (first, current) = (Format::First as u32, Format::Current as u32);
-        write!(f, "formats {first}.{RECORD_FORMAT} and {current}.{RECORD_FORMAT}")
+        let [first, runs, current] = [Format::First, Format::WithRuns, Format::Current]
+            .map(|format| format!("{}.{RECORD_FORMAT}", format as u32));
+        write!(f, "formats {first}, {runs} and {current}")
     }
 }
 
@@ -69,21 +77,22 @@ impl Format {
             return Err(LoadRefusal::UnknownFormat);
         }
         let (format, record_format) = (decoder.u32()?, decoder.u32()?);
-        [Self::First, Self::WithoutSeed, Self::Current]
+        [Self::First, Self::WithoutSeed, Self::WithRuns, Self::Current]
             .into_iter()
             .find(|known| *known as u32 == format && record_format == RECORD_FORMAT)
             .ok_or(LoadRefusal::Format { format, record_format })
     }
 
-    /// The layout of large records.
-    pub(super) fn run_form(self) -> Result<SlabForm, LoadRefusal> {
+    /// Offset of a large record in its run.
+    pub(super) fn run_margin(self) -> Result<u64, LoadRefusal> {
         match self {
-            Self::First => Ok(SlabForm::RunWithoutMargin),
+            Self::First => Ok(0),
             // It was written with and without a margin.
             Self::WithoutSeed => {
                 Err(LoadRefusal::Format { format: self as u32, record_format: RECORD_FORMAT })
             }
-            Self::Current => Ok(SlabForm::Run),
+            Self::WithRuns => Ok(RUN_MARGIN),
+            Self::Current => Err(LoadRefusal::Inconsistent("the form of a slab")),
         }
     }
 

@@ -1,10 +1,10 @@
-//! Free address space as ranges of slabs. Adjacent ranges merge, so that space freed by small
-//! values can be used for large ones again.
+//! A set of ranges: the free slabs of the mapping, or pages of a heap. Adjacent ranges merge, so
+//! that space freed by small values can be used for large ones again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Slabs of the mapping that have no owner and use no memory.
+/// Numbers of slabs or pages. Each operation takes O(log n) for n ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FreeSpace {
     /// First slab and number of slabs of each range.
@@ -33,11 +33,29 @@ impl FreeSpace {
         self.lengths.iter().map(|(&start, &length)| (start, length))
     }
 
-    /// Takes `count` contiguous slabs from the shortest range that is long enough. Cost: O(log n).
+    /// The shortest range with at least `count` numbers.
+    pub(crate) fn shortest(&self, count: u32) -> Option<Range<u32>> {
+        self.by_length.range((count, 0)..).next().map(|&(length, first)| first..first + length)
+    }
+
+    pub(crate) fn contains(&self, number: u32) -> bool {
+        let before = self.lengths.range(..=number).next_back();
+        before.is_some_and(|(start, length)| number < start + length)
+    }
+
+    /// Takes `count` contiguous slabs from the shortest range that is long enough.
     pub(crate) fn take(&mut self, count: u32) -> Option<u32> {
-        let &(length, first) = self.by_length.range((count, 0)..).next()?;
-        self.cut(first, length, first..first + count);
+        let first = self.shortest(count)?.start;
+        self.take_range(first..first + count);
         Some(first)
+    }
+
+    /// Removes numbers, which must all be in the set.
+    pub(crate) fn take_range(&mut self, range: Range<u32>) {
+        let before = self.lengths.range(..=range.start).next_back();
+        let around = before.filter(|(start, length)| range.end <= **start + **length);
+        let (&start, &length) = around.expect("only numbers of the set are taken");
+        self.cut(start, length, range);
     }
 
     /// Takes `count` contiguous slabs from the longest range, starting at a slab that
@@ -61,8 +79,8 @@ impl FreeSpace {
         rests.into_iter().filter(|rest| !rest.is_empty()).for_each(|rest| self.insert(rest));
     }
 
-    /// Adds free slabs, which must not be free already. Cost: O(log n).
-    pub(crate) fn put(&mut self, range: Range<u32>) {
+    /// Adds free slabs, which must not be free already. Returns the range that they have joined.
+    pub(crate) fn put(&mut self, range: Range<u32>) -> Range<u32> {
         let mut merged = range;
         if let Some((&start, &length)) = self.lengths.range(..merged.start).next_back() {
             assert!(start + length <= merged.start, "slab {} is freed twice", merged.start);
@@ -78,7 +96,8 @@ impl FreeSpace {
                 merged.end = start + length;
             }
         }
-        self.insert(merged);
+        self.insert(merged.clone());
+        merged
     }
 
     fn insert(&mut self, range: Range<u32>) {

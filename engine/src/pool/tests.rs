@@ -1,7 +1,6 @@
 //! Tests of the memory budget, which must be exact to the page.
 
 use super::*;
-use crate::memory::page_bytes;
 
 const SLAB: u64 = 64 * 1024;
 
@@ -16,15 +15,12 @@ fn the_budget_is_kept_and_address_space_is_reused() {
     let limit = pool.limit();
     let taken: Vec<_> = std::iter::from_fn(|| pool.take_slab(&arena, limit)).collect();
     assert_eq!(taken.len(), 4);
-    assert!(pool.take_run(&arena, 1, limit).is_none(), "the budget is spent");
-    pool.retire_slab();
-    let run = pool.take_run(&arena, 10_000, limit).expect("the retired slab's bytes");
-    pool.recycle_slab(&arena, taken[0]);
-    assert_eq!(pool.used(), 3 * SLAB + whole_pages(10_000));
+    assert!(!pool.charge(1, limit), "the budget is spent");
     for _ in 0..1000 {
-        pool.retire_run(10_000);
-        pool.recycle_run(&arena, run, 10_000);
-        assert_eq!(pool.take_run(&arena, 10_000, limit), Some(run), "the same address space");
+        pool.retire_slab();
+        assert_eq!(pool.used(), 3 * SLAB);
+        pool.recycle_slab(&arena, taken[0]);
+        assert_eq!(pool.take_slab(&arena, limit), Some(taken[0]), "the same address space");
     }
 }
 
@@ -33,15 +29,15 @@ fn the_budget_is_kept_and_address_space_is_reused() {
 fn memory_in_use_and_retired_memory_exceed_the_limit_by_the_overdraft_at_most() {
     let (pool, arena) = pool(16, 4096);
     let mut taken = Vec::new();
-    while let Some(run) = pool.take_run(&arena, SLAB, pool.hard_limit()) {
-        taken.push(run);
+    while let Some(slab) = pool.take_slab(&arena, pool.hard_limit()) {
+        taken.push(slab);
     }
     assert_eq!(taken.len() as u64 * SLAB, 16 * SLAB + OVERDRAFT_BYTES_MIN);
-    taken.iter().for_each(|_| pool.retire_run(SLAB));
+    taken.iter().for_each(|_| pool.retire_slab());
     assert!(pool.take_slab(&arena, pool.hard_limit()).is_none(), "nothing was recycled yet");
     assert_eq!((pool.used(), pool.writable()), (0, 0));
-    pool.recycle_run(&arena, taken[0], SLAB);
-    assert!(pool.take_run(&arena, SLAB, pool.limit()).is_some());
+    pool.recycle_slab(&arena, taken[0]);
+    assert!(pool.take_slab(&arena, pool.limit()).is_some());
 }
 
 #[test]
@@ -62,15 +58,15 @@ fn unused_memory_returns_to_the_kernel() {
         pool.retire_slab();
         pool.recycle_slab(&arena, number);
     }
-    assert_eq!(pool.lists().warm, WARM_BYTES_MAX, "after a peak");
+    assert_eq!(pool.lists().warm(), WARM_BYTES_MAX, "after a peak");
     pool.tick(&arena, Seconds(1));
     let number = pool.take_slab(&arena, pool.limit()).expect("room");
     pool.retire_slab();
     pool.recycle_slab(&arena, number);
     pool.tick(&arena, Seconds(1));
-    assert_eq!(pool.lists().warm, WARM_BYTES_MAX, "still the same second");
+    assert_eq!(pool.lists().warm(), WARM_BYTES_MAX, "still the same second");
     pool.tick(&arena, Seconds(2));
-    assert_eq!(pool.lists().warm, SLAB, "the memory used in the last second stays warm");
+    assert_eq!(pool.lists().warm(), SLAB, "the memory used in the last second stays warm");
 }
 
 #[test]
@@ -78,78 +74,50 @@ fn warm_slabs_are_allocated_first() {
     let (pool, arena) = pool(64, 4096);
     pool.warm_up(&arena);
     let slabs = HUGE_PAGE_BYTES / SLAB;
-    assert_eq!(pool.lists().warm, HUGE_PAGE_BYTES);
+    assert_eq!(pool.lists().warm(), HUGE_PAGE_BYTES);
     pool.warm_up(&arena);
-    assert_eq!(pool.lists().warm, HUGE_PAGE_BYTES, "not while some are warm");
+    assert_eq!(pool.lists().warm(), HUGE_PAGE_BYTES, "not while some are warm");
     let take = || pool.take_slab(&arena, pool.limit()).map(|number| number.0);
     let taken: Vec<u32> = (0..slabs).map(|_| take().expect("room")).collect();
     assert!(arena.can_be_huge(u64::from(taken[0]) * SLAB) && taken.is_sorted());
-    assert_eq!(pool.lists().warm, 0);
+    assert_eq!(pool.lists().warm(), 0);
     assert!(pool.set_limit(3 * HUGE_PAGE_BYTES / 2));
     pool.warm_up(&arena);
-    assert_eq!(pool.lists().warm, 0, "not beyond the limit");
+    assert_eq!(pool.lists().warm(), 0, "not beyond the limit");
     assert!(take().is_some(), "slabs before the huge page are still free");
 }
 
-/// Values that use most of the address space but little memory leave no address space for others.
+/// Heaps that use most of the address space but little memory leave no address space for others.
 #[test]
 fn a_shortage_of_address_space_lowers_the_limit_temporarily() {
     let (pool, arena) = pool(64, 64);
-    let mut taken: Vec<_> =
-        (0..63).map(|_| pool.take_run(&arena, 1, pool.limit()).expect("room")).collect();
+    let take =
+        |bytes| pool.charge(bytes, pool.hard_limit()).then(|| pool.take_zone(&arena, bytes))?;
+    let zones: Vec<_> = std::iter::from_fn(|| take(4096)).collect();
     assert_eq!(pool.take_slab(&arena, pool.limit()), None);
-    assert_eq!(pool.limit(), 63 * page_bytes(), "what is in use");
-    taken.drain(..32).for_each(|number| {
-        pool.retire_run(1);
-        pool.recycle_run(&arena, number, 1);
-    });
-    assert!(pool.take_run(&arena, 20 * SLAB, pool.hard_limit()).is_some(), "free addresses merge");
+    assert_eq!(pool.limit(), zones.len() as u64 * 4096, "what is in use");
+    zones.into_iter().take(16).for_each(|zone| assert!(pool.return_zone(zone).is_some()));
+    assert!(take(20 * SLAB).is_some(), "free addresses merge");
     (0..64).for_each(|second| pool.tick(&arena, Seconds(second)));
     assert_eq!(pool.limit(), 64 * SLAB);
 }
 
-/// Slabs and runs of various lengths are allocated and freed: every byte is in use, retired or
-/// warm, and the total is bounded.
+/// Slabs are allocated and freed: every byte is in use, retired or warm, and the total is bounded.
+/// `heap/tests.rs` does the same for extents.
 #[test]
-fn bytes_are_counted_to_the_page() {
+fn bytes_are_counted_exactly() {
     let (pool, arena) = pool(64, 4096);
-    let mut taken: Vec<(SlabNumber, u64)> = Vec::new();
-    let mut seed = 1_u64;
+    let (mut taken, mut seed) = (Vec::new(), 1_u64);
     for step in 0..20_000 {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let draw = seed >> 33;
-        let bytes = if draw.is_multiple_of(4) { 0 } else { 1 + draw % (5 * SLAB) };
-        let limit = pool.limit();
-        let number = if bytes == 0 {
-            pool.take_slab(&arena, limit)
-        } else {
-            pool.take_run(&arena, bytes, limit)
-        };
-        if let Some(number) = number {
-            taken.push((number, bytes));
-        }
+        let (draw, number) = (seed >> 33, pool.take_slab(&arena, pool.limit()));
+        taken.extend(number);
         if number.is_none() || draw.is_multiple_of(3) {
-            free(&pool, &arena, taken.swap_remove(draw as usize % taken.len()));
+            pool.retire_slab();
+            pool.recycle_slab(&arena, taken.swap_remove(draw as usize % taken.len()));
         }
-        let cost = |&(_, bytes): &(_, u64)| {
-            if bytes == 0 { SLAB } else { whole_pages(bytes) }
-        };
-        assert_eq!(pool.used(), taken.iter().map(cost).sum::<u64>(), "in step {step}");
-        let lists = pool.lists();
-        let runs = lists.runs.iter().map(|run| run.resident).sum::<u64>();
-        assert_eq!(lists.warm, lists.slabs.len() as u64 * SLAB + runs, "in step {step}");
-        assert!(pool.used() <= limit && lists.warm <= WARM_BYTES_MAX);
-        assert!(pool.used() + lists.warm <= pool.hard_limit(), "in step {step}");
+        assert_eq!(pool.used(), taken.len() as u64 * SLAB, "in step {step}");
+        assert!(pool.used() <= pool.limit() && !pool.has_retired());
+        assert!(pool.used() + pool.lists().warm() <= pool.hard_limit(), "in step {step}");
     }
-    taken.drain(..).for_each(|one| free(&pool, &arena, one));
-    assert_eq!((pool.used(), pool.has_retired()), (0, false));
-}
-
-fn free(pool: &Pool, arena: &Arena, (number, bytes): (SlabNumber, u64)) {
-    if bytes == 0 {
-        pool.retire_slab();
-        return pool.recycle_slab(arena, number);
-    }
-    pool.retire_run(bytes);
-    pool.recycle_run(arena, number, bytes);
 }

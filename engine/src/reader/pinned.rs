@@ -12,23 +12,21 @@ use crate::shared::Shared;
 pub struct PinnedValue(PinnedMemory);
 
 enum PinnedMemory {
-    Run {
+    Extent {
         shared: Arc<Shared>,
         location: Location,
-        slab: usize,
     },
     /// The copy of a record on flash. No record is at the offset zero.
     Copy(Box<FlashBuffer>),
 }
 
 impl PinnedValue {
-    /// Pins a record that has its own run.
-    pub(super) fn of_run(shared: &Arc<Shared>, view: RecordView<'_>) -> Self {
-        let slab = (view.location().offset() / shared.slab_bytes) as usize;
-        if shared.pins.as_slice()[slab].fetch_add(1, Ordering::AcqRel) == 0 {
+    /// Pins a large record.
+    pub(super) fn of_extent(shared: &Arc<Shared>, view: RecordView<'_>) -> Self {
+        if shared.pins_at(view.location().offset()).fetch_add(1, Ordering::AcqRel) == 0 {
             shared.pinned.fetch_add(view.total() as u64, Ordering::Relaxed);
         }
-        Self(PinnedMemory::Run { shared: Arc::clone(shared), location: view.location(), slab })
+        Self(PinnedMemory::Extent { shared: Arc::clone(shared), location: view.location() })
     }
 
     /// Copies a record; `None` if the kernel has no memory.
@@ -46,7 +44,7 @@ impl PinnedValue {
     /// The record that contains the value.
     pub(crate) fn view(&self) -> RecordView<'_> {
         match &self.0 {
-            PinnedMemory::Run { shared, location, .. } => RecordView::at(&shared.arena, *location),
+            PinnedMemory::Extent { shared, location } => RecordView::at(&shared.arena, *location),
             PinnedMemory::Copy(buffer) => buffer.record(RECORD_ALIGN),
         }
     }
@@ -54,9 +52,9 @@ impl PinnedValue {
 
 impl Drop for PinnedValue {
     fn drop(&mut self) {
-        let PinnedMemory::Run { shared, slab, .. } = &self.0 else { return };
+        let PinnedMemory::Extent { shared, location } = &self.0 else { return };
         let bytes = self.view().total() as u64;
-        let before = shared.pins.as_slice()[*slab].fetch_sub(1, Ordering::AcqRel);
+        let before = shared.pins_at(location.offset()).fetch_sub(1, Ordering::AcqRel);
         assert!(before > 0, "a pinned value was released twice");
         if before == 1 {
             shared.pinned.fetch_sub(bytes, Ordering::Relaxed);

@@ -1,15 +1,17 @@
 //! The fields of a new record, their layout, and how they are written.
 
-use crate::checksum::{crc32c, crc32c_append};
+use crate::checksum::{combine, copy_with_crc32c, crc32c, crc32c_append};
+use crate::heap::Span;
 use crate::limits::TOMBSTONE_SECONDS;
-use crate::pool::SlabNumber;
-use crate::record::combine::combine;
 use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, stored_access};
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
 /// Bytes of the header that the checksum covers.
 const CHECKED_HEADER_BYTES: usize = 14;
+
+/// Records of this length are checksummed while they are copied.
+const LONG_RECORD_BYTES: usize = 768;
 
 /// The sizes and flags that determine the layout of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,14 +53,14 @@ pub(crate) struct Draft<'a> {
     pub(crate) crc: Option<u32>,
     pub(crate) key: &'a [u8],
     pub(crate) value: [&'a [u8]; 2],
-    /// Set if key and value are already in their own run, so that only the header is missing.
-    pub(crate) received: Option<ReceivedRun>,
+    /// Set if key and value are already in their extent, so that only the header is missing.
+    pub(crate) received: Option<ReceivedExtent>,
 }
 
-/// The run into which a client's key and value were received.
+/// The extent into which a client's key and value were received.
 #[derive(Clone, Copy)]
-pub(crate) struct ReceivedRun {
-    pub(crate) number: SlabNumber,
+pub(crate) struct ReceivedExtent {
+    pub(crate) span: Span,
     /// CRC32C of everything after the header.
     pub(crate) crc: u32,
 }
@@ -154,6 +156,9 @@ impl Draft<'_> {
         );
         // Zeroes the padding. The fields then overwrite the rest of this word.
         bytes[shape.total() - RECORD_ALIGN..].fill(0);
+        if bytes.len() >= LONG_RECORD_BYTES {
+            return self.fill_long(bytes);
+        }
         self.fill_fields(&mut bytes[HEADER_BYTES..shape.end()]);
         let crc = self.crc.unwrap_or_else(|| {
             // One checksum call is faster than two, so the checked fields are put directly before
@@ -165,11 +170,26 @@ impl Draft<'_> {
         self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }
 
+    /// The rest of [`Draft::fill`]. A known checksum is kept, but computing it costs nothing.
+    #[inline(never)]
+    fn fill_long(&self, bytes: &mut [u8]) {
+        let mut at = self.shape().key_at() + self.key.len();
+        Draft { value: [&[], &[]], ..*self }.fill_fields(&mut bytes[HEADER_BYTES..at]);
+        let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..at];
+        checked[..CHECKED_HEADER_BYTES].copy_from_slice(&self.checked_header());
+        let mut crc = crc32c(checked);
+        for part in self.value {
+            crc = copy_with_crc32c(crc, &mut bytes[at..at + part.len()], part);
+            at += part.len();
+        }
+        self.fill_header(&mut bytes[..HEADER_BYTES], self.crc.unwrap_or(crc));
+    }
+
     /// Writes the header of a record whose other bytes are already in place.
-    pub(crate) fn fill_header_of(&self, run: ReceivedRun, header: &mut [u8]) {
+    pub(crate) fn fill_header_of(&self, extent: ReceivedExtent, header: &mut [u8]) {
         let first = crc32c(&self.checked_header());
         let rest_bytes = self.shape().end() - HEADER_BYTES;
-        self.fill_header(header, combine(first, run.crc, rest_bytes as u32));
+        self.fill_header(header, combine(first, extent.crc, rest_bytes as u32));
     }
 
     #[inline]
@@ -226,7 +246,7 @@ pub(super) fn checksum(
     kind: u8,
     rest: &[u8],
 ) -> u32 {
-    crc32c_append(crc32c(&checked_header(version, value_len, key_len, kind)), rest)
+    crc32c_append(crc32c_append(0, &checked_header(version, value_len, key_len, kind)), rest)
 }
 
 /// The header fields that the checksum covers, in the order in which it reads them.

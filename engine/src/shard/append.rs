@@ -1,18 +1,22 @@
 //! Appending records (reserve memory, fill it, publish its location) and removing them.
 //!
-//! Only the thread that holds the shard runs this code. It changes the shard's slabs, index and
-//! counters, and takes memory from the pool that all shards share. Other threads read without a
-//! lock meanwhile, so a record is complete before the index points to it, and an empty slab is
-//! retired instead of being reused at once.
+//! Only the thread that holds the shard runs this code. It changes the shard's slabs, extents,
+//! index and counters, and takes memory from the pool that all shards share. Other threads read
+//! without a lock meanwhile, so a record is complete before the index points to it, and free memory
+//! is retired instead of being reused at once.
 
 use std::sync::atomic::Ordering;
 
 use crate::expiry::ttl_class;
+use crate::extent::{ExtentId, ExtentState};
 use crate::hash::KeyHash;
+use crate::heap::HeapKind;
+use crate::home::Home;
 use crate::index::Place;
 use crate::index::scan::IndexEntry;
-use crate::limits::{GROW_HOMES_PER_INSERT, TOMBSTONE_PERCENT};
-use crate::memory::{Reservation, whole_pages};
+use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX, TOMBSTONE_PERCENT};
+use crate::memory::Reservation;
+use crate::pool::SlabNumber;
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
     TOKEN_EXPIRED, TOKEN_LATE, TOKEN_LOCK, publish, with_credit,
@@ -20,30 +24,13 @@ use crate::record::{
 use crate::shard::retired::RetiredBlock;
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::{Shared, Shortage};
-use crate::slab::{Queue, RUN_MARGIN, SlabId, SlabState};
+use crate::slab::{Queue, SlabId, SlabState};
 use crate::time::{Expiry, Now};
 
 /// Shards with fewer slabs than this use fewer time-to-live classes.
 const SLABS_FOR_ALL_CLASSES: u64 = 512;
 /// Insertions whose share of the index's growth is done at once, which costs less per key.
 const INSERTS_PER_GROWTH_STEP: u64 = 8;
-/// Records that one round of `make_room` reclaims.
-const RECORDS_PER_ROUND: usize = 64;
-/// Maximum number of `make_room` rounds in one turn. All clients of the worker wait for them, so
-/// further writes exceed the limit or wait for the next turn.
-const ROUNDS_PER_TURN: u64 = 32;
-/// Rounds per slab after which even frequently read records are evicted: readers can raise credits
-/// as fast as the queues lower them.
-const ROUNDS_BEFORE_FORCE: u64 = 64;
-
-/// Counts the rounds of reclamation that writes have run in `make_room`.
-#[derive(Debug, Default)]
-pub(super) struct ReclaimRounds {
-    /// Rounds in the current turn.
-    pub(super) in_turn: u64,
-    /// Rounds since a write last found room.
-    since_success: u64,
-}
 
 impl Owner {
     pub(super) fn class(&self, shared: &Shared, expiry: Expiry, now: Now) -> usize {
@@ -123,8 +110,10 @@ impl Owner {
         match present {
             Some(place) => {
                 let credit = RecordView::at(&shared.arena, place.location).credit() / 2;
-                let queue = self.slabs.get(self.slab_of(shared, place.location)).queue.base();
-                (queue, with_credit(access, credit.max(CREDIT_OF_A_STORE)))
+                (
+                    self.queue_of(shared, place.location),
+                    with_credit(access, credit.max(CREDIT_OF_A_STORE)),
+                )
             }
             None => match ghost() {
                 Some(queue) => {
@@ -190,85 +179,8 @@ impl Owner {
         true
     }
 
-    /// Ensures that `bytes` can be appended. A shard that uses more than its share of the memory
-    /// evicts immediately, as far as the length of a turn allows. Any other shard may exceed the
-    /// limit, and the shards above their share evict in their next turns.
-    pub(crate) fn make_room(
-        &mut self,
-        shared: &Shared,
-        bytes: usize,
-        expiry: Expiry,
-        now: Now,
-    ) -> Result<(), Shortage> {
-        let bytes = bytes as u64;
-        let class = self.class(shared, expiry, now);
-        if bytes + shared.low_bytes > shared.pool.configured() {
-            return Err(Shortage::Permanent);
-        }
-        self.reclaim_for_write(shared, now);
-        let is_run = bytes > shared.run_bytes_min;
-        if !is_run && self.has_open_slabs(shared, bytes, class) {
-            return Ok(());
-        }
-        self.recycle(shared);
-        let bytes = if is_run { whole_pages(bytes + RUN_MARGIN) } else { shared.slab_bytes };
-        while !shared
-            .pool
-            .has(bytes, shared.pool.limit().saturating_sub(self.index_bytes_held(shared)))
-        {
-            shared.pool.add_demand(bytes);
-            let is_forced = self.reclaimer.rounds.since_success
-                > ROUNDS_BEFORE_FORCE * (self.slabs.used() + 16);
-            let can_wait = shared.options.evictions && self.bytes_held() <= shared.share_bytes();
-            let has_to_wait =
-                self.reclaimer.rounds.in_turn >= ROUNDS_PER_TURN || self.is_eviction_blocked();
-            // Evicted memory can be reused only in a later turn, so evicting helps only while other
-            // memory is free.
-            if can_wait
-                || has_to_wait
-                || shared.pool.writable() < bytes
-                || !(self.reclaim(shared, now, RECORDS_PER_ROUND, is_forced)
-                    || self.release_all(shared))
-            {
-                let may_exceed =
-                    shared.options.evictions && shared.pool.has(bytes, shared.limit_for(is_run));
-                if may_exceed && !shared.has_to_yield(bytes) {
-                    break;
-                }
-                let is_temporary = may_exceed || has_to_wait;
-                return Err(if is_temporary {
-                    Shortage::Temporary
-                } else {
-                    shared.shortage(bytes)
-                });
-            }
-            self.reclaimer.rounds.in_turn += 1;
-            self.reclaimer.rounds.since_success += 1;
-        }
-        self.reclaimer.rounds.since_success = 0;
-        Ok(())
-    }
-
-    /// Whether a record fits into the open slabs of both queues.
-    #[inline]
-    fn has_open_slabs(&self, shared: &Shared, bytes: u64, class: usize) -> bool {
-        [Queue::Small, Queue::Main].into_iter().all(|queue| {
-            let open = self.slabs.open(queue, class);
-            open.is_some_and(|id| self.slabs.get(id).filled + bytes <= shared.slab_bytes)
-        })
-    }
-
-    /// Bytes reserved for the growth of the index. Without evictions slabs could use all memory,
-    /// and the index could never grow: so memory is reserved once the next table is close.
-    fn index_bytes_held(&self, shared: &Shared) -> u64 {
-        if shared.options.evictions {
-            return 0;
-        }
-        self.index.upcoming_bytes(&self.part(shared).index, shared.small_table_bytes())
-    }
-
-    /// Appends a record to the open slab of its queue and class, or as a run. Returns `None` if the
-    /// node would then use more than `bytes_max` bytes.
+    /// Appends a record to the open slab of its queue and class, or as an extent. Returns `None` if
+    /// the node would then use more than `bytes_max` bytes.
     pub(super) fn append(
         &mut self,
         shared: &Shared,
@@ -278,11 +190,11 @@ impl Owner {
         bytes_max: u64,
     ) -> Option<Location> {
         let bytes = draft.shape().total();
+        if bytes as u64 > SLAB_RECORD_BYTES_MAX {
+            return self.append_extent(shared, draft, queue, bytes_max);
+        }
         let class = self.class(shared, draft.expiry, now);
         let id = match self.slabs.open(queue, class) {
-            _ if bytes as u64 > shared.run_bytes_min => {
-                self.open_run(shared, draft, queue, class, bytes_max)?
-            }
             Some(id) if self.slabs.get(id).filled + bytes as u64 <= shared.slab_bytes => id,
             _ => self.open_slab(shared, queue, class, bytes_max)?,
         };
@@ -321,27 +233,47 @@ impl Owner {
             self.slabs.seal(queue, class);
             self.retire_if_dead(shared, full);
         }
-        let id = self.slabs.add(number, queue, class, 0);
-        shared.ids.as_slice()[number.0 as usize].store(id.0, Ordering::Relaxed);
-        Some(id)
+        Some(self.add_slab(shared, number, queue, class))
     }
 
-    fn open_run(
+    pub(super) fn add_slab(
+        &mut self,
+        shared: &Shared,
+        number: SlabNumber,
+        queue: Queue,
+        class: usize,
+    ) -> SlabId {
+        let id = self.slabs.add(number, queue, class);
+        shared.slab_ids.as_slice()[number.0 as usize].store(id.0 + 1, Ordering::Relaxed);
+        id
+    }
+
+    #[inline(never)]
+    fn append_extent(
         &mut self,
         shared: &Shared,
         draft: &Draft<'_>,
         queue: Queue,
-        class: usize,
         bytes_max: u64,
-    ) -> Option<SlabId> {
-        let bytes = draft.shape().total() as u64 + RUN_MARGIN;
-        let number = match draft.received {
-            Some(run) => run.number,
-            None => shared.pool.take_run(&shared.arena, bytes, bytes_max)?,
+    ) -> Option<Location> {
+        let bytes = draft.shape().total() as u64;
+        let (heap, span) = match draft.received {
+            Some(received) => {
+                self.heaps.take_received(shared, received.span);
+                (HeapKind::Shared, received.span)
+            }
+            None => self.heaps.allocate(shared, bytes, bytes_max)?,
         };
-        let id = self.slabs.add(number, queue, class, bytes);
-        shared.ids.as_slice()[number.0 as usize].store(id.0, Ordering::Relaxed);
-        Some(id)
+        let sequence = self.slabs.take_sequence();
+        self.extents.add(&shared.arena, ((heap, span), bytes), (sequence, queue), draft.expiry);
+        if bytes > shared.medium_bytes_max {
+            self.reclaimer.fresh.add(sequence, bytes);
+        }
+        if draft.token & TOKEN_LOCK != 0 {
+            self.count_lock(shared, draft);
+        }
+        let reservation = Reservation { offset: span.record_offset(), bytes: bytes as usize };
+        Some(publish(&shared.arena, reservation, draft))
     }
 
     /// Removes an expired or evicted key. Leaves a tombstone of its version if an older record may
@@ -409,40 +341,61 @@ impl Owner {
         if view.is_lock() {
             self.uncount_lock(shared, view);
         }
-        let id = self.slab_of(shared, location);
+        let counters = &self.part(shared).counters;
+        if view.kind() == RecordKind::Tombstone {
+            counters.tombstones.lower(1);
+        }
+        let id = match self.home_of(shared, location) {
+            Home::Slab(id) => id,
+            Home::Extent(id) => return self.mark_extent_dead(shared, id),
+        };
         let slab = self.slabs.get_mut(id);
         assert!(slab.records > 0, "a record is marked dead only once");
         slab.records -= 1;
         let bytes = if slab.records == 0 { slab.live } else { slab.live.min(view.total() as u64) };
         slab.live -= bytes;
-        let counters = &self.part(shared).counters;
         counters.bytes.sub(bytes);
-        if view.kind() == RecordKind::Tombstone {
-            counters.tombstones.lower(1);
+        if slab.live < slab.live_min {
+            self.slabs.rerank(id);
         }
         self.retire_if_dead(shared, id);
     }
 
+    #[inline(never)]
+    fn mark_extent_dead(&mut self, shared: &Shared, id: ExtentId) {
+        let extent = self.extents.get(id);
+        self.part(shared).counters.bytes.sub(extent.bytes());
+        match extent.state {
+            ExtentState::Live => self.hold_or_retire(shared, Home::Extent(id)),
+            ExtentState::Damaged => self.extents.set_aside(id, ExtentState::Evacuated),
+            ExtentState::Evacuated | ExtentState::Held => panic!("a record is marked dead twice"),
+        }
+    }
+
     /// Retires a sealed slab without live records, unless a job is walking it or followers need it.
+    #[inline]
     pub(super) fn retire_if_dead(&mut self, shared: &Shared, id: SlabId) {
         let slab = self.slabs.get(id);
         let in_job = self.reclaimer.job.as_ref().is_some_and(|job| job.id == id);
         if slab.state != SlabState::Sealed || slab.records != 0 || in_job {
             return;
         }
-        if self.is_needed(id) { self.hold(shared, id) } else { self.retire(shared, id) }
+        self.hold_or_retire(shared, Home::Slab(id));
     }
 
-    pub(super) fn retire(&mut self, shared: &Shared, id: SlabId) {
-        let slab = self.slabs.get(id);
-        let (is_run, run_bytes, lost) = (slab.is_run(), slab.run_bytes, slab.lost_max);
-        self.forget(lost);
-        self.slabs.retire(id);
-        if is_run {
-            shared.pool.retire_run(run_bytes)
-        } else {
-            shared.pool.retire_slab()
+    /// Takes a slab or an extent without live records out of the log.
+    pub(super) fn retire(&mut self, shared: &Shared, home: Home) {
+        self.forget(self.lost(home));
+        match home {
+            Home::Slab(id) => {
+                self.slabs.retire(id);
+                shared.pool.retire_slab();
+                self.retired.push(shared, RetiredBlock::Slab(id));
+            }
+            Home::Extent(id) => {
+                let extent = self.extents.remove(id);
+                self.heaps.retire(shared, extent.memory(), extent.bytes());
+            }
         }
-        self.retired.push(shared, RetiredBlock::Slab(id));
     }
 }

@@ -9,6 +9,7 @@ use crate::index::{buckets_for, table_bytes};
 use crate::limits::GROWTH_STRIDE;
 use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::HEADER_BYTES;
+use crate::shard::room::Relief;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::time::Now;
@@ -84,7 +85,7 @@ impl Shard {
         owner.recycle(shared);
         // If no memory can be freed for a larger index, use the present one.
         !owner.grow_index(shared, GROWTH_STRIDE, now)
-            && !owner.reclaim(shared, now, RECLAIMED_PER_CALL, false)
+            && owner.relieve(shared, now, RECLAIMED_PER_CALL, false) != Relief::Progress
     }
 
     /// Turns bulk mode on or off. In bulk mode the shard requests its memory from the kernel in
@@ -149,17 +150,14 @@ impl Owner {
         let (present, bytes) = (self.index.buckets(index), table_bytes(buckets));
         let is_worth_it =
             present < buckets && present <= GROWTH_STRIDE && self.index.can_grow(index);
-        if !is_worth_it
-            || !shared.pool.take_table(bytes, shared.pool.used() + shared.pool.left() / 2)
-        {
+        if !is_worth_it || !shared.pool.charge(bytes, shared.pool.used() + shared.pool.left() / 2) {
             return;
         }
         if self.index.start_growth_to(index, buckets).is_ok() {
             self.index.grant(index);
             index.populate();
         } else {
-            shared.pool.retire_table(bytes);
-            shared.pool.recycle_table(bytes);
+            shared.pool.release_table(bytes);
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::hash::SlotSpan;
+use crate::home::LogOrder;
 use crate::limits::CLEARS_MAX;
 use crate::marks::SourceShard;
 use crate::record::RecordView;
@@ -23,7 +24,7 @@ pub struct SlotClear {
 /// A snapshot of the end of a shard's log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogEnd {
-    /// The first slab that did not exist yet.
+    /// The first sequence that did not exist yet.
     pub(crate) until: u64,
     /// Slabs that were open, and how far they were filled.
     open: Vec<(u64, u64)>,
@@ -47,8 +48,8 @@ impl LogEnd {
     }
 
     /// Whether all records before this end have left the log.
-    fn is_gone(&self, slabs: &Slabs) -> bool {
-        slabs.first_from(0).is_none_or(|(_, first)| first.sequence >= self.until)
+    fn is_gone(&self, log: LogOrder<'_>) -> bool {
+        log.first_from(0).is_none_or(|first| first.sequence >= self.until)
     }
 }
 
@@ -92,16 +93,16 @@ impl Clears {
         &mut self,
         clear: SlotClear,
         part: SourceShard,
-        slabs: &Slabs,
+        log: LogOrder<'_>,
         followed: Version,
     ) -> bool {
         // A follower that skips the older of two clears removes the same keys.
         self.recent.retain(|old| {
-            let is_done = old.clear.version <= followed && old.log_end.is_gone(slabs);
+            let is_done = old.clear.version <= followed && old.log_end.is_gone(log);
             let is_covered = old.part == part && clear.slots.covers(old.clear.slots);
             !(is_done || is_covered)
         });
-        let (number, log_end) = (self.end, LogEnd::of(slabs));
+        let (number, log_end) = (self.end, LogEnd::of(log.slabs));
         self.recent.push_back(ClearEntry { number, clear, part, log_end });
         self.end += 1;
         self.latest = self.latest.max(clear.version);
@@ -134,7 +135,8 @@ impl Owner {
         self.clock.observe(version);
         let clear = SlotClear { slots, version };
         let followed = self.log.followed.unwrap_or(version);
-        if !self.clears.add(clear, part, &self.slabs, followed) {
+        let log = LogOrder { slabs: &self.slabs, extents: &self.extents };
+        if !self.clears.add(clear, part, log, followed) {
             self.invalidate_positions();
         }
     }
@@ -145,12 +147,12 @@ impl Owner {
         if self.clears.recent.is_empty() {
             return false;
         }
-        let slab = self.slabs.get(self.slab_of(shared, view.location()));
-        let offset = view.location().offset() - slab.start(shared.slab_bytes);
+        let home = self.log_order().get(self.home_of(shared, view.location()));
+        let offset = view.location().offset() - home.start;
         let (slot, key) = (view.hash().slot(), view.key());
         self.clears.recent.iter().any(|cleared| {
             cleared.clear.slots.has(slot)
-                && cleared.log_end.is_after(slab.sequence, offset)
+                && cleared.log_end.is_after(home.sequence, offset)
                 && cleared.part.filter()(key)
         })
     }

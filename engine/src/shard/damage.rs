@@ -1,8 +1,8 @@
-//! Handles corrupted slabs and rescues their records.
+//! Handles corrupted slabs and extents, and rescues their records.
 //!
 //! A corrupted length breaks every walk over a slab, and a record with a corrupted key cannot be
 //! looked up. So nothing in such a slab is trusted: an incremental scan of the index finds the
-//! slab's live records.
+//! slab's live records. An extent is treated like a slab with one record.
 //!
 //! ```text
 //! mark_corrupt      the slab leaves its queue                  scrubber, job or log cursor
@@ -14,7 +14,9 @@
 
 use std::ops::Range;
 
+use crate::extent::ExtentState;
 use crate::hash::KeyTrace;
+use crate::home::Home;
 use crate::index::Place;
 use crate::index::scan::{IndexEntry, IndexScan};
 use crate::limits::{DAMAGED_MAX, DAMAGED_SLABS_PER_PASS};
@@ -22,7 +24,7 @@ use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::Shared;
-use crate::slab::{SlabId, SlabState};
+use crate::slab::SlabState;
 use crate::time::Now;
 use crate::write::Write;
 
@@ -48,7 +50,7 @@ pub struct LostRecord {
 #[derive(Default)]
 pub(super) struct Damage {
     /// Slabs that wait for an evacuation.
-    slabs: Vec<SlabId>,
+    slabs: Vec<Home>,
     /// The current evacuation.
     evacuation: Option<Evacuation>,
     /// Reports that [`Shard::take_damaged`] has not returned yet.
@@ -58,7 +60,7 @@ pub(super) struct Damage {
 /// A scan of the index for live records in these slabs.
 struct Evacuation {
     scan: IndexScan,
-    slabs: Vec<(SlabId, Range<u64>)>,
+    slabs: Vec<(Home, Range<u64>)>,
 }
 
 impl Shard {
@@ -72,25 +74,37 @@ impl Shard {
 }
 
 impl Owner {
-    /// Marks a slab as corrupted; `offset` is where the corruption was found. Its records stay
-    /// readable until they are copied.
-    pub(crate) fn mark_corrupt(&mut self, shared: &Shared, id: SlabId, offset: u64) {
-        let state = self.slabs.get(id).state;
-        if matches!(state, SlabState::Damaged | SlabState::Retired) {
-            return;
-        }
-        if self.reclaimer.job.as_ref().is_some_and(|job| job.id == id) {
-            self.reclaimer.job = None;
-        }
+    /// Marks a slab or an extent as corrupted; `offset` is where the corruption was found. Its
+    /// records stay readable until they are copied.
+    #[cold]
+    pub(crate) fn mark_corrupt(&mut self, shared: &Shared, home: Home, offset: u64) {
+        let is_held = match home {
+            Home::Slab(id) => match self.slabs.get(id).state {
+                SlabState::Damaged | SlabState::Retired => return,
+                state => state == SlabState::Held,
+            },
+            Home::Extent(id) => match self.extents.get(id).state {
+                ExtentState::Damaged | ExtentState::Evacuated => return,
+                state => state == ExtentState::Held,
+            },
+        };
+        self.reclaimer.job.take_if(|job| Home::Slab(job.id) == home);
         self.part(shared).counters.damaged_slabs.add(1);
         self.note_damage(CorruptionReport { offset, lost: None });
-        if state == SlabState::Held {
-            // Its records are no longer reliable for followers, and retiring the slab invalidates
-            // their positions.
-            return self.force_retire(shared, id);
+        match home {
+            // Its records are no longer reliable for followers, and retiring it invalidates their
+            // positions.
+            _ if is_held => return self.force_retire(shared, home),
+            Home::Slab(id) => self.slabs.discard(id),
+            Home::Extent(id) => self.extents.set_aside(id, ExtentState::Damaged),
         }
-        self.slabs.discard(id);
-        self.damage.slabs.push(id);
+        self.damage.slabs.push(home);
+    }
+
+    /// Like [`Owner::mark_corrupt`], for the home of a record.
+    #[cold]
+    pub(crate) fn mark_corrupt_at(&mut self, shared: &Shared, location: Location) {
+        self.mark_corrupt(shared, self.home_of(shared, location), location.offset());
     }
 
     /// The record at a location, unless its lengths are impossible there.
@@ -99,8 +113,8 @@ impl Owner {
         shared: &'s Shared,
         location: Location,
     ) -> Option<RecordView<'s>> {
-        let slab = self.slabs.get(self.slab_of(shared, location));
-        let end = slab.start(shared.slab_bytes) + slab.filled;
+        let home = self.log_order().get(self.home_of(shared, location));
+        let end = home.start + home.filled;
         let view = RecordView::at(&shared.arena, location);
         view.is_plausible(end - location.offset()).then_some(view)
     }
@@ -123,7 +137,7 @@ impl Owner {
         let is_intact =
             self.plausible_record(shared, location).is_some_and(|view| view.is_intact());
         if !is_intact {
-            self.mark_corrupt(shared, self.slab_of(shared, location), location.offset());
+            self.mark_corrupt_at(shared, location);
         }
         is_intact
     }
@@ -155,7 +169,7 @@ impl Owner {
             self.damage.evacuation = Some(evacuation);
             return true;
         }
-        evacuation.slabs.into_iter().for_each(|(id, _)| self.retire_evacuated(shared, id));
+        evacuation.slabs.into_iter().for_each(|(home, _)| self.retire_evacuated(shared, home));
         !self.damage.slabs.is_empty()
     }
 
@@ -165,10 +179,9 @@ impl Owner {
             return None;
         }
         let count = self.damage.slabs.len().min(DAMAGED_SLABS_PER_PASS);
-        let with_bytes = |id: SlabId| {
-            let slab = self.slabs.get(id);
-            let start = slab.start(shared.slab_bytes);
-            (id, start..start + slab.filled)
+        let with_bytes = |home: Home| {
+            let part = self.log_order().get(home);
+            (home, part.start..part.start + part.filled)
         };
         let slabs = self.damage.slabs.iter().take(count).copied().map(with_bytes).collect();
         self.damage.slabs.drain(..count);
@@ -225,11 +238,19 @@ impl Owner {
     }
 
     /// Retires an emptied slab. Changes in it that followers have not read are lost.
-    fn retire_evacuated(&mut self, shared: &Shared, id: SlabId) {
-        let slab = self.slabs.get_mut(id);
-        let (keys, bytes) = (std::mem::take(&mut slab.records), std::mem::take(&mut slab.live));
+    fn retire_evacuated(&mut self, shared: &Shared, home: Home) {
+        let (keys, bytes) = match home {
+            Home::Slab(id) => {
+                let slab = self.slabs.get_mut(id);
+                (std::mem::take(&mut slab.records), std::mem::take(&mut slab.live))
+            }
+            Home::Extent(id) if self.extents.get(id).state == ExtentState::Damaged => {
+                (1, self.extents.get(id).bytes())
+            }
+            Home::Extent(_) => (0, 0),
+        };
         self.index.subtract_keys(u64::from(keys));
         self.part(shared).counters.bytes.sub(bytes);
-        self.force_retire(shared, id);
+        self.retire(shared, home);
     }
 }

@@ -304,8 +304,8 @@ impl Owner {
     #[inline(never)]
     pub(super) fn hold_for_copies(&mut self, shared: &Shared, location: Location) {
         if self.flash.as_ref().is_some_and(|flash| Arc::strong_count(&flash.copies) > 1) {
-            let (version, id) = (self.clock.next(0), self.slab_of(shared, location));
-            self.slabs.get_mut(id).lost_max = version;
+            let version = self.clock.next(0);
+            self.raise_lost(self.home_of(shared, location), version);
         }
     }
 
@@ -329,8 +329,7 @@ impl Owner {
         let before = std::mem::replace(&mut flash.charged, bytes);
         shared.pool.add_table(bytes.saturating_sub(before));
         if before > bytes {
-            shared.pool.retire_table(before - bytes);
-            shared.pool.recycle_table(before - bytes);
+            shared.pool.release_table(before - bytes);
         }
         self.flash = Some(flash);
         self.publish_sizes(shared);

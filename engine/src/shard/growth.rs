@@ -72,8 +72,7 @@ impl Owner {
         }
         let released = self.index.release_moved(&part.index);
         if released > 0 {
-            shared.pool.retire_table(released);
-            shared.pool.recycle_table(released);
+            shared.pool.release_table(released);
         }
         if let Growth::Complete { table, bytes } = growth {
             shared.pool.retire_table(bytes);
@@ -86,7 +85,7 @@ impl Owner {
     fn grant_growth(&mut self, shared: &Shared) -> bool {
         let index = &self.part(shared).index;
         let Some(bytes) = self.index.bytes_to_grant(index) else { return true };
-        let is_granted = shared.pool.take_table(bytes, shared.limit_for_writes());
+        let is_granted = shared.pool.charge(bytes, shared.limit_for_writes());
         if is_granted {
             self.index.grant(index);
         }

@@ -297,8 +297,7 @@ impl Owner {
             return InstallOutcome::Older;
         }
         view.set_expiry(expiry);
-        let id = self.slab_of(shared, view.location());
-        self.widen_expiry(id, expiry);
+        self.widen_expiry(self.home_of(shared, view.location()), expiry);
         self.forward_touch(shared, key, change, now);
         InstallOutcome::Applied
     }

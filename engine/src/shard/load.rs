@@ -8,6 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use crate::hash::KeyHash;
+use crate::heap::{Heap, HeapKind};
+use crate::home::Home;
+use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::marks::Marks;
 use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabForm, SlabMetadata};
 use crate::record::{
@@ -17,7 +20,6 @@ use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slab::SlabId;
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
@@ -57,9 +59,14 @@ impl Shard {
         owner.begin_after(saved.position);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();
+        HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, saved, kind))?;
         for slab in &saved.slabs {
-            owner.load_slab(shared, slab, now, &mut loaded)?;
+            match slab.is_extent() {
+                true => owner.load_extent(shared, slab, now, &mut loaded)?,
+                false => owner.load_slab(shared, slab, now, &mut loaded)?,
+            }
         }
+        owner.heaps.park(shared, 0);
         owner.flush_if_due(shared, now);
         owner.publish_sizes(shared);
         Ok(loaded)
@@ -197,6 +204,50 @@ impl Owner {
         }
     }
 
+    /// Builds a heap around its saved extents.
+    fn load_heap(
+        &mut self,
+        shared: &Shared,
+        saved: &ShardMetadata,
+        kind: HeapKind,
+    ) -> Result<(), LoadRefusal> {
+        let extents = saved.extents().filter(|it| it.heap() == kind);
+        let mut spans: Vec<_> = extents.map(|it| it.span(shared.slab_bytes)).collect();
+        spans.sort_unstable_by_key(|span| span.offset);
+        let Some(loaded) = Heap::around(&shared.arena, shared.slab_bytes, &spans) else {
+            return Err(LoadRefusal::Mapping(spans.last().map_or(0, |span| span.end())));
+        };
+        shared.pool.add_table(loaded.usage().resident);
+        self.heaps.with(shared, kind, |heap| *heap = loaded);
+        Ok(())
+    }
+
+    fn load_extent(
+        &mut self,
+        shared: &Shared,
+        saved: &SlabMetadata,
+        now: Now,
+        loaded: &mut LoadSummary,
+    ) -> Result<(), LoadRefusal> {
+        saved.verify(&shared.arena, shared.slab_bytes)?;
+        let found = self.check_record(shared, saved, 0, 0)?;
+        let is_misplaced =
+            found.total > shared.medium_bytes_max && saved.heap() == HeapKind::Private;
+        if found.total != saved.filled || found.total <= SLAB_RECORD_BYTES_MAX || is_misplaced {
+            return Err(LoadRefusal::Inconsistent("the length of an extent"));
+        }
+        let place = ((saved.heap(), saved.span(shared.slab_bytes)), saved.filled);
+        let order = self.slabs.take_sequence();
+        let expiry = RecordView::at(&shared.arena, found.location).expiry();
+        let home =
+            Home::Extent(self.extents.add(&shared.arena, place, (order, saved.queue), expiry));
+        self.heaps.adopt(shared, saved.filled);
+        if !self.load_record(shared, home, &found, now, loaded)? {
+            self.retire(shared, home);
+        }
+        Ok(())
+    }
+
     fn load_slab(
         &mut self,
         shared: &Shared,
@@ -210,9 +261,7 @@ impl Owner {
         if saved.form == SlabForm::Open && !shared.arena.commit(offset, shared.slab_bytes) {
             return Err(LoadRefusal::Mapping(offset + shared.slab_bytes));
         }
-        let id = self.slabs.add(saved.number, saved.queue, saved.class, saved.run_bytes());
-        shared.ids.as_slice()[saved.number.0 as usize]
-            .store(id.0, std::sync::atomic::Ordering::Relaxed);
+        let id = self.add_slab(shared, saved.number, saved.queue, saved.class);
         self.slabs.get_mut(id).filled = saved.filled;
         let (mut at, mut records) = (0, 0);
         while at < filled {
@@ -226,7 +275,7 @@ impl Owner {
                 records += 1;
             }
             for found in batch.iter().flatten() {
-                self.load_record(shared, id, found, now, loaded)?;
+                self.load_record(shared, Home::Slab(id), found, now, loaded)?;
             }
         }
         if records != saved.records {
@@ -252,8 +301,8 @@ impl Owner {
         }
         let received = parse_without_checksum(&saved.bytes(&shared.arena, shared.slab_bytes)[at..])
             .map_err(|reason| LoadRefusal::Record { slab: saved.number.0, reason })?;
-        // Sending relies on every large record having its own run.
-        if saved.form != SlabForm::Run && received.total as u64 > shared.run_bytes_min {
+        // Readers would take its length for a corrupted one.
+        if !saved.is_extent() && received.total as u64 > shared.in_slab_bytes_max {
             return Err(LoadRefusal::Inconsistent("a large record in a slab"));
         }
         self.check_version(received.draft.version)?;
@@ -269,14 +318,15 @@ impl Owner {
         })
     }
 
+    /// Returns whether the record is alive.
     fn load_record(
         &mut self,
         shared: &Shared,
-        id: SlabId,
+        home: Home,
         found: &LoadedRecord,
         now: Now,
         loaded: &mut LoadSummary,
-    ) -> Result<(), LoadRefusal> {
+    ) -> Result<bool, LoadRefusal> {
         let LoadedRecord { version, kind, hash, location, total, is_alive } = found;
         let view = RecordView::at(&shared.arena, *location);
         if *is_alive && view.is_held_lock() {
@@ -286,12 +336,15 @@ impl Owner {
             view.set_access(lock.access);
             self.count_lock(shared, &lock);
         }
-        let (slab, expiry) = (self.slabs.get_mut(id), view.expiry());
-        slab.version_max = slab.version_max.max(*version);
-        slab.expiry.include(expiry);
+        let expiry = view.expiry();
+        if let Home::Slab(id) = home {
+            let slab = self.slabs.get_mut(id);
+            slab.version_max = slab.version_max.max(*version);
+            slab.expiry.include(expiry);
+        }
         if !is_alive {
             view.set_dead();
-            return Ok(());
+            return Ok(false);
         }
         if !matches!(kind, RecordKind::Value | RecordKind::Tombstone)
             || hash.shard(shared.options.shards) != self.id
@@ -301,11 +354,13 @@ impl Owner {
         if view.is_flushed(self.flushed(shared)) || expiry.is_past(now) {
             view.set_dead();
             loaded.expired += 1;
-            return Ok(());
+            return Ok(false);
         }
-        let slab = self.slabs.get_mut(id);
-        slab.records += 1;
-        slab.live += total;
+        if let Home::Slab(id) = home {
+            let slab = self.slabs.get_mut(id);
+            slab.records += 1;
+            slab.live += total;
+        }
         let counters = &self.part(shared).counters;
         counters.bytes.add(*total);
         counters.total_items.add(1);
@@ -325,6 +380,6 @@ impl Owner {
             // evicted.
             let _ = self.insert(shared, *hash, *location, now);
         }
-        Ok(())
+        Ok(true)
     }
 }

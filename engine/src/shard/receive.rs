@@ -5,7 +5,6 @@ use crate::record::{Draft, Shape};
 use crate::shard::Shard;
 use crate::shard::store::draft;
 use crate::shared::Shortage;
-use crate::slab::RUN_MARGIN;
 use crate::time::Now;
 use crate::write::{Store, Write};
 
@@ -38,22 +37,26 @@ impl Shard {
         let draft = Draft { value: [&[], &[]], ..draft(write, store, now) };
         let shape = Shape { value_len: value_bytes, ..draft.shape() };
         let bytes = shape.total() as u64;
-        if bytes <= shared.run_bytes_min {
+        if bytes <= shared.medium_bytes_max {
             return Receive::Small;
         }
         if !shared.charge_incoming(bytes) {
             return Receive::Later;
         }
-        let reserved = shared.reserve_run(bytes + RUN_MARGIN).or_else(|shortage| {
+        let shard = write.hash.shard(shared.options.shards);
+        if shard == owner.id {
+            owner.heaps.recycle(shared);
+        }
+        let reserved = shared.reserve_extent(shard, bytes).or_else(|shortage| {
             if shared.options.evictions {
                 return Err(shortage);
             }
             // Only this shard can free its dead records.
             owner.make_room(shared, shape.total(), draft.expiry, now)?;
-            shared.reserve_run(bytes + RUN_MARGIN)
+            shared.reserve_extent(shard, bytes)
         });
-        let run = match reserved {
-            Ok(run) => run,
+        let span = match reserved {
+            Ok(span) => span,
             Err(shortage) => {
                 shared.refund_incoming(bytes);
                 return if shortage == Shortage::Temporary {
@@ -63,6 +66,6 @@ impl Shard {
                 };
             }
         };
-        Receive::Into(Box::new(IncomingRecord::new(shared, run, &draft, shape)))
+        Receive::Into(Box::new(IncomingRecord::new(shared, (shard, span), &draft, shape)))
     }
 }

@@ -1,5 +1,6 @@
 //! Moves a live record within a shard's memory, so that its slab can be freed.
 
+use crate::home::Home;
 use crate::index::Place;
 use crate::limits::BEYOND_LIMIT;
 use crate::record::{Draft, RecordKind, RecordView};
@@ -10,7 +11,7 @@ use crate::slab::Queue;
 use crate::time::Now;
 
 impl Owner {
-    /// Keeps a live record by copying it to the end of a queue. If no memory is left for the copy,
+    /// Keeps a live record at the end of a queue. One in a slab is copied. Without memory for that,
     /// a full cache evicts the record. A cache that is not full abandons the job, because its free
     /// memory becomes usable when all readers have ended their turns.
     pub(super) fn relocate(
@@ -22,11 +23,13 @@ impl Owner {
         now: Now,
     ) {
         let view = RecordView::at(&shared.arena, place.location);
-        let id = self.slab_of(shared, place.location);
-        if self.slabs.get(id).is_run() {
-            view.set_access(access);
-            return self.slabs.requeue(id, queue);
-        }
+        let id = match self.home_of(shared, place.location) {
+            Home::Slab(id) => id,
+            Home::Extent(id) => {
+                view.set_access(access);
+                return self.extents.requeue(id, queue, self.slabs.next_sequence());
+            }
+        };
         let draft = Draft { access, ..view.draft() };
         match self.append_again(shared, place, &draft, queue, now) {
             true => {

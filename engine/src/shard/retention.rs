@@ -1,18 +1,21 @@
 //! Keeps dead records that followers of the log still need.
 //!
 //! Most dead records are not needed, because the log has a newer record of their key. Some have no
-//! successor: touches, and records that were evicted or have expired. A dead slab with such a
-//! record is held until followers have read it, up to a limit. Beyond the limit it is released, and
-//! [`Shard::forgotten`] reports which positions are too old to resume from.
+//! successor: touches, and records that were evicted or have expired. A dead slab or extent with
+//! such a record is held until followers have read it, up to a limit. Beyond that it is released,
+//! and [`Shard::forgotten`] reports which positions are too old to resume from.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
+use crate::extent::ExtentState;
+use crate::home::Home;
 use crate::index::Place;
 use crate::limits::LOG_HOLD_PERCENT;
 use crate::record::{Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_RESTORED};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slab::{Queue, Slab, SlabId};
+use crate::slab::Queue;
 use crate::time::Now;
 use crate::version::Version;
 
@@ -31,8 +34,8 @@ pub(crate) struct LogState {
     forgotten: Version,
     /// See [`Shard::untracked`].
     untracked: Version,
-    /// Dead slabs that followers need, oldest first, and their total bytes.
-    held: VecDeque<SlabId>,
+    /// Dead slabs and extents that followers need up to a version, lowest first, and their bytes.
+    held: BinaryHeap<Reverse<(Version, Home)>>,
     held_bytes: u64,
 }
 
@@ -79,12 +82,10 @@ impl Shard {
 
     /// Sets the version up to which all followers have read the log: the lowest
     /// [`LogCursor::followed`](crate::LogCursor::followed) that they have acknowledged. `None`:
-    /// there are no followers. Cost: a check of each held slab.
+    /// there are no followers.
     pub fn set_followed(&mut self, followed: Option<Version>) {
         self.owner.log.followed = followed;
-        self.owner.release_held(&self.shared, |slab| {
-            followed.is_none_or(|followed| slab.lost_max <= followed)
-        });
+        self.owner.release_held(&self.shared, |lost, _| followed.is_none_or(|it| lost <= it));
     }
 
     /// The highest version of a change that the log no longer contains, although it has no newer
@@ -141,7 +142,9 @@ impl Owner {
             return self.forget(draft.version);
         };
         self.log.changes += 1;
-        let id = self.slab_of(shared, location);
+        let Home::Slab(id) = self.home_of(shared, location) else {
+            unreachable!("touches and tombstones are small")
+        };
         let slab = self.slabs.get_mut(id);
         slab.records -= 1;
         slab.live -= draft.shape().total() as u64;
@@ -188,69 +191,83 @@ impl Owner {
         // A late record has an old version, so only a new position proves that a follower has read
         // it.
         let version = if view.token() & TOKEN_LATE != 0 { self.clock.next(0) } else { version };
-        let id = self.slab_of(shared, location);
-        let slab = self.slabs.get_mut(id);
-        slab.lost_max = slab.lost_max.max(version);
+        self.raise_lost(self.home_of(shared, location), version);
     }
 
-    /// Whether followers still need a dead slab.
-    pub(super) fn is_needed(&self, id: SlabId) -> bool {
-        self.log.followed.is_some_and(|followed| self.slabs.get(id).lost_max > followed)
-    }
-
-    /// Holds a dead slab for followers. Releases the oldest ones if they exceed their limit.
-    pub(super) fn hold(&mut self, shared: &Shared, id: SlabId) {
-        self.log.held_bytes += self.slabs.get(id).cost(shared.slab_bytes);
-        self.slabs.hold(id);
-        self.log.held.push_back(id);
-        while self.log.held_bytes > shared.share_bytes() * LOG_HOLD_PERCENT / 100 {
-            let oldest =
-                self.log.held.pop_front().expect("held bytes belong to a slab in the list");
-            self.release(shared, oldest);
+    /// The version up to which followers need a slab or an extent, even when its records are dead.
+    pub(super) fn lost(&self, home: Home) -> Version {
+        match home {
+            Home::Slab(id) => self.slabs.get(id).lost_max,
+            Home::Extent(id) => self.extents.get(id).lost,
         }
     }
 
-    /// Releases all held slabs because their memory is needed. Returns false if there were none.
+    #[inline]
+    pub(super) fn raise_lost(&mut self, home: Home, version: Version) {
+        let lost = match home {
+            Home::Slab(id) => &mut self.slabs.get_mut(id).lost_max,
+            Home::Extent(id) => &mut self.extents.get_mut(id).lost,
+        };
+        *lost = version.max(*lost);
+    }
+
+    fn held_bytes(&self, shared: &Shared, home: Home) -> u64 {
+        match home {
+            Home::Slab(_) => shared.slab_bytes,
+            Home::Extent(id) => self.extents.get(id).span().bytes,
+        }
+    }
+
+    /// Retires a dead slab or extent, or holds it if followers need it. Releases the oldest held
+    /// ones if they exceed their limit.
+    pub(super) fn hold_or_retire(&mut self, shared: &Shared, home: Home) {
+        let lost = self.lost(home);
+        if self.log.followed.is_none_or(|followed| lost <= followed) {
+            return self.retire(shared, home);
+        }
+        match home {
+            Home::Slab(id) => self.slabs.hold(id),
+            Home::Extent(id) => self.extents.set_aside(id, ExtentState::Held),
+        }
+        self.log.held_bytes += self.held_bytes(shared, home);
+        self.log.held.push(Reverse((lost, home)));
+        let bytes_max = shared.share_bytes() * LOG_HOLD_PERCENT / 100;
+        self.release_held(shared, |_, held_bytes| held_bytes > bytes_max);
+    }
+
+    /// Releases everything that is held, because its memory is needed. False if there was nothing.
     pub(super) fn release_all(&mut self, shared: &Shared) -> bool {
         let is_held = !self.log.held.is_empty();
-        self.release_held(shared, |_| true);
+        self.release_held(shared, |_, _| true);
         is_held
     }
 
-    fn release_held(&mut self, shared: &Shared, is_released: impl Fn(&Slab) -> bool) {
-        if self.log.held.is_empty() {
-            return;
-        }
-        for id in std::mem::take(&mut self.log.held) {
-            if is_released(self.slabs.get(id)) {
-                self.release(shared, id);
-            } else {
-                self.log.held.push_back(id);
-            }
+    /// Releases the oldest while `is_due` accepts its version and the bytes that are held.
+    fn release_held(&mut self, shared: &Shared, is_due: impl Fn(Version, u64) -> bool) {
+        while let Some(&Reverse((lost, home))) = self.log.held.peek()
+            && is_due(lost, self.log.held_bytes)
+        {
+            self.log.held.pop();
+            self.release(shared, home);
         }
     }
 
-    /// Retires a dead slab even if followers need it.
-    pub(super) fn force_retire(&mut self, shared: &Shared, id: SlabId) {
-        match self.log.held.iter().position(|held| *held == id) {
-            Some(at) => {
-                self.log.held.remove(at);
-                self.release(shared, id);
-            }
-            None => self.retire(shared, id),
-        }
+    /// Retires a held slab or extent although followers need it.
+    pub(super) fn force_retire(&mut self, shared: &Shared, home: Home) {
+        self.log.held.retain(|Reverse((_, held))| *held != home);
+        self.release(shared, home);
     }
 
-    fn release(&mut self, shared: &Shared, id: SlabId) {
-        self.log.held_bytes -= self.slabs.get(id).cost(shared.slab_bytes);
-        self.retire(shared, id);
+    fn release(&mut self, shared: &Shared, home: Home) {
+        self.log.held_bytes -= self.held_bytes(shared, home);
+        self.retire(shared, home);
     }
 
     /// Replaces a record with a copy that is new to all followers of the log. Returns false if
     /// there is no memory.
     pub(crate) fn append_as_new(&mut self, shared: &Shared, place: Place, now: Now) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
-        let queue = self.slabs.get(self.slab_of(shared, place.location)).queue.base();
+        let queue = self.queue_of(shared, place.location);
         let token = view.token() | if shared.options.log_changes { TOKEN_LATE } else { 0 };
         let draft = Draft { token, ..view.draft() };
         self.append_again(shared, place, &draft, queue, now)

@@ -1,8 +1,8 @@
 //! Memory that the shard no longer uses, but that readers on other threads may still access.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 
-use crate::pool::SlabNumber;
 use crate::shard::Owner;
 use crate::shared::Shared;
 use crate::slab::SlabId;
@@ -17,8 +17,6 @@ pub(super) enum RetiredBlock {
 pub(super) struct RetiredMemory {
     /// Retired memory with its stamp from `Turns::retire`, oldest first.
     waiting: VecDeque<(u64, RetiredBlock)>,
-    /// Runs that were still pinned after all readers had ended their turns.
-    pinned: Vec<(SlabNumber, u64)>,
 }
 
 impl RetiredMemory {
@@ -36,6 +34,13 @@ impl RetiredMemory {
 impl Owner {
     /// Releases retired memory that no reader can access any more.
     pub(super) fn recycle(&mut self, shared: &Shared) {
+        self.recycle_blocks(shared);
+        self.heaps.stamp(shared);
+        self.heaps.recycle(shared);
+    }
+
+    /// Like [`Owner::recycle`], without extents.
+    pub(super) fn recycle_blocks(&mut self, shared: &Shared) {
         while let Some((stamp, _)) = self.retired.waiting.front()
             && shared.turns.passed(*stamp)
         {
@@ -47,25 +52,11 @@ impl Owner {
                 }
             }
         }
-        self.retired.pinned.retain(|&(number, bytes)| {
-            let is_pinned = shared.is_pinned(number);
-            if !is_pinned {
-                shared.pool.release_run(bytes);
-                shared.pool.recycle_run(&shared.arena, number, bytes);
-            }
-            is_pinned
-        });
     }
 
     fn recycle_slab(&mut self, shared: &Shared, id: SlabId) {
         let slab = self.slabs.remove(id);
-        if !slab.is_run() {
-            shared.pool.recycle_slab(&shared.arena, slab.number);
-        } else if shared.is_pinned(slab.number) {
-            shared.pool.hold_run(slab.run_bytes);
-            self.retired.pinned.push((slab.number, slab.run_bytes));
-        } else {
-            shared.pool.recycle_run(&shared.arena, slab.number, slab.run_bytes);
-        }
+        shared.slab_ids.as_slice()[slab.number.0 as usize].store(0, Ordering::Relaxed);
+        shared.pool.recycle_slab(&shared.arena, slab.number);
     }
 }

@@ -1,14 +1,17 @@
 //! Saves the metadata of a shard for the next process, after all reads and writes have ended.
 
 use crate::checksum::crc32c;
+use crate::extent::ExtentId;
+use crate::home::Home;
 use crate::memory::FrozenRange;
 use crate::metadata::{ShardMetadata, SlabForm, SlabMetadata};
+use crate::pool::SlabNumber;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
 use crate::shard::reclaim::{BATCH, CorruptSlab};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
-use crate::slab::{Slab, SlabId, SlabState};
+use crate::slab::{Queue, Slab, SlabId, SlabState};
 use crate::time::{Now, Seconds};
 
 impl Shard {
@@ -21,11 +24,13 @@ impl Shard {
         let slabs = loop {
             while owner.evacuate(shared, now) {}
             owner.recycle(shared);
-            let metadata =
-                owner.slabs.in_order().into_iter().map(|id| owner.slab_metadata(shared, id, now));
+            let metadata = owner.in_order().into_iter().filter_map(|home| match home {
+                Home::Slab(id) => Some(owner.slab_metadata(shared, id, now)),
+                Home::Extent(id) => owner.extent_metadata(shared, id, now).transpose(),
+            });
             match metadata.collect() {
                 Ok(slabs) => break slabs,
-                Err((id, offset)) => owner.mark_corrupt(shared, id, offset),
+                Err((home, offset)) => owner.mark_corrupt(shared, home, offset),
             }
         };
         ShardMetadata {
@@ -50,6 +55,50 @@ impl Owner {
         self.recycle(shared);
     }
 
+    /// All slabs and extents in the order in which they can be added again: those of each queue,
+    /// oldest first, then the open slabs.
+    fn in_order(&self) -> Vec<Home> {
+        let (mut order, end) = (Vec::new(), self.slabs.next_sequence());
+        for queue in [Queue::Small, Queue::Main] {
+            let mut extents = self.extents.in_queue(queue).peekable();
+            for slab in self.slabs.in_queue(queue) {
+                let is_older = |id: &_| self.extents.get(*id).age(end) < self.slabs.get(slab).age;
+                order.extend(std::iter::from_fn(|| extents.next_if(is_older)).map(Home::Extent));
+                order.push(Home::Slab(slab));
+            }
+            order.extend(extents.map(Home::Extent));
+        }
+        order.extend(self.slabs.all_open().map(|(id, _)| Home::Slab(id)));
+        order
+    }
+
+    /// Like [`Owner::slab_metadata`]. `None`: the record is not kept.
+    fn extent_metadata(
+        &self,
+        shared: &Shared,
+        id: ExtentId,
+        now: Now,
+    ) -> Result<Option<SlabMetadata>, (Home, u64)> {
+        let extent = self.extents.get(id);
+        let (offset, filled) = (extent.location().offset(), extent.bytes());
+        let shape = RecordView::at(&shared.arena, extent.location()).plausible_shape(filled);
+        if shape.is_none_or(|shape| shape.total() as u64 != filled) {
+            return Err((Home::Extent(id), offset));
+        }
+        Ok(self.is_kept(shared, extent.location(), now).then(|| SlabMetadata {
+            number: SlabNumber((offset / shared.slab_bytes) as u32),
+            at: (offset % shared.slab_bytes) as u32,
+            rest: extent.rest,
+            queue: extent.queue,
+            class: extent.memory().0 as usize,
+            form: SlabForm::Extent,
+            filled,
+            records: 1,
+            crc: crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: filled })),
+            live: Box::default(),
+        }))
+    }
+
     /// Describes one slab.
     ///
     /// Errors: a record has a corrupted length. The error is the slab's id and offset.
@@ -58,17 +107,18 @@ impl Owner {
         shared: &Shared,
         id: SlabId,
         now: Now,
-    ) -> Result<SlabMetadata, (SlabId, u64)> {
+    ) -> Result<SlabMetadata, (Home, u64)> {
         let slab = self.slabs.get(id);
         let offset = slab.start(shared.slab_bytes);
         let (records, live) =
-            self.live(shared, slab, offset, now).map_err(|CorruptSlab| (id, offset))?;
+            self.live(shared, slab, offset, now).map_err(|CorruptSlab| (Home::Slab(id), offset))?;
         Ok(SlabMetadata {
             number: slab.number,
+            at: 0,
+            rest: 0,
             queue: slab.queue.base(),
             class: slab.class,
             form: match slab.state {
-                _ if slab.is_run() => SlabForm::Run,
                 SlabState::Open => SlabForm::Open,
                 SlabState::Sealed | SlabState::Damaged | SlabState::Held | SlabState::Retired => {
                     SlabForm::Sealed
@@ -77,7 +127,7 @@ impl Owner {
             filled: slab.filled,
             records,
             crc: crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: slab.filled })),
-            live,
+            live: live.into(),
         })
     }
 

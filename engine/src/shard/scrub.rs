@@ -3,7 +3,6 @@
 use crate::hash::KeyHash;
 use crate::record::{Location, PartialChecksum, RecordView};
 use crate::shard::Shard;
-use crate::slab::SlabState;
 
 /// The position of a scrub. At the end of the log it wraps around to the start.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,22 +38,22 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let mut progress = ScrubProgress::default();
         while progress.bytes < bytes {
-            let Some((id, slab)) = owner.slabs.first_from(cursor.sequence) else {
+            let Some(part) = owner.log_order().first_from(cursor.sequence) else {
                 *cursor = ScrubCursor::default();
                 progress.is_done = true;
                 break;
             };
-            if slab.sequence != cursor.sequence {
-                *cursor = ScrubCursor { sequence: slab.sequence, ..ScrubCursor::default() };
+            if part.sequence != cursor.sequence {
+                *cursor = ScrubCursor { sequence: part.sequence, ..ScrubCursor::default() };
             }
-            if cursor.read_to >= slab.filled || slab.state == SlabState::Damaged {
+            if cursor.read_to >= part.filled || part.is_damaged {
                 *cursor = ScrubCursor { sequence: cursor.sequence + 1, ..ScrubCursor::default() };
                 continue;
             }
-            let offset = slab.start(shared.slab_bytes) + cursor.read_to;
+            let offset = part.start + cursor.read_to;
             let view = RecordView::at(&shared.arena, Location::from_offset(offset));
-            if !view.is_plausible(slab.filled - cursor.read_to) {
-                owner.mark_corrupt(shared, id, offset);
+            if !view.is_plausible(part.filled - cursor.read_to) {
+                owner.mark_corrupt(shared, part.home, offset);
                 continue;
             }
             let total = view.total() as u64;
@@ -65,7 +64,7 @@ impl Shard {
                     progress.bytes += total.min(left);
                     cursor.read_to += total;
                 }
-                Some(false) => owner.mark_corrupt(shared, id, offset),
+                Some(false) => owner.mark_corrupt(shared, part.home, offset),
             }
         }
         let counters = &owner.part(shared).counters;

@@ -83,7 +83,8 @@ impl Owner {
         }
         let known = found.map_or(Known::Absent, |_| present.map_or(Known::Nothing, Known::At));
         let outcome = self.commit(shared, write, draft, known, now);
-        if store.mode == StoreMode::Set && outcome.status == Status::NoMemory {
+        let is_unconditional = store.mode == StoreMode::Set && store.compare.is_none();
+        if is_unconditional && outcome.status == Status::NoMemory {
             // No client may read a value that it believes to be replaced.
             self.remove(shared, write, TOKEN_DISCARDED, now);
         }
@@ -138,10 +139,10 @@ impl Owner {
     ) -> Outcome {
         let steps = self.reclaimer.steps;
         let has_room = match write.incoming() {
-            // The value is already in its own run, so no room is needed.
+            // The value is already in its extent, so no room is needed.
             Some(incoming) => {
-                self.reclaim_for_write(shared, now);
-                draft.received = Some(incoming.take_run(draft.shape()));
+                self.reclaim_for_extent(shared, draft.shape().total() as u64, true, now);
+                draft.received = Some(incoming.take_extent(self.id, draft.shape()));
                 Ok(())
             }
             None => self.make_room(shared, draft.shape().total(), draft.expiry, now),

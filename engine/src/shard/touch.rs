@@ -66,8 +66,7 @@ impl Owner {
         if view.token() & TOKEN_RESTORED != 0 {
             view.clear_restored();
         }
-        let id = self.slab_of(shared, place.location);
-        self.widen_expiry(id, expiry);
+        self.widen_expiry(self.home_of(shared, place.location), expiry);
         self.log_touch(shared, write.key, change, now);
     }
 

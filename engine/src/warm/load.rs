@@ -1,6 +1,7 @@
 //! Creates an engine from metadata and a memory file. Slabs stay in place if possible; otherwise
 //! their records are installed again.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -34,10 +35,23 @@ pub(super) fn load(
 ) -> Result<LoadedEngine, LoadRefusal> {
     let has_same_keys = metadata.shards.len() == usize::from(options.shards)
         && metadata.seed == Some(HashSeed::own());
-    if has_same_keys && metadata.slab_bytes == slab_bytes {
+    if has_same_keys && metadata.slab_bytes == slab_bytes && has_separate_heaps(metadata) {
         return load_in_place(options, readers_max, memory, metadata, now);
     }
     reinstall(options, slab_bytes, readers_max, memory, metadata, now)
+}
+
+/// Whether each slab of address space has only extents of one heap, as in every file that a node
+/// has saved.
+fn has_separate_heaps(metadata: &Metadata) -> bool {
+    let mut heaps = HashMap::new();
+    metadata.shards.iter().enumerate().all(|(number, shard)| {
+        shard.extents().all(|extent| {
+            let heap = (number, extent.heap());
+            let mut slabs = metadata.slabs_of(metadata.range_of(extent));
+            slabs.all(|slab| *heaps.entry(slab).or_insert(heap) == heap)
+        })
+    })
 }
 
 /// Maps the file and marks it as used by this process, if the metadata belongs to it.
@@ -110,8 +124,10 @@ fn reinstall(
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.end()))?;
     let mut loaded = LoadSummary::default();
     shards.iter_mut().for_each(|shard| shard.continue_from(&metadata.shards, now));
+    let mut pages = SavedPages::of(metadata);
     for stride in strides(metadata, options.memory_bytes / STRIDES_MIN) {
         loaded = loaded.plus(install_stride(&engine, &mut shards, metadata, &stride, now)?);
+        pages.free(&engine.shared.arena, stride.iter().map(|slab| metadata.range_of(slab)));
         // A full file system may have lowered the limit while the file contained a stride twice.
         engine.shared.pool.set_limit(options.memory_bytes);
     }
@@ -124,12 +140,12 @@ fn reinstall(
     Ok((engine, shards, loaded))
 }
 
-/// Frees the memory of the file that no shard uses.
-fn decommit_free(arena: &Arena, free: &FreeSpace, slab_bytes: u64) {
-    for (first, slabs) in free.ranges() {
+/// Frees the memory of the file that no shard uses: slabs or pages of `unit_bytes`.
+fn decommit_free(arena: &Arena, free: &FreeSpace, unit_bytes: u64) {
+    for (first, count) in free.ranges() {
         arena.decommit(UnusedRange {
-            offset: u64::from(first) * slab_bytes,
-            bytes: u64::from(slabs) * slab_bytes,
+            offset: u64::from(first) * unit_bytes,
+            bytes: u64::from(count) * unit_bytes,
         });
     }
 }
@@ -176,11 +192,34 @@ fn install_stride(
         }
         loaded
     })?;
-    for slab in stride {
-        let offset = u64::from(slab.number.0) * metadata.slab_bytes;
-        arena.decommit(UnusedRange { offset, bytes: slab.cost(metadata.slab_bytes) });
-    }
     Ok(loaded)
+}
+
+/// By page: the number of saved slabs and extents in it that have yet to be installed.
+struct SavedPages(Vec<u16>);
+
+impl SavedPages {
+    fn of(metadata: &Metadata) -> Self {
+        let mut users = vec![0; metadata.end().div_ceil(page_bytes()) as usize];
+        metadata.ranges().flat_map(Self::pages).for_each(|page| users[page] += 1);
+        Self(users)
+    }
+
+    fn pages(range: Range<u64>) -> Range<usize> {
+        (range.start / page_bytes()) as usize..range.end.div_ceil(page_bytes()) as usize
+    }
+
+    /// Returns the pages to the file system that only these installed ranges have still used.
+    fn free(&mut self, arena: &Arena, installed: impl Iterator<Item = Range<u64>>) {
+        let mut free = FreeSpace::default();
+        for page in installed.flat_map(Self::pages) {
+            self.0[page] -= 1;
+            if self.0[page] == 0 {
+                free.put(page as u32..page as u32 + 1);
+            }
+        }
+        decommit_free(arena, &free, page_bytes());
+    }
 }
 
 /// Calls `step` for every shard, each on its own thread, and returns the sum.

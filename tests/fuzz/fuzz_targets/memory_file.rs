@@ -22,10 +22,6 @@ const LENGTH_AT: usize = 16;
 const CRC_AT: usize = 24;
 const COVERED_FROM: usize = 28;
 const SHARDS_AT: usize = 84;
-/// Offset of the form in the entry of a slab, and the form whose records have a margin before them.
-const FORM_AT: usize = 6;
-const RUN: u8 = 2;
-const RUN_MARGIN: u64 = 64;
 
 fuzz_target!(|data: &[u8]| {
     let Some((&mode, data)) = data.split_first() else { return };
@@ -98,7 +94,11 @@ fn saved_memory() -> (File, Vec<u8>) {
 }
 
 fn value(key: u8) -> Vec<u8> {
-    vec![key; if key == 7 { 30_000 } else { usize::from(key) * 9 }]
+    vec![key; match key {
+        7 => 30_000,
+        8 | 9 => 2_000,
+        _ => usize::from(key) * 9,
+    }]
 }
 
 /// Every three bytes of `data` change one byte.
@@ -114,8 +114,8 @@ fn changed(bytes: &[u8], data: &[u8]) -> Vec<u8> {
 /// Changes bytes in the slabs of the file in the same way.
 fn change_file(file: &File, data: &[u8]) {
     for change in data.chunks_exact(3) {
-        let offset =
-            SLAB_BYTES + u64::from(u16::from_le_bytes([change[0], change[1]])) % (20 * SLAB_BYTES);
+        let word = u64::from(u16::from_le_bytes([change[0], change[1]]));
+        let offset = SLAB_BYTES + word * 4 % (64 * SLAB_BYTES) + u64::from(change[2] % 4);
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset).expect("the offset is within the file");
         file.write_all_at(&[byte[0] ^ change[2]], offset).expect("the offset is within the file");
@@ -156,8 +156,8 @@ fn slabs(metadata: &[u8]) -> Vec<(usize, u64, usize)> {
                 return None;
             }
             word(at + 20)?;
-            let margin = if metadata[at + FORM_AT] == RUN { RUN_MARGIN } else { 0 };
-            slabs.push((at + 20, number * SLAB_BYTES + margin, filled));
+            let in_slab = word(at + 12)? as u64;
+            slabs.push((at + 20, number * SLAB_BYTES + in_slab, filled));
             at = at.checked_add(24 + records.div_ceil(8))?;
         }
         Some(())

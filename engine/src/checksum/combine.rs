@@ -9,13 +9,17 @@
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
 
-/// `x^(8 * 2^n)` for each n. 32 powers are enough, because lengths are below 2^32.
-const POWERS: [u32; 32] = {
-    let mut powers = [ONE >> 8; 32];
-    let mut n = 1;
-    while n < powers.len() {
-        powers[n] = multiply(powers[n - 1], powers[n - 1]);
-        n += 1;
+/// `x^(8 * digit * 256^place)` for each byte of a length.
+static POWERS: [[u32; 256]; 4] = {
+    let (mut powers, mut base, mut place) = ([[ONE; 256]; 4], ONE >> 8, 0);
+    while place < 4 {
+        let mut digit = 1;
+        while digit < 256 {
+            powers[place][digit] = multiply(powers[place][digit - 1], base);
+            digit += 1;
+        }
+        base = multiply(powers[place][255], base);
+        place += 1;
     }
     powers
 };
@@ -23,8 +27,14 @@ const POWERS: [u32; 32] = {
 /// CRC32C of `first` followed by `second`, which is `second_bytes` long. Cost: a few hundred
 /// instructions.
 pub(crate) fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
-    let bits = (0..32).filter(|bit| second_bytes >> bit & 1 != 0);
-    bits.fold(first, |product, bit| multiply(product, POWERS[bit])) ^ second
+    powers_of(second_bytes).fold(first, multiply) ^ second
+}
+
+/// The factors of `x^(8 * bytes)`.
+#[inline]
+pub(super) fn powers_of(bytes: u32) -> impl Iterator<Item = u32> {
+    let digits = bytes.to_le_bytes().into_iter().zip(&POWERS).filter(|(digit, _)| *digit != 0);
+    digits.map(|(digit, powers)| powers[usize::from(digit)])
 }
 
 /// The product of two polynomials modulo [`POLYNOMIAL`].
@@ -52,5 +62,8 @@ mod tests {
                 combine(crc32c::crc32c(first), crc32c::crc32c(second), second.len() as u32);
             assert_eq!(combined, crc32c::crc32c(&bytes), "cut at {cut}");
         }
+        let long = vec![0; 17 << 20];
+        let combined = combine(7, crc32c::crc32c(&long), long.len() as u32);
+        assert_eq!(combined, crc32c::crc32c_append(7, &long));
     }
 }

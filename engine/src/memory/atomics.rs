@@ -1,0 +1,96 @@
+//! Zeroed atomics in mappings of their own: the buckets of an index, and words per slab. The
+//! `SAFETY` comments cite the clauses of the parent module.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+
+use memmap2::{Advice, MmapOptions, MmapRaw};
+
+use super::{inner_pages, release_pages};
+
+/// Tables of at least this size have huge pages, because random accesses to small pages would
+/// nearly always miss the TLB. While such a table is filled, it can use one huge page more than the
+/// memory limit accounts for.
+const HUGE_TABLE_BYTES_MIN: usize = 8 << 20;
+
+/// Eight words that share a cache line.
+#[repr(C, align(64))]
+pub(crate) struct CacheLine(pub(crate) [AtomicU64; 8]);
+
+/// Bytes of a cache line.
+pub(crate) const LINE_BYTES: u64 = 64;
+
+const _: () = assert!(size_of::<CacheLine>() as u64 == LINE_BYTES, "a bucket is one cache line");
+
+/// Zeroed lines in their own mapping, so that they use memory only where they are accessed.
+pub(crate) struct CacheLines {
+    map: MmapRaw,
+    count: usize,
+}
+
+impl CacheLines {
+    /// Maps `count` zeroed lines.
+    pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
+        let map = MmapRaw::from(
+            MmapOptions::new().len(count * size_of::<CacheLine>()).no_reserve_swap().map_anon()?,
+        );
+        if map.len() >= HUGE_TABLE_BYTES_MIN {
+            let _ = map.advise(Advice::HugePage);
+        }
+        Ok(Self { map, count })
+    }
+
+    /// All lines.
+    #[inline]
+    pub(crate) fn as_slice(&self) -> &[CacheLine] {
+        // SAFETY: the mapping is page-aligned, zeroed, `count` lines long and lives as long as
+        // `self`; zeros are valid atomics, and every access to it goes through them.
+        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
+    }
+
+    /// Allocates the memory of all lines at once, before they are filled. Otherwise a page that is
+    /// read before it is written would cost a TLB shootdown. Uses huge pages if available. Kernels
+    /// without support allocate each page on its first use.
+    pub(crate) fn populate(&self) {
+        let _ = self.map.advise(Advice::HugePage);
+        let _ = self.map.advise(Advice::PopulateWrite);
+    }
+
+    /// Releases the whole pages among some lines. They stay readable as zeros. Cost: one system
+    /// call.
+    pub(crate) fn decommit_range(&self, lines: Range<usize>) {
+        assert!(lines.end <= self.count, "clause 1: the range is outside the mapping");
+        let pages = inner_pages(lines.start as u64 * LINE_BYTES, lines.len() as u64 * LINE_BYTES);
+        // SAFETY: as for `decommit`.
+        unsafe { release_pages(&self.map, pages) };
+    }
+
+    /// Releases the memory of all lines, which stay readable as zeros. For a table that the index
+    /// has outgrown.
+    pub(crate) fn decommit(&self) {
+        // SAFETY: the lines are atomics; zeros appear in them as if they had been stored.
+        unsafe { release_pages(&self.map, 0..self.map.len() as u64) };
+    }
+}
+
+/// Zeroed atomics in their own mapping, for tables with one entry per slab.
+pub(crate) struct AtomicU32Array {
+    map: MmapRaw,
+    count: usize,
+}
+
+impl AtomicU32Array {
+    /// Maps `count` words of zero.
+    pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
+        let map = MmapRaw::from(MmapOptions::new().len(count * 4).no_reserve_swap().map_anon()?);
+        Ok(Self { map, count })
+    }
+
+    /// All words.
+    #[inline]
+    pub(crate) fn as_slice(&self) -> &[AtomicU32] {
+        // SAFETY: as for `CacheLines::as_slice`.
+        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
+    }
+}

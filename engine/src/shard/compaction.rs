@@ -1,0 +1,184 @@
+//! Joins short holes of a heap, by clearing the records between them.
+//!
+//! ```text
+//! before   ####..####...##.####..####      a window begins at a hole
+//! after    ####..................####      its records are moved to other holes, or evicted
+//! ```
+//!
+//! The best of a few windows is chosen, so the cost does not depend on the size of the heap. In a
+//! full cache, old records that nobody has read are evicted instead of moved. Otherwise one freed
+//! byte could cost fifty copied ones.
+
+use crate::extent::{ExtentId, ExtentState, Extents};
+use crate::heap::{Heap, HeapKind, Span, TAG_BYTES};
+use crate::memory::{Reservation, page_bytes};
+use crate::record::{CREDIT_OF_A_STORE, RecordKind, RecordView, publish};
+use crate::shard::Owner;
+use crate::shared::Shared;
+use crate::time::Now;
+
+/// Windows that are compared.
+const CANDIDATES: usize = 4;
+/// Visiting a record takes as long as moving this many bytes.
+const VISIT_BYTES: u64 = 1024;
+/// A window is extended to this multiple of its length until it reaches a second hole.
+const STRETCH_MAX: u64 = 4;
+/// A longer record is never moved, because other clients would wait too long.
+const MOVED_BYTES_MAX: u64 = 2 << 20;
+/// A window must free at least `1 / GAIN_SHARE` of its bytes.
+const GAIN_SHARE: u64 = 128;
+/// A cache counts as full while its holes are less than `1 / FULL_SHARE` of its memory.
+const FULL_SHARE: u64 = 10;
+
+/// A part of a window.
+#[derive(Clone, Copy)]
+enum Piece {
+    Hole(Span),
+    Moved(ExtentId),
+    Evicted(ExtentId),
+}
+
+/// The state of compaction.
+#[derive(Default)]
+pub(super) struct Compactor {
+    /// The pieces of the current window. Kept to save an allocation.
+    pieces: Vec<Piece>,
+    /// Bytes that may be moved only to avoid page faults. Writes add to it.
+    pub(super) allowance: i64,
+    /// All work so far, in moved bytes.
+    pub(super) work: u64,
+}
+
+/// Finds the window of a heap that frees the most memory per moved byte.
+struct WindowSearch<'a> {
+    shared: &'a Shared,
+    extents: &'a Extents,
+    /// The length of a complete window.
+    bytes: u64,
+    /// By queue: unread records up to this age are evicted.
+    evicted_age: Option<[u64; 2]>,
+    next_sequence: u64,
+}
+
+impl WindowSearch<'_> {
+    /// Calls `visit` with each piece of the window that begins at a hole, and with its length.
+    fn walk(&self, heap: &Heap, first: Span, mut visit: impl FnMut(Piece, u64)) {
+        let (arena, mut at, mut has_gain) = (&self.shared.arena, first.offset, false);
+        while heap.continues(at, at) {
+            let (piece, span) = match heap.hole_at(arena, at) {
+                Some(hole) => (Piece::Hole(hole), hole),
+                None if at - first.offset
+                    >= self.bytes * if has_gain { 1 } else { STRETCH_MAX } =>
+                {
+                    return;
+                }
+                None => match self.record_at(at) {
+                    Some(record) => record,
+                    None => return,
+                },
+            };
+            has_gain |= at != first.offset && !matches!(piece, Piece::Moved(_));
+            visit(piece, span.bytes);
+            at = span.end();
+        }
+    }
+
+    /// `None` if the extent is not that of a live record, or if clearing it would not help.
+    fn record_at(&self, at: u64) -> Option<(Piece, Span)> {
+        let id = self.extents.at(&self.shared.arena, at + TAG_BYTES)?;
+        let extent = self.extents.get(id);
+        if extent.state != ExtentState::Live || self.shared.is_pinned(at + TAG_BYTES) {
+            return None;
+        }
+        let view = RecordView::at(&self.shared.arena, extent.location());
+        let is_old = |ages: [u64; 2]| extent.age(self.next_sequence) <= ages[extent.queue as usize];
+        if self.evicted_age.is_some_and(is_old)
+            && view.credit() <= CREDIT_OF_A_STORE
+            && view.kind() == RecordKind::Value
+        {
+            return Some((Piece::Evicted(id), extent.span()));
+        }
+        (extent.bytes() <= MOVED_BYTES_MAX).then(|| (Piece::Moved(id), extent.span()))
+    }
+
+    /// The first hole of the best window.
+    fn best(&self, heap: &mut Heap) -> Option<Span> {
+        let candidates = [(); CANDIDATES].map(|()| heap.sample_hole());
+        let scored = candidates.into_iter().flatten().filter_map(|first| {
+            let (mut bytes, mut moved) = (0, 0);
+            self.walk(heap, first, |piece, length| {
+                bytes += length;
+                moved += if matches!(piece, Piece::Moved(_)) { length } else { 0 };
+            });
+            let is_worthwhile = bytes - moved > first.bytes
+                && bytes >= 2 * page_bytes()
+                && (bytes - moved) * GAIN_SHARE >= bytes;
+            let score = (bytes >= self.bytes, (bytes - moved) * 1024 / bytes.max(1));
+            is_worthwhile.then_some((score, first))
+        });
+        scored.max_by_key(|(score, _)| *score).map(|(_, first)| first)
+    }
+}
+
+impl Owner {
+    /// Clears a window of a heap, which becomes one hole when all readers have ended their turns.
+    /// Returns false if none was found, or if there is no memory for its records.
+    pub(super) fn compact(&mut self, shared: &Shared, kind: HeapKind, now: Now) -> bool {
+        let is_full = shared.pool.left() + self.heaps.usage(kind).free
+            < shared.pool.reserve_bytes() + self.bytes_held() / FULL_SHARE;
+        // Flash must get the chance to keep a record, which may mean waiting for the disk.
+        let may_evict = is_full && shared.options.evictions && self.flash.is_none();
+        let search = WindowSearch {
+            shared,
+            extents: &self.extents,
+            bytes: self
+                .heaps
+                .useful_bytes(kind)
+                .min(MOVED_BYTES_MAX)
+                .max(shared.release_bytes_min()),
+            evicted_age: may_evict.then(|| self.extents.middle_ages(self.slabs.next_sequence())),
+            next_sequence: self.slabs.next_sequence(),
+        };
+        let mut pieces = std::mem::take(&mut self.compactor.pieces);
+        // The holes are claimed first, so that no record is moved into the window.
+        self.heaps.with(shared, kind, |heap| {
+            let Some(first) = search.best(heap) else { return };
+            search.walk(heap, first, |piece, _| pieces.push(piece));
+            pieces.retain(|piece| match piece {
+                Piece::Hole(hole) => heap.claim(&shared.arena, *hole).is_some(),
+                Piece::Moved(_) | Piece::Evicted(_) => true,
+            });
+        });
+        self.reclaimer.steps += 1;
+        self.compactor.work += (CANDIDATES * pieces.len().max(1)) as u64 * VISIT_BYTES;
+        let mut is_cleared = !pieces.is_empty();
+        for piece in pieces.drain(..) {
+            match piece {
+                Piece::Hole(hole) => self.heaps.retire_span(kind, hole),
+                Piece::Moved(id) => is_cleared = is_cleared && self.move_extent(shared, id),
+                Piece::Evicted(id) => self.evict_extent(shared, id, now, true),
+            }
+        }
+        self.compactor.pieces = pieces;
+        is_cleared
+    }
+
+    /// Copies a record to another extent. It keeps its place in the log and in its queue, and its
+    /// checksum: a new one would hide corruption.
+    fn move_extent(&mut self, shared: &Shared, id: ExtentId) -> bool {
+        let Some((view, place)) = self.find_extent(shared, id) else { return false };
+        let (old, bytes) = (self.extents.get(id).memory(), self.extents.get(id).bytes());
+        let draft = view.exact_draft();
+        let Some(new) = self.heaps.allocate(shared, bytes, shared.pool.hard_limit()) else {
+            return false;
+        };
+        let reservation = Reservation { offset: new.1.record_offset(), bytes: bytes as usize };
+        let location = publish(&shared.arena, reservation, &draft);
+        self.extents.move_to(&shared.arena, id, new);
+        self.index.replace(&self.part(shared).index, place, location);
+        self.heaps.retire(shared, old, bytes);
+        self.compactor.work += bytes;
+        self.part(shared).counters.records_moved.add(1);
+        true
+    }
+}
