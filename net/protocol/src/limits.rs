@@ -54,6 +54,10 @@ pub const INPUT_STEP_BYTES: usize = 64 * 1024;
 /// In all other cases the input buffer grows to a multiple of this size. Doubling would waste
 /// memory when many clients have buffered input.
 pub const INPUT_UNIT_BYTES: usize = 256;
+/// A write of this length consists mostly of its value.
+pub const LONG_WRITE_BYTES: usize = 1024;
+/// Largest input buffer that a worker keeps for reuse. Longer values are received in place.
+pub const SPARE_INPUT_BYTES_MAX: usize = 20 * 1024;
 /// Smallest argument of `cache_memlimit`, in MiB.
 pub const MEMORY_LIMIT_MIB_MIN: u32 = 8;
 /// Largest argument of `cache_memlimit`, in MiB. A larger one was probably meant in bytes.

@@ -218,11 +218,17 @@ impl State {
     /// The number of requests that a sample represents, rounded at random so that sums are
     /// unbiased.
     fn weight(&mut self, cost: u64) -> u64 {
+        if self.interval == 0.0 {
+            return 1;
+        }
         let probability = -(-(cost as f64) / self.interval).exp_m1();
         (probability.recip() + self.uniform()) as u64
     }
 
     fn next_countdown(&mut self) -> i64 {
+        if self.interval == 0.0 {
+            return 0;
+        }
         (-self.interval * (1.0 - self.uniform()).ln()) as i64
     }
 

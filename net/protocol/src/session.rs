@@ -122,8 +122,9 @@ impl Session {
         let input = self.upload.fill(input);
         if self.input.is_empty() {
             let (consumed, progress) = self.run(input, context, output);
-            self.buffer_input(&input[consumed..]);
-            self.begin_upload();
+            if consumed < input.len() {
+                self.buffer_rest(&input[consumed..]);
+            }
             return progress;
         }
         self.buffer_input(input);
@@ -237,6 +238,7 @@ impl Session {
         let (processed, progress) = self.run(&buffered[from..], context, output);
         let done = from + processed;
         if done == buffered.len() || progress == SessionProgress::Close {
+            upload::keep_spare(buffered);
             return progress;
         }
         if progress == SessionProgress::Hold && 2 * done < buffered.len() {

@@ -7,13 +7,17 @@ pub const SUBMISSIONS_MAX: u32 = 512;
 /// Length of the completion queue. The kernel buffers completions that do not fit.
 pub const COMPLETIONS_MAX: u32 = 4096;
 
-/// Number of receive buffers if the kernel consumes them incrementally.
-pub const RECEIVE_BUFFERS: u16 = 64;
+/// Number of receive buffers if the kernel consumes them incrementally. They are used in turn, so
+/// more would not stay in the processor's cache.
+pub const RECEIVE_BUFFERS: u16 = 8;
+
+/// Size of such a buffer. A value that crosses its end takes another receive, and is copied twice.
+pub const SHARED_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Number of receive buffers if each receive uses a whole one.
 pub const RECEIVE_BUFFERS_WHOLE: u16 = 256;
 
-/// Number of receive buffers, however little memory they may use.
+/// Number of receive buffers of [`RECEIVE_BUFFER_BYTES`] whose memory a worker may always use.
 pub const RECEIVE_BUFFERS_MIN: u16 = 16;
 
 /// Maximum number of `iovec`s in one send; `UIO_MAXIOV` of the kernel is 1024.
@@ -33,7 +37,7 @@ pub const ZERO_COPY_BYTES: std::ops::RangeInclusive<usize> = 16 << 10..=2 << 20;
 /// Zero-copy sends of a connection that may wait for their acknowledgement. More are copied.
 pub const ZERO_COPY_SENDS_MAX: usize = 4;
 
-/// Size of one receive buffer of a ring.
+/// Size of a receive buffer if each receive uses a whole one.
 pub const RECEIVE_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Maximum bytes received at once for the next command of a client that stores large values, so

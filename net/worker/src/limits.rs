@@ -11,8 +11,8 @@ use ringcache_uring::limits::{OUTPUT_BYTES_KEPT, RECEIVE_BUFFER_BYTES};
 /// Longest send that the kernel is expected to accept without waiting.
 pub const NONBLOCKING_SEND_BYTES_MAX: usize = 16 * 1024;
 /// Minimum remainder of a large value that is received directly into its record. For a smaller one
-/// the switch costs more than a copy.
-pub const UPLOAD_DIRECT_BYTES_MIN: usize = 16 * 1024;
+/// the switch costs more than a copy, which also computes the checksum.
+pub const UPLOAD_DIRECT_BYTES_MIN: usize = 128 * 1024;
 /// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
 pub const BUFFERS_SHARE: usize = 32;
 /// Lower bound of that limit, however small `-m` is.
@@ -34,7 +34,7 @@ pub const UNFINISHED_BYTES_SHORT: usize = 1024;
 /// Bytes of long replies that a worker creates before it sends them.
 pub const TURN_OUTPUT_BYTES_MAX: usize = 4 << 20;
 /// Executing commands costs more than sending their replies: one received byte counts as this many
-/// sent ones.
+/// sent ones, unless it belongs to a long value.
 pub const RECEIVED_BYTE_WORK: usize = 8;
 /// A client whose recent work is at most this many sent bytes is light: it never waits for others.
 pub const LIGHT_WORK_MAX: usize = 32 * 1024;

@@ -12,6 +12,8 @@
 //! When the value is complete, the command is parsed again. It then finds the value in
 //! `CommandContext::uploaded`.
 
+use std::cell::Cell;
+
 use ringcache_engine::IncomingRecord;
 use ringcache_engine::send_buffer::SendBuffer;
 
@@ -19,7 +21,21 @@ use super::dialect::Dialect;
 use super::{Session, SessionProgress};
 use crate::context::SessionContext;
 use crate::context::upload::Upload;
-use crate::limits::{INPUT_STEP_BYTES, INPUT_UNIT_BYTES};
+use crate::limits::{INPUT_STEP_BYTES, INPUT_UNIT_BYTES, LONG_WRITE_BYTES, SPARE_INPUT_BYTES_MAX};
+use crate::wire::peek;
+
+thread_local! {
+    /// An empty buffer for the next value of this worker that arrives in parts.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// Keeps a used input buffer if it is the longest so far.
+pub(super) fn keep_spare(mut buffer: Vec<u8>) {
+    if (LONG_WRITE_BYTES..=SPARE_INPUT_BYTES_MAX).contains(&buffer.capacity()) {
+        buffer.clear();
+        SPARE.set(std::cmp::max_by_key(buffer, SPARE.take(), Vec::capacity));
+    }
+}
 
 impl Session {
     /// Bytes that are still missing from a large value; 0 if the session is not receiving one.
@@ -80,6 +96,49 @@ impl Session {
     /// Whether the client uses the text protocol.
     pub fn speaks_text(&self) -> bool {
         matches!(self.dialect, Dialect::Text(_))
+    }
+
+    /// Of the unread bytes and `input`, those at the start that belong to long writes. They are
+    /// only copied, which costs much less than parsing and executing them.
+    #[inline]
+    pub fn value_bytes_in(&self, input: &[u8]) -> usize {
+        if input.len() < LONG_WRITE_BYTES { 0 } else { self.count_value_bytes(input) }
+    }
+
+    #[inline(never)]
+    fn count_value_bytes(&self, input: &[u8]) -> usize {
+        let unread = self.unread_bytes();
+        let mut at = match &self.upload {
+            Upload::Receiving(record) => record.missing() + b"\r\n".len(),
+            _ if unread == 0 => 0,
+            _ if self.needed > unread + 1 => self.needed - unread,
+            _ => return 0,
+        };
+        while let Some(write) = input.get(at..).and_then(peek::write)
+            && write.bytes >= LONG_WRITE_BYTES
+        {
+            at += write.bytes;
+        }
+        unread + at.min(input.len())
+    }
+
+    /// Keeps the unprocessed end of received bytes. The start of a large value goes to its record.
+    pub(super) fn buffer_rest(&mut self, rest: &[u8]) {
+        match std::mem::take(&mut self.upload) {
+            Upload::Allocated { mut record, head_bytes } => {
+                let (head, value) = rest.split_at(head_bytes);
+                self.buffer_input(head);
+                self.buffer_input(record.fill(value));
+                self.upload = Upload::Receiving(record);
+            }
+            upload => {
+                self.upload = upload;
+                if self.needed > rest.len().max(LONG_WRITE_BYTES) + 1 {
+                    self.input = SPARE.take();
+                }
+                self.buffer_input(rest);
+            }
+        }
     }
 
     /// Moves the first bytes of a large value from the input buffer to its record.

@@ -35,7 +35,7 @@ use super::{
     Wait, ZeroCopy,
 };
 use crate::connection::ConnectionId;
-use crate::limits::{COMPLETIONS_MAX, RECEIVE_BUFFER_BYTES, SUBMISSIONS_MAX};
+use crate::limits::{COMPLETIONS_MAX, SUBMISSIONS_MAX};
 use crate::wakers::Wakers;
 use buffers::{BUFFER_GROUP, Buffering, ReceiveBuffers};
 use datagrams::DatagramRing;
@@ -54,7 +54,7 @@ pub(super) struct UringDriver {
     postponed: VecDeque<Entry>,
     /// Sends since the last `take_completions` that complete during the submission itself.
     nonblocking_sends: usize,
-    pub(super) buffers: ReceiveBuffers<RECEIVE_BUFFER_BYTES>,
+    pub(super) buffers: ReceiveBuffers,
     datagrams: Option<Box<DatagramRing>>,
     sends: Sends,
     values: RequestTable<Box<IncomingValue>>,

@@ -6,7 +6,9 @@ use std::ops::Range;
 use memmap2::MmapMut;
 
 use crate::driver::Chunk;
-use crate::limits::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RECEIVE_BUFFERS_MIN};
+use crate::limits::{
+    RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RECEIVE_BUFFERS_MIN, SHARED_BUFFER_BYTES,
+};
 
 /// One area that is filled from its start. It begins again whenever all chunks are released, which
 /// is after most turns, so it stays in the processor's cache.
@@ -20,20 +22,20 @@ pub struct ReceiveArea {
 impl ReceiveArea {
     /// Maps as much memory as the buffers of a ring would take.
     pub fn new(bytes_max: u64) -> io::Result<Self> {
-        let buffers = (bytes_max / RECEIVE_BUFFER_BYTES as u64)
-            .clamp(RECEIVE_BUFFERS_MIN.into(), RECEIVE_BUFFERS.into());
-        let memory = MmapMut::map_anon(buffers as usize * RECEIVE_BUFFER_BYTES)?;
+        let least = usize::from(RECEIVE_BUFFERS_MIN) * RECEIVE_BUFFER_BYTES;
+        let most = usize::from(RECEIVE_BUFFERS) * SHARED_BUFFER_BYTES;
+        let memory = MmapMut::map_anon((bytes_max as usize).clamp(least, most))?;
         Ok(Self { memory, filled: 0, chunks: 0 })
     }
 
     /// Whether the longest chunk fits.
     pub fn has_room(&self) -> bool {
-        self.filled + RECEIVE_BUFFER_BYTES <= self.memory.len()
+        self.filled + SHARED_BUFFER_BYTES <= self.memory.len()
     }
 
     /// Memory for the next chunk. Requires [`ReceiveArea::has_room`].
     pub fn room(&mut self, bytes: usize) -> &mut [u8] {
-        &mut self.memory[self.filled..self.filled + bytes.min(RECEIVE_BUFFER_BYTES)]
+        &mut self.memory[self.filled..self.filled + bytes.min(SHARED_BUFFER_BYTES)]
     }
 
     /// Turns the first `bytes` of the room into a chunk.

@@ -18,7 +18,7 @@ use memmap2::MmapMut;
 use crate::driver::{Chunk, Received};
 use crate::limits::{
     RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RECEIVE_BUFFERS_MIN, RECEIVE_BUFFERS_WHOLE,
-    UDP_BUFFER_BYTES, UDP_BUFFERS,
+    SHARED_BUFFER_BYTES, UDP_BUFFER_BYTES, UDP_BUFFERS,
 };
 
 /// How the kernel consumes receive buffers.
@@ -37,11 +37,12 @@ pub const DATAGRAM_GROUP: u16 = 1;
 /// `IOU_PBUF_RING_INC`: incremental consumption (Linux 6.12).
 const INCREMENTAL: u16 = 2;
 
-/// A group of receive buffers of `BYTES` bytes each, and their buffer ring.
-pub struct ReceiveBuffers<const BYTES: usize> {
+/// A group of receive buffers of the same size, and their buffer ring.
+pub struct ReceiveBuffers {
     entries: *mut BufRingEntry,
     memory: *mut u8,
     count: u16,
+    buffer_bytes: usize,
     /// Position after the last buffer returned to the kernel.
     tail: u16,
     states: Box<[BufferState]>,
@@ -59,15 +60,13 @@ struct BufferState {
     finished: bool,
 }
 
-impl ReceiveBuffers<UDP_BUFFER_BYTES> {
+impl ReceiveBuffers {
     /// Registers the buffers for datagrams. Each datagram uses a whole buffer, because the kernel
     /// truncates one that does not fit into the rest of a buffer.
     pub fn for_datagrams(submitter: &Submitter<'_>) -> io::Result<Self> {
-        Self::register(submitter, DATAGRAM_GROUP, UDP_BUFFERS, 0)
+        Self::register(submitter, DATAGRAM_GROUP, (UDP_BUFFERS, UDP_BUFFER_BYTES), 0)
     }
-}
 
-impl ReceiveBuffers<RECEIVE_BUFFER_BYTES> {
     /// Registers the buffers for connections, incremental if the kernel supports it: then fewer are
     /// enough, because small requests of many connections share one. They take at most `bytes_max`,
     /// unless that is less than [`RECEIVE_BUFFERS_MIN`] buffers.
@@ -76,34 +75,51 @@ impl ReceiveBuffers<RECEIVE_BUFFER_BYTES> {
         buffering: Buffering,
         bytes_max: u64,
     ) -> io::Result<Self> {
-        let fitting = (bytes_max / RECEIVE_BUFFER_BYTES as u64).max(RECEIVE_BUFFERS_MIN.into());
-        let count = |wanted: u16| 1 << fitting.min(wanted.into()).ilog2();
+        let bytes_max =
+            (bytes_max as usize).max(usize::from(RECEIVE_BUFFERS_MIN) * RECEIVE_BUFFER_BYTES);
+        let fitting = |wanted: u16, bytes: usize| {
+            (1 << (bytes_max / bytes).min(wanted.into()).ilog2(), bytes)
+        };
         if buffering == Buffering::Whole {
-            return Self::register(submitter, BUFFER_GROUP, count(RECEIVE_BUFFERS_WHOLE), 0);
+            return Self::register(
+                submitter,
+                BUFFER_GROUP,
+                fitting(RECEIVE_BUFFERS_WHOLE, RECEIVE_BUFFER_BYTES),
+                0,
+            );
         }
-        match Self::register(submitter, BUFFER_GROUP, count(RECEIVE_BUFFERS), INCREMENTAL) {
+        match Self::register(
+            submitter,
+            BUFFER_GROUP,
+            fitting(RECEIVE_BUFFERS, SHARED_BUFFER_BYTES),
+            INCREMENTAL,
+        ) {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                Self::new(submitter, Buffering::Whole, bytes_max)
+                Self::new(submitter, Buffering::Whole, bytes_max as u64)
             }
             result => result,
         }
     }
-}
 
-impl<const BYTES: usize> ReceiveBuffers<BYTES> {
-    fn register(submitter: &Submitter<'_>, group: u16, count: u16, flags: u16) -> io::Result<Self> {
+    fn register(
+        submitter: &Submitter<'_>,
+        group: u16,
+        (count, buffer_bytes): (u16, usize),
+        flags: u16,
+    ) -> io::Result<Self> {
         let entries_bytes = usize::from(count) * size_of::<BufRingEntry>();
         let entries: &'static mut MmapMut = Box::leak(Box::new(MmapMut::map_anon(entries_bytes)?));
         let address = entries.as_mut_ptr();
         // SAFETY: the mapping has room for `count` entries, starts at a page and is never unmapped
         // (2).
         unsafe { submitter.register_buf_ring_with_flags(address as u64, count, group, flags)? };
-        let memory_bytes = usize::from(count) * BYTES;
+        let memory_bytes = usize::from(count) * buffer_bytes;
         let memory: &'static mut MmapMut = Box::leak(Box::new(MmapMut::map_anon(memory_bytes)?));
         let mut buffers = Self {
             entries: address.cast(),
             memory: memory.as_mut_ptr(),
             count,
+            buffer_bytes,
             tail: 0,
             states: vec![BufferState::default(); usize::from(count)].into(),
         };
@@ -120,7 +136,7 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
         // mapping is zeroed, hence initialised.
         let entry = unsafe { &mut *self.entries.add(index) };
         entry.set_addr(self.start(buffer) as u64);
-        entry.set_len(BYTES as u32);
+        entry.set_len(self.buffer_bytes as u32);
         entry.set_bid(buffer);
         self.states[usize::from(buffer)] = BufferState::default();
         self.tail = self.tail.wrapping_add(1);
@@ -142,7 +158,10 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
                 let state = &mut self.states[usize::from(buffer)];
                 let at = state.filled;
                 state.filled += bytes;
-                assert!(state.filled as usize <= BYTES, "the kernel cannot write past a buffer");
+                assert!(
+                    state.filled as usize <= self.buffer_bytes,
+                    "the kernel cannot write past a buffer"
+                );
                 state.chunks += 1;
                 state.finished = !cqueue::buffer_more(flags);
                 let chunk = Chunk { buffer, at, bytes };
@@ -158,7 +177,10 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
     }
 
     pub fn bytes(&self, chunk: &Chunk) -> &[u8] {
-        assert!((chunk.at + chunk.bytes) as usize <= BYTES, "checked when it was received");
+        assert!(
+            (chunk.at + chunk.bytes) as usize <= self.buffer_bytes,
+            "checked when it was received"
+        );
         // SAFETY: the range is inside its buffer and initialised (the mapping is zeroed). It
         // belongs to the worker until the chunk, which is borrowed here, is released (1).
         unsafe {
@@ -171,7 +193,7 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
 
     pub fn bytes_mut(&mut self, chunk: &Chunk) -> &mut [u8] {
         assert!(
-            (chunk.at + chunk.bytes) as usize <= RECEIVE_BUFFER_BYTES,
+            (chunk.at + chunk.bytes) as usize <= self.buffer_bytes,
             "checked when it was received"
         );
         // SAFETY: as in `bytes`. No other slice of the chunk exists, because this one borrows all
@@ -195,6 +217,6 @@ impl<const BYTES: usize> ReceiveBuffers<BYTES> {
     fn start(&self, buffer: u16) -> *mut u8 {
         assert!(buffer < self.count, "the kernel names only buffers that it was given");
         // SAFETY: there are `count` consecutive buffers.
-        unsafe { self.memory.add(usize::from(buffer) * BYTES) }
+        unsafe { self.memory.add(usize::from(buffer) * self.buffer_bytes) }
     }
 }

@@ -15,14 +15,13 @@ use super::buffers::{DATAGRAM_GROUP, ReceiveBuffers};
 use super::request_table::RequestTable;
 use crate::driver::datagram::DatagramMessage;
 use crate::driver::{Chunk, DatagramEnds, OutgoingDatagram, Received, UnsupportedMachine};
-use crate::limits::UDP_BUFFER_BYTES;
 use crate::sys::{PacketInfo, RawAddress};
 
 /// The UDP part of a ring.
 pub struct DatagramRing {
     /// Template for received messages: it reserves space for both addresses (1).
     template: *mut libc::msghdr,
-    buffers: ReceiveBuffers<UDP_BUFFER_BYTES>,
+    buffers: ReceiveBuffers,
     sends: RequestTable<Box<InFlightDatagram>>,
 }
 

@@ -77,6 +77,8 @@ impl Schedule {
 pub struct Backlog {
     unread_bytes: usize,
     unsent_bytes: usize,
+    /// The unread bytes that belong to long values.
+    value_bytes: usize,
 }
 
 impl Backlog {
@@ -84,7 +86,13 @@ impl Backlog {
     #[inline]
     pub fn new(session: &Session, outgoing: &Outgoing, received_bytes: usize) -> Self {
         let unread_bytes = session.unread_bytes() + received_bytes;
-        Self { unread_bytes, unsent_bytes: outgoing.unsent_bytes() }
+        Self { unread_bytes, unsent_bytes: outgoing.unsent_bytes(), value_bytes: 0 }
+    }
+
+    /// Counts some of the unread bytes like sent ones, because they are only copied.
+    #[inline]
+    pub fn with_values(self, value_bytes: usize) -> Self {
+        Self { value_bytes, ..self }
     }
 
     /// Adds bytes that the call has passed to the session.
@@ -97,7 +105,8 @@ impl Backlog {
     fn done(&self, session: &Session, outgoing: &Outgoing) -> usize {
         let read_bytes = self.unread_bytes.saturating_sub(session.unread_bytes());
         let replied_bytes = outgoing.unsent_bytes() - self.unsent_bytes;
-        read_bytes * RECEIVED_BYTE_WORK + replied_bytes
+        let value_bytes = self.value_bytes.min(read_bytes);
+        (read_bytes - value_bytes) * RECEIVED_BYTE_WORK + value_bytes + replied_bytes
     }
 }
 

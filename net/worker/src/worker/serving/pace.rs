@@ -3,7 +3,8 @@
 use ringcache_uring::limits::UPLOAD_HEAD_BYTES;
 
 use crate::limits::{
-    FAST_RECEIVE_BYTES, FAST_TURN_BYTES, SCARCE_RECEIVE_BYTES, SHORT_RECEIVES_MAX,
+    FAST_RECEIVE_BYTES, FAST_TURN_BYTES, RECEIVED_BYTE_WORK, SCARCE_RECEIVE_BYTES,
+    SHORT_RECEIVES_MAX,
 };
 
 /// How a client has been sending lately.
@@ -24,9 +25,10 @@ pub struct ReceivePace {
 }
 
 impl ReceivePace {
-    /// Records that a large value is received directly into its record.
-    pub fn start_upload(&mut self) {
-        (self.had_upload, self.limit) = (true, None);
+    /// Records that a large value is received directly into its record. `is_long`: that is
+    /// worth a receive of its own.
+    pub fn start_upload(&mut self, is_long: bool) {
+        (self.had_upload, self.limit) = (self.had_upload || is_long, None);
     }
 
     /// Chooses the byte limit of a receive into the shared buffers; `None` for a multishot one.
@@ -48,16 +50,19 @@ impl ReceivePace {
         (self.sends_fast || lacks_buffers) && self.limit.is_none()
     }
 
-    /// Counts received bytes, and updates `sends_fast`. Clearing it takes `SHORT_RECEIVES_MAX`
-    /// consecutive short receives, because a single one may only have reached the end of a buffer.
+    /// Counts received bytes, of which `value_bytes` belong to long values, and updates
+    /// `sends_fast`. Clearing it takes `SHORT_RECEIVES_MAX` consecutive short receives, because a
+    /// single one may only have reached the end of a buffer.
     #[inline]
-    pub fn note_received(&mut self, turn: u32, bytes: usize) {
+    pub fn note_received(&mut self, turn: u32, bytes: usize, value_bytes: usize) {
         if let Some(most) = self.limit {
             let is_short = bytes < most as usize / 2;
             self.short_receives = if is_short { self.short_receives.saturating_add(1) } else { 0 };
             self.sends_fast &= self.short_receives < SHORT_RECEIVES_MAX;
             return;
         }
+        let value_bytes = value_bytes.min(bytes);
+        let bytes = bytes - value_bytes + value_bytes / RECEIVED_BYTE_WORK;
         let before = if self.received_in.0 == turn { self.received_in.1 } else { 0 };
         self.received_in = (turn, before + bytes);
         if before + bytes > FAST_TURN_BYTES {
@@ -71,20 +76,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn one_long_value_does_not_begin_the_fast_mode() {
+        let mut pace = ReceivePace::default();
+        pace.note_received(1, 100_000, 100_000);
+        assert!(!pace.needs_limit(false));
+        pace.note_received(1, 200_000, 200_000);
+        assert!(pace.needs_limit(false));
+    }
+
+    #[test]
     fn several_short_receives_end_the_fast_mode() {
         let mut pace = ReceivePace::default();
-        pace.note_received(1, FAST_TURN_BYTES);
-        pace.note_received(2, FAST_TURN_BYTES);
+        pace.note_received(1, FAST_TURN_BYTES, 0);
+        pace.note_received(2, FAST_TURN_BYTES, 0);
         assert!(!pace.needs_limit(false), "these were different turns");
         assert!(pace.needs_limit(true), "memory is short");
-        pace.note_received(2, 1);
+        pace.note_received(2, 1, 0);
         assert!(pace.needs_limit(false));
         assert_eq!(pace.next_limit(false), Some(FAST_RECEIVE_BYTES));
         for turn in 1..=u32::from(SHORT_RECEIVES_MAX) {
             assert!(pace.sends_fast && !pace.needs_limit(false));
-            pace.note_received(2 + turn, 1);
+            pace.note_received(2 + turn, 1, 0);
         }
         assert!(!pace.sends_fast);
-        (0..300).for_each(|turn| pace.note_received(turn, 1));
+        (0..300).for_each(|turn| pace.note_received(turn, 1, 0));
     }
 }

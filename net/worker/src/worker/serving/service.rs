@@ -86,13 +86,16 @@ impl Service {
         connection.client.mark_active(host.local.now.seconds.0);
         connection.held_bytes += bytes.len();
         self.latency.note_input(&mut connection.timing, &connection.session, bytes);
-        connection.pace.note_received(counters.turns.value() as u32, bytes.len());
+        let value_bytes = connection.session.value_bytes_in(bytes);
+        connection.pace.note_received(counters.turns.value() as u32, bytes.len(), value_bytes);
         counters.bytes_read.add(bytes.len() as u64);
         let mut outgoing = self.take_output(connection);
-        let progress = if self.must_wait(connection, bytes.len()) {
+        // Postponing values would copy them, which is all that executing them costs.
+        let progress = if self.must_wait(connection, bytes.len()) && value_bytes < bytes.len() {
             connection.session.postpone(bytes)
         } else {
-            let before = Backlog::new(&connection.session, &outgoing, bytes.len());
+            let before =
+                Backlog::new(&connection.session, &outgoing, bytes.len()).with_values(value_bytes);
             let context = &mut host.local.context(connection.id, host.cluster.as_deref_mut());
             let progress = connection.session.handle_bytes(bytes, context, &mut outgoing.output);
             self.schedule.count_work(connection, &outgoing, &before);
@@ -434,10 +437,11 @@ impl Service {
 /// Receives the rest of a large value into its record, and other data into the shared buffers.
 fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mut Driver) {
     let (id, socket) = (connection.id, connection.socket.as_fd());
+    let is_long = connection.can_receive_directly();
     if connection.tls.is_none()
         && let Some(record) = connection.session.lend_upload()
     {
-        connection.pace.start_upload();
+        connection.pace.start_upload(is_long);
         connection.receiving = Receiving::Value(driver.receive_value(id, socket, record));
         return;
     }
