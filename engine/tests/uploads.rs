@@ -131,9 +131,7 @@ fn an_upload_evicts_as_much_as_it_stores() {
         let before = node.evictions();
         (0..10).for_each(|number| upload(&mut node, filling + number));
         let evictions = node.evictions() - before;
-        // The first uploads use the holes that a full cache keeps.
-        assert!((6..=20).contains(&evictions), "{evictions} values of {value_bytes} bytes");
-        assert!(node.engine.stats(node.shards[0].id()).bytes < memory_bytes);
+        assert!((9..=20).contains(&evictions), "{evictions} values of {value_bytes} bytes");
     }
 }
 

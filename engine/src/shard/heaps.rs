@@ -177,6 +177,11 @@ impl ShardHeaps {
         self.sum(|account| account.retired)
     }
 
+    /// The retired bytes that still count towards the memory limit, because they are not parked.
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.retired_bytes().min(self.unused_bytes().saturating_sub(self.parked))
+    }
+
     /// Bytes that the next records can probably use. A large one has no use for the private heap.
     #[inline]
     pub(super) fn spare_bytes(&self, shared: &Shared, is_large: bool, share: u64) -> u64 {

@@ -334,7 +334,7 @@ impl Owner {
             let missing = self.missing_bytes(shared);
             let work = if self.release_surplus(shared, missing, true) {
                 RECORDS_PER_WINDOW
-            } else if self.heaps.retired_bytes() >= missing {
+            } else if self.heaps.pending_bytes() >= missing {
                 return if left == records { Relief::Pending } else { relief };
             } else if self.join_surplus(shared, now) {
                 RECORDS_PER_WINDOW
