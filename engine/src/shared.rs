@@ -68,7 +68,8 @@ pub(crate) struct ShardShared {
     pub(crate) counters: ShardCounters,
     /// The shard has nothing left to evict, or no thread runs it.
     pub(crate) is_drained: AtomicBool,
-    /// Without evictions: the shard has holes that it will return to the pool if that is short.
+    /// The shard will free memory without evicting: it has retired extents or, without evictions,
+    /// holes that it returns to the pool if that is short.
     pub(crate) has_surplus: AtomicBool,
     pub(crate) shared_heap: CachePadded<SharedHeap>,
     /// The flushed version up to which the shard has removed its records; `u64::MAX` while no
@@ -245,9 +246,11 @@ impl Shared {
 
     /// Whether a write that found no memory for `bytes` should be retried.
     pub(crate) fn shortage(&self, bytes: u64) -> Shortage {
-        let can_evict = |shard: &ShardShared| !shard.is_drained.load(Ordering::Relaxed);
+        let can_free = |shard: &ShardShared| {
+            !shard.is_drained.load(Ordering::Relaxed) || shard.has_surplus.load(Ordering::Relaxed)
+        };
         let is_temporary = match self.options.evictions {
-            true => self.pool.has_retired() || self.shards.iter().any(can_evict),
+            true => self.pool.has_retired() || self.shards.iter().any(can_free),
             false => self.pool.has_retired() && self.pool.left() >= bytes || self.holds_unused(),
         };
         if is_temporary { Shortage::Temporary } else { Shortage::Permanent }

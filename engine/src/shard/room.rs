@@ -438,10 +438,9 @@ impl Owner {
     /// Tells the other shards whether this one will free memory for them without evicting.
     #[inline]
     pub(super) fn publish_surplus(&self, shared: &Shared) {
-        if !shared.options.evictions {
-            let has_surplus = self.heaps.retired_bytes() > 0
-                || HeapKind::ALL.into_iter().any(|kind| self.has_long_hole(shared, kind));
-            self.part(shared).has_surplus.store(has_surplus, Ordering::Relaxed);
-        }
+        let has_long_hole = || HeapKind::ALL.into_iter().any(|it| self.has_long_hole(shared, it));
+        let has_surplus =
+            self.heaps.retired_bytes() > 0 || !shared.options.evictions && has_long_hole();
+        self.part(shared).has_surplus.store(has_surplus, Ordering::Relaxed);
     }
 }
