@@ -127,6 +127,7 @@ impl Session {
         match std::mem::take(&mut self.upload) {
             Upload::Allocated { mut record, head_bytes } => {
                 let (head, value) = rest.split_at(head_bytes);
+                self.input.reserve_exact(head_bytes + b"\r\n".len());
                 self.buffer_input(head);
                 self.buffer_input(record.fill(value));
                 self.upload = Upload::Receiving(record);
