@@ -89,7 +89,8 @@ impl Records {
     #[track_caller]
     pub fn assert_in(&self, node: &PastNode, case: &str) {
         let (mut connection, mut present) = (node.server.connect(), 0);
-        let passed = node.time - self.time;
+        // A replica's files can be a second older than the list of its primary.
+        let passed = node.time.saturating_sub(self.time);
         for line in &self.lines {
             let (key, reply) = (&line[0], connection.ask(&format!("mg {} v f c t u", line[0])));
             let ttl = line.get(3).and_then(|ttl| ttl.parse::<u64>().ok());
