@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! loads       the rows, as data
+//! sizes       the lengths of a row's values
 //! peers       starts and fills each server, and reads its counters
 //! memtier     runs the load generator for one round
 //! summary     medians, ratios and goals
@@ -11,6 +12,7 @@
 mod loads;
 mod memtier;
 mod peers;
+mod sizes;
 mod summary;
 
 use std::path::{Path, PathBuf};
@@ -24,6 +26,7 @@ use super::row::{MeasuredRow, RowOutcome};
 use super::setup::{Setup, find_program, program};
 use crate::error::BenchError;
 use crate::load::{LoadPlan, measure, preload};
+use crate::process::{allow_open_files, resident_bytes};
 use crate::protocol::Protocol;
 use loads::CpuLoad;
 use peers::{PeerKind, PeerProgram, RunningPeer};
@@ -32,8 +35,9 @@ use summary::{CpuSample, CpuSeries};
 /// Options for the CPU rows.
 #[derive(Args, Debug)]
 pub struct CpuRowsArgs {
-    /// CPU rows to measure with memtier_benchmark, in this order. `main` selects the rows with
-    /// goals below 1, `all` selects all; by default, all but those with millions of records
+    /// CPU rows to measure with memtier_benchmark, in this order. `applications` selects the loads
+    /// like those of applications, `main` the rows with goals below 1, and `all` selects all; by
+    /// default, all but those with millions of records
     #[arg(long, value_delimiter = ',')]
     cpu_rows: Vec<String>,
     /// The memtier_benchmark for the CPU rows; by default the installed one, if any
@@ -113,6 +117,8 @@ impl CpuRows {
     }
 
     fn measure_rounds(&self, setup: &Setup, load: &CpuLoad) -> Result<Vec<CpuSeries>, BenchError> {
+        // The servers and memtier_benchmark inherit this limit.
+        allow_open_files(2 * load.connections as u64 + 256)?;
         let mut all: Vec<_> =
             self.programs.iter().map(|program| CpuSeries::new(program.kind)).collect();
         let mut kept: Vec<Option<RunningPeer>> = all.iter().map(|_| None).collect();
@@ -184,7 +190,7 @@ fn measure_meta(
         misses: figures.misses,
         refused: figures.errors,
     };
-    CpuSample::checked(counts, cpu.total_ns, run.seconds)
+    CpuSample::checked(counts, cpu.total_ns, run.seconds, resident_bytes(peer.server.pid())?)
 }
 
 fn given_or_installed(path: Option<&Path>, name: &str) -> Result<Option<PathBuf>, BenchError> {

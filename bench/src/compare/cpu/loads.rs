@@ -1,5 +1,8 @@
 //! The CPU rows as data. To add one, add a line to [`LOADS`].
 
+use std::time::Duration;
+
+use super::sizes::ValueSizes::{self, Fixed, Range, Weighted};
 use crate::error::BenchError;
 use crate::protocol::Protocol;
 
@@ -27,8 +30,16 @@ pub struct CpuLoad {
     pub protocol: Protocol,
     /// The highest key number.
     pub keys: u64,
-    /// Length of every value.
-    pub value_bytes: usize,
+    /// Whether keys are drawn from a normal distribution. Otherwise, all are equally likely.
+    pub is_skewed: bool,
+    /// Lengths of the values.
+    pub sizes: ValueSizes,
+    /// The shortest and the longest time to live of the load's sets, in seconds.
+    pub ttl_seconds: Option<(u32, u32)>,
+    /// Whether gets may miss, because the keys don't fit into the memory.
+    pub may_miss: bool,
+    /// How long the load runs before it is measured.
+    pub warm_up: Duration,
     /// Whether all keys are stored before the load.
     pub is_filled: bool,
     /// Number of threads (`-t`).
@@ -63,6 +74,7 @@ pub fn choose(names: &[String]) -> Result<Vec<&'static CpuLoad>, BenchError> {
         chosen.extend(LOADS.iter().filter(|load| match name.as_str() {
             "all" => true,
             "main" => load.goal < 1.0,
+            "applications" => !load.warm_up.is_zero(),
             name => load.name == name,
         }));
         if chosen.len() == before {
@@ -98,6 +110,29 @@ macro_rules! load {
 }
 
 const LOADS: &[CpuLoad] = &[
+    load!("web", 0.85, (1, 9), "1 SET per 9 GETs, 60 B to 200 KB, 15,000 requests/s, -t 2",
+        threads: 2, placement: ServerPlacement::BothCpus, rate: Some(300), sizes: WEB,
+        keys: 60_000, is_skewed: true, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP),
+    load!("web-full", 0.85, (1, 4), "1 SET per 4 GETs, as web, in a full cache with -m 128",
+        threads: 2, placement: ServerPlacement::BothCpus, rate: Some(300), sizes: WEB,
+        keys: 200_000, is_skewed: true, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP,
+        memory_mib: 128, may_miss: true),
+    load!("sessions", 0.85, (1, 1), "1 SET per GET, 1 to 9 KB",
+        sizes: Range(1_000, 9_000), keys: 50_000, ttl_seconds: Some((1440, 1440)),
+        warm_up: WARM_UP),
+    load!("pages", 0.85, (1, 3), "1 SET per 3 GETs, 20 to 80 KB, 20 connections",
+        sizes: Range(20_000, 80_000), keys: 5_000, connections: 20, warm_up: WARM_UP),
+    load!("chunks-full", 0.85, SETS, "SET 5 to 60 KB, new keys, -m 256, 20 connections",
+        sizes: Range(5_000, 60_000), keys: 100_000_000, is_filled: false, memory_mib: 256,
+        connections: 20, warm_up: WARM_UP),
+    load!("set16k", 0.85, SETS, "SET 16 KB, depth 1",
+        sizes: Fixed(16_000), keys: 15_000, warm_up: WARM_UP),
+    load!("crowd", 0.85, MIXED, "1 SET per 10 GETs, 300 B, 2,000 connections, 20,000 requests/s",
+        threads: 2, placement: ServerPlacement::BothCpus, rate: Some(10), sizes: Fixed(300),
+        connections: 2_000, warm_up: WARM_UP),
+    load!("quiet", 0.85, MIXED, "1 SET per 10 GETs, 300 B, 1,000 requests/s, -t 4 on two CPUs",
+        threads: 4, placement: ServerPlacement::BothCpus, rate: Some(50), sizes: Fixed(300),
+        connections: 20, warm_up: WARM_UP),
     load!("get1", 0.8, GETS, "GET 100 B, depth 1"),
     load!("get16", 0.4, GETS, "GET 100 B, depth 16", depth: 16),
     load!("set1", 0.75, SETS, "SET 100 B, depth 1"),
@@ -111,20 +146,20 @@ const LOADS: &[CpuLoad] = &[
     load!("paced-t2", 0.75, MIXED, "1 SET per 10 GETs, 100 B, 25,000 requests/s, -t 2 on two CPUs",
         threads: 2, placement: ServerPlacement::BothCpus, rate: Some(500)),
     load!("paced4k-t2", 0.8, (1, 3), "1 SET per 3 GETs, 4 KB, 20,000 requests/s, -t 2 on two CPUs",
-        threads: 2, placement: ServerPlacement::BothCpus, rate: Some(400), value_bytes: 4096,
+        threads: 2, placement: ServerPlacement::BothCpus, rate: Some(400), sizes: Fixed(4096),
         keys: 50_000),
     load!("fill16", 0.55, SETS, "SET 100 B, depth 16, new keys, -m 4096",
         depth: 16, keys: 1_000_000_000, is_filled: false, memory_mib: 4096),
     load!("evict16", 0.6, SETS, "SET 100 B, depth 16, new keys, -m 64",
         depth: 16, keys: 1_000_000_000, is_filled: false, memory_mib: 64),
-    load!("get4k", 0.9, GETS, "GET 4 KB, depth 1", value_bytes: 4096, keys: 50_000),
-    load!("set4k", 0.9, SETS, "SET 4 KB, depth 1", value_bytes: 4096, keys: 50_000),
+    load!("get4k", 0.9, GETS, "GET 4 KB, depth 1", sizes: Fixed(4096), keys: 50_000),
+    load!("set4k", 0.9, SETS, "SET 4 KB, depth 1", sizes: Fixed(4096), keys: 50_000),
     load!("get100k", 0.95, GETS, "GET 100 KB, depth 1, 10 connections",
-        connections: 10, value_bytes: 100_000, keys: 2_000),
+        connections: 10, sizes: Fixed(100_000), keys: 2_000),
     load!("set100k", 0.95, SETS, "SET 100 KB, depth 1, 10 connections",
-        connections: 10, value_bytes: 100_000, keys: 2_000),
+        connections: 10, sizes: Fixed(100_000), keys: 2_000),
     load!("set1m", 0.95, SETS, "SET 1 MB, depth 1, 10 connections",
-        connections: 10, value_bytes: 1_000_000, keys: 200),
+        connections: 10, sizes: Fixed(1_000_000), keys: 200),
     load!("default", 1.0, MIXED, "1 SET per 10 GETs, 100 B, depth 1, default flags, not pinned",
         placement: ServerPlacement::Defaults),
     load!("get1-binary", 1.0, GETS, "GET 100 B, depth 1, binary protocol",
@@ -139,14 +174,13 @@ const LOADS: &[CpuLoad] = &[
         depth: 16, protocol: Protocol::Meta),
     load!("set16-meta", 1.0, SETS, "SET 100 B, depth 16, meta commands from ringbench",
         depth: 16, protocol: Protocol::Meta),
-    load!("get10b", 1.0, GETS, "GET 10 B, depth 1", value_bytes: 10),
-    load!("set10b", 1.0, SETS, "SET 10 B, depth 1", value_bytes: 10),
-    load!("get1k", 1.0, GETS, "GET 1 KB, depth 1", value_bytes: 1024),
-    load!("set1k", 1.0, SETS, "SET 1 KB, depth 1", value_bytes: 1024),
-    load!("get16k", 1.0, GETS, "GET 16 KB, depth 1", value_bytes: 16_384, keys: 12_000),
-    load!("set16k", 1.0, SETS, "SET 16 KB, depth 1", value_bytes: 16_384, keys: 12_000),
+    load!("get10b", 1.0, GETS, "GET 10 B, depth 1", sizes: Fixed(10)),
+    load!("set10b", 1.0, SETS, "SET 10 B, depth 1", sizes: Fixed(10)),
+    load!("get1k", 1.0, GETS, "GET 1 KB, depth 1", sizes: Fixed(1024)),
+    load!("set1k", 1.0, SETS, "SET 1 KB, depth 1", sizes: Fixed(1024)),
+    load!("get16k", 1.0, GETS, "GET 16 KB, depth 1", sizes: Fixed(16_384), keys: 12_000),
     load!("get1m", 1.0, GETS, "GET 1 MB, depth 1, 10 connections",
-        connections: 10, value_bytes: 1_000_000, keys: 200),
+        connections: 10, sizes: Fixed(1_000_000), keys: 200),
     load!("get16-1m", 1.0, GETS, "GET 100 B, depth 16, 1,000,000 records, -m 4096",
         depth: 16, keys: 1_000_000, memory_mib: 4096),
     load!("get16-10m", 1.0, GETS, "GET 100 B, depth 16, 10,000,000 records, -m 4096",
@@ -168,13 +202,21 @@ const BASE: CpuLoad = CpuLoad {
     rate: None,
     protocol: Protocol::Text,
     keys: 100_000,
-    value_bytes: 100,
+    is_skewed: false,
+    sizes: Fixed(100),
+    ttl_seconds: None,
+    may_miss: false,
+    warm_up: Duration::ZERO,
     is_filled: true,
     threads: 1,
     memory_mib: 1024,
     placement: ServerPlacement::OwnCpu,
     smaller: None,
 };
+const WEB: ValueSizes =
+    Weighted(&[(60, 40), (300, 30), (1_500, 15), (6_000, 10), (30_000, 4), (200_000, 1)]);
+/// Long enough to overwrite or evict most values, so that the memory's steady state is measured.
+const WARM_UP: Duration = Duration::from_secs(2);
 const GETS: (u32, u32) = (0, 1);
 const SETS: (u32, u32) = (1, 0);
 const MIXED: (u32, u32) = (1, 10);
@@ -187,7 +229,8 @@ mod tests {
     fn rows_are_selected_by_name_and_by_group() {
         let count = |name: &str| choose(&[name.to_string()]).map(|loads| loads.len()).ok();
         assert!(LOADS.iter().all(|load| count(load.name) == Some(1)));
-        assert_eq!((count("main"), count("all"), count("get2")), (Some(17), Some(35), None));
-        assert_eq!(choose(&[]).unwrap().len(), 31);
+        assert_eq!((count("main"), count("all"), count("get2")), (Some(25), Some(42), None));
+        assert_eq!(count("applications"), Some(8));
+        assert_eq!(choose(&[]).unwrap().len(), 38);
     }
 }

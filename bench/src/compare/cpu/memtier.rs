@@ -1,7 +1,8 @@
 //! Runs memtier_benchmark for one round.
 //!
-//! The round begins when the server has counted the first request, and memtier_benchmark is killed
-//! at its end. So connecting is not measured, and a generator that hangs delays nothing.
+//! The round begins after the server has counted the first request and the load's warm-up has
+//! passed. At its end, memtier_benchmark is killed. So connecting is not measured, and a generator
+//! that hangs delays nothing.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -14,14 +15,14 @@ use super::summary::CpuSample;
 use crate::child::pinned_command;
 use crate::compare::setup::Setup;
 use crate::error::BenchError;
-use crate::process::CpuTime;
+use crate::process::{CpuTime, resident_bytes};
 use crate::protocol::Protocol;
 use crate::target::ServerAddress;
 
 /// A process that is killed when dropped.
 struct Generator(Child);
 
-/// Measures one round. Misses and errors make it a [`BenchError::InvalidRound`].
+/// Measures one round. Errors and unexpected misses make it a [`BenchError::InvalidRound`].
 pub fn measure(
     memtier: &Path,
     setup: &Setup,
@@ -32,7 +33,7 @@ pub fn measure(
     let failed = || BenchError::os_error("cannot use the log of memtier_benchmark");
     let log = peer.folder.path().join("memtier.log");
     let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);
-    let seconds_max = (setup.duration + 2 * START_TIME_MAX).as_secs();
+    let seconds_max = (load.warm_up + setup.duration + 2 * START_TIME_MAX).as_secs();
     let mut command = pinned_command(memtier, cpus.as_slice())?;
     command.args(options(load, peer.kind, address.port(), seconds_max).split(' '));
     command.stdin(Stdio::null()).stdout(Stdio::null());
@@ -47,12 +48,16 @@ pub fn measure(
         std::thread::sleep(POLL_INTERVAL);
         before = peer.counts(&mut client)?;
     }
+    if before != idle && !load.warm_up.is_zero() {
+        std::thread::sleep(load.warm_up);
+        before = peer.counts(&mut client)?;
+    }
     // Both ends read the counters first, so the delay until the CPU time is read cancels out.
     let (cpu_before, start) = (CpuTime::of(peer.server.pid())?, Instant::now());
     if before != idle {
         std::thread::sleep(setup.duration);
     }
-    let counts = peer.counts(&mut client)?.since(&before);
+    let mut counts = peer.counts(&mut client)?.since(&before);
     let (cpu, elapsed) = (CpuTime::of(peer.server.pid())?.since(&cpu_before), start.elapsed());
 
     let output = String::from_utf8_lossy(&fs::read(&log).map_err(failed())?).into_owned();
@@ -60,21 +65,28 @@ pub fn measure(
     if let Some(error) = first_error(&output).or(ended) {
         return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
     }
-    CpuSample::checked(counts, cpu.total_ns, elapsed.as_secs_f64())
+    if load.may_miss {
+        counts.misses = 0;
+    }
+    let resident = resident_bytes(peer.server.pid())?;
+    CpuSample::checked(counts, cpu.total_ns, elapsed.as_secs_f64(), resident)
 }
 
 fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
-    let CpuLoad { keys, value_bytes, connections, depth, sets_to_gets: (sets, gets), .. } = load;
+    let CpuLoad { keys, connections, depth, sets_to_gets: (sets, gets), .. } = load;
     let protocol = match (kind, load.protocol) {
         (PeerKind::Valkey, _) => "redis",
         (_, Protocol::Binary) => "memcache_binary",
         _ => "memcache_text",
     };
     let rate = load.rate.map(|rate| format!(" --rate-limiting {rate}")).unwrap_or_default();
+    let ttl = load.ttl_seconds.map(|(least, most)| format!(" --expiry-range {least}-{most}"));
+    let (ttl, sizes) = (ttl.unwrap_or_default(), load.sizes.memtier_option());
+    let pattern = if load.is_skewed { " --key-pattern G:G" } else { "" };
     format!(
-        "-s 127.0.0.1 -p {port} -P {protocol} -t 1 --key-maximum {keys} -d {value_bytes} \
+        "-s 127.0.0.1 -p {port} -P {protocol} -t 1 --key-maximum {keys} {sizes} \
          --hide-histogram --distinct-client-seed --test-time {seconds} \
-         --ratio {sets}:{gets} -c {connections} --pipeline {depth}{rate}"
+         --ratio {sets}:{gets} -c {connections} --pipeline {depth}{rate}{ttl}{pattern}"
     )
 }
 

@@ -137,13 +137,16 @@ fn flags(kind: PeerKind, load: &CpuLoad) -> String {
     };
     let sizes = if load.placement == ServerPlacement::Defaults { "" } else { &sizes };
     let driver = if kind == PeerKind::RingcachedEpoll { " --io epoll" } else { "" };
-    format!("{always}{sizes}{driver}")
+    // The default is 1,024. Valkey's is 10,000.
+    let is_crowded = load.connections > 1_000 && kind != PeerKind::Valkey;
+    let connections = if is_crowded { " -c 4096" } else { "" };
+    format!("{always}{sizes}{driver}{connections}")
 }
 
 /// Segcache's hash table does not grow, so even the row with default flags sets its size.
 fn pelikan_configuration(load: &CpuLoad, port: u16, admin_port: u16) -> String {
     let hash_power = if load.memory_mib > 1024 { 25 } else { 22 };
-    let segment_bytes = (load.value_bytes + 1024).next_power_of_two().max(1 << 20);
+    let segment_bytes = (load.sizes.largest() + 1024).next_power_of_two().max(1 << 20);
     let mut text = format!(
         "[admin]\nhost = \"127.0.0.1\"\nport = \"{admin_port}\"\nhttp_enabled = false\n\
          [server]\nhost = \"127.0.0.1\"\nport = \"{port}\"\n\
@@ -164,17 +167,18 @@ impl RunningPeer {
             return Ok(());
         }
         let mut client = BlockingClient::connect(self.server.target())?;
-        let (value, mut batch, mut sets) = (vec![b'x'; load.value_bytes], Vec::new(), 0);
+        let (text, mut batch, mut sets) = (vec![b'x'; load.sizes.largest()], Vec::new(), 0);
         for number in 0..=load.keys {
             let key = format!("memtier-{number}");
+            let value = &text[..load.sizes.of_key(number)];
             if self.kind == PeerKind::Valkey {
                 let lengths = (key.len(), value.len());
                 write!(batch, "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", lengths.0, lengths.1)
                     .expect("writing to a Vec can't fail");
-                batch.extend_from_slice(&value);
+                batch.extend_from_slice(value);
                 batch.extend_from_slice(b"\r\n");
             } else {
-                append_set(&mut batch, key.as_bytes(), 0, &value);
+                append_set(&mut batch, key.as_bytes(), 0, value);
             }
             sets += 1;
             if batch.len() >= BATCH_BYTES || number == load.keys {

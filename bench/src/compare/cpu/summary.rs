@@ -12,6 +12,7 @@ use crate::error::BenchError;
 pub struct CpuSample {
     ns_per_request: f64,
     requests_per_second: f64,
+    resident_mib: f64,
 }
 
 /// The rounds of one server. In a list of them, ringcached is the first and memcached the second.
@@ -26,7 +27,12 @@ pub struct CpuSeries {
 
 impl CpuSample {
     /// Fails unless there were requests, and all of them succeeded.
-    pub fn checked(counts: RequestCounts, cpu_ns: u64, seconds: f64) -> Result<Self, BenchError> {
+    pub fn checked(
+        counts: RequestCounts,
+        cpu_ns: u64,
+        seconds: f64,
+        resident_bytes: u64,
+    ) -> Result<Self, BenchError> {
         let RequestCounts { requests, misses, refused } = counts;
         if requests == 0 || misses > 0 || refused > 0 {
             let text = format!("{requests} requests had {misses} misses and {refused} errors");
@@ -35,6 +41,7 @@ impl CpuSample {
         Ok(CpuSample {
             ns_per_request: cpu_ns as f64 / requests as f64,
             requests_per_second: requests as f64 / seconds,
+            resident_mib: resident_bytes as f64 / f64::from(1 << 20),
         })
     }
 }
@@ -86,12 +93,21 @@ impl CpuSeries {
 /// The row for the report.
 pub fn result(load: &CpuLoad, all: &[CpuSeries]) -> RowResult {
     let (ours, memcached) = (&all[0], &all[1]);
-    let columns = vec!["CPU ns/request", "requests/s", "to memcached", "min", "max", "rounds"];
+    let columns = vec![
+        "CPU ns/request",
+        "requests/s",
+        "to memcached",
+        "min",
+        "max",
+        "rounds",
+        "resident MiB",
+    ];
     let lines = all.iter().map(|series| {
         let rate = series.median_of(|sample| sample.requests_per_second);
         let mut figures = vec![series.ns_per_request(), rate];
         figures.extend(series.ratios_to(memcached));
         figures.push(series.rounds.iter().flatten().count() as f64);
+        figures.push(series.median_of(|sample| sample.resident_mib));
         (series.kind.name().to_string(), figures)
     });
     let ratio = |series: &CpuSeries, other: &CpuSeries, goal| Ratio {
@@ -162,7 +178,7 @@ mod tests {
     fn series(kind: PeerKind, costs_ns: &[u64]) -> CpuSeries {
         let sample = |ns: &u64| {
             let counts = RequestCounts { requests: 10, misses: u64::from(*ns == 0), refused: 0 };
-            CpuSample::checked(counts, ns * 10, 1.0).ok()
+            CpuSample::checked(counts, ns * 10, 1.0, 0).ok()
         };
         CpuSeries { rounds: costs_ns.iter().map(sample).collect(), ..CpuSeries::new(kind) }
     }
@@ -187,6 +203,6 @@ mod tests {
         let load = choose(&["get1".to_string()]).unwrap()[0];
         let all = [series(PeerKind::Ringcached, &[0]), series(PeerKind::Memcached, &[100])];
         assert_eq!(result(load, &all).missed_goals().count(), 1);
-        assert!(CpuSample::checked(RequestCounts::default(), 1, 1.0).is_err());
+        assert!(CpuSample::checked(RequestCounts::default(), 1, 1.0, 0).is_err());
     }
 }
