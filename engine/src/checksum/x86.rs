@@ -78,7 +78,11 @@ fn add_streams(state: u32, target: &[u8], source: &[u8]) -> u32 {
     let mut states = [u64::from(state), 0, 0];
     for ((first, second), third) in first.iter().zip(second).zip(third) {
         for (state, line) in states.iter_mut().zip([first, second, third]) {
-            _mm_prefetch::<_MM_HINT_T0>(prefetched.cast());
+            #[allow(unused_unsafe, reason = "the function is unsafe in Rust 1.90")]
+            // SAFETY: A prefetch never faults, whatever the address.
+            unsafe {
+                _mm_prefetch::<_MM_HINT_T0>(prefetched.cast());
+            }
             prefetched = prefetched.wrapping_add(LINE_BYTES);
             *state = add_words(*state, line);
         }
