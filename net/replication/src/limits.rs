@@ -8,6 +8,14 @@ pub const LINK_PAYLOAD_BYTES_MAX: u32 = 1 << 20;
 pub const LINK_LARGE_SLACK_BYTES: u32 = 1024;
 /// Approximate bytes of records in one replication frame.
 pub const LINK_BATCH_BYTES: usize = 128 * 1024;
+/// Time between two acknowledgements if no reply waits for them. The primary collects its writes
+/// meanwhile.
+pub const LINK_ACK_INTERVAL: Duration = Duration::from_millis(4);
+/// This many bytes are acknowledged at once, so that the smallest window of 1 MiB stays open.
+pub const LINK_ACK_BYTES: usize = 512 * 1024;
+/// Bytes of collected writes that a link may send in one turn. In pieces, they would cost a send
+/// each.
+pub const LINK_COLLECTED_BYTES: usize = LINK_ACK_BYTES;
 /// Consecutive corrupted batches after which a link is closed.
 pub const LINK_NACKS_MAX: u32 = 16;
 /// While a frame is incomplete, this number of bytes, or the rest of the frame, must arrive within

@@ -21,6 +21,7 @@ mod writes;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Reader, Shard, Version};
@@ -158,6 +159,15 @@ impl WorkerLinks {
     /// Whether there is work that does not wait for an event.
     pub fn has_more(&self) -> bool {
         self.has_more || !self.jobs.is_empty()
+    }
+
+    /// The time until a link has work that no event announces.
+    pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
+        let timeouts = self.table.iter().filter_map(|entry| match &entry.link.as_deref()?.end {
+            Endpoint::Receiver { receiver, .. } => receiver.next_timeout(at),
+            Endpoint::Sender { .. } => None,
+        });
+        timeouts.min()
     }
 
     /// Whether records wait to be installed in this worker's shard.

@@ -13,6 +13,7 @@
 //! node are sent to their workers. A frame is acknowledged when its last record has been applied.
 
 mod accepting;
+mod ack_pace;
 mod batch;
 mod replies;
 pub mod shard_job;
@@ -27,6 +28,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Authority, InstallMode, ShardId, SourceShard, Version};
 
 use crate::counters::ReceiverCounters;
+use crate::guarantee::AckMode;
 use crate::history::{Progress, ReplicationState, ShardOffset};
 use crate::limits::{LINK_REWIND_PINGS_MAX, LINK_WAITING_BYTES_MAX};
 use crate::log_receiver::batch::{Batch, BatchProgress};
@@ -35,6 +37,7 @@ use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
+use ack_pace::AckPace;
 pub(crate) use batch::unpack;
 
 pub use shards::Shards;
@@ -84,6 +87,7 @@ pub struct LogReceiver {
     applied: u64,
     /// The last acknowledgement that was sent.
     last_ack: Ack,
+    ack_pace: AckPace,
     /// The highest position in the installed frames. The primary may have sent it to other replicas
     /// too.
     known_position: Version,
@@ -159,6 +163,7 @@ impl LogReceiver {
             pending_bytes: 0,
             applied: 0,
             last_ack: Ack { sequence: 0, position: Version::ZERO },
+            ack_pace: AckPace::default(),
             known_position: Version::ZERO,
             relay_request: RelayRequest::default(),
             sent: 1,
@@ -255,9 +260,14 @@ impl LogReceiver {
         };
         self.finish_applied(shards);
         if may_reply {
-            self.reply(shards.relay_request(), moment, out, &mut on_event);
+            self.reply(shards, moment, out, &mut on_event);
         }
         Ok(has_more)
+    }
+
+    /// The time until [`LogReceiver::poll`] must be called to send a delayed acknowledgement.
+    pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
+        self.ack_pace.next_timeout(at)
     }
 
     fn handle_frame(
@@ -314,6 +324,7 @@ impl LogReceiver {
         on_event: &mut impl FnMut(ReceiverEvent),
     ) -> Result<(), LinkError> {
         let copies = welcome.copy != 0;
+        self.ack_pace.is_awaited = self.is_import || welcome.guarantee.ack_mode != AckMode::Async;
         if self.is_peer {
             shards.observe_flushed(welcome.flushed);
         }
@@ -429,6 +440,7 @@ impl LogReceiver {
         while self.pending.front().is_some_and(|front| front.jobs == 0) {
             let applied = self.pending.pop_front().expect("the queue is not empty");
             self.pending_bytes -= applied.bytes;
+            self.ack_pace.note_applied(applied.bytes);
             match (applied.id, self.phase) {
                 (JobId::BeginCopy, _) => self.phase = Phase::Copying,
                 (JobId::Sweep, Phase::Sweeping { position }) => self.end_copy(position),

@@ -30,7 +30,7 @@ use ringcache_engine::{HashSeed, LogCursor, Shard, SlotSpan, Version};
 use crate::counters::SenderCounters;
 use crate::guarantee::Guarantee;
 use crate::history::{Cause, HistoryId, HistoryStart};
-use crate::limits::{LINK_BATCH_BYTES, LINK_NACKS_MAX, MOVE_WINDOW_DIVISOR};
+use crate::limits::{LINK_BATCH_BYTES, LINK_COLLECTED_BYTES, LINK_NACKS_MAX, MOVE_WINDOW_DIVISOR};
 use crate::log_sender::compression::AdaptiveCompression;
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
@@ -388,10 +388,11 @@ impl LogSender {
         if let Some((applied, _)) = self.applied {
             self.counters.note_lag(shard.changes() - applied);
         }
-        if self.is_coalescing() {
+        if self.collects_writes() && !self.in_flight.is_empty() {
             return Ok(false);
         }
-        let has_more = self.send_log(shard, moment, turn_bytes, out)?;
+        let collected = if self.collects_writes() { LINK_COLLECTED_BYTES } else { 0 };
+        let has_more = self.send_log(shard, moment, turn_bytes.max(collected), out)?;
         Ok(has_more || self.relay(shard, moment, turn_bytes, out))
     }
 

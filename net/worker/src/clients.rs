@@ -5,7 +5,7 @@
 //! [`ClientInfo`].
 
 use std::os::fd::RawFd;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crossbeam_utils::CachePadded;
@@ -17,7 +17,7 @@ use crate::endpoint::Endpoint;
 /// All connections and listeners of a node.
 pub struct Clients {
     workers: Box<[CachePadded<WorkerClients>]>,
-    has_one_core: AtomicBool,
+    cores: AtomicUsize,
     listeners: Mutex<Vec<RawFd>>,
     /// The worker and the descriptor of each UDP socket.
     datagram_sockets: Mutex<Vec<(u16, RawFd)>>,
@@ -97,10 +97,9 @@ impl Clients {
     /// Creates an empty list for a node with `workers` workers.
     pub fn new(workers: u16) -> Self {
         let workers = (0..workers).map(|_| CachePadded::new(WorkerClients::default())).collect();
-        let has_one_core = AtomicBool::new(false);
         Self {
             workers,
-            has_one_core,
+            cores: AtomicUsize::new(usize::MAX),
             listeners: Mutex::default(),
             datagram_sockets: Mutex::default(),
         }
@@ -111,15 +110,15 @@ impl Clients {
         self.workers.iter().map(|worker| worker.count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sets the number of cores that the process may use. With only one, the first worker gets all
-    /// new connections: several would just take turns, with smaller batches.
+    /// Sets the number of cores that the process may use. No more workers than that get new
+    /// connections: others would just take turns with them, with more wake-ups and smaller batches.
     pub fn set_cores(&self, cores: usize) {
-        self.has_one_core.store(cores == 1, Ordering::Relaxed);
+        self.cores.store(if cores == 0 { usize::MAX } else { cores }, Ordering::Relaxed);
     }
 
     /// Assigns a new connection to the worker with the fewest connections, and returns that worker.
     pub fn assign(&self) -> u16 {
-        let serving = if self.has_one_core.load(Ordering::Relaxed) { 1 } else { usize::MAX };
+        let serving = self.cores.load(Ordering::Relaxed);
         let counts =
             self.workers.iter().take(serving).map(|worker| worker.count.load(Ordering::Relaxed));
         let (worker, _) =
@@ -308,11 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn connections_gather_while_there_is_one_core() {
+    fn connections_go_to_no_more_workers_than_there_are_cores() {
         let clients = Clients::new(3);
         clients.set_cores(1);
         assert_eq!([(); 2].map(|()| clients.assign()), [0, 0]);
         clients.set_cores(2);
-        assert_eq!([(); 4].map(|()| clients.assign()), [1, 2, 1, 2]);
+        assert_eq!([(); 4].map(|()| clients.assign()), [1, 1, 0, 1]);
+        clients.set_cores(8);
+        assert_eq!([(); 4].map(|()| clients.assign()), [2, 2, 2, 0]);
     }
 }

@@ -310,6 +310,7 @@ impl Worker {
             self.clients.next_timeout(),
             WorkerFlash::next_timeout(&self.local),
             self.local.gate.writes.next_timeout(at).map(at_least),
+            self.links.as_ref().and_then(|links| links.next_timeout(at)).map(at_least),
             self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)).map(at_least),
             self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)).map(at_least),
             self.forwarding.as_ref().and_then(|part| part.next_timeout(at)).map(at_least),

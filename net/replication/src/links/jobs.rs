@@ -85,6 +85,10 @@ impl Shards for LinkShards<'_, '_> {
         self.replication.absent_peers.relay_request(self.replication.options.node_number)
     }
 
+    fn is_semi_sync(&self) -> bool {
+        self.replication.control.cluster().is_some_and(|cluster| cluster.is_semi_sync())
+    }
+
     fn observe_flushed(&mut self, version: Version) {
         self.context.shard.observe_flushed(version);
     }

@@ -4,16 +4,16 @@
 use ringcache_engine::Version;
 use ringcache_engine::send_buffer::SendBuffer;
 
-use super::{LogReceiver, Phase, ReceiverEvent};
+use super::{LogReceiver, Phase, ReceiverEvent, Shards};
 use crate::wire::frame::{self, FrameKind};
 use crate::wire::liveness::Moment;
-use crate::wire::message::{Ack, Refuse, RelayRequest};
+use crate::wire::message::{Ack, Refuse};
 
 impl LogReceiver {
     /// Appends new replies to `out`. Must only be called when the previous output has been sent.
     pub(super) fn reply(
         &mut self,
-        relay_request: RelayRequest,
+        shards: &impl Shards,
         moment: Moment,
         out: &mut SendBuffer,
         on_event: &mut impl FnMut(ReceiverEvent),
@@ -22,27 +22,37 @@ impl LogReceiver {
             self.sent += 1;
             frame::push(&mut out.bytes, FrameKind::Nack, 0, sequence, &[]);
         }
+        let relay_request = shards.relay_request();
         if self.is_peer && self.phase != Phase::Greeted && self.relay_request != relay_request {
             self.relay_request = relay_request;
             self.sent += 1;
             frame::push(&mut out.bytes, FrameKind::Relay, 0, 0, &relay_request.to_bytes());
         }
-        self.acknowledge(out, on_event);
+        self.acknowledge(shards, moment, out, on_event);
         self.liveness.poll(moment, self.sent, &mut out.bytes);
     }
 
-    /// Acknowledges everything that was applied in this turn, in one frame.
-    fn acknowledge(&mut self, out: &mut SendBuffer, on_event: &mut impl FnMut(ReceiverEvent)) {
+    /// Acknowledges everything that was applied since the last acknowledgement, in one frame.
+    fn acknowledge(
+        &mut self,
+        shards: &impl Shards,
+        moment: Moment,
+        out: &mut SendBuffer,
+        on_event: &mut impl FnMut(ReceiverEvent),
+    ) {
         let is_following = self.phase == Phase::Following;
         let position = if is_following { self.progress.offset.position } else { Version::ZERO };
         let ack = Ack { sequence: self.applied, position };
         if ack == self.last_ack {
             return;
         }
+        self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);
+        if !self.ack_pace.admit(moment.at, !is_following || shards.is_semi_sync()) {
+            return;
+        }
         self.last_ack = ack;
         self.sent += 1;
         frame::push(&mut out.bytes, FrameKind::Ack, 0, 0, &ack.to_bytes());
-        self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);
         on_event(ReceiverEvent::Applied(position));
     }
 

@@ -62,6 +62,12 @@ pub trait Shards {
         RelayRequest::default()
     }
 
+    /// Whether this node's cluster has been switched to `semi-sync`. The welcome of a link that was
+    /// opened earlier still names the old mode.
+    fn is_semi_sync(&self) -> bool {
+        false
+    }
+
     /// A peer has flushed everything up to `version`.
     fn observe_flushed(&mut self, version: Version);
 }

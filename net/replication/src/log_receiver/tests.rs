@@ -1,4 +1,4 @@
-//! Tests for damaged and lost frames, and for records without memory.
+//! Tests for damaged and lost frames, for records without memory, and for acknowledgements.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,13 @@ use ringcache_engine::{
     SourceShard, Version,
 };
 
-use super::{FollowRequest, FrameKind, LinkError, LogReceiver, Moment, Progress, Shards, frame};
+use super::{
+    FollowRequest, FrameKind, LinkError, LogReceiver, Moment, Progress, ReceiverEvent, Shards,
+    frame,
+};
+use crate::guarantee::{AckMode, Guarantee};
 use crate::history::HistoryId;
-use crate::limits::LINK_REWIND_PINGS_MAX;
+use crate::limits::{LINK_ACK_BYTES, LINK_ACK_INTERVAL, LINK_REWIND_PINGS_MAX};
 use crate::log_receiver::shard_job::{JobId, NewCopy};
 use crate::wire::frame::FLAG_REWOUND;
 use crate::wire::message::Welcome;
@@ -74,6 +78,10 @@ fn moment() -> Moment {
 
 /// Creates a receiver whose link was accepted without a full copy.
 fn following() -> LogReceiver {
+    following_in(AckMode::Async)
+}
+
+fn following_in(ack_mode: AckMode) -> LogReceiver {
     let part = SourceShard { seed: HashSeed::own(), shards: 1, shard: ShardId(0) };
     let request = FollowRequest::default();
     let timeout = Duration::from_secs(1);
@@ -88,7 +96,8 @@ fn following() -> LogReceiver {
         Arc::default(),
         out,
     );
-    let welcome = Welcome { history: HistoryId(7), ..Welcome::default() };
+    let guarantee = Guarantee { ack_mode, ..Guarantee::default() };
+    let welcome = Welcome { history: HistoryId(7), guarantee, ..Welcome::default() };
     let mut bytes = Vec::new();
     frame::push(&mut bytes, FrameKind::Welcome, 0, 0, &welcome.to_bytes());
     assert_eq!(receive(&mut receiver, &bytes), Ok(()));
@@ -184,4 +193,43 @@ fn a_turn_installs_a_limited_number_of_bytes() {
     }
     assert_eq!(turns, 1, "two frames, then the last one");
     assert_eq!(receiver.into_progress().offset.position, Version(30));
+}
+
+/// The position that the receiver acknowledges when `bytes` arrive at this time.
+fn acknowledged(receiver: &mut LogReceiver, bytes: &[u8], at: Duration) -> Option<u64> {
+    let (moment, mut position) = (Moment { at, ..moment() }, None);
+    receiver.handle_bytes(bytes, moment);
+    let on_event = |event| {
+        if let ReceiverEvent::Applied(applied) = event {
+            position = Some(applied.0);
+        }
+    };
+    let out = &mut SendBuffer::default();
+    assert_eq!(receiver.poll(&mut FullShard, moment, usize::MAX, out, on_event), Ok(false));
+    position
+}
+
+#[test]
+fn acknowledgements_that_nobody_awaits_are_combined() {
+    let (mut receiver, half) = (following(), LINK_ACK_INTERVAL / 2);
+    assert_eq!(acknowledged(&mut receiver, &records(0, 1), Duration::ZERO), Some(10));
+    assert_eq!(receiver.next_timeout(Duration::ZERO), None);
+    for sequence in [2, 3] {
+        assert_eq!(acknowledged(&mut receiver, &records(0, sequence), half), None);
+    }
+    assert_eq!(receiver.next_timeout(half), Some(half));
+    assert_eq!(acknowledged(&mut receiver, &[], 2 * half), Some(30));
+    assert_eq!(receiver.next_timeout(2 * half), None);
+    let empty_frames = 4..4 + LINK_ACK_BYTES.div_ceil(records(0, 0).len()) as u64;
+    let many: Vec<u8> = empty_frames.clone().flat_map(|sequence| records(0, sequence)).collect();
+    assert_eq!(acknowledged(&mut receiver, &many, 2 * half), Some(10 * (empty_frames.end - 1)));
+}
+
+#[test]
+fn awaited_acknowledgements_are_sent_at_once() {
+    let mut receiver = following_in(AckMode::AtLeast(1));
+    for sequence in 1..=3 {
+        let position = acknowledged(&mut receiver, &records(0, sequence), Duration::ZERO);
+        assert_eq!(position, Some(10 * sequence));
+    }
 }

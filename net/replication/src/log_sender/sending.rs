@@ -107,11 +107,10 @@ impl LogSender {
     /// In asynchronous mode, new writes wait for the acknowledgement of the last batch and then
     /// leave as one batch, as in Nagle's algorithm (RFC 896). The acknowledgement triggers the next
     /// call.
-    pub(super) fn is_coalescing(&self) -> bool {
+    pub(super) fn collects_writes(&self) -> bool {
         (self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber)
             && self.is_caught_up
             && self.is_following()
-            && !self.in_flight.is_empty()
     }
 
     fn note_sent(&mut self, bytes: usize, flags: u8) {

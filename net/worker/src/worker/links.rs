@@ -7,7 +7,7 @@ use std::mem;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ringcache_engine::Version;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -147,6 +147,11 @@ impl Links {
     /// Whether there is work that does not wait for an event.
     pub fn has_work(&self) -> bool {
         self.state.has_more()
+    }
+
+    /// The time until there is such work.
+    pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
+        self.state.next_timeout(at)
     }
 
     /// Lets other threads run during a copy. A worker that copies never sleeps, so clients and
