@@ -109,6 +109,20 @@ fn memory_follows_shifting_sizes() {
     }
 }
 
+/// Method: no time passes, so only the writes show that the largest values have ended.
+#[test]
+fn no_holes_are_kept_for_sizes_of_the_past() {
+    for (shards, largest) in [(8, 1_000_000), (8, 500_000), (4, 1_000_000)] {
+        let (mut node, mut next) = (open(64, shards), 0..);
+        for sizes in [&[largest][..], &[500], &[1_600, 1_600, 70_000]] {
+            let rounds = 2 * (64 << 20) / sizes.iter().sum::<u64>();
+            let all = (0..rounds).flat_map(|_| sizes).zip(&mut next);
+            all.for_each(|(bytes, number)| set(&mut node, number, *bytes));
+        }
+        assert_well_used(&node, 0..next.start);
+    }
+}
+
 /// Method: deletes every other record, and then writes values that just don't fit into the holes.
 #[test]
 fn holes_are_joined_before_anything_is_evicted() {

@@ -16,7 +16,7 @@ use crate::limits::BEYOND_LIMIT;
 use crate::memory::{page_bytes, whole_pages};
 use crate::shared::Shared;
 use crate::time::Seconds;
-use headroom::{Headroom, WINDOW_SECONDS, WINDOW_WRITES};
+use headroom::{Headroom, Window};
 
 /// Most bytes that one step returns to the kernel: about a millisecond.
 const RELEASE_BYTES_MAX: u64 = 8 << 20;
@@ -52,8 +52,7 @@ pub(crate) struct ShardHeaps {
     charged: u64,
     /// Bytes of holes that count towards the overdraft instead of the memory limit.
     parked: u64,
-    /// The writes and the start of the headroom's current window.
-    window: (u32, Seconds),
+    window: Window,
 }
 
 impl ShardHeaps {
@@ -69,7 +68,7 @@ impl ShardHeaps {
             medium_count: 0,
             charged: 0,
             parked: 0,
-            window: (0, Seconds(0)),
+            window: Window::default(),
         }
     }
 
@@ -202,20 +201,25 @@ impl ShardHeaps {
 
     /// Adapts the headroom to a record that is about to be written.
     #[inline]
-    pub(super) fn note_write(&mut self, shared: &Shared, record_bytes: u64, now: Seconds) {
+    pub(super) fn note_write(
+        &mut self,
+        shared: &Shared,
+        record_bytes: u64,
+        share: u64,
+        now: Seconds,
+    ) {
         let (kind, bytes) = (kind_for(shared, record_bytes), Span::bytes_for(record_bytes));
-        if self.accounts[kind as usize].headroom.note_write(bytes, || shared.share_bytes()) {
+        if self.accounts[kind as usize].headroom.note_write(bytes, share) {
             self.set_useful(shared);
         }
-        self.window.0 += 1;
-        if self.window.0 >= WINDOW_WRITES {
+        if self.window.note_write(bytes, share) {
             self.end_window(shared, now);
         }
     }
 
     #[cold]
     fn end_window(&mut self, shared: &Shared, now: Seconds) {
-        self.window = (0, now);
+        self.window = Window::starting_at(now);
         self.accounts.iter_mut().for_each(|account| account.headroom.end_window());
         self.set_useful(shared);
     }
@@ -345,8 +349,8 @@ impl ShardHeaps {
         if let Some(heap) = shared.shards[usize::from(self.shard.0)].shared_heap.take_changed() {
             self.accounts[HeapKind::Shared as usize].update(shared, heap.usage());
         }
-        if self.is_empty() && self.window.0 == 0 && self.useful_bytes(HeapKind::Shared) == 0 {
-            self.window.1 = now;
+        if self.is_empty() && self.window.is_empty() && self.useful_bytes(HeapKind::Shared) == 0 {
+            self.window = Window::starting_at(now);
             return false;
         }
         self.stamp(shared);
@@ -359,7 +363,7 @@ impl ShardHeaps {
         if self.charged >= kept + page_bytes() {
             shared.pool.release_table(std::mem::replace(&mut self.charged, kept) - kept);
         }
-        if now.0.abs_diff(self.window.1.0) >= WINDOW_SECONDS {
+        if self.window.is_old(now) {
             self.end_window(shared, now);
         }
         self.accounts.iter_mut().for_each(|account| account.headroom.decay(now));

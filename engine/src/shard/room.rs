@@ -199,12 +199,12 @@ impl Owner {
         now: Now,
     ) {
         self.heaps.recycle(shared);
-        self.heaps.note_write(shared, bytes, now.seconds);
+        let share = shared.share_bytes();
+        self.heaps.note_write(shared, bytes, share, now.seconds);
         self.reclaim_for_write(shared, now);
         if !shared.options.evictions {
             return;
         }
-        let share = shared.share_bytes();
         self.compactor.allowance =
             (self.compactor.allowance + (bytes / MOVED_SHARE) as i64).min(share as i64 / 8);
         self.compactor.allowance += (MOVED_PER_REGROWN * self.heaps.take_regrown()) as i64;

@@ -7,17 +7,47 @@
 use crate::time::Seconds;
 
 /// The largest record is that of the last one or two windows. A window ends after this many writes
-/// to extents, or after [`WINDOW_SECONDS`].
-pub(super) const WINDOW_WRITES: u32 = 4096;
-pub(super) const WINDOW_SECONDS: u32 = 8;
+/// to extents, when they have replaced half of the shard, or after [`WINDOW_SECONDS`].
+const WINDOW_WRITES: u32 = 4096;
+const WINDOW_SECONDS: u32 = 8;
 /// The share of a shard's memory that the headroom may always have, and that which it may have for
 /// [`RECORDS_MAX`] records, in percent.
 const PERCENT_MAX: [u64; 2] = [3, 6];
 const RECORDS_MAX: u64 = 16;
 /// No hole is kept for a record above `1 / RECORD_SHARE` of the shard's memory.
-const RECORD_SHARE: u64 = 8;
+const RECORD_SHARE: u64 = 16;
 /// Each second, the learned part falls by `1 / DECAY`.
 const DECAY: u64 = 32;
+
+/// The writes to the extents of a shard since the start of the current window.
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    writes: u32,
+    bytes: u64,
+    began: Seconds,
+}
+
+impl Window {
+    pub(super) fn starting_at(began: Seconds) -> Self {
+        Self { writes: 0, bytes: 0, began }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes == 0
+    }
+
+    /// Counts a new extent in a shard with `share` bytes. Returns whether the window is full.
+    #[inline]
+    pub(super) fn note_write(&mut self, bytes: u64, share: u64) -> bool {
+        (self.writes, self.bytes) = (self.writes + 1, self.bytes + bytes);
+        self.writes >= WINDOW_WRITES || self.bytes >= share / 2
+    }
+
+    #[inline]
+    pub(super) fn is_old(&self, now: Seconds) -> bool {
+        now.0.abs_diff(self.began.0) >= WINDOW_SECONDS
+    }
+}
 
 /// The headroom of one heap.
 #[derive(Debug, Default)]
@@ -49,8 +79,8 @@ impl Headroom {
 
     /// Counts a new extent. Returns whether [`Headroom::record_bytes`] has changed.
     #[inline]
-    pub(super) fn note_write(&mut self, bytes: u64, share: impl FnOnce() -> u64) -> bool {
-        if bytes <= self.longest[0] || bytes > share() / RECORD_SHARE {
+    pub(super) fn note_write(&mut self, bytes: u64, share: u64) -> bool {
+        if bytes <= self.longest[0] || bytes > share / RECORD_SHARE {
             return false;
         }
         // With some room for longer keys.
@@ -95,7 +125,7 @@ mod tests {
     #[test]
     fn only_memory_that_is_taken_back_raises_the_headroom() {
         let mut headroom = Headroom::default();
-        assert!(headroom.note_write(9_984, || SHARE));
+        assert!(headroom.note_write(9_984, SHARE));
         headroom.note_growth(SHARE, SHARE);
         assert_eq!(headroom.bytes(SHARE), 19_968, "a cache that fills learns nothing");
         for expected in [39_936, 79_872] {
