@@ -301,7 +301,7 @@ fn idle_connections_are_closed_after_the_timeout() {
 }
 
 #[test]
-fn connections_are_spread_over_the_workers() {
+fn connections_are_spread_over_one_worker_per_core() {
     let server = Server::ringcached(&["-t", "4"]);
     let mut connections: Vec<Connection> = (0..40).map(|_| server.connect()).collect();
     connections.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
@@ -310,7 +310,10 @@ fn connections_are_spread_over_the_workers() {
         String::from_utf8(connections[0].receive_until(b"END\r\n")).expect("stats are text");
     let counts = [0, 1, 2, 3]
         .map(|worker| listed.matches(&format!(":ringcache_worker {worker}\r\n")).count());
-    assert!(counts.iter().all(|count| (8..=12).contains(count)), "{counts:?}");
+    let (serving, others) =
+        counts.split_at(ringcache_uring::sys::allowed_processors().len().min(4));
+    assert!(serving.iter().all(|count| count.abs_diff(40 / serving.len()) <= 2), "{counts:?}");
+    assert!(others.iter().all(|count| *count == 0), "{counts:?}");
 }
 
 /// Resident memory once it has stopped changing.

@@ -1,8 +1,8 @@
 //! When a replica acknowledges.
 //!
 //! In asynchronous mode, a primary sends its next batch when the last one is acknowledged. On a
-//! fast network that would be one batch for every few writes, each with a send and a wake-up on both
-//! nodes. So a busy replica delays its acknowledgements, which needs no timer on the primary.
+//! fast network that would be one batch for every few writes, each with a send and a wake-up on
+//! both nodes. So a busy replica delays its acknowledgements, which needs no timer on the primary.
 
 use std::time::Duration;
 
