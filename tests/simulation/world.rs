@@ -246,13 +246,16 @@ impl World {
             self.oracle.evicts || evictions == 0,
             "records were evicted although all of them fit"
         );
+        // A clock that was ahead may have expired records, without a trace of their older versions.
+        let is_comparable = self.oracle.skew_seconds == 0 && !self.refuses_large_values;
         for replica in self.nodes.iter().filter(|node| node.config.index != self.primary) {
             self.oracle.compare(primary, replica, now);
-            // A clock that was ahead may have expired records, without a trace of their older
-            // versions.
-            if self.oracle.skew_seconds == 0 && !self.refuses_large_values {
+            if is_comparable {
                 verify::assert_equal(primary, replica, now);
             }
+        }
+        if is_comparable && self.random.one_in(8) {
+            verify::assert_equal_under_writes(self);
         }
     }
 

@@ -26,7 +26,8 @@
 //! ```
 //!
 //! Nothing here opens a socket, starts a worker or sees a ring: everything takes bytes, events and
-//! the time, and returns values. Only [`verify`] starts threads. It works over any stream.
+//! the time, and returns values. Only the driver of [`verify`] starts threads, and it works over
+//! any stream.
 
 #![forbid(unsafe_code)]
 

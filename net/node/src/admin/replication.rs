@@ -19,7 +19,7 @@ use ringcache_replication::state::sources::{Source, SourceConnection};
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::verify::verdict::Difference;
-use ringcache_replication::verify::{self, ComparedNode, Report, VerifyError};
+use ringcache_replication::verify::{ComparedNode, Report, VerifyError, driver};
 use ringcache_worker::tasks::Stopped;
 use serde_json::{Value, json};
 
@@ -306,7 +306,7 @@ impl ReplicationCommands {
             };
             sink.report(progress).map_err(|_| VerifyError::Gone)
         };
-        let report = verify::compare(&mut local, &mut remote, &mut on_progress).map_err(failure)?;
+        let report = driver::compare(&mut local, &mut remote, &mut on_progress).map_err(failure)?;
         let mut result = describe_report(&report);
         result["with"] = address.into();
         result["seconds"] = started.elapsed().as_secs_f64().into();

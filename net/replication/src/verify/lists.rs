@@ -4,27 +4,38 @@ use std::collections::HashMap;
 
 use ringcache_engine::{HashRange, KeyHash, SlotDigests, SlotSet};
 
+use super::steps::{Exchange, NodeQuery};
 use super::verdict::KeyStates;
 use super::{List, VerifyError};
 use crate::limits::{VERIFY_LIST_RECORDS, VERIFY_LISTS_MAX, VERIFY_LISTS_SPARE};
 
-/// Calls `list` for ranges of hashes that together cover about `records` records. If it returns
-/// false, the range had too many for one list, and is divided.
-pub(super) fn list_in_ranges(
-    records: u64,
-    mut list: impl FnMut(HashRange) -> Result<bool, VerifyError>,
-) -> Result<(), VerifyError> {
-    let parts = records.div_ceil(VERIFY_LIST_RECORDS).min(u64::from(VERIFY_LISTS_MAX)) as u32;
-    let mut ranges: Vec<HashRange> = HashRange::parts(parts).collect();
-    let mut lists_left = 4 * parts + VERIFY_LISTS_SPARE;
-    while let Some(range) = ranges.pop() {
-        lists_left = lists_left.checked_sub(1).ok_or(VerifyError::TooMany)?;
-        // The digests do not count tombstones, so a list can be longer than expected.
-        if !list(range)? {
-            ranges.extend(range.halves().ok_or(VerifyError::TooMany)?);
-        }
+/// The ranges of hashes in which the records of some slots have yet to be listed.
+pub(super) struct ListRanges {
+    slots: SlotSet,
+    ranges: Vec<HashRange>,
+    lists_left: u32,
+}
+
+impl ListRanges {
+    /// The ranges for about `records` records. Without slots there are none.
+    pub fn new(slots: SlotSet, records: u64) -> Self {
+        let parts = records.div_ceil(VERIFY_LIST_RECORDS).min(u64::from(VERIFY_LISTS_MAX)) as u32;
+        let ranges = HashRange::parts(parts).filter(|_| !slots.is_empty()).collect();
+        Self { slots, ranges, lists_left: 4 * parts + VERIFY_LISTS_SPARE }
     }
-    Ok(())
+
+    /// The lists of both nodes for the next range. One with too many records is divided.
+    pub async fn next(&mut self, nodes: &Exchange) -> Result<Option<[List; 2]>, VerifyError> {
+        while let Some(range) = self.ranges.pop() {
+            self.lists_left = self.lists_left.checked_sub(1).ok_or(VerifyError::TooMany)?;
+            match nodes.lists(NodeQuery::List(self.slots.clone(), range)).await? {
+                Some(lists) => return Ok(Some(lists)),
+                // The digests do not count tombstones, so a list can be longer than expected.
+                None => self.ranges.extend(range.halves().ok_or(VerifyError::TooMany)?),
+            }
+        }
+        Ok(None)
+    }
 }
 
 /// Returns the states of all keys in two lists.

@@ -1,6 +1,6 @@
 //! Compares the slots that a primary has imported with their source, before it takes them over.
 //!
-//! The steps are those of [`compare`](super::compare), with these differences:
+//! The steps are those of a [`replica`](super::replica), with these differences:
 //!
 //! - The source's digests use the stored checksums. The target verified each of them on arrival,
 //!   and recomputes them, so the source reads no values.
@@ -9,24 +9,24 @@
 //! - A false alarm cancels a move, so a key must differ in [`VERIFY_MOVE_READS`] consecutive reads.
 //! - Flushes are not compared: the import starts again after one.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use ringcache_engine::{Checksums, Cut, KeyHash, RecordDigest, Slot, SlotSet};
+use ringcache_engine::{Checksums, Cut, RecordDigest, Slot, SlotDigests, SlotSet};
 
-use super::lists::{by_key, differing, list_in_ranges, unequal};
+use super::lists::{ListRanges, by_key, differing, unequal};
+use super::steps::{Comparison, Exchange, NodeAnswer, NodeQuery};
 use super::verdict::{Difference, KeyStates, NodeFacts, Verdict, classify};
-use super::{ComparedNode, List, ProgressCallback, Report, VerifyError, behind, on_both_nodes};
+use super::{List, Report, VerifyError, behind};
 use crate::limits::{
     VERIFY_MOVE_READS, VERIFY_MOVE_TTL_SECONDS_MAX, VERIFY_PAUSE_MAX, VERIFY_PAUSE_MIN,
-    VERIFY_TIMEOUT, VERIFY_TTL_SECONDS, VERIFY_WORKING_EVERY,
+    VERIFY_TIMEOUT, VERIFY_TTL_SECONDS,
 };
 use crate::state::import::Import;
 
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
 /// The first pause while the import is behind; it doubles each time.
 const CATCH_UP_PAUSE_MIN: Duration = Duration::from_micros(250);
 
@@ -35,12 +35,9 @@ pub struct ImportComparison {
     import: Arc<Import>,
     lost_before: u64,
     steps: AtomicU64,
-    is_waiting: AtomicBool,
+    is_waiting: Arc<AtomicBool>,
     is_cancelled: AtomicBool,
 }
-
-/// The source and the target, in the order of a primary and its replica.
-type Nodes<'a> = [&'a mut dyn ComparedNode; 2];
 
 impl ImportComparison {
     /// `lost_before` is the target's [`lost`](super::NodePosition::lost) when the import began.
@@ -59,67 +56,74 @@ impl ImportComparison {
         self.is_waiting.load(Ordering::Relaxed)
     }
 
-    /// Makes [`ImportComparison::run`] fail after its current step.
+    /// Makes the comparison fail after its current step.
     pub fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Compares the nodes, which must have the same hash seed. It ends with the first list that has
-    /// differences. Unless the source `has_digests` of ranges of slots, all records are listed.
-    pub fn run(
-        &self,
-        source: &mut dyn ComparedNode,
-        target: &mut dyn ComparedNode,
-        has_digests: bool,
-    ) -> Result<Report, VerifyError> {
-        let nodes: &mut Nodes<'_> = &mut [source, target];
-        let mut report = Report::default();
-        let (slots, records) = self.suspect_slots(nodes, has_digests)?;
-        report.slots_listed = u64::from(slots.len());
-        if slots.is_empty() {
-            return Ok(report);
+    /// Counts a step of the target's workers if `is_step`.
+    ///
+    /// Errors: the comparison was cancelled.
+    pub(super) fn note_progress(&self, is_step: bool) -> Result<(), VerifyError> {
+        self.steps.fetch_add(u64::from(is_step), Ordering::Relaxed);
+        if self.is_cancelled.load(Ordering::Relaxed) { Err(VerifyError::Gone) } else { Ok(()) }
+    }
+
+    /// Begins to compare the nodes, which must have the same hash seed. It ends with the first list
+    /// that has differences. Unless the source `has_digests` of ranges of slots, all records are
+    /// listed.
+    pub fn begin(&self, has_digests: bool) -> Comparison {
+        let (import, is_waiting) = (Arc::clone(&self.import), Arc::clone(&self.is_waiting));
+        let lost_before = self.lost_before;
+        Comparison::new(async move |nodes| {
+            Rules { nodes, import, lost_before, is_waiting }.run(has_digests).await
+        })
+    }
+}
+
+struct Rules<'a> {
+    nodes: &'a Exchange,
+    import: Arc<Import>,
+    lost_before: u64,
+    is_waiting: Arc<AtomicBool>,
+}
+
+impl Rules<'_> {
+    async fn run(self, has_digests: bool) -> Result<Report, VerifyError> {
+        let (slots, records) = self.suspect_slots(has_digests).await?;
+        let mut report = Report { slots_listed: slots.len().into(), ..Report::default() };
+        let mut ranges = ListRanges::new(slots, records);
+        while report.is_equal()
+            && let Some(lists) = ranges.next(self.nodes).await?
+        {
+            self.classify_lists(lists, &mut report).await?;
         }
-        list_in_ranges(records, |range| {
-            if !report.is_equal() {
-                return Ok(true);
-            }
-            let lists = self.on_both(nodes, |_, node, step| node.list(&slots, range, step))?;
-            let [Some(source), Some(target)] = lists else { return Ok(false) };
-            self.classify_lists(nodes, [source, target], &mut report).map(|()| true)
-        })?;
         Ok(report)
     }
 
     /// The slots that must be listed, and the number of their records.
-    fn suspect_slots(
-        &self,
-        nodes: &mut Nodes<'_>,
-        has_digests: bool,
-    ) -> Result<(SlotSet, u64), VerifyError> {
-        let (span, cut) = (self.import.slots, self.catch_up(nodes[0])?);
+    async fn suspect_slots(&self, has_digests: bool) -> Result<(SlotSet, u64), VerifyError> {
+        let (span, cut) = (self.import.slots, self.catch_up().await?);
+        let query = |checksums| NodeQuery::DigestsOf(span, checksums, cut.clone());
         if !has_digests {
-            let own = nodes[1].digests_of(span, Checksums::Stored, &cut, &mut |_| self.step())?;
+            let own = self.nodes.ask_one(TARGET, query(Checksums::Stored)).await?.into_digests()?;
             let mut slots = SlotSet::default();
             (span.first.0..=span.last.0).for_each(|slot| slots.insert(Slot(slot)));
             return Ok((slots, own.records()));
         }
-        let digests = self.on_both(nodes, |checksums, node, step| {
-            let all = node.digests_of(span, checksums, &cut, step)?;
-            Ok(all
-                .iter()
-                .map(|(slot, it)| if span.has(slot) { it } else { <_>::default() })
-                .collect())
-        })?;
-        Ok(differing(&digests))
+        let queries = [Checksums::Stored, Checksums::Recomputed].map(query);
+        let within_span = |all: SlotDigests| {
+            all.iter().map(|(slot, it)| if span.has(slot) { it } else { <_>::default() }).collect()
+        };
+        Ok(differing(&self.nodes.ask(queries, NodeAnswer::into_digests).await?.map(within_span)))
     }
 
-    fn classify_lists(
+    async fn classify_lists(
         &self,
-        nodes: &mut Nodes<'_>,
         lists: [List; 2],
         report: &mut Report,
     ) -> Result<(), VerifyError> {
-        let (mut suspects, mut facts) = (unequal(lists), self.facts(nodes)?);
+        let (mut suspects, mut facts) = (unequal(lists), self.facts().await?);
         suspects.retain(|_, states| difference(states, &facts).is_some());
         report.keys_looked_at += suspects.len() as u64;
         for read in 1..VERIFY_MOVE_READS {
@@ -127,11 +131,12 @@ impl ImportComparison {
                 break;
             }
             if read > 1 {
-                thread::sleep(VERIFY_PAUSE_MIN);
+                self.nodes.pause(VERIFY_PAUSE_MIN).await;
             }
-            let current = self.read_again(nodes, suspects.keys().copied().collect())?;
+            self.catch_up().await?;
+            let current = by_key(&self.nodes.read_keys(suspects.keys().copied().collect()).await?);
             // Fetched after the keys, so that they include flushes and evictions during the reads.
-            facts = self.facts(nodes)?;
+            facts = self.facts().await?;
             suspects.retain(|hash, states| {
                 let now = current.get(hash).copied().unwrap_or_default();
                 // A write at the source replaces whatever the target had.
@@ -145,79 +150,34 @@ impl ImportComparison {
         Ok(())
     }
 
-    fn read_again(
-        &self,
-        nodes: &mut Nodes<'_>,
-        hashes: Vec<KeyHash>,
-    ) -> Result<HashMap<KeyHash, KeyStates>, VerifyError> {
-        self.catch_up(nodes[0])?;
-        Ok(by_key(&self.on_both(nodes, |_, node, step| node.read_keys(&hashes, step))?))
-    }
-
     /// Waits until the target has everything that the source has now, and returns that point.
-    fn catch_up(&self, source: &mut dyn ComparedNode) -> Result<Cut, VerifyError> {
-        let wanted = source.position()?;
-        let (deadline, mut pause) = (Instant::now() + VERIFY_TIMEOUT, CATCH_UP_PAUSE_MIN);
+    async fn catch_up(&self) -> Result<Cut, VerifyError> {
+        let wanted = self.nodes.ask_one(SOURCE, NodeQuery::Position).await?.into_position()?;
+        let (deadline, mut pause) = (self.nodes.now() + VERIFY_TIMEOUT, CATCH_UP_PAUSE_MIN);
         while let Some((shard, ..)) = behind(&wanted.positions, &self.import.positions()) {
             self.is_waiting.store(true, Ordering::Relaxed);
-            self.check_cancelled()?;
-            if Instant::now() > deadline {
+            if self.nodes.now() > deadline {
                 return Err(VerifyError::Behind(format!("it lacks writes of shard {shard}")));
             }
-            thread::sleep(pause);
+            self.nodes.pause(pause).await;
             pause = (2 * pause).min(VERIFY_PAUSE_MAX);
             if pause == VERIFY_PAUSE_MAX {
                 // The source closes a connection that stays silent.
-                source.position()?;
+                self.nodes.ask_one(SOURCE, NodeQuery::Position).await?;
             }
         }
         self.is_waiting.store(false, Ordering::Relaxed);
         Ok(Cut::at(wanted.seed, wanted.positions))
     }
 
-    fn facts(&self, [source, target]: &mut Nodes<'_>) -> Result<NodeFacts, VerifyError> {
-        let (source, target) = (source.position()?, target.position()?);
+    async fn facts(&self) -> Result<NodeFacts, VerifyError> {
+        let [source, target] = self.nodes.positions().await?;
         Ok(NodeFacts {
             clocks: [source.clocks(), target.clocks()],
             flushed: source.flushed.max(target.flushed),
             primary_has_lost: source.lost > 0,
             replica_has_lost: target.lost > self.lost_before,
         })
-    }
-
-    /// Calls both nodes at the same time, each with the checksums for its digests.
-    fn on_both<R: Send, F>(
-        &self,
-        [source, target]: &mut Nodes<'_>,
-        call: F,
-    ) -> Result<[R; 2], VerifyError>
-    where
-        F: Fn(Checksums, &mut dyn ComparedNode, ProgressCallback<'_>) -> Result<R, VerifyError>
-            + Sync,
-    {
-        let ((working, has_ended), call) = (mpsc::channel::<()>(), &call);
-        let here = move || {
-            let _working = working;
-            call(Checksums::Recomputed, *target, &mut |_| self.step())
-        };
-        let there = move || {
-            let result = call(Checksums::Stored, *source, &mut |_| Ok(()))?;
-            // The source closes a connection that stays silent.
-            while has_ended.recv_timeout(VERIFY_WORKING_EVERY) == Err(RecvTimeoutError::Timeout) {
-                source.position()?;
-            }
-            Ok(result)
-        };
-        on_both_nodes(false, here, there)
-    }
-
-    fn step(&self) -> Result<(), VerifyError> {
-        self.steps.fetch_add(1, Ordering::Relaxed);
-        self.check_cancelled()
-    }
-
-    fn check_cancelled(&self) -> Result<(), VerifyError> {
-        if self.is_cancelled.load(Ordering::Relaxed) { Err(VerifyError::Gone) } else { Ok(()) }
     }
 }
 

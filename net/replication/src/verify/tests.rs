@@ -9,8 +9,9 @@ use ringcache_engine::{
     SlotDigests, SlotSet, Version,
 };
 
+use super::driver::compare;
 use super::verdict::Difference;
-use super::{ComparedNode, List, NodePosition, ProgressCallback, Report, VerifyError, compare};
+use super::{ComparedNode, List, NodePosition, ProgressCallback, Report, VerifyError};
 
 type Records = BTreeMap<u64, RecordDigest>;
 type Change = fn(&mut RecordDigest);

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use ringcache_cluster::Address;
 use ringcache_cluster::duties::ComparisonState;
+use ringcache_replication::verify::driver::compare_import;
 use ringcache_replication::verify::moved::ImportComparison;
 use ringcache_replication::verify::{Report, VerifyError};
 
@@ -34,7 +35,7 @@ impl BackgroundComparison {
             let began = Instant::now();
             let report =
                 host.dial_comparison(&source).map_err(VerifyError::from).and_then(|mut remote| {
-                    comparison.run(&mut *remote, &mut *host.local_node(), has_digests)
+                    compare_import(&comparison, &mut *remote, &mut *host.local_node(), has_digests)
                 });
             let state = conclude(report, &source, began);
             *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);

@@ -2,12 +2,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ringcache_engine::{Expiry, RecordDigest, Seconds, SlotSpan, Version};
 
 use super::{FakeNode, nodes, record};
+use crate::limits::{VERIFY_PAUSE_MAX, VERIFY_TIMEOUT};
 use crate::state::import::Import;
+use crate::verify::VerifyError;
+use crate::verify::driver::compare_import;
 use crate::verify::moved::ImportComparison;
+use crate::verify::steps::ComparisonStep;
 use crate::verify::verdict::Difference;
 
 /// A key that both nodes have, in version 5.
@@ -24,7 +29,8 @@ fn differences(change: impl Fn(&mut FakeNode, &mut FakeNode)) -> Vec<Difference>
         let import = Import::new(SlotSpan::ALL, 1);
         import.counters(0).position.store(1_000, Ordering::Relaxed);
         let comparison = ImportComparison::new(Arc::new(import), LOST_BEFORE);
-        let report = comparison.run(&mut source, &mut target, has_digests).expect("no error");
+        let report =
+            compare_import(&comparison, &mut source, &mut target, has_digests).expect("no error");
         report.shown.iter().map(|(difference, ..)| *difference).collect::<Vec<_>>()
     });
     assert_eq!(one, other);
@@ -100,4 +106,23 @@ fn a_flush_of_the_source_alone_is_left_to_the_import() {
         source.position.flushed = Version(9);
     });
     assert_eq!(found, []);
+}
+
+#[test]
+fn an_import_that_never_catches_up_ends_the_comparison() {
+    let (mut source, _) = nodes();
+    let watched = ImportComparison::new(Arc::new(Import::new(SlotSpan::ALL, 1)), 0);
+    let (mut comparison, mut at, mut answer) = (watched.begin(true), Duration::ZERO, None);
+    let result = loop {
+        match comparison.resume([answer.take(), None], at) {
+            ComparisonStep::Ask([Some(query), None]) => {
+                answer = query.ask(&mut source, &mut |_| Ok(())).ok();
+            }
+            ComparisonStep::Pause(time) => at += time,
+            ComparisonStep::Done(result) => break result,
+            step @ ComparisonStep::Ask(_) => panic!("{step:?}"),
+        }
+    };
+    assert!(matches!(result, Err(VerifyError::Behind(_))) && watched.is_waiting(), "{result:?}");
+    assert!((VERIFY_TIMEOUT..=VERIFY_TIMEOUT + VERIFY_PAUSE_MAX).contains(&at), "{at:?}");
 }
