@@ -97,7 +97,8 @@ fn every_series_of_the_table_exists() {
     await_value(|| server.connect().ask("set a 0 0 1\r\nx"), |reply| reply == "STORED");
     let metrics = scrape(server);
     let table = include_str!("../../net/monitor/src/metrics/table.txt").lines();
-    for (series, _) in table.filter_map(|line| line.split_once(' ')) {
+    let declared = ringcache_node::stats::declared::all().filter_map(|statistic| statistic.metric);
+    for series in table.filter_map(|line| Some(line.split_once(' ')?.0)).chain(declared) {
         let is_optional =
             ["#", "_tls_", "_upstream_", "_open_fds"].iter().any(|part| series.contains(part));
         assert!(is_optional || metrics.contains_key(series), "{series}");

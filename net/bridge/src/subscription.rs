@@ -35,6 +35,7 @@ use bookmark::Bookmark;
 pub(crate) use connection::{NodeConnection, NodeDialler};
 use link::{GroupLinks, LinkEvent};
 use slots::SlotSet;
+pub(crate) use topology::TopologyQuery;
 use topology::{Layout, Primary};
 
 /// The capacity of the queue to the pipeline. A frame has about 128 KiB, or one large value.

@@ -33,7 +33,7 @@
 //! duties                          in-sync sets and moves: what the topology asks of the records
 //! encoding                        the bytes of topologies, messages and the voter file
 //! verdict                         which keys fail, what is at risk, and what helps
-//! settings status move_plan       text and JSON for operators
+//! settings status move_plan       texts and results for operators
 //! ```
 //!
 //! `docs/internals/cluster.md` explains the protocol. "Section N" in a comment refers to that page.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::NodeLoad;
 use crate::ids::GroupId;
@@ -18,12 +18,60 @@ const ASSUMED_RATE: u64 = 100;
 /// overwritten records need the rest.
 const FULL_PERCENT: u64 = 85;
 
+/// The result of `--dry-run`. Nodes are named by the address of their replication port.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MovePreview {
+    /// The slots that would move.
+    pub moves: Vec<SlotsPreview>,
+    /// The groups that would get another primary.
+    pub roles: Vec<RolePreview>,
+    /// The number of all these slots.
+    pub slots: u64,
+    /// The estimated size of their records.
+    pub bytes: u64,
+    /// The assumed speed.
+    pub megabytes_per_second: u64,
+    /// The estimated time.
+    pub seconds: f64,
+    /// Which node would have to evict records.
+    pub warning: Option<String>,
+}
+
+/// Slots that would move.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlotsPreview {
+    /// The slots.
+    pub range: String,
+    /// Their present primary.
+    pub from: String,
+    /// Their new one.
+    pub to: String,
+    /// The estimated size of their records.
+    pub bytes: u64,
+    /// Why they would move, in one word.
+    pub reason: String,
+}
+
+/// A group that would get another primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RolePreview {
+    /// Its number.
+    pub group: u16,
+    /// Its present primary.
+    pub from: String,
+    /// Its new one.
+    pub to: String,
+}
+
 /// The hand-overs that a topology will cause.
 pub struct MovePlan<'a> {
     topology: &'a Topology,
     observations: &'a Observations,
     moves: Vec<PlannedMove>,
-    roles: Vec<Value>,
+    roles: Vec<RolePreview>,
 }
 
 struct PlannedMove {
@@ -48,7 +96,8 @@ impl<'a> MovePlan<'a> {
                 }
                 Transfer::Role { group, target } => {
                     let (from, to) = (plan.primary(group), status::address(topology, target));
-                    plan.roles.push(json!({ "group": group.0, "from": from, "to": to }));
+                    let [from, to] = [from, to].map(|it| it.unwrap_or_default().to_owned());
+                    plan.roles.push(RolePreview { group: group.0, from, to });
                 }
             }
         }
@@ -81,7 +130,7 @@ impl<'a> MovePlan<'a> {
     }
 
     /// The result of `--dry-run`.
-    pub fn describe(&self) -> Value {
+    pub fn describe(&self) -> MovePreview {
         let limit = self.topology.settings.move_rate;
         let rate = if limit > 0 { limit } else { ASSUMED_RATE };
         // A group takes part in one hand-over at a time, so the busiest one decides.
@@ -91,21 +140,22 @@ impl<'a> MovePlan<'a> {
             *by_group.entry(planned.target).or_default() += planned.bytes;
         }
         let busiest = by_group.into_values().max().unwrap_or(0);
-        json!({
-            "moves": self.moves.iter().map(|planned| json!({
-                "range": planned.range.to_string(),
-                "from": self.primary(planned.source),
-                "to": self.primary(planned.target),
-                "bytes": planned.bytes,
-                "reason": status::reason_name(self.topology, planned.reason, planned.range),
-            })).collect::<Vec<_>>(),
-            "roles": self.roles,
-            "slots": self.moves.iter().map(|planned| u64::from(planned.range.count)).sum::<u64>(),
-            "bytes": self.moves.iter().map(|planned| planned.bytes).sum::<u64>(),
-            "megabytes_per_second": rate,
-            "seconds": busiest as f64 / 1e6 / rate as f64,
-            "warning": self.shortage(),
-        })
+        let preview = |planned: &PlannedMove| SlotsPreview {
+            range: planned.range.to_string(),
+            from: self.primary(planned.source).unwrap_or_default().to_owned(),
+            to: self.primary(planned.target).unwrap_or_default().to_owned(),
+            bytes: planned.bytes,
+            reason: status::reason_name(self.topology, planned.reason, planned.range).to_owned(),
+        };
+        MovePreview {
+            moves: self.moves.iter().map(preview).collect(),
+            roles: self.roles.clone(),
+            slots: self.moves.iter().map(|planned| u64::from(planned.range.count)).sum(),
+            bytes: self.moves.iter().map(|planned| planned.bytes).sum(),
+            megabytes_per_second: rate,
+            seconds: busiest as f64 / 1e6 / rate as f64,
+            warning: self.shortage(),
+        }
     }
 }
 

@@ -1,7 +1,10 @@
 //! The settings of a cluster as text: on the command line, in `ringctl cluster set` and in its
 //! status.
 
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::ids::Address;
 use crate::locks::{FLOOR_MAX, floor_at};
@@ -181,31 +184,49 @@ pub fn check(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
+/// The settings by the names that [`set`] accepts, including those of newer versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingValues(BTreeMap<String, Value>);
+
+impl SettingValues {
+    /// The value of a setting as [`set`] accepts it.
+    pub fn get(&self, name: &str) -> Option<String> {
+        self.0.get(name).map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into))
+    }
+
+    /// All names in alphabetical order, with their values.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, String)> {
+        self.0.keys().filter_map(|name| Some((&**name, self.get(name)?)))
+    }
+}
+
 /// The settings with the names and values that [`set`] accepts.
-pub fn describe(settings: &Settings) -> Value {
-    let warm_from = settings.fields.warm_from().join(",");
-    let lock_prefixes = settings.fields.lock_prefixes().join(",");
-    json!({
-        "replicas": settings.replicas,
-        "replication-mode": if settings.is_semi_sync { "semi-sync" } else { "async" },
-        "min-replicas": settings.min_replicas,
-        "without-majority": match settings.without_majority {
-            WithoutMajority::Serve => "serve",
-            WithoutMajority::Stop => "stop",
-        },
-        "verify-moves": if settings.verifies_moves() { "on" } else { "off" },
-        "balance": match settings.balance {
-            Balancing::Load => "on",
-            Balancing::Memory => "memory",
-            Balancing::Off => "off",
-        },
-        "move-rate": settings.move_rate,
-        "restart-wait": settings.fields.restart_wait().as_secs(),
-        "warm-from": if warm_from.is_empty() { "off" } else { &warm_from },
-        "lock-prefix": if lock_prefixes.is_empty() { "off" } else { &lock_prefixes },
-        "lock-ttl-max": settings.fields.lock_ttl_max(),
-        "lock-floor": settings.fields.lock_floor(),
-    })
+pub fn describe(settings: &Settings) -> SettingValues {
+    let list = |joined: String| if joined.is_empty() { "off".into() } else { joined.into() };
+    let without_majority = match settings.without_majority {
+        WithoutMajority::Serve => "serve",
+        WithoutMajority::Stop => "stop",
+    };
+    let balance = match settings.balance {
+        Balancing::Load => "on",
+        Balancing::Memory => "memory",
+        Balancing::Off => "off",
+    };
+    let values: [(&str, Value); NAMES.len()] = [
+        ("replicas", settings.replicas.into()),
+        ("replication-mode", if settings.is_semi_sync { "semi-sync" } else { "async" }.into()),
+        ("min-replicas", settings.min_replicas.into()),
+        ("without-majority", without_majority.into()),
+        ("verify-moves", if settings.verifies_moves() { "on" } else { "off" }.into()),
+        ("balance", balance.into()),
+        ("move-rate", settings.move_rate.into()),
+        ("restart-wait", settings.fields.restart_wait().as_secs().into()),
+        ("warm-from", list(settings.fields.warm_from().join(","))),
+        ("lock-prefix", list(settings.fields.lock_prefixes().join(","))),
+        ("lock-ttl-max", settings.fields.lock_ttl_max().into()),
+        ("lock-floor", settings.fields.lock_floor().into()),
+    ];
+    SettingValues(values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
 }
 
 #[cfg(test)]
@@ -236,7 +257,7 @@ mod tests {
         let shown = describe(&settings);
         let mut copy = Settings::default();
         for name in NAMES {
-            let value = shown[name].as_str().map_or_else(|| shown[name].to_string(), str::to_owned);
+            let value = shown.get(name).expect("every setting is shown");
             set(&mut copy, name, &value).expect("a value that was shown");
         }
         assert_eq!(copy, settings);

@@ -10,14 +10,16 @@ mod nodes;
 mod placement;
 mod repair;
 mod restarts;
+mod result;
 mod risk;
 mod sight;
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 pub use local::LocalVerdict;
 pub use repair::RepairState;
 pub(crate) use restarts::RestartStage;
+pub use result::{FailureStatus, ProblemStatus, VerdictStatus};
 pub use risk::{FailureCost, FailureUnit};
 pub(crate) use sight::Sight;
 
@@ -27,7 +29,8 @@ use crate::topology::limits::SLOTS;
 use crate::topology::{Group, Member, Topology, Transfer};
 
 /// The state of a cluster in one word, best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", from = "String")]
 pub enum ClusterHealth {
     /// Everything is as configured.
     Healthy,
@@ -239,25 +242,6 @@ impl ClusterVerdict {
         let may_reassure = !has_broken_link && self.failing_slots < SLOTS;
         let costs = self.next_failures.iter().filter(|cost| may_reassure || !cost.is_harmless());
         risk::describe(&costs.cloned().collect::<Vec<_>>(), self.failing_slots > 0)
-    }
-
-    /// The verdict for operators and programs.
-    pub fn to_json(&self) -> Value {
-        let problems = self.problems.iter().map(|problem| {
-            let ClusterProblem { kind, health, text, advice } = problem;
-            json!({ "kind": kind, "health": health.name(), "text": text, "advice": advice })
-        });
-        let costs = self.next_failures.iter().map(FailureCost::to_json);
-        json!({
-            "health": self.health.name(),
-            "summary": self.summary(),
-            "risk": self.risk(),
-            "failing_slots": self.failing_slots,
-            "failing_slots_here": self.failing_slots_here,
-            "next_failures": costs.collect::<Vec<_>>(),
-            "problems": problems.collect::<Vec<_>>(),
-            "restart_waits_for": self.restart_waits_for,
-        })
     }
 }
 

@@ -1,7 +1,11 @@
 //! The protocol between `ringctl` and a node: JSON, one value per line.
 
+mod backup;
+mod exchange;
 mod part;
+mod replication;
 mod results;
+mod status;
 mod stop;
 
 use std::path::PathBuf;
@@ -11,21 +15,31 @@ use serde_json::Value;
 
 use crate::memory::MemoryQuery;
 use crate::overview::ChartQuery;
+pub use backup::{BackupExtent, BackupResult, RestoreResult};
+pub use exchange::{
+    AdminFailure, AdminQuery, FailureCode, HotQuery, LayoutQuery, MissQuery, REPLY_BYTES_MAX,
+    ReplyError, ReplyLine, ReportQuery, SaveQuery,
+};
 pub use part::{
     BackupLayout, DATA_BYTES_MAX, PartOrigin, PartOutcome, PartOwner, PartSummary, Piece,
 };
+pub use replication::{ExplainedKeys, KeyDifference, RoleChange, VerifyResult};
 pub use results::{
-    HotEntry, HotRanking, HotReport, KeyState, ListedKey, ListedLock, ListingEnd, MissExplanation,
-    MissReason,
+    ClusterHotEntry, ClusterHotReport, HotEntry, HotRanking, HotReport, KeyState, ListedKey,
+    ListedLock, ListingEnd, MissExplanation, MissReason,
 };
-pub use stop::{SaveOutcome, StopSummary, StoppedNode};
+pub use status::{
+    ConnectionStatus, FlashStatus, LagPercentiles, LinkStatus, NodeStatus, ReceivingStatus,
+    ReplicaLinkStatus, ReplicationStatus, SendingStatus, SourceStatus, WatchEnd,
+};
+pub use stop::{SaveOutcome, SaveProgress, StopSummary, StoppedNode};
 
 /// A command from an operator. Unknown fields are errors, so that no option is silently ignored;
 /// serde checks that only for variants with braces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminRequest {
-    /// Returns the status of the node.
+    /// Returns a [`NodeStatus`].
     Status {},
     /// Makes a replica the primary.
     Promote {
@@ -194,7 +208,7 @@ pub enum AdminRequest {
         force: bool,
     },
     /// Waits until this node of a cluster stops, and returns its [`SaveOutcome`]. Until then it
-    /// sends a status with only the field `stopping`.
+    /// sends [`SaveProgress`] as its status.
     AwaitSave {},
 }
 
@@ -278,18 +292,21 @@ pub enum AdminReply {
     Failed {
         /// Why the command failed.
         reason: String,
+        /// The same for programs. Older nodes send none.
+        code: Option<FailureCode>,
     },
+}
+
+impl From<AdminFailure> for AdminReply {
+    fn from(AdminFailure { code, reason }: AdminFailure) -> Self {
+        Self::Failed { reason, code: Some(code) }
+    }
 }
 
 impl AdminReply {
     /// Returns the line to send.
     pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
         line(self)
-    }
-
-    /// Parses a received line.
-    pub fn decode(line: &[u8]) -> serde_json::Result<Self> {
-        serde_json::from_slice(line)
     }
 }
 

@@ -73,6 +73,9 @@ pub enum ShownRole {
     Replica,
     Spare,
     Witness,
+    /// A role of a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 impl ShownRole {

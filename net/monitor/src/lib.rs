@@ -5,7 +5,7 @@
 //! units latency      numbers as text; histograms of latencies
 //! key_text           any key as printable text
 //! memory             what fills the memory, and whether more would help
-//! metrics            the text of `/metrics`
+//! statistic metrics  the declaration of a statistic; the text of `/metrics`
 //! history layout     the last hour of a node; the nodes, groups and slots of a cluster
 //! events             changes of a cluster, as sentences
 //! report             a node's own history and events, as sent to other nodes
@@ -28,6 +28,7 @@ pub mod memory;
 pub mod metrics;
 pub mod overview;
 pub mod report;
+pub mod statistic;
 pub mod terminal;
 pub mod units;
 

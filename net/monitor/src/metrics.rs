@@ -1,8 +1,11 @@
-//! The text of `/metrics`. `metrics/table.txt` lists all counters and gauges.
+//! The text of `/metrics`. `metrics/table.txt` lists the counters and gauges that no
+//! [`Statistic`] declares.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write};
 use std::sync::LazyLock;
+
+use crate::statistic::Statistic;
 
 /// The two text formats that Prometheus reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,13 +103,21 @@ impl MetricsText {
             let values = rows.iter().filter_map(|row| Some((row, sources.get(row.source)?)));
             for (at, (row, value)) in values.enumerate() {
                 if at == 0 {
-                    let kind = if row.name.ends_with("_total") { "counter" } else { "gauge" };
-                    metrics.describe(row.name, kind, rows[0].help);
+                    metrics.describe(row.name, kind_of(row.name), rows[0].help);
                 }
                 metrics.line(format_args!("{} {value}", row.series));
             }
         }
         metrics
+    }
+
+    /// Writes the metric of a statistic, if it has one and `sources` has its value.
+    pub fn statistic(&mut self, statistic: &Statistic, sources: &MetricSources<'_>) {
+        let Some(name) = statistic.metric else { return };
+        if let Some(value) = sources.get(&[Statistic::PREFIX, statistic.name].concat()) {
+            self.describe(name, kind_of(name), statistic.description);
+            self.line(format_args!("{name} {value}"));
+        }
     }
 
     /// Writes a gauge of 1, whose information is in its labels.
@@ -151,6 +162,10 @@ impl MetricsText {
     fn line(&mut self, line: fmt::Arguments<'_>) {
         writeln!(self.text, "{line}").expect("writing to a String cannot fail");
     }
+}
+
+fn kind_of(name: &str) -> &'static str {
+    if name.ends_with("_total") { "counter" } else { "gauge" }
 }
 
 /// Formats a bucket bound in the canonical form of OpenMetrics. Valid for bounds from 1e-9 to below

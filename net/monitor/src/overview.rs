@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::events::{Event, Notice, Severity};
 use crate::history::Sample;
 use crate::layout::{ClusterLayout, MemberCondition, MemberLayout, ShownRole};
-use crate::report::{EVENTS_MAX, MonitorReport, NodeSummary, advice_for, second};
+use crate::report::{EVENTS_MAX, MonitorReport, NodeSummary, second};
 pub use charts::ChartQuery;
 pub(crate) use charts::Charts;
 use hot::HotPrefix;
@@ -178,7 +178,9 @@ impl CollectedReports {
             ShownRole::Replica if member.group.is_some() => Severity::Warning.notice("catching up"),
             _ if is_unready => Severity::Warning.notice("not ready"),
             ShownRole::Replica => Severity::Normal.notice("in sync"),
-            ShownRole::Spare | ShownRole::Witness => Severity::Normal.notice("up"),
+            ShownRole::Spare | ShownRole::Witness | ShownRole::Unknown => {
+                Severity::Normal.notice("up")
+            }
             _ => Severity::Normal.notice("serving"),
         };
         NodeRow {
@@ -212,18 +214,21 @@ impl CollectedReports {
             problems.push(Severity::Warning.notice(text));
         }
         // A failure often has the same effect on all nodes.
-        let mut affected = BTreeMap::<(&str, Severity), Vec<&str>>::new();
+        let mut affected = BTreeMap::<(&str, Severity, &str), Vec<&str>>::new();
         for (address, report) in self.answering() {
             for problem in &report.problems {
-                affected.entry((&problem.text, problem.severity)).or_default().push(address);
+                affected
+                    .entry((&problem.text, problem.severity, problem.advice()))
+                    .or_default()
+                    .push(address);
             }
         }
-        problems.extend(affected.iter().map(|((text, severity), nodes)| {
+        problems.extend(affected.iter().map(|((text, severity, advice), nodes)| {
             let subject = match nodes[..] {
                 [node] => node.to_owned(),
                 _ => format!("Each of {} nodes", nodes.len()),
             };
-            severity.notice(format!("{subject} {text} Advice: {}.", advice_for(text)))
+            severity.notice(format!("{subject} {text} Advice: {advice}."))
         }));
         problems.sort_by_key(|problem| Reverse(problem.severity));
         problems

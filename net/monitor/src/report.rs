@@ -63,6 +63,34 @@ pub struct NodeSummary {
     pub flash: Option<FlashUsage>,
     /// Why `/readyz?scope=node` fails.
     pub unready: Option<String>,
+    /// Whether that is because a worker is blocked; `None` from older nodes.
+    pub is_blocked: Option<bool>,
+}
+
+impl NodeSummary {
+    /// Whether a worker is blocked.
+    pub fn has_blocked_worker(&self) -> bool {
+        // The text of older nodes no longer changes.
+        self.is_blocked.unwrap_or_else(|| self.unready.as_deref() == Some("a worker is blocked"))
+    }
+}
+
+/// A problem that a node has at the moment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodeProblem {
+    pub(crate) severity: Severity,
+    /// It continues a sentence that starts with the node's name.
+    pub text: String,
+    /// `None` from older nodes.
+    advice: Option<String>,
+}
+
+impl NodeProblem {
+    /// What an operator can do. It names a command.
+    pub(crate) fn advice(&self) -> &str {
+        let by_text = || SYMPTOMS.iter().find(|it| it.text == self.text).map(|it| it.advice);
+        self.advice.as_deref().or_else(by_text).unwrap_or("run `ringctl status` on that node")
+    }
 }
 
 /// The keys, prefixes and slots with the most requests, each with its requests per second.
@@ -84,14 +112,15 @@ pub struct HotSpots {
 pub struct MonitorReport {
     /// The node's clock when it made the report, in Unix milliseconds.
     pub(crate) millis: u64,
-    pub(crate) facts: NodeSummary,
+    /// Its state without history.
+    pub facts: NodeSummary,
     pub(crate) history: SampleHistory,
     /// Events of the node. Their texts continue a sentence that starts with its name.
     pub(crate) own_events: VecDeque<Event>,
     /// Changes of the topology, which all nodes see.
     pub(crate) cluster_events: VecDeque<Event>,
-    /// Current problems. Their texts have the same form as those of `own_events`.
-    pub(crate) problems: Vec<Notice>,
+    /// Its current problems.
+    pub problems: Vec<NodeProblem>,
     /// The average of the slots that the node serves. `None` if it serves none, and from older
     /// nodes.
     pub(crate) records_per_slot: Option<f64>,
@@ -136,13 +165,6 @@ impl Symptom {
     const fn news(count: fn(&NodeReading) -> u64, quiet_seconds: u32, text: &'static str) -> Self {
         Self { count, severity: Severity::Normal, quiet_seconds, text, advice: "" }
     }
-}
-
-/// The advice for a problem in a report. It is not part of the report, so that the problems of
-/// older nodes get it too.
-pub(crate) fn advice_for(problem: &str) -> &'static str {
-    let known = SYMPTOMS.iter().find(|symptom| symptom.text == problem);
-    known.map_or("run `ringctl status` on that node", |symptom| symptom.advice)
 }
 
 const SYMPTOMS: [Symptom; 11] = [
@@ -293,6 +315,11 @@ impl NodeRecorder {
             .iter()
             .zip(self.episodes)
             .filter(|(symptom, end)| symptom.severity > Severity::Normal && *end > second(millis));
+        let problems = problems.map(|(&Symptom { severity, text, advice, .. }, _)| NodeProblem {
+            severity,
+            text: text.to_owned(),
+            advice: Some(advice.to_owned()),
+        });
         MonitorReport {
             millis,
             facts: self.last.facts.clone(),
@@ -300,7 +327,7 @@ impl NodeRecorder {
             history: self.recorded.history.after(since),
             own_events: recent(&self.recorded.own_events),
             cluster_events: recent(&self.recorded.cluster_events),
-            problems: problems.map(|(symptom, _)| symptom.severity.notice(symptom.text)).collect(),
+            problems: problems.collect(),
             ..MonitorReport::default()
         }
     }

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
+use ringcache_cluster::status::MemberRole;
 use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ClusterVerdict};
 use ringcache_cluster::{ClusterNode, GroupId, Handover, Member, Time, Topology, Transfer};
 use ringcache_monitor::events::Severity;
@@ -75,6 +76,7 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
             locks: shared.engine.lock_usage().count,
             flash: flash.map(FlashUsage::of),
             unready: None,
+            is_blocked: None,
         },
     }
 }
@@ -82,12 +84,19 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
 /// The node's role in replication. In a cluster this returns `Spare`; callers override it with the
 /// role in the topology.
 pub fn role(shared: &WorkerShared) -> ShownRole {
-    match shared.replication.as_ref().map(|replication| replication.role()) {
+    match &shared.replication {
         _ if shared.routing.is_some() => ShownRole::Spare,
         None => ShownRole::Standalone,
-        Some(Role::Primary) => ShownRole::Primary,
-        Some(Role::Replica) => ShownRole::Replica,
-        Some(Role::Peer) => ShownRole::Peer,
+        Some(replication) => shown_role(replication.role()),
+    }
+}
+
+/// A role in replication, as results and the page name it.
+pub fn shown_role(role: Role) -> ShownRole {
+    match role {
+        Role::Primary => ShownRole::Primary,
+        Role::Replica => ShownRole::Replica,
+        Role::Peer => ShownRole::Peer,
     }
 }
 
@@ -186,11 +195,12 @@ fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
     MemberLayout {
         id: member.id.0,
         address: member.address.to_string(),
-        role: match group {
-            Some(group) if group.primary == member.id => ShownRole::Primary,
-            Some(_) => ShownRole::Replica,
-            None if member.is_witness => ShownRole::Witness,
-            None => ShownRole::Spare,
+        role: match MemberRole::of(topology, member) {
+            MemberRole::Primary => ShownRole::Primary,
+            MemberRole::Replica => ShownRole::Replica,
+            MemberRole::Spare => ShownRole::Spare,
+            MemberRole::Witness => ShownRole::Witness,
+            MemberRole::Unknown => ShownRole::Unknown,
         },
         group: group.map(|group| group_number(group.id)),
         zone: member.fields.zone().map(str::to_owned),

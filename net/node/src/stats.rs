@@ -5,6 +5,7 @@
 
 mod classes;
 mod conns;
+pub mod declared;
 mod flash;
 mod general;
 mod replication;
@@ -177,7 +178,7 @@ impl Lines<'_> {
         }
     }
 
-    /// Appends lines of one class: `STAT <before><name> <value>`.
+    /// Appends `STAT <prefix><name> <value>`.
     fn class_line(&mut self, prefix: &str, name: &str, value: u64) {
         write!(self.out, "STAT {prefix}{name} {value}\r\n").expect("writing to a Vec cannot fail");
     }

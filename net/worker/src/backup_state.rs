@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringcache_engine::Version;
-use serde_json::Value;
+use ringcache_monitor::admin::BackupResult;
 
 use crate::identity;
 
@@ -18,7 +18,7 @@ pub struct Backups {
     /// none.
     followed: Box<[AtomicU64]>,
     /// The result of the last backup, for `status`.
-    last: Mutex<Option<Value>>,
+    last: Mutex<Option<BackupResult>>,
 }
 
 impl Backups {
@@ -63,7 +63,7 @@ impl Backups {
     }
 
     /// Returns the result of the last backup.
-    pub fn last(&self) -> Option<Value> {
+    pub fn last(&self) -> Option<BackupResult> {
         self.last.lock().expect("no thread panics while it holds the lock").clone()
     }
 }
@@ -73,7 +73,7 @@ pub struct BackupPermit<'a>(&'a Backups);
 
 impl BackupPermit<'_> {
     /// Stores the result of the backup for [`Backups::last`].
-    pub fn note(&self, result: &Value) {
+    pub fn note(&self, result: &BackupResult) {
         *self.0.last.lock().expect("no thread panics while it holds the lock") =
             Some(result.clone());
     }

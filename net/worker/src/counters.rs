@@ -7,12 +7,39 @@
 use crossbeam_utils::CachePadded;
 use ringcache_engine::{Counter, Engine, ShardId, ShardStats};
 use ringcache_monitor::latency::LatencyHistogram;
+use ringcache_monitor::statistic::{StatScope, StatUnit, Statistic};
 use ringcache_protocol::counters::{CommandCounters, CommandSums};
 use ringcache_protocol::wire::peek::CommandKind;
 
-/// Defines the counters of a worker and their sums from one list of names.
+/// Defines the counters of a worker and their sums from one list of `field: unit`.
+///
+/// An entry of `statistics` continues with `, scope as "name" => "metric"`, and its comment is its
+/// description. The name is that of the field by default, and the metric is optional.
 macro_rules! counters {
-    ($($(#[$attribute:meta])* $name:ident,)*) => {
+    (
+        others { $($(#[$attribute:meta])* $other:ident: $other_unit:ident,)* }
+        statistics { $(
+            $(#[doc = $doc:literal])+
+            $field:ident: $unit:ident, $scope:ident $(as $name:literal)? $(=> $metric:literal)?;
+        )* }
+    ) => {
+        counters!($($(#[$attribute])* $other: $other_unit,)* $($(#[doc = $doc])+ $field: $unit,)*);
+
+        impl CounterSums {
+            /// The counters that are statistics of Ringcache's own, each with its reader.
+            pub const STATISTICS: &[(Statistic, CounterReader)] = &[$((
+                Statistic {
+                    name: [$($name,)? stringify!($field)][0],
+                    unit: StatUnit::$unit,
+                    scope: StatScope::$scope,
+                    metric: [$(Some($metric),)? None][0],
+                    description: concat!($($doc),+).trim_ascii(),
+                },
+                |sums| sums.$field,
+            )),*];
+        }
+    };
+    ($($(#[$attribute:meta])* $name:ident: $unit:ident,)*) => {
         /// Counters of one worker, named as memcached names them.
         #[derive(Debug, Default)]
         #[expect(missing_docs, reason = "docs/reference/stats.md explains these `stats` names")]
@@ -39,87 +66,117 @@ macro_rules! counters {
                 $(self.$name = self.$name.wrapping_add(worker.$name.value());)*
             }
 
-            /// The difference from `earlier`.
+            /// The totals since `earlier`, and the current values of the others.
             fn since(&self, earlier: &CounterSums) -> CounterSums {
+                let base = |unit: StatUnit, value| if unit.is_total() { value } else { 0 };
                 CounterSums {
                     commands: self.commands.since(&earlier.commands),
-                    $($name: self.$name.wrapping_sub(earlier.$name),)*
+                    $($name: self.$name.wrapping_sub(base(StatUnit::$unit, earlier.$name)),)*
                 }
             }
         }
     };
 }
 
+/// Reads one of the sums.
+pub type CounterReader = fn(&CounterSums) -> u64;
+
 counters! {
-    curr_connections,
-    total_connections,
-    rejected_connections,
-    bytes_read,
-    bytes_written,
-    idle_kicks,
-    /// TLS connections that failed after their handshake.
-    ssl_proto_errors,
-    /// Connections closed because they held memory that others needed.
-    silent_kicks,
-    /// Memory that connections use now: buffers, and values that are being sent; and the number of
-    /// sessions that wait for memory.
-    held_buffers,
-    held_pins,
-    starving,
-    listen_disabled,
-    listen_disabled_micros,
-    /// 1 while no connections are accepted because of the limit.
-    not_accepting,
-    /// Datagrams: requests, and those that are malformed, fragmented, dropped for lack of space or
-    /// over the allowance of their source.
-    udp_requests,
-    udp_malformed,
-    udp_fragmented,
-    udp_dropped,
-    udp_limited,
-    /// Turns of the event loop, and those that slept.
-    turns,
-    sleeps,
-    /// Busy polls before sleep, and those that found work.
-    spins,
-    spins_paid,
-    /// Writes whose result is unknown, because replicas did not confirm them in time.
-    writes_in_doubt,
-    /// Replication bytes that the kernel has sent without copying them.
-    zero_copy_bytes,
-    /// Writes sent to other workers, and their batches.
-    mesh_writes,
-    /// Writes to the shard of a sleeping worker.
-    borrowed_writes,
-    mesh_batches,
-    /// Commands sent to other nodes of the cluster, those that were sent again, and those that
-    /// failed; and commands executed for other nodes.
-    forwarded,
-    forward_retries,
-    forward_errors,
-    relayed,
-    /// Reads from the upstream: requested keys, hits, misses, sessions that joined another one's
-    /// request, timeouts, failed connections, bytes of values, values that are too large to
-    /// store, and keys for which the servers have different values.
-    warm_asked,
-    warm_hits,
-    warm_misses,
-    warm_coalesced,
-    warm_timeouts,
-    warm_errors,
-    warm_bytes,
-    warm_too_large,
-    warm_conflicts,
-    /// Lock commands that this worker has executed: those that succeeded; those that found another
-    /// owner or none; those that a quiet slot refused; and those that failed with an error.
-    lock_grants,
-    lock_renewals,
-    lock_releases,
-    lock_conflicts,
-    lock_quiet_refusals,
-    lock_errors,
-    /// Sessions of this worker that wait for a lock now.
-    lock_waiters,
+    others {
+        curr_connections: Number,
+        total_connections: Total,
+        rejected_connections: Total,
+        bytes_read: TotalBytes,
+        bytes_written: TotalBytes,
+        idle_kicks: Total,
+        /// TLS connections that failed after their handshake.
+        ssl_proto_errors: Total,
+        listen_disabled: Total,
+        listen_disabled_micros: Total,
+        /// 1 while no connections are accepted because of the limit.
+        not_accepting: Number,
+        /// Writes whose result is unknown, because replicas did not confirm them in time.
+        writes_in_doubt: Total,
+        /// Replication bytes that the kernel has sent without copying them.
+        zero_copy_bytes: TotalBytes,
+    }
+    statistics {
+        /// Turns of the workers' event loops.
+        turns: Total, Node => "ringcache_turns_total";
+        /// Turns after which a worker had nothing to do. Few of them mean saturation.
+        sleeps: Total, Node => "ringcache_sleeps_total";
+        /// Polls before sleep (--spin-us).
+        spins: Total, Node;
+        /// Polls that found a request.
+        spins_paid: Total, Node;
+        /// Writes that one worker sent to another.
+        mesh_writes: Total, Node;
+        /// The batches of these writes.
+        mesh_batches: Total, Node;
+        /// Writes executed on the shard of a sleeping worker, instead of waking it.
+        borrowed_writes: Total, Node;
+        /// Silent clients that were closed because others needed their memory.
+        silent_kicks: Total, Node => "ringcache_silent_kicks_total";
+        /// Buffers that connections hold.
+        held_buffers: Bytes, Node as "held_buffer_bytes";
+        /// Large values that are being sent.
+        held_pins: Bytes, Node as "held_value_bytes";
+        /// Clients that wait for memory.
+        starving: Number, Node as "starving_connections" => "ringcache_starving_connections";
+        /// Datagrams with requests (-U).
+        udp_requests: Total, Node;
+        /// Datagrams that are too short, or cut off within a command.
+        udp_malformed: Total, Node;
+        /// Datagrams of a request of several datagrams, which is not answered.
+        udp_fragmented: Total, Node as "udp_parted";
+        /// Datagrams dropped because too many were waiting, or because they came from a port below
+        /// 1024 or that of -U, where another service could take the reply for a request.
+        udp_dropped: Total, Node;
+        /// Replies above the limit of their source, or above 2 MiB.
+        udp_limited: Total, Node;
+
+        /// Commands sent to other nodes.
+        forwarded: Total, Cluster => "ringcache_forwarded_total";
+        /// Commands that had to be sent again, because a slot had moved.
+        forward_retries: Total, Cluster => "ringcache_forward_retries_total";
+        /// Commands that no node executed in time.
+        forward_errors: Total, Cluster => "ringcache_forward_errors_total";
+        /// Commands executed for other nodes.
+        relayed: Total, Cluster => "ringcache_relayed_total";
+        /// Locks that this node has granted.
+        lock_grants: Total, Cluster;
+        /// Locks that it has renewed.
+        lock_renewals: Total, Cluster;
+        /// Locks that it has released.
+        lock_releases: Total, Cluster;
+        /// Lock commands that found another owner, or none.
+        lock_conflicts: Total, Cluster;
+        /// Lock commands that a quiet slot refused.
+        lock_quiet_refusals: Total, Cluster;
+        /// Lock commands that failed for lack of a majority, or because of too many locks.
+        lock_errors: Total, Cluster;
+        /// Reads that wait for a lock to become free.
+        lock_waiters: Number, Cluster => "ringcache_lock_waiters";
+
+        /// Keys that were requested from the upstream.
+        warm_asked: Total, Warming;
+        /// Requested keys that it had.
+        warm_hits: Total, Warming;
+        /// Requested keys that it lacked.
+        warm_misses: Total, Warming;
+        /// Gets that waited for a request in flight for the same key.
+        warm_coalesced: Total, Warming;
+        /// Late replies. Their values are kept for the next get.
+        warm_timeouts: Total, Warming;
+        /// Failed connections to the upstream.
+        warm_errors: Total, Warming;
+        /// The fetched values.
+        warm_bytes: TotalBytes, Warming;
+        /// Fetched values above -I.
+        warm_too_large: Total, Warming;
+        /// Keys on which the servers disagree.
+        warm_conflicts: Total, Warming;
+    }
 }
 
 /// A worker's counters on their own cache lines.
@@ -147,13 +204,7 @@ impl Baseline {
 
     /// The counts since `earlier`. Gauges keep their current values.
     pub fn since(&self, earlier: &Baseline) -> Baseline {
-        let mut counters = self.counters.since(&earlier.counters);
-        counters.curr_connections = self.counters.curr_connections;
-        counters.not_accepting = self.counters.not_accepting;
-        counters.held_buffers = self.counters.held_buffers;
-        counters.held_pins = self.counters.held_pins;
-        counters.lock_waiters = self.counters.lock_waiters;
-        counters.starving = self.counters.starving;
+        let counters = self.counters.since(&earlier.counters);
         Baseline { counters, records: self.records.since(&earlier.records) }
     }
 }

@@ -62,7 +62,9 @@ fn records_that_a_restore_removes_are_reported() {
     assert_eq!(test.node.server.connect().ask("flush_all"), "OK");
     test.backup("changes", &["--since", test.path("whole").to_str().expect("UTF-8")]);
     test.node = target;
-    let stderr = text(&test.restore(&["whole", "changes"]).stderr);
+    let output = test.restore(&["whole", "changes"]);
+    let stderr = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("were evicted") && stderr.contains("a flush_all in"), "{stderr}");
 }
 

@@ -53,13 +53,13 @@ impl Operator {
     fn receive(&mut self) -> Option<Result<Value, String>> {
         let mut line = Vec::new();
         self.stream.read_until(b'\n', &mut line).unwrap();
-        match AdminReply::decode(&line).unwrap() {
+        match serde_json::from_slice(&line).unwrap() {
             AdminReply::Data { bytes } => {
                 self.stream.by_ref().take(bytes.into()).read_to_end(&mut self.file).unwrap();
                 None
             }
             AdminReply::Done { result } => Some(Ok(result)),
-            AdminReply::Failed { reason } => Some(Err(reason)),
+            AdminReply::Failed { reason, .. } => Some(Err(reason)),
             other => panic!("{other:?}"),
         }
     }

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use ringcache_monitor::admin::{
-    AdminReply, AdminRequest, BackupLayout, DATA_BYTES_MAX, PartOutcome,
+    AdminFailure, AdminQuery, AdminReply, AdminRequest, BackupLayout, DATA_BYTES_MAX, FailureCode,
+    LayoutQuery, PartOutcome, ReplyError, ReplyLine,
 };
 use ringcache_replication::wire::greeting::Purpose;
-use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
 
 use crate::error::{Error, ErrorContext, Result, with_timeout};
-use crate::subscription::{NodeConnection, NodeDialler};
-
-const LINE_BYTES_MAX: u64 = 4 << 20;
+use crate::subscription::{NodeConnection, NodeDialler, TopologyQuery};
 
 /// An operator's connection to a node. It must be dropped after an error.
 pub(super) struct AdminConnection {
@@ -35,68 +34,67 @@ impl AdminConnection {
     }
 
     pub async fn layout(&mut self) -> Result<BackupLayout> {
-        let result = self.ask(&AdminRequest::BackupLayout {}).await?;
-        serde_json::from_value(result).or_stop(&self.address)
+        self.ask(&LayoutQuery).await
     }
 
     /// Returns the settings of the node's cluster, or null.
     pub async fn settings(&mut self) -> Value {
-        let status = self.ask(&AdminRequest::ClusterStatus {}).await.unwrap_or_default();
-        status.get("settings").cloned().unwrap_or_default()
+        let status = self.ask(&TopologyQuery).await.ok();
+        json!(status.and_then(|status| Some(status.into_formed()?.settings)))
     }
 
-    async fn ask(&mut self, request: &AdminRequest) -> Result<Value> {
-        self.send(request).await;
+    async fn ask<Q: AdminQuery>(&mut self, query: &Q) -> Result<Q::Result> {
+        self.send(&query.request()).await;
         loop {
-            if let AdminReply::Done { result } = self.reply().await? {
-                return Ok(result);
+            if let ReplyLine::Result(result) = self.reply().await? {
+                return Q::decode(result).or_stop(&self.address);
             }
         }
     }
 
-    /// A failure shows in the reply: a node that refuses the connection says why, and closes it.
     pub async fn send(&mut self, request: &AdminRequest) {
-        let _ = self.node.send(&request.encode().expect("the request has no path")).await;
+        self.node.send_request(request).await;
     }
 
     pub async fn next_of_part(&mut self) -> Result<PartEvent<'_>> {
         match self.reply().await? {
-            AdminReply::Data { bytes } if bytes as usize <= DATA_BYTES_MAX => {
+            ReplyLine::Interim(AdminReply::Data { bytes }) if bytes as usize <= DATA_BYTES_MAX => {
                 let Self { node, address, timeout, data } = self;
                 let data = &mut data[..bytes as usize];
                 let reading = async { node.stream.read_exact(data).await.or_retry(&address) };
                 with_timeout(*timeout, address, reading).await?;
                 Ok(PartEvent::Data(data))
             }
-            AdminReply::Done { result } => {
+            ReplyLine::Result(result) => {
                 serde_json::from_value(result).map(PartEvent::End).or_stop(&self.address)
             }
             _ => Err(Error::fatal(format!("{} sent an unexpected reply", self.address))),
         }
     }
 
-    async fn reply(&mut self) -> Result<AdminReply> {
+    async fn reply(&mut self) -> Result<ReplyLine> {
         let Self { node, address, timeout, .. } = self;
-        let (mut stream, mut line) = ((&mut node.stream).take(LINE_BYTES_MAX), Vec::new());
-        let reading = async { stream.read_until(b'\n', &mut line).await.or_retry(&address) };
-        if with_timeout(*timeout, address, reading).await? == 0 {
-            return Err(Error::transient(format!("{address} closed the connection")));
-        }
-        match AdminReply::decode(&line).or_retry(&address)? {
-            AdminReply::Failed { reason } => Err(refusal(&reason).context(address)),
-            reply => Ok(reply),
+        let reading = async { node.read_reply().await.or_retry(&address) };
+        match ReplyLine::decode(&with_timeout(*timeout, address, reading).await?) {
+            Err(ReplyError::Closed) => {
+                Err(Error::transient(format!("{address} closed the connection")))
+            }
+            Err(ReplyError::Failed(failure)) => Err(refusal(&failure).context(address)),
+            line => line.or_retry(&address),
         }
     }
 }
 
-fn refusal(reason: &str) -> Error {
-    let reason = reason.replace(char::is_control, " ");
-    if reason.starts_with("not a request") {
-        Error::fatal("this node is too old: upgrade it, or run `ringctl backup` on its machine")
-    } else if reason.contains("--replication-secret") || reason.contains("--admin-socket") {
-        Error::fatal(reason)
-    } else {
-        Error::transient(reason)
+fn refusal(failure: &AdminFailure) -> Error {
+    let reason = failure.reason.replace(char::is_control, " ");
+    match failure.code {
+        FailureCode::UnknownRequest => {
+            Error::fatal("this node is too old: upgrade it, or run `ringctl backup` on its machine")
+        }
+        FailureCode::NeedsSecret | FailureCode::CommandsOff => Error::fatal(reason),
+        FailureCode::NoCluster | FailureCode::Stopping | FailureCode::Other => {
+            Error::transient(reason)
+        }
     }
 }
 

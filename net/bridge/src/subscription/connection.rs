@@ -1,15 +1,16 @@
 //! Authenticated connections to the replication port of a node.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
 use ring::rand::{RandomlyConstructable, SystemRandom};
+use ringcache_monitor::admin::{AdminRequest, REPLY_BYTES_MAX};
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_replication::wire::greeting::{
     GREETING_BYTES, Greeting, GreetingError, Hello, Purpose, versions,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 use crate::error::{Error, ErrorContext, Result};
@@ -104,6 +105,19 @@ impl NodeDialler {
 }
 
 impl NodeConnection {
+    /// Sends a command. A failure shows in the reply: a node that refuses the connection says why,
+    /// and closes it.
+    pub async fn send_request(&mut self, request: &AdminRequest) {
+        let _ = self.send(&request.encode().expect("the request has no path")).await;
+    }
+
+    /// Reads the next line of the reply to a command.
+    pub async fn read_reply(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        (&mut self.stream).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line).await?;
+        Ok(line)
+    }
+
     /// Writes and flushes `bytes`.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<()> {
         let sending = async {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringcache_cluster::status::{ClusterStatus, GroupStatus};
+use ringcache_monitor::admin::{AdminQuery, AdminRequest, FailureCode, ReplyError, ReplyLine};
 use ringcache_replication::wire::greeting::Purpose;
-use serde::Deserialize;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -18,7 +18,6 @@ use crate::error::{Error, ErrorContext, Result};
 /// Changes in a slot that has moved are delayed by up to this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPLY_TIME_MAX: Duration = Duration::from_secs(5);
-const REPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// The primaries of a cache.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,68 +42,43 @@ impl Layout {
     pub fn is_cluster(&self) -> bool {
         self.cluster.is_some()
     }
-}
 
-/// The reply to `cluster_status`, reduced to the fields that the bridge needs.
-#[derive(Deserialize)]
-#[serde(tag = "event", rename_all = "snake_case")]
-enum StatusReply {
-    Done { result: ClusterStatus },
-    Failed { reason: String },
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ClusterStatus {
-    cluster: Option<String>,
-    epoch: u64,
-    has_majority: bool,
-    nodes: Vec<NodeStatus>,
-    groups: Vec<GroupStatus>,
-}
-
-#[derive(Deserialize)]
-struct NodeStatus {
-    address: String,
-}
-
-#[derive(Deserialize)]
-struct GroupStatus {
-    group: u64,
-    primary: String,
-    ranges: Vec<String>,
-}
-
-impl ClusterStatus {
-    fn into_layout(self) -> Result<Layout> {
-        let cluster =
-            self.cluster.ok_or_else(|| Error::transient("its cluster is not formed yet"))?;
+    fn of(status: ClusterStatus) -> Result<Self> {
+        let status = status
+            .into_formed()
+            .ok_or_else(|| Error::transient("its cluster is not formed yet"))?;
         let mut groups = BTreeMap::new();
-        for GroupStatus { group, primary, ranges } in self.groups {
+        for GroupStatus { group, primary, ranges, .. } in status.groups {
             let slots =
                 SlotSet::of(ranges.iter().map(String::as_str)).or_retry("invalid topology")?;
-            groups.insert(group, Primary { addresses: vec![primary], slots });
+            groups.insert(group.into(), Primary { addresses: vec![primary], slots });
         }
-        let members = self.nodes.into_iter().map(|node| node.address).collect();
-        Ok(Layout { cluster: Some(cluster), epoch: self.epoch, groups, members })
+        let members = status.nodes.into_iter().map(|node| node.address).collect();
+        Ok(Self { cluster: Some(status.cluster), epoch: status.epoch, groups, members })
+    }
+}
+
+/// [`AdminRequest::ClusterStatus`].
+pub(crate) struct TopologyQuery;
+
+impl AdminQuery for TopologyQuery {
+    type Result = ClusterStatus;
+
+    fn request(&self) -> AdminRequest {
+        AdminRequest::ClusterStatus {}
     }
 }
 
 /// Sends `cluster_status`. Returns `None` if the node belongs to no cluster.
 async fn request_status(node: &mut NodeConnection) -> Result<Option<ClusterStatus>> {
-    let mut line = Vec::new();
-    // A node outside of a cluster replies at once, and may have closed the connection already.
-    let _ = node.send(b"{\"command\":\"cluster_status\"}\n").await;
-    let mut reply = (&mut node.stream).take(REPLY_BYTES_MAX);
+    node.send_request(&TopologyQuery.request()).await;
     let what = "cannot read the topology";
-    timeout(REPLY_TIME_MAX, reply.read_until(b'\n', &mut line))
-        .await
-        .or_retry(what)?
-        .or_retry(what)?;
-    match serde_json::from_slice(&line).or_retry(what)? {
-        StatusReply::Done { result } => Ok(Some(result)),
-        StatusReply::Failed { reason } if reason.contains("no cluster") => Ok(None),
-        StatusReply::Failed { reason } => Err(Error::transient(format!("{what}: {reason}"))),
+    let line = timeout(REPLY_TIME_MAX, node.read_reply()).await.or_retry(what)?.or_retry(what)?;
+    match ReplyLine::decode(&line) {
+        Ok(ReplyLine::Result(result)) => TopologyQuery::decode(result).map(Some).or_retry(what),
+        Ok(ReplyLine::Interim(_)) => Err(Error::transient(format!("{what}: an unexpected reply"))),
+        Err(ReplyError::Failed(failure)) if failure.code == FailureCode::NoCluster => Ok(None),
+        Err(error) => Err(Error::transient(format!("{what}: {error}"))),
     }
 }
 
@@ -115,8 +89,7 @@ pub(super) async fn discover(dialler: &NodeDialler, nodes: &[String]) -> Result<
         let discovery = async {
             let status =
                 request_status(&mut dialler.dial(address, Purpose::Monitoring, 0).await?).await;
-            let layout =
-                status.and_then(|status| status.map(ClusterStatus::into_layout).transpose());
+            let layout = status.and_then(|status| status.map(Layout::of).transpose());
             layout.or_retry(address)
         };
         match discovery.await {
@@ -154,8 +127,8 @@ pub(super) async fn watch(
         sleep(POLL_INTERVAL).await;
         while let Ok(node) = &mut node
             && let Ok(Some(status)) = request_status(node).await
-            && status.has_majority
-            && let Ok(layout) = status.into_layout()
+            && status.formed().is_some_and(|cluster| cluster.has_majority)
+            && let Ok(layout) = Layout::of(status)
         {
             if layout.epoch > known.epoch || layout.cluster != known.cluster {
                 known = layout.clone();

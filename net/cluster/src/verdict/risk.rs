@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
-
 use super::{Sight, keys, share_of_keys};
 use crate::ids::{NodeId, host};
 use crate::topology::{Group, Member, VoterEntry};
@@ -55,16 +53,6 @@ impl FailureUnit {
 }
 
 impl FailureCost {
-    pub(super) fn to_json(&self) -> Value {
-        json!({
-            "unit": self.unit.name(),
-            "name": self.name,
-            "lost_slots": self.lost_slots,
-            "stops_failover": self.stops_failover,
-            "failing_slots": self.failing_slots,
-        })
-    }
-
     pub(super) fn subject(&self) -> String {
         format!("{} {}", self.unit.name(), self.name)
     }

@@ -1,8 +1,7 @@
-//! The results of `keys`, `locks`, `explain-miss` and `hot`.
+//! The results of `keys`, `locks`, `explain-miss`, `hot` and `cluster hot`.
 
 use ringcache_engine::{KeyHistory, Now, RecordRef, RemovalCause, RemovalReason};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::key_text::escape;
 
@@ -81,18 +80,6 @@ pub struct MissExplanation {
     pub node: Option<String>,
     /// Time since the answering node started. It has no record of earlier removals.
     pub uptime_seconds: u32,
-}
-
-impl MissExplanation {
-    /// Encodes this value for the `result` field of a reply.
-    pub fn to_json(&self) -> Value {
-        json!(self)
-    }
-
-    /// Decodes the `result` field of a reply.
-    pub fn from_json(result: Value) -> serde_json::Result<Self> {
-        serde_json::from_value(result)
-    }
 }
 
 /// A [`KeyHistory`] for operators.
@@ -190,16 +177,40 @@ pub struct HotReport {
     pub slots: HotRanking,
 }
 
-impl HotReport {
-    /// Encodes this value for the `result` field of a reply.
-    pub fn to_json(&self) -> Value {
-        json!(self)
-    }
+/// The result of `cluster hot`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterHotReport {
+    /// The busiest slots of all primaries.
+    pub slots: Vec<ClusterHotEntry>,
+    /// Their busiest keys.
+    pub keys: Vec<ClusterHotEntry>,
+    /// The primaries that have not answered, with the reasons.
+    pub errors: Vec<String>,
+}
 
-    /// Decodes the `result` field of a reply.
-    pub fn from_json(result: Value) -> serde_json::Result<Self> {
-        serde_json::from_value(result)
-    }
+/// A busy slot or key of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterHotEntry {
+    /// The number of the slot, in the list of slots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slot: Option<String>,
+    /// The key as [`escape`] returns it, in the list of keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Its primary.
+    pub node: String,
+    /// Its reads and writes.
+    pub requests_per_second: u64,
+    /// The size of their keys and values.
+    pub bytes_per_second: u64,
+    /// The size of a slot's records.
+    pub memory_bytes: Option<u64>,
+    /// Its share of the cluster's load.
+    pub percent: f64,
+    /// Whether it alone exceeds the average load of a node, so that no move can balance it.
+    pub is_too_hot: bool,
 }
 
 /// The hottest entries by two measures, each in descending order.

@@ -28,6 +28,16 @@ pub enum SaveOutcome {
     },
 }
 
+/// A sign of life of a node whose save is awaited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SaveProgress {
+    /// Whether it has begun to stop.
+    pub stopping: bool,
+    /// Whether it executes `cluster stop` too, and so waits for the others.
+    pub ends_last: bool,
+}
+
 /// A node in a [`StopSummary`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoppedNode {
@@ -47,4 +57,11 @@ pub struct StopSummary {
     pub is_complete: bool,
     /// The nodes that were up or had a role.
     pub nodes: Vec<StoppedNode>,
+}
+
+impl StopSummary {
+    /// Whether no node keeps running.
+    pub fn are_all_ending(&self) -> bool {
+        self.nodes.iter().all(|node| !matches!(node.outcome, SaveOutcome::Unknown { .. }))
+    }
 }

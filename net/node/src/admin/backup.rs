@@ -12,10 +12,9 @@ use std::time::Instant;
 use ringcache_cluster::SlotRange;
 use ringcache_engine::Slot;
 use ringcache_engine::limits::SLOTS;
-use ringcache_monitor::admin::ProgressLine;
+use ringcache_monitor::admin::{BackupResult, ProgressLine, RestoreResult};
 use ringcache_worker::tasks::TaskSender;
 use scope::{Scope, ScopeContext};
-use serde_json::{Value, json};
 
 use super::{AdminError, ProgressSink};
 use crate::backup::caveats::PastChanges;
@@ -28,7 +27,7 @@ use crate::limits::RESTORE_FILES_MAX;
 
 impl From<BackupError> for AdminError {
     fn from(error: BackupError) -> Self {
-        Self(error.to_string())
+        Self::new(error)
     }
 }
 
@@ -60,7 +59,7 @@ fn slot_ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, AdminError> {
     let ranges: Option<Vec<_>> = slots.iter().map(range).collect();
     ranges
         .filter(|_| is_ordered)
-        .ok_or_else(|| AdminError(format!("slots are 0 to {}, in order", SLOTS - 1)))
+        .ok_or_else(|| AdminError::new(format!("slots are 0 to {}, in order", SLOTS - 1)))
 }
 
 pub(super) fn take(
@@ -71,19 +70,19 @@ pub(super) fn take(
     slots: Option<(u16, u16)>,
     since: Option<PathBuf>,
     compresses: bool,
-) -> Result<Value, AdminError> {
+) -> Result<BackupResult, AdminError> {
     let kind = match (slots, since) {
         (None, None) => BackupKind::Whole,
         (None, Some(path)) => BackupKind::Since(path),
         (Some((first, last)), None) => BackupKind::Slots(Slot(first), Slot(last)),
         (Some(_), Some(_)) => {
-            return Err(AdminError("slots cannot be combined with since".to_owned()));
+            return Err(AdminError::new("slots cannot be combined with since"));
         }
     };
     let wanted = slot_ranges(&[slots.unwrap_or((0, SLOTS as u16 - 1))])?;
     let with_remedy = |error| match error {
         BackupError::Incomplete(_) if context.cluster.is_some() => {
-            AdminError(format!("{error}. `ringcache-bridge backup` saves the whole cluster"))
+            AdminError::new(format!("{error}. `ringcache-bridge backup` saves the whole cluster"))
         }
         other => other.into(),
     };
@@ -106,8 +105,8 @@ pub(super) fn take(
         let slots = scope.slots.len() as usize;
         let part = (slots < SLOTS)
             .then(|| format!("this file is only a part of the cluster: {slots} of {SLOTS} slots"));
-        result["cluster_slots"] = json!(slots);
-        result["warnings"] = json!(Vec::from_iter(part.as_deref().into_iter().chain(doubt)));
+        result.cluster_slots = Some(slots as u16);
+        result.warnings = Some(part.into_iter().chain(doubt.map(str::to_owned)).collect());
     }
     Ok(result)
 }
@@ -117,9 +116,9 @@ pub(super) fn restore(
     sink: &mut ProgressSink<'_>,
     paths: &[PathBuf],
     salvage: bool,
-) -> Result<Value, AdminError> {
+) -> Result<RestoreResult, AdminError> {
     if paths.is_empty() || paths.len() > RESTORE_FILES_MAX {
-        return Err(AdminError(format!("a restore takes 1 to {RESTORE_FILES_MAX} files")));
+        return Err(AdminError::new(format!("a restore takes 1 to {RESTORE_FILES_MAX} files")));
     }
     let started = Instant::now();
     let mode = if salvage { CheckMode::Salvage } else { CheckMode::Strict };
@@ -132,8 +131,8 @@ pub(super) fn restore(
     before.check_flush(&files)?;
     let counts = into_node(&files, tasks, &mut progress_reporter("restore", sink))?;
     let took = RestoreDurations { check, install: started.elapsed() - check };
-    let warnings = past_changes(tasks)?.warnings(before, &files, counts);
-    Ok(report(&files, counts, &warnings, took))
+    let caveats = past_changes(tasks)?.caveats(before, &files, counts);
+    Ok(report(&files, counts, caveats, took))
 }
 
 fn past_changes(tasks: &TaskSender) -> Result<PastChanges, BackupError> {

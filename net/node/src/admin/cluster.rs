@@ -10,16 +10,17 @@ mod warming;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ringcache_cluster::status::{ClusterStatus, KeyOwner, SettingsChange};
 use ringcache_cluster::verdict::ClusterVerdict;
 use ringcache_cluster::{
     NodeId, Observations, SettingsRequest, Topology, settings, status, timing,
 };
 use ringcache_engine::KeyHash;
+use ringcache_monitor::admin::FailureCode;
 use ringcache_monitor::key_text::unescape;
 use ringcache_replication::role::Role;
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_uring::sys;
-use serde_json::{Value, json};
 
 use super::members::MemberDialler;
 use super::{AdminError, ProgressSink};
@@ -36,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl From<ClusterStopped> for AdminError {
     fn from(stopped: ClusterStopped) -> Self {
-        Self(stopped.to_string())
+        Self::with_code(FailureCode::Stopping, stopped)
     }
 }
 
@@ -51,7 +52,7 @@ pub(super) struct ClusterContext<'n> {
 }
 
 /// Describes the cluster as this node sees it.
-pub(super) fn show(context: ClusterContext<'_>) -> Result<Value, AdminError> {
+pub(super) fn show(context: ClusterContext<'_>) -> Result<ClusterStatus, AdminError> {
     let (replicas, own) = lags(context);
     Ok(context.cluster.call(move |node, now| {
         let mut lags = replicas;
@@ -78,11 +79,9 @@ fn lags(context: ClusterContext<'_>) -> (BTreeMap<NodeId, u64>, Option<u64>) {
 }
 
 /// Describes which node serves a key, which may be escaped.
-pub(super) fn explain(context: ClusterContext<'_>, key: &str) -> Result<Value, AdminError> {
-    let slot = KeyHash::of(&unescape(key)).slot().0;
-    let mut result = context.cluster.call(move |node, now| status::explain(node, slot, now))?;
-    result["key"] = key.into();
-    Ok(result)
+pub(super) fn explain(context: ClusterContext<'_>, key: String) -> Result<KeyOwner, AdminError> {
+    let slot = KeyHash::of(&unescape(&key)).slot().0;
+    Ok(context.cluster.call(move |node, now| status::explain(node, key, slot, now))?)
 }
 
 /// Changes a setting of the whole cluster, and waits until the change is committed.
@@ -91,19 +90,27 @@ pub(super) fn set(
     sink: &mut ProgressSink<'_>,
     name: &str,
     value: &str,
-) -> Result<Value, AdminError> {
+) -> Result<SettingsChange, AdminError> {
     if name == "warm-from" {
         return warming::set_warm_from(context, sink, value);
     }
     let unix_seconds = sys::unix_millis() / 1000;
     let topology = change(context, sink, |wanted, _| {
-        settings::set(&mut wanted.settings, name, value).map_err(AdminError)?;
+        settings::set(&mut wanted.settings, name, value).map_err(AdminError::new)?;
         settings::seed_lock_floor(&mut wanted.settings, unix_seconds);
-        settings::check(&wanted.settings).map_err(AdminError)
+        settings::check(&wanted.settings).map_err(AdminError::new)
     })?;
-    // The change may have made all slots quiet.
-    let locks = show(context)?["locks"].take();
-    Ok(json!({ "settings": settings::describe(&topology.settings), "locks": locks }))
+    effect_of(context, &topology)
+}
+
+/// The settings of a changed `topology`, with their present effect on warming and on locks.
+fn effect_of(
+    context: ClusterContext<'_>,
+    topology: &Topology,
+) -> Result<SettingsChange, AdminError> {
+    let status = show(context)?.into_formed().unwrap_or_default();
+    let settings = settings::describe(&topology.settings);
+    Ok(SettingsChange { settings, warming: status.warming, locks: status.locks })
 }
 
 /// Copies the topology and this node's observations, so that long calculations do not delay the
@@ -111,7 +118,7 @@ pub(super) fn set(
 fn snapshot(cluster: &Cluster) -> Result<(Topology, Observations), AdminError> {
     let known = cluster
         .call(|node, _| Some((Topology::clone(node.topology()?), node.observations().clone())))?;
-    known.ok_or_else(|| AdminError("the cluster is not formed yet".to_owned()))
+    known.ok_or_else(|| AdminError::new("the cluster is not formed yet"))
 }
 
 /// Why the topology cannot change. `None` if it can.
@@ -161,12 +168,12 @@ fn change(
 pub(super) fn recover(
     context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
-) -> Result<Value, AdminError> {
+) -> Result<ClusterStatus, AdminError> {
     let cluster = context.cluster;
     let epoch =
         |cluster: &Cluster| cluster.call(|node, _| node.topology().map(|topology| topology.epoch));
     let before = epoch(cluster)?;
-    cluster.call(|node, now| node.recover(now))?.map_err(|error| AdminError(error.to_string()))?;
+    cluster.call(|node, now| node.recover(now))?.map_err(AdminError::new)?;
     await_topology(cluster, sink, || Ok((epoch(cluster)? > before).then_some(())))?;
     show(context)
 }
@@ -187,7 +194,7 @@ fn await_topology<T>(
         if Instant::now() >= deadline {
             let cause = cause.as_deref().unwrap_or("see `ringctl cluster status`");
             let reason = format!("the cluster has not agreed on the change in time: {cause}");
-            return Err(AdminError(reason));
+            return Err(AdminError::new(reason));
         }
         sink.wait_for(cause.as_deref().unwrap_or("the voters have yet to agree on the change"))?;
         version = cluster.routing.await_change(version, POLL_INTERVAL);

@@ -4,9 +4,10 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use ringcache_monitor::admin::{AdminReply, AdminRequest};
+use ringcache_monitor::admin::{AdminReply, AdminRequest, FailureCode, NodeStatus, WatchEnd};
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::backup::parts::{self, PartRequest};
@@ -58,7 +59,7 @@ pub(super) fn execute(
 ) -> Result<Value, AdminError> {
     use AdminRequest::*;
     if let Some(reason) = refusal(&request, origin, context) {
-        return Err(AdminError(reason.to_owned()));
+        return Err(AdminError::new(reason));
     }
     if matches!(request, Restore { .. }) {
         // Restores are long and not urgent. All other commands must respond quickly, especially on
@@ -66,69 +67,76 @@ pub(super) fn execute(
         sys::set_idle_priority();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
-    match request {
-        Status {} => Ok(context.status()),
-        Promote { force, mode } => context.replication_commands()?.promote(force, mode.as_deref()),
-        Demote { of } => context.replication_commands()?.demote(of.as_deref()),
-        Replicate { of } => context.replication_commands()?.replicate(&of),
-        Verify { with } => context.replication_commands()?.verify(with.as_deref(), sink),
+    let (replication, member) = (|| context.replication_commands(), || context.cluster());
+    Ok(match request {
+        Status {} => encode(context.status()),
+        Promote { force, mode } => encode(replication()?.promote(force, mode.as_deref())?),
+        Demote { of } => encode(replication()?.demote(of.as_deref())?),
+        Replicate { of } => encode(replication()?.replicate(&of)?),
+        Verify { with } => encode(replication()?.verify(with.as_deref(), sink)?),
         Backup { path, slots, since, compress } => {
             let source = context.backup_source();
-            backup::take(&source, context.scope(), sink, path, slots, since, compress)
+            encode(backup::take(&source, context.scope(), sink, path, slots, since, compress)?)
         }
         BackupLayout {} => {
-            Ok(json!(parts::layout(&context.backup_source(), context.cluster.as_deref())?))
+            encode(parts::layout(&context.backup_source(), context.cluster.as_deref())?)
         }
         BackupPart { slots, piece, compress } => {
-            let (part, source) =
-                (PartRequest::new(&slots, piece, compress)?, context.backup_source());
-            Ok(json!(context.parts.send(&part, &source, context.scope(), sink)?))
+            let part = PartRequest::new(&slots, piece, compress)?;
+            encode(context.parts.send(&part, &context.backup_source(), context.scope(), sink)?)
         }
-        Restore { paths, salvage } => backup::restore(&context.tasks, sink, &paths, salvage),
-        Watch { millis } => watch(context, sink, millis),
-        Hot { limit } => Ok(hot::report(&shared.traffic, &context.tasks, limit)?.to_json()),
-        Report { seconds, hot } => Ok(context.monitor.report(seconds, hot).encode().into()),
-        Overview { charts } => Ok(context.monitor.overview(&charts).to_json()),
+        Restore { paths, salvage } => {
+            encode(backup::restore(&context.tasks, sink, &paths, salvage)?)
+        }
+        Watch { millis } => encode(watch(context, sink, millis)?),
+        Hot { limit } => encode(hot::report(&shared.traffic, &context.tasks, limit)?),
+        Report { seconds, hot } => context.monitor.report(seconds, hot).encode().into(),
+        Overview { charts } => context.monitor.overview(&charts).to_json(),
         Keys { prefix, limit } => {
-            Ok(json!(keys::list(context.keys(), sink, &prefix, limit, asks_others)?))
+            encode(keys::list(context.keys(), sink, &prefix, limit, asks_others)?)
         }
-        Locks { limit } => {
-            locks::list(context.cluster()?.cluster, context.keys(), sink, limit, asks_others)
+        Locks { limit } if asks_others => {
+            encode(locks::list(member()?.cluster, context.keys(), sink, limit)?)
         }
+        Locks { limit } => encode(locks::list_own(member()?.cluster, context.keys(), sink, limit)?),
         ExplainMiss { key } => {
-            Ok(miss::explain(context.keys(), shared.started, &key, asks_others)?.to_json())
+            encode(miss::explain(context.keys(), shared.started, &key, asks_others)?)
         }
-        Memory { query } => Ok(json!(context.memory_survey().answer(query, asks_others)?)),
-        ClusterStatus {} => cluster::show(context.cluster()?),
-        ClusterExplain { key } => cluster::explain(context.cluster()?, &key),
-        ClusterSet { name, value } => cluster::set(context.cluster()?, sink, &name, &value),
+        Memory { query } => encode(context.memory_survey().answer(query, asks_others)?),
+        ClusterStatus {} => encode(cluster::show(member()?)?),
+        ClusterExplain { key } => encode(cluster::explain(member()?, key)?),
+        ClusterSet { name, value } => encode(cluster::set(member()?, sink, &name, &value)?),
         ClusterDrain { node, cancel, options } => {
-            cluster::drain(context.cluster()?, sink, node.as_deref(), cancel, options)
+            encode(cluster::drain(member()?, sink, node.as_deref(), cancel, options)?)
         }
         ClusterMove { slots, node, options } => {
-            cluster::move_slots(context.cluster()?, sink, &slots, &node, options)
+            encode(cluster::move_slots(member()?, sink, &slots, &node, options)?)
         }
-        ClusterUnpin { slots } => cluster::unpin(context.cluster()?, sink, &slots),
-        ClusterCancel {} => cluster::cancel(context.cluster()?, sink),
-        ClusterHot {} => cluster::hot(context.cluster()?.cluster, context.keys(), &shared.traffic),
-        ClusterRecover {} => cluster::recover(context.cluster()?, sink),
-        ClusterRepair {} => cluster::repair(context.cluster()?, sink),
-        ClusterStop { force } => cluster::stop(context.cluster()?, sink, force),
-        AwaitSave {} => cluster::await_save(context.cluster()?.cluster, sink),
-    }
+        ClusterUnpin { slots } => encode(cluster::unpin(member()?, sink, &slots)?),
+        ClusterCancel {} => encode(cluster::cancel(member()?, sink)?),
+        ClusterHot {} => encode(cluster::hot(member()?.cluster, context.keys(), &shared.traffic)?),
+        ClusterRecover {} => encode(cluster::recover(member()?, sink)?),
+        ClusterRepair {} => encode(cluster::repair(member()?, sink)?),
+        ClusterStop { force } => encode(cluster::stop(member()?, sink, force)?),
+        AwaitSave {} => encode(cluster::await_save(member()?.cluster, sink)?),
+    })
+}
+
+fn encode(result: impl Serialize) -> Value {
+    json!(result)
 }
 
 impl AdminContext {
     fn replication_commands(&self) -> Result<&ReplicationCommands, AdminError> {
         let reason =
             "not a replicating node: it was started without --replication-port and --replica-of";
-        self.replication_commands.as_deref().ok_or_else(|| AdminError(reason.to_owned()))
+        self.replication_commands.as_deref().ok_or_else(|| AdminError::new(reason))
     }
 
     fn cluster(&self) -> Result<ClusterContext<'_>, AdminError> {
         let (Some(cluster), Some(replication)) = (&self.cluster, &self.shared.replication) else {
             let reason = "this node belongs to no cluster: it was started without --cluster";
-            return Err(AdminError(reason.to_owned()));
+            return Err(AdminError::with_code(FailureCode::NoCluster, reason));
         };
         Ok(ClusterContext {
             cluster,
@@ -138,7 +146,7 @@ impl AdminContext {
         })
     }
 
-    fn status(&self) -> Value {
+    fn status(&self) -> NodeStatus {
         status::report(&self.shared, self.replication_commands.as_deref(), self.logs_changes)
     }
 
@@ -175,11 +183,11 @@ fn watch(
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
     millis: u64,
-) -> Result<Value, AdminError> {
+) -> Result<WatchEnd, AdminError> {
     let pause = Duration::from_millis(millis.max(ADMIN_PROGRESS_MILLIS));
     while !context.shared.stopping.load(Ordering::Relaxed) {
-        sink.send(&AdminReply::Status { status: context.status() })?;
+        sink.send(&AdminReply::Status { status: encode(context.status()) })?;
         thread::sleep(pause);
     }
-    Ok(json!({ "stopping": true }))
+    Ok(WatchEnd { stopping: true })
 }

@@ -74,7 +74,7 @@ pub(super) fn list(
     asks_others: bool,
 ) -> Result<ListingEnd, AdminError> {
     let (end, gaps) = list_available(context, sink, Selection::Prefix(prefix), limit, asks_others)?;
-    gaps.into_iter().next().map_or(Ok(end), |gap| Err(AdminError(gap)))
+    gaps.into_iter().next().map_or(Ok(end), |gap| Err(AdminError::new(gap)))
 }
 
 /// Whether each slot had a node in `before`, and still has the same one.
@@ -165,7 +165,7 @@ impl Listing<'_, '_> {
             AdminReply::Keys { keys } => self.send(keys),
             _ => Ok(()),
         };
-        connection.request_streaming(&request, forward).map(drop)
+        connection.execute(&request, forward).map(drop)
     }
 
     fn send(&mut self, mut keys: Vec<ListedKey>) -> Result<(), AdminError> {

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use ringcache_cluster::status;
-use serde_json::{Value, json};
+use ringcache_cluster::status::{self, LockListing};
+use ringcache_monitor::admin::ListingEnd;
 
 use super::keys::{self, Selection};
 use super::{AdminError, KeyContext, ProgressSink};
 use crate::cluster::Cluster;
 
-/// Sends up to `limit` locks. For an operator, the result has the quiet slots, and in `errors` what
-/// the list lacks. It is null if locks are off.
+/// Sends up to `limit` locks of the whole cluster. Returns `None` if locks are off.
 ///
 /// Errors: the cluster is not formed; the operator has disconnected.
 pub(super) fn list(
@@ -18,33 +17,33 @@ pub(super) fn list(
     context: KeyContext<'_>,
     sink: &mut ProgressSink<'_>,
     limit: u64,
-    asks_others: bool,
-) -> Result<Value, AdminError> {
-    if !asks_others {
-        // The node that asks reports the slots of other groups, once for the whole cluster.
-        let before = cluster.routing.routes();
-        let (end, _) = keys::list_available(context, sink, Selection::Locks, limit, false)?;
-        if !before.is_whole || before.served != cluster.routing.routes().served {
-            return Err(AdminError("its slots are moving; try again".to_owned()));
-        }
-        return Ok(json!(end));
-    }
-    let mut status = cluster.call(|node, now| status::describe(node, &BTreeMap::new(), now))?;
-    if status["cluster"].is_null() {
-        return Err(AdminError("the cluster is not formed yet".to_owned()));
-    }
-    let mut result = status["locks"].take();
-    if result.is_null() {
-        return Ok(result);
-    }
+) -> Result<Option<LockListing>, AdminError> {
+    let status = cluster.call(|node, now| status::describe(node, &BTreeMap::new(), now))?;
+    let status =
+        status.into_formed().ok_or_else(|| AdminError::new("the cluster is not formed yet"))?;
+    let Some(quiet) = status.locks else { return Ok(None) };
     let (end, mut errors) = keys::list_available(context, sink, Selection::Locks, limit, true)?;
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    for node in nodes.filter(|node| node["is_up"] == false && node["slots"].as_u64() > Some(0)) {
-        let address = node["address"].as_str().unwrap_or_default();
-        errors.push(format!("{address} is down, and is the primary of {} slots", node["slots"]));
+    for node in status.nodes.iter().filter(|node| !node.is_up) {
+        if let Some(slots @ 1..) = node.slots {
+            errors.push(format!("{} is down, and is the primary of {slots} slots", node.address));
+        }
     }
-    result["listed"] = end.listed.into();
-    result["has_more"] = end.has_more.into();
-    result["errors"] = errors.into();
-    Ok(result)
+    Ok(Some(LockListing { listed: end.listed, has_more: end.has_more, errors, quiet }))
+}
+
+/// Sends up to `limit` locks of this node to another one, which reports the slots of other groups.
+///
+/// Errors: this node's slots are moving; the other node has disconnected.
+pub(super) fn list_own(
+    cluster: &Cluster,
+    context: KeyContext<'_>,
+    sink: &mut ProgressSink<'_>,
+    limit: u64,
+) -> Result<ListingEnd, AdminError> {
+    let before = cluster.routing.routes();
+    let (end, _) = keys::list_available(context, sink, Selection::Locks, limit, false)?;
+    if !before.is_whole || before.served != cluster.routing.routes().served {
+        return Err(AdminError::new("its slots are moving; try again"));
+    }
+    Ok(end)
 }

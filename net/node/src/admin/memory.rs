@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ringcache_engine::Slot;
 use ringcache_engine::limits::SLOTS;
-use ringcache_monitor::admin::AdminRequest;
+use ringcache_monitor::admin::FailureCode;
 use ringcache_monitor::memory::{MemoryQuery, MemoryReport, MemoryScope};
 use ringcache_worker::routes::{Destination, Routes};
 use ringcache_worker::shared::WorkerShared;
@@ -106,7 +106,7 @@ impl MemorySurvey {
                 report.add(self.own_part(query, Some(Arc::clone(&routes)))?);
             }
             for (address, thread) in others {
-                let thread = thread.map_err(|error| AdminError(error.to_string()));
+                let thread = thread.map_err(AdminError::new);
                 match thread.and_then(|thread| thread.join().expect("a request does not panic")) {
                     Ok(part) => report.add(part),
                     Err(reason) => report.errors.push(format!("{address}: {reason}")),
@@ -125,13 +125,11 @@ impl MemorySurvey {
     }
 
     fn request(&self, address: &str, query: MemoryQuery) -> Result<MemoryReport, AdminError> {
-        let mut connection = self.members.connect(address, REPLY_TIME_MAX)?;
-        match connection.request(&AdminRequest::Memory { query }) {
-            Ok(report) => serde_json::from_value(report).map_err(|why| AdminError(why.to_string())),
-            Err(AdminError(reason)) if reason.contains("unknown variant") => {
-                Err(AdminError("its release has no `ringctl memory`: upgrade it".to_owned()))
+        self.members.ask(address, &query, REPLY_TIME_MAX).map_err(|error| match error.0.code {
+            FailureCode::UnknownRequest => {
+                AdminError::new("its release has no `ringctl memory`: upgrade it")
             }
-            Err(error) => Err(error),
-        }
+            _ => error,
+        })
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{HashRange, KeyHash, KeyTrace, Seconds, SlotCursor};
-use ringcache_monitor::admin::{AdminRequest, KeyState, ListedKey, MissExplanation, MissReason};
+use ringcache_monitor::admin::{KeyState, ListedKey, MissExplanation, MissQuery, MissReason};
 use ringcache_monitor::key_text::{escape, unescape};
 use ringcache_worker::routes::Destination;
 use ringcache_worker::tasks::ShardContext;
@@ -24,7 +24,10 @@ pub(super) fn explain(
 ) -> Result<MissExplanation, AdminError> {
     let key = unescape(text);
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-        return Err(AdminError(format!("a key has 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
+        return Err(AdminError::new(format!(
+            "a key has 1 to {KEY_BYTES_MAX} bytes, not {}",
+            key.len()
+        )));
     }
     let hash = KeyHash::of(&key);
     let routes = context.cluster.map(|cluster| cluster.routing.routes());
@@ -32,12 +35,12 @@ pub(super) fn explain(
         None | Some(Destination::Here) => {}
         Some(Destination::Node(owner)) if asks_others => {
             let failed =
-                |reason| AdminError(format!("the key's node is {}: {reason}", owner.address));
+                |reason| AdminError::new(format!("the key's node is {}: {reason}", owner.address));
             return explain_remotely(context, &owner.address, text).map_err(failed);
         }
         Some(_) => {
             let reason = "no node serves this key at the moment: see `ringctl cluster status`";
-            return Err(AdminError(reason.to_owned()));
+            return Err(AdminError::new(reason));
         }
     }
     let slot = routes.map(|_| hash.slot().0);
@@ -85,9 +88,6 @@ fn explain_remotely(
     address: &str,
     key: &str,
 ) -> Result<MissExplanation, AdminError> {
-    let request = AdminRequest::ExplainMiss { key: key.to_owned() };
-    let result = context.members.connect(address, MEMBER_SILENCE_MAX)?.request(&request)?;
-    let theirs =
-        MissExplanation::from_json(result).map_err(|error| AdminError(error.to_string()))?;
+    let theirs = context.members.ask(address, &MissQuery(key), MEMBER_SILENCE_MAX)?;
     Ok(MissExplanation { node: Some(address.to_owned()), ..theirs })
 }

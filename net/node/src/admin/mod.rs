@@ -4,7 +4,7 @@
 //! ```text
 //! ringctl --- {"command":"backup","path":"/var/backups/a"} ---> a thread of the node
 //!         <-- {"event":"progress","phase":"backup",...} ------- repeatedly
-//!         <-- {"event":"done","result":{...}} ----------------- or "failed" with a reason
+//!         <-- {"event":"done","result":{...}} ----------------- or "failed" with a code
 //! ```
 //!
 //! [`ringcache_monitor::admin`] defines these messages.
@@ -12,6 +12,7 @@
 //! - `dispatch`: passes each request to its command, with the parts of the node that it needs.
 //! - `socket_path`: the default path of the socket.
 //! - `remote`: operators on other machines.
+//! - `client`: the other end of a connection, for `ringctl` and for `members`.
 //! - `members`: read-only requests between the nodes of a cluster.
 //! - `monitor`: the history of this node, and the overview of its cluster.
 //! - `status`: the result of `status`.
@@ -25,6 +26,7 @@
 //! operator.
 
 mod backup;
+pub mod client;
 mod cluster;
 mod dispatch;
 mod hot;
@@ -48,7 +50,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringcache_monitor::admin::{AdminReply, AdminRequest, ProgressLine};
+use ringcache_monitor::admin::{
+    AdminFailure, AdminReply, AdminRequest, FailureCode, ProgressLine, ReplyError,
+};
 use ringcache_uring::driver::IoInterface;
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
@@ -71,14 +75,40 @@ const SILENT_WAIT: Duration = Duration::from_millis(500);
 const NEEDS_CREDENTIALS: &str = "commands from other machines need a node with \
                                  --replication-secret or --replication-tls-cert";
 
-/// Why a command failed, as text for the operator.
+/// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct AdminError(pub String);
+#[error(transparent)]
+pub struct AdminError(pub AdminFailure);
+
+impl AdminError {
+    /// A failure that no program needs to tell from others.
+    pub fn new(reason: impl ToString) -> Self {
+        Self::with_code(FailureCode::Other, reason)
+    }
+
+    fn with_code(code: FailureCode, reason: impl ToString) -> Self {
+        Self(AdminFailure { code, reason: reason.to_string() })
+    }
+}
 
 impl From<Stopped> for AdminError {
     fn from(stopped: Stopped) -> Self {
-        Self(stopped.to_string())
+        Self::with_code(FailureCode::Stopping, stopped)
+    }
+}
+
+impl From<io::Error> for AdminError {
+    fn from(error: io::Error) -> Self {
+        Self::new(error)
+    }
+}
+
+impl From<ReplyError> for AdminError {
+    fn from(error: ReplyError) -> Self {
+        match error {
+            ReplyError::Failed(failure) => Self(failure),
+            other => Self::new(other),
+        }
     }
 }
 
@@ -151,7 +181,7 @@ pub fn start(listener: UnixListener, context: AdminContext) -> io::Result<()> {
 fn admit(stream: UnixStream, context: &AdminContext, clients: &Arc<AtomicUsize>) {
     if clients.fetch_add(1, Ordering::Relaxed) >= ADMIN_CLIENTS_MAX {
         clients.fetch_sub(1, Ordering::Relaxed);
-        return refuse(&mut &stream, &too_many_operators());
+        return refuse(&mut &stream, too_many_operators());
     }
     let (context, count) = (context.clone(), Arc::clone(clients));
     let run = move || {
@@ -168,13 +198,13 @@ fn admit(stream: UnixStream, context: &AdminContext, clients: &Arc<AtomicUsize>)
     }
 }
 
-fn too_many_operators() -> String {
-    format!("{ADMIN_CLIENTS_MAX} operators are already connected")
+fn too_many_operators() -> AdminError {
+    AdminError::new(format!("{ADMIN_CLIENTS_MAX} operators are already connected"))
 }
 
-fn refuse(stream: &mut dyn Write, reason: &str) {
+fn refuse(stream: &mut dyn Write, error: AdminError) {
     // The operator may have disconnected.
-    let _ = send_reply(stream, &AdminReply::Failed { reason: reason.to_owned() });
+    let _ = send_reply(stream, &error.0.into());
 }
 
 /// Answers the requests of one connection in order. The caller sets the stream's timeouts.
@@ -192,20 +222,22 @@ fn serve(
             return Ok(());
         }
         if line.last() != Some(&b'\n') {
-            refuse(
-                input.get_mut(),
-                &format!("a request is one line of at most {ADMIN_LINE_BYTES_MAX} bytes"),
-            );
+            let reason = format!("a request is one line of at most {ADMIN_LINE_BYTES_MAX} bytes");
+            refuse(input.get_mut(), AdminError::new(reason));
             return Ok(());
         }
         let mut sink = ProgressSink::of(input.get_mut());
         let reply = match AdminRequest::decode(&line) {
             Ok(request) if origin == Origin::Anonymous && !request.is_for_backup() => {
-                refuse(input.get_mut(), NEEDS_CREDENTIALS);
+                let error = AdminError::with_code(FailureCode::NeedsSecret, NEEDS_CREDENTIALS);
+                refuse(input.get_mut(), error);
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, NEEDS_CREDENTIALS));
             }
             Ok(request) => dispatch::execute(request, origin, context, &mut sink),
-            Err(error) => Err(AdminError(format!("not a request: {error}"))),
+            Err(error) => {
+                let reason = format!("not a request: {error}");
+                Err(AdminError::with_code(FailureCode::UnknownRequest, reason))
+            }
         };
         if sink.owes_data {
             // The operator would mistake a reply for the rest of the data.
@@ -213,7 +245,7 @@ fn serve(
         }
         let reply = match reply {
             Ok(result) => AdminReply::Done { result },
-            Err(AdminError(reason)) => AdminReply::Failed { reason },
+            Err(error) => error.0.into(),
         };
         send_reply(sink.stream, &reply)?;
     }
@@ -241,7 +273,7 @@ pub struct ReceiverGone;
 
 impl From<ReceiverGone> for AdminError {
     fn from(_: ReceiverGone) -> Self {
-        Self("the operator has disconnected".to_owned())
+        Self::new("the operator has disconnected")
     }
 }
 

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
-use ringcache_monitor::admin::{AdminRequest, HotRanking};
+use ringcache_monitor::admin::{HotRanking, ReportQuery};
 use ringcache_monitor::layout::ClusterLayout;
 use ringcache_monitor::overview::{
     ChartQuery, CollectedReports, HOT_ROWS, Overview, REPORTED_PREFIXES,
@@ -29,10 +29,11 @@ use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
 
+use super::AdminError;
 use super::NICE;
 use super::members::{MemberConnection, MemberDialler};
 use crate::cluster::Cluster;
-use crate::health::{NodeHealth, ReadinessScope};
+use crate::health::{NodeHealth, ReadinessScope, Unready};
 use crate::{machine, readings, threads};
 use density::RecordDensity;
 
@@ -183,11 +184,9 @@ impl Monitor {
             let millis = self.millis();
             if std::mem::replace(&mut second, millis / 1000) != second {
                 let mut reading = readings::read_node(&self.shared);
-                reading.facts.unready = self
-                    .health
-                    .check_ready(ReadinessScope::Node)
-                    .err()
-                    .map(|reason| reason.to_string());
+                let unready = self.health.check_ready(ReadinessScope::Node).err();
+                reading.facts.unready = unready.map(|reason| reason.to_string());
+                reading.facts.is_blocked = Some(unready == Some(Unready::Blocked));
                 self.lock().recorder.record(reading, millis);
                 readings::update_sizing(&self.shared);
             }
@@ -232,13 +231,10 @@ impl Monitor {
             let (seconds, is_watched) =
                 (state.reports.missing_seconds(address, self.millis()), state.is_watched());
             drop(state);
-            let report = self.fetch(
-                address,
-                &mut connection,
-                &AdminRequest::Report { seconds, hot: is_watched },
-            );
+            let report =
+                self.fetch(address, &mut connection, &ReportQuery { seconds, hot: is_watched });
             let every = if is_watched || report.is_err() { 1000 } else { UNWATCHED_EVERY_MILLIS };
-            self.lock().reports.add(address, report, self.millis());
+            self.lock().reports.add(address, report.map_err(|error| error.0.reason), self.millis());
             thread::park_timeout(self.until_multiple_of(every) + COLLECT_DELAY);
         }
     }
@@ -247,15 +243,14 @@ impl Monitor {
         &self,
         address: &str,
         cached: &mut Option<MemberConnection>,
-        request: &AdminRequest,
-    ) -> Result<MonitorReport, String> {
+        request: &ReportQuery,
+    ) -> Result<MonitorReport, AdminError> {
         let opened =
             cached.take().map_or_else(|| self.members.connect(address, REPORT_TIMEOUT), Ok);
-        let mut connection = opened.map_err(|failure| failure.0)?;
-        let result = connection.request(request).map_err(|failure| failure.0)?;
+        let mut connection = opened?;
+        let report = connection.ask(request, |_| Ok::<_, AdminError>(()))?;
         *cached = Some(connection);
-        MonitorReport::decode(result.as_str().unwrap_or_default())
-            .map_err(|error| error.to_string())
+        Ok(report)
     }
 
     /// Returns this node's report about the last `seconds`. With `hot`, it includes the hottest

@@ -6,7 +6,9 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::{AdminContext, Origin, refuse, serve, too_many_operators};
+use ringcache_monitor::admin::FailureCode;
+
+use super::{AdminContext, AdminError, Origin, refuse, serve, too_many_operators};
 use crate::config::AdminSocket;
 use crate::limits::{ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, LINK_GREETING_TIME};
 use crate::peer::PeerStream;
@@ -21,8 +23,9 @@ pub fn admit(
     socket: &AdminSocket,
     operators: &AtomicUsize,
 ) -> io::Result<()> {
-    let reason = if *socket == AdminSocket::Off {
-        "this node takes no commands: --admin-socket is off".to_owned()
+    let error = if *socket == AdminSocket::Off {
+        let reason = "this node takes no commands: --admin-socket is off";
+        AdminError::with_code(FailureCode::CommandsOff, reason)
     } else if operators.fetch_add(1, Ordering::Relaxed) >= ADMIN_CLIENTS_MAX {
         operators.fetch_sub(1, Ordering::Relaxed);
         too_many_operators()
@@ -30,9 +33,9 @@ pub fn admit(
         return Ok(());
     };
     stream.set_timeout(Some(LINK_GREETING_TIME))?;
-    refuse(stream, &reason);
+    refuse(stream, error.clone());
     stream.hang_up();
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
 
 /// Answers the requests of an admitted operator until it disconnects or has been silent for

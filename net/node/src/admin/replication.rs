@@ -1,6 +1,7 @@
 //! The replication commands of `ringctl`: `promote`, `demote`, `replicate` and `verify`, and the
 //! replication part of `status`.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -8,7 +9,11 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Now, RecordDigest, Version};
-use ringcache_monitor::admin::ProgressLine;
+use ringcache_monitor::admin::{
+    ConnectionStatus, ExplainedKeys, KeyDifference, LagPercentiles, LinkStatus, ProgressLine,
+    ReceivingStatus, ReplicaLinkStatus, ReplicationStatus, RoleChange, SendingStatus, SourceStatus,
+    VerifyResult,
+};
 use ringcache_replication::counters::{SenderCounters, Totals};
 use ringcache_replication::guarantee::{AckMode, Guarantee};
 use ringcache_replication::history::{Cause, HistoryId, ReplicationState};
@@ -21,13 +26,14 @@ use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::verify::verdict::Difference;
 use ringcache_replication::verify::{ComparedNode, Report, VerifyError, driver};
 use ringcache_worker::tasks::Stopped;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::local_node::LocalNode;
 use super::node_names::{self, NamedNode};
 use super::{AdminError, ProgressSink};
 use crate::config::replication::is_address;
 use crate::peer::PeerStream;
+use crate::readings::shown_role;
 
 /// Connects to the replication port of another node, to compare it with this one.
 pub type DialForVerify = Box<dyn Fn(&str) -> io::Result<RemoteNode<PeerStream>> + Send + Sync>;
@@ -51,11 +57,16 @@ impl ReplicationCommands {
         Self { local, port, encrypts_links, dial }
     }
 
-    fn command(&self, command: RoleCommand) -> Result<Value, AdminError> {
-        let done =
-            self.local.replication.roles.command(command).ok_or(Stopped)?.map_err(AdminError)?;
+    fn command(&self, command: RoleCommand) -> Result<RoleChange, AdminError> {
+        let done = self
+            .local
+            .replication
+            .roles
+            .command(command)
+            .ok_or(Stopped)?
+            .map_err(AdminError::new)?;
         self.await_workers()?;
-        Ok(json!({ "done": done }))
+        Ok(RoleChange { done, ..RoleChange::default() })
     }
 
     /// Whether this node is a replica whose full copy is incomplete, or has not begun.
@@ -106,12 +117,12 @@ impl ReplicationCommands {
     fn check_primary(&self, address: &str) -> Result<(), AdminError> {
         check_address(address)?;
         if self.local.replication.role() == Role::Peer {
-            return Err(AdminError(
-                "this node is a peer and can only follow the nodes of --peer".to_owned(),
+            return Err(AdminError::new(
+                "this node is a peer and can only follow the nodes of --peer",
             ));
         }
         let failed = |error: &dyn Display| {
-            AdminError(format!(
+            AdminError::new(format!(
                 "cannot follow {address}: {error}. Name the --replication-port of a running primary"
             ))
         };
@@ -149,14 +160,13 @@ impl ReplicationCommands {
 }
 
 impl ReplicationCommands {
-    /// Returns role, peers, lag in records, bytes and milliseconds, mode and history as a JSON
-    /// object, which is shown unchanged.
-    pub fn status(&self) -> Value {
+    /// Returns role, peers, lag in records, bytes and milliseconds, mode and history.
+    pub fn status(&self) -> ReplicationStatus {
         let replication = &*self.local.replication;
         let histories = replication.histories().clone();
         let at = self.local.shared.began.elapsed();
         let now = self.local.shared.clock.now();
-        let links: Vec<Value> =
+        let links =
             replication.links.all().iter().map(|entry| describe_link(entry, at, now)).collect();
         let state = self.state();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
@@ -164,35 +174,33 @@ impl ReplicationCommands {
         // This node has every write up to this position, whatever the shard.
         let position =
             positions.iter().min().copied().filter(|position| *position != Version::ZERO);
-        let positions: Vec<_> = positions.iter().map(|position| position.0.to_string()).collect();
-        json!({
-            "role": replication.role().name(),
-            "node": format!("{:032x}", replication.node),
-            "incarnation": replication.incarnation,
-            "node_number": replication.options.node_number,
-            "port": self.port,
-            "mode": replication.control.mode(),
-            "follows": replication.sources.all().iter().map(describe_source).collect::<Vec<_>>(),
-            "tls": self.encrypts_links,
-            "history": histories.current.to_string(),
-            "followed_history": followed,
-            "former_history": histories.former.map(|former| former.history.to_string()),
-            "position": position.map(|position| position.0.to_string()),
-            "position_age_ms": position.and_then(|position| age_millis(position, now)),
-            "positions": positions,
-            "refuses_empty_primary": replication.refuses_empty(),
-            "links": links,
-        })
+        ReplicationStatus {
+            role: shown_role(replication.role()),
+            node: format!("{:032x}", replication.node),
+            incarnation: replication.incarnation,
+            node_number: replication.options.node_number,
+            port: self.port,
+            mode: replication.control.mode(),
+            follows: replication.sources.all().iter().map(describe_source).collect(),
+            tls: self.encrypts_links,
+            history: histories.current.to_string(),
+            followed_history: followed,
+            former_history: histories.former.map(|former| former.history.to_string()),
+            position: position.map(|position| position.0.to_string()),
+            position_age_ms: position.and_then(|position| age_millis(position, now)),
+            positions: positions.iter().map(|position| position.0.to_string()).collect(),
+            refuses_empty_primary: replication.refuses_empty(),
+            links,
+        }
     }
 
     /// Makes a replica the primary; with `force`, even if its full copy is incomplete. It keeps the
     /// replication mode of its former primary unless `mode` or its own flags set another one.
     ///
     /// Errors: the node is the primary already; its copy is incomplete; the mode is unknown.
-    pub fn promote(&self, force: bool, mode: Option<&str>) -> Result<Value, AdminError> {
+    pub fn promote(&self, force: bool, mode: Option<&str>) -> Result<RoleChange, AdminError> {
         let replication = &self.local.replication;
-        let invalid =
-            |()| AdminError("--mode takes async, semi-sync, semi-sync:K or all".to_owned());
+        let invalid = |()| AdminError::new("--mode takes async, semi-sync, semi-sync:K or all");
         let requested_mode =
             mode.map(|text| text.parse::<AckMode>().map_err(invalid)).transpose()?;
         let former = replication
@@ -200,28 +208,26 @@ impl ReplicationCommands {
             .all()
             .into_iter()
             .find(|source| source.connection == SourceConnection::Up);
-        let mut result = self.command(RoleCommand::Promote { force })?;
+        let change = self.command(RoleCommand::Promote { force })?;
         if let Some(ack_mode) = requested_mode {
             replication.set_guarantee(Guarantee { ack_mode, ..Guarantee::default() });
             self.await_workers()?;
         }
-        result["mode"] = replication.control.mode().into();
-        if let Some(former) = former {
-            let text = format!(
+        let warning = former.map(|former| {
+            format!(
                 "{} was connected until now and still accepts writes, which will be lost: \
                  demote it with `ringctl demote --of` and this node's replication port",
                 former.state.address
-            );
-            result["warning"] = text.into();
-        }
-        Ok(result)
+            )
+        });
+        Ok(RoleChange { mode: Some(replication.control.mode()), warning, ..change })
     }
 
     /// Makes a primary a replica of `of`.
     ///
     /// Errors: the node is not a primary; no address is given; those of
     /// [`ReplicationCommands::replicate`].
-    pub fn demote(&self, of: Option<&str>) -> Result<Value, AdminError> {
+    pub fn demote(&self, of: Option<&str>) -> Result<RoleChange, AdminError> {
         let role = self.local.replication.role();
         if role != Role::Primary {
             let reason = format!(
@@ -229,12 +235,10 @@ impl ReplicationCommands {
                  replicate`",
                 role.name()
             );
-            return Err(AdminError(reason));
+            return Err(AdminError::new(reason));
         }
         let of = of.ok_or_else(|| {
-            AdminError(
-                "name the new primary with --of HOST:PORT, its --replication-port".to_owned(),
-            )
+            AdminError::new("name the new primary with --of HOST:PORT, its --replication-port")
         })?;
         self.replicate(of)
     }
@@ -243,7 +247,7 @@ impl ReplicationCommands {
     ///
     /// Errors: the address is invalid; no node answers there, or it cannot be replicated; this
     /// node's records would be lost without a replacement.
-    pub fn replicate(&self, of: &str) -> Result<Value, AdminError> {
+    pub fn replicate(&self, of: &str) -> Result<RoleChange, AdminError> {
         // A complete address is kept as it is, because it is looked up again for each link.
         let completed = if is_address(of) { None } else { self.followed_address(of) };
         let of = completed.as_deref().unwrap_or(of);
@@ -273,11 +277,11 @@ impl ReplicationCommands {
         &self,
         with: Option<&str>,
         sink: &mut ProgressSink<'_>,
-    ) -> Result<Value, AdminError> {
+    ) -> Result<VerifyResult, AdminError> {
         let unknown = || {
             let reason = "this node follows no other: name the replication port of a node with \
                 --with HOST:PORT";
-            AdminError(reason.to_owned())
+            AdminError::new(reason)
         };
         let followed = with.and_then(|name| self.followed_address(name));
         let with = followed.as_deref().or(with);
@@ -286,7 +290,7 @@ impl ReplicationCommands {
             .map(str::to_owned)
             .or_else(|| source_address(&self.local.replication))
             .ok_or_else(unknown)?;
-        let failure = |error: VerifyError| AdminError(error.to_string());
+        let failure = |error: VerifyError| AdminError::new(error.to_string());
         let started = Instant::now();
         let mut remote = (self.dial)(&address).map_err(|error| failure(error.into()))?;
         let mut local = self.local.clone();
@@ -307,31 +311,32 @@ impl ReplicationCommands {
             sink.report(progress).map_err(|_| VerifyError::Gone)
         };
         let report = driver::compare(&mut local, &mut remote, &mut on_progress).map_err(failure)?;
-        let mut result = describe_report(&report);
-        result["with"] = address.into();
-        result["seconds"] = started.elapsed().as_secs_f64().into();
-        tracing::info!(%result, "verification finished");
+        let result = describe_report(&report, address, started.elapsed());
+        tracing::info!(result = %json!(result), "verification finished");
         Ok(result)
     }
 }
 
 fn check_address(address: &str) -> Result<(), AdminError> {
-    let invalid =
-        || AdminError(format!("{address} is not the HOST:PORT of a node's --replication-port"));
+    let invalid = || {
+        AdminError::new(format!("{address} is not the HOST:PORT of a node's --replication-port"))
+    };
     is_address(address).then_some(()).ok_or_else(invalid)
 }
 
 /// Describes a node that this one follows. The reason is included until the connection is complete.
-fn describe_source(source: &Source) -> Value {
-    let reason =
-        source.state.failure.as_ref().filter(|_| source.connection != SourceConnection::Up);
-    json!({
-        "address": source.state.address,
-        "connection": source.connection.name(),
-        "for_seconds": source.since.elapsed().as_secs(),
-        "lag_ms": source.lag().as_millis() as u64,
-        "reason": reason,
-    })
+fn describe_source(source: &Source) -> SourceStatus {
+    SourceStatus {
+        address: source.state.address.clone(),
+        connection: match source.connection {
+            SourceConnection::Up => ConnectionStatus::Up,
+            SourceConnection::Copying => ConnectionStatus::Copying,
+            SourceConnection::Down => ConnectionStatus::Down,
+        },
+        for_seconds: source.since.elapsed().as_secs(),
+        lag_ms: source.lag().as_millis() as u64,
+        reason: source.state.failure.clone().filter(|_| source.connection != SourceConnection::Up),
+    }
 }
 
 /// The number of records of a node, and their size in bytes.
@@ -351,36 +356,32 @@ fn source_address(replication: &Replication) -> Option<String> {
 }
 
 /// Describes the result of a comparison.
-fn describe_report(report: &Report) -> Value {
+fn describe_report(report: &Report, with: String, took: Duration) -> VerifyResult {
     let version = |record: &Option<RecordDigest>| record.map(|record| record.version.0.to_string());
-    let shown = report.shown.iter().map(|(fault, hash, seen)| {
-        json!({
-            "what": fault.name(),
-            "slot": hash.slot().0,
-            "key_hash": format!("{:016x}", hash.0),
-            "primary_version": version(&seen.primary),
-            "replica_version": version(&seen.replica),
-        })
+    let shown = report.shown.iter().map(|(fault, hash, seen)| KeyDifference {
+        what: fault.name().to_owned(),
+        slot: hash.slot().0,
+        key_hash: format!("{:016x}", hash.0),
+        primary_version: version(&seen.primary),
+        replica_version: version(&seen.replica),
     });
     let faults = Difference::ALL.iter().zip(report.faults).filter(|(_, count)| *count > 0);
-    let by_kind = faults.map(|(fault, count)| (fault.name().to_owned(), Value::from(count)));
-    json!({
-        "equal": report.is_equal(),
-        "slots_checked": SLOTS,
-        "primary_records": report.records[0],
-        "replica_records": report.records[1],
-        "differences": report.faults.iter().sum::<u64>() + u64::from(report.flushes_differ),
-        "by_kind": by_kind.collect::<Value>(),
-        "flushes_differ": report.flushes_differ,
-        "slots_listed": report.slots_listed,
-        "keys_looked_at": report.keys_looked_at,
-        "explained": {
-            "evicted": report.evicted,
-            "expired": report.expired,
-            "changing": report.changing,
-        },
-        "shown": shown.collect::<Vec<_>>(),
-    })
+    let Report { evicted, expired, changing, .. } = *report;
+    VerifyResult {
+        with,
+        equal: report.is_equal(),
+        seconds: took.as_secs_f64(),
+        slots_checked: SLOTS as u64,
+        primary_records: report.records[0],
+        replica_records: report.records[1],
+        differences: report.faults.iter().sum::<u64>() + u64::from(report.flushes_differ),
+        by_kind: faults.map(|(fault, count)| (fault.name().to_owned(), count)).collect(),
+        flushes_differ: report.flushes_differ,
+        slots_listed: report.slots_listed,
+        keys_looked_at: report.keys_looked_at,
+        explained: ExplainedKeys { evicted, expired, changing },
+        shown: shown.collect(),
+    }
 }
 
 /// The time since the write at `position`, if there was one. It compares the wall clocks of two
@@ -390,68 +391,64 @@ fn age_millis(position: Version, now: Now) -> Option<u64> {
     (written > Version::ZERO.unix_millis()).then(|| now.unix_millis.saturating_sub(written))
 }
 
-fn describe_link(entry: &LinkInfo, at: Duration, now: Now) -> Value {
+fn describe_link(entry: &LinkInfo, at: Duration, now: Now) -> LinkStatus {
+    let sending = |address: &str, shard, counters: &SenderCounters| SendingStatus {
+        address: address.to_owned(),
+        shard,
+        position: counters.position.load(Ordering::Relaxed).to_string(),
+        following: counters.following.load(Ordering::Relaxed) != 0,
+        lag_ms: counters.lag_millis(at),
+        lag_records: counters.lag_records(),
+        sent_bytes: counters.sent_bytes.value(),
+    };
     match entry {
-        LinkInfo::Sender { node, address, shard, counters } => json!({
-            "link": "replica",
-            "node": format!("{node:032x}"),
-            "address": address,
-            "shard": shard,
-            "position": counters.position.load(Ordering::Relaxed).to_string(),
-            "following": counters.following.load(Ordering::Relaxed) != 0,
-            "lag_ms": counters.lag_millis(at),
-            "lag_records": counters.lag_records(),
-            "lag_bytes": counters.unacknowledged_bytes.load(Ordering::Relaxed),
-            "round_trip_us": counters.round_trip_us.load(Ordering::Relaxed),
-            "record_bytes": counters.record_bytes.value(),
-            "sent_bytes": counters.sent_bytes.value(),
-            "damaged_batches": counters.nacks.value(),
-            "resumes": counters.resumes.value(),
-            "full_copies": copies(counters),
-            "lag_percentiles_ms": percentiles(counters),
-        }),
-        LinkInfo::Subscriber { address, shard, counters } => json!({
-            "link": "subscriber",
-            "address": address,
-            "shard": shard,
-            "position": counters.position.load(Ordering::Relaxed).to_string(),
-            "following": counters.following.load(Ordering::Relaxed) != 0,
-            "lag_ms": counters.lag_millis(at),
-            "lag_records": counters.lag_records(),
-            "sent_bytes": counters.sent_bytes.value(),
-        }),
+        LinkInfo::Sender { node, address, shard, counters } => {
+            LinkStatus::Replica(ReplicaLinkStatus {
+                node: format!("{node:032x}"),
+                sending: sending(address, *shard, counters),
+                lag_bytes: counters.unacknowledged_bytes.load(Ordering::Relaxed),
+                round_trip_us: counters.round_trip_us.load(Ordering::Relaxed),
+                record_bytes: counters.record_bytes.value(),
+                damaged_batches: counters.nacks.value(),
+                resumes: counters.resumes.value(),
+                full_copies: copies(counters),
+                lag_percentiles_ms: percentiles(counters),
+            })
+        }
+        LinkInfo::Subscriber { address, shard, counters } => {
+            LinkStatus::Subscriber(sending(address, *shard, counters))
+        }
         LinkInfo::Receiver { node, address, shard, counters, .. } => {
             let position = Version(counters.position.load(Ordering::Relaxed));
-            json!({
-                "link": "primary",
-                "node": format!("{node:032x}"),
-                "address": address,
-                "shard": shard,
-                "position": position.0.to_string(),
-                "position_age_ms": age_millis(position, now),
-                "copying": counters.copying.load(Ordering::Relaxed) != 0,
-                "applied": counters.applied.value(),
-                "no_memory": counters.no_memory.value(),
-                "damaged_records": counters.damaged.value(),
-                "refused_records": counters.refused(),
-                "damaged_batches": counters.nacks.value(),
-                "received_bytes": counters.received_bytes.value(),
-                "copies": counters.copies.value(),
+            LinkStatus::Primary(ReceivingStatus {
+                node: format!("{node:032x}"),
+                address: address.clone(),
+                shard: *shard,
+                position: position.0.to_string(),
+                position_age_ms: age_millis(position, now),
+                copying: counters.copying.load(Ordering::Relaxed) != 0,
+                applied: counters.applied.value(),
+                no_memory: counters.no_memory.value(),
+                damaged_records: counters.damaged.value(),
+                refused_records: counters.refused(),
+                damaged_batches: counters.nacks.value(),
+                received_bytes: counters.received_bytes.value(),
+                copies: counters.copies.value(),
             })
         }
     }
 }
 
 /// Full copies by cause, without those that never happened.
-fn copies(counters: &SenderCounters) -> Value {
+fn copies(counters: &SenderCounters) -> BTreeMap<String, u64> {
     let happened = Cause::ALL.iter().zip(&counters.copies).filter(|(_, count)| count.value() > 0);
-    happened.map(|(cause, count)| (cause.name().to_owned(), Value::from(count.value()))).collect()
+    happened.map(|(cause, count)| (cause.name().to_owned(), count.value())).collect()
 }
 
 /// Percentiles of the lag of acknowledgements.
-fn percentiles(counters: &SenderCounters) -> Value {
+fn percentiles(counters: &SenderCounters) -> LagPercentiles {
     let mut link = Totals::default();
     link.add_sender(counters);
     let [p50, p99, max] = [500, 990, 1000].map(|permille| link.lag_millis(permille));
-    json!({ "p50": p50, "p99": p99, "max": max })
+    LagPercentiles { p50, p99, max }
 }

@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use ringcache_engine::ShardId;
+use ringcache_monitor::admin::{FlashStatus, NodeStatus};
 use ringcache_monitor::memory::FlashUsage;
 use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_worker::shared::WorkerShared;
-use serde_json::{Value, json};
 
 use super::replication::ReplicationCommands;
 
@@ -15,38 +15,36 @@ pub fn report(
     shared: &WorkerShared,
     commands: Option<&ReplicationCommands>,
     logs_changes: bool,
-) -> Value {
+) -> NodeStatus {
     let workers = shared.workers.len() as u16;
     let shards: Vec<_> = (0..workers).map(|shard| shared.engine.stats(ShardId(shard))).collect();
     let sum = |of: fn(&ringcache_engine::ShardStats) -> u64| shards.iter().map(of).sum::<u64>();
     let connections: u64 =
         shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
     let replication = commands.map(ReplicationCommands::status);
-    let flash = shared.engine.flash_stats().map(|stats| {
-        let mut flash = json!(FlashUsage::of(stats));
-        flash["paused"] = json!(stats.paused_shards > 0);
-        flash["limited"] = json!(stats.limited_shards > 0);
-        flash
+    let flash = shared.engine.flash_stats().map(|stats| FlashStatus {
+        usage: FlashUsage::of(stats),
+        paused: stats.paused_shards > 0,
+        limited: stats.limited_shards > 0,
     });
-    json!({
-        "version": env!("CARGO_PKG_VERSION"),
-        "memcached_version": MEMCACHED_VERSION,
-        "pid": std::process::id(),
-        "uptime_seconds": shared.clock.now().seconds.0.saturating_sub(shared.started.0),
-        "workers": workers,
-        "connections": connections,
-        "records": sum(|shard| shard.items),
-        "record_bytes": sum(|shard| shard.bytes)
-            + flash.as_ref().and_then(|it| it["bytes"].as_u64()).unwrap_or(0),
-        "evictions": sum(|shard| shard.evictions),
-        "damaged_records": sum(|shard| shard.damaged),
-        "memory_used_bytes": shared.engine.memory_used(),
-        "memory_limit_bytes": shared.engine.memory_limit(),
-        "flash": flash,
-        "last_backup": shared.backups.last(),
-        "logs_changes": logs_changes,
-        "stopping": shared.stopping.load(Ordering::Relaxed),
-        "role": if replication.is_some() { "replicating" } else { "standalone" },
-        "replication": replication,
-    })
+    NodeStatus {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        memcached_version: MEMCACHED_VERSION.to_owned(),
+        pid: std::process::id(),
+        uptime_seconds: shared.clock.now().seconds.0.saturating_sub(shared.started.0).into(),
+        workers,
+        connections,
+        records: sum(|shard| shard.items),
+        record_bytes: sum(|shard| shard.bytes) + flash.map_or(0, |flash| flash.usage.bytes),
+        evictions: sum(|shard| shard.evictions),
+        damaged_records: sum(|shard| shard.damaged),
+        memory_used_bytes: shared.engine.memory_used(),
+        memory_limit_bytes: shared.engine.memory_limit(),
+        flash,
+        last_backup: shared.backups.last(),
+        logs_changes,
+        stopping: shared.stopping.load(Ordering::Relaxed),
+        role: if replication.is_some() { "replicating" } else { "standalone" }.to_owned(),
+        replication,
+    }
 }

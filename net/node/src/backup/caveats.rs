@@ -4,7 +4,7 @@ use ringcache_engine::{Shard, Version};
 
 use super::BackupError;
 use super::file::CheckedBackup;
-use super::restore::RestoreCounts;
+use super::restore::{RestoreCaveats, RestoreCounts};
 
 /// A summary of a node's flushes, untracked changes and losses, taken before and after a restore.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,12 +50,12 @@ impl PastChanges {
 
     /// Returns the ways in which the node may differ from "the backup, plus all later changes".
     /// `self` is the summary after the restore.
-    pub fn warnings(
+    pub fn caveats(
         self,
         before: Self,
         files: &[CheckedBackup],
         counts: RestoreCounts,
-    ) -> Vec<String> {
+    ) -> RestoreCaveats {
         let taken = files.last().and_then(|file| file.backup.header()).map(|h| h.unix_millis);
         let is_untracked =
             self.untracked > Version::ZERO && Some(self.untracked.unix_millis()) >= taken;
@@ -82,6 +82,6 @@ impl PastChanges {
         if counts.no_memory > 0 {
             warnings.push(format!("{} records found no memory: raise -m", counts.no_memory));
         }
-        warnings
+        RestoreCaveats { evicted, warnings }
     }
 }

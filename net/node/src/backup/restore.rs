@@ -15,10 +15,11 @@ use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     BackupTimes, Expiry, InstallOutcome, Now, RecordHead, RecordKind, Seconds, Shard,
 };
+use ringcache_monitor::admin::RestoreResult;
 use ringcache_uring::driver::execute_file_io;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::file::{Backup, Block, CheckMode, CheckedBackup};
 use super::format::{BackupFileKind, Codec};
@@ -115,36 +116,44 @@ pub struct RestoreDurations {
     pub install: Duration,
 }
 
-/// Returns the result of a restore as JSON, and logs it.
+/// How a node may differ from its backup after a restore.
+#[derive(Clone, Debug)]
+pub struct RestoreCaveats {
+    /// Records that it has evicted during the restore.
+    pub evicted: u64,
+    /// All differences, as clauses for the operator.
+    pub warnings: Vec<String>,
+}
+
+/// Returns the result of a restore, and logs it.
 pub fn report(
     files: &[CheckedBackup],
     counts: RestoreCounts,
-    warnings: &[String],
+    RestoreCaveats { evicted, warnings }: RestoreCaveats,
     took: RestoreDurations,
-) -> Value {
+) -> RestoreResult {
     let bytes = record_bytes(files);
     let seconds = (took.check + took.install).as_secs_f64();
-    let lost: Vec<&String> = files.iter().flat_map(|file| &file.losses.shown).collect();
-    let paths = files.iter().map(|file| file.backup.path().display().to_string());
-    let result = json!({
-        "files": paths.collect::<Vec<_>>(),
-        "records": files.iter().map(|file| file.totals.records).sum::<u64>(),
-        "record_bytes": bytes,
-        "applied": counts.applied,
-        "older": counts.older,
-        "expired": counts.expired,
-        "no_memory": counts.no_memory,
-        "refused": counts.refused,
-        "damaged_places": files.iter().map(|file| file.losses.regions).sum::<u64>(),
-        "damaged_bytes": files.iter().map(|file| file.losses.bytes).sum::<u64>(),
-        "damage": lost,
-        "check_seconds": took.check.as_secs_f64(),
-        "seconds": seconds,
-        "bytes_per_second": (bytes as f64 / seconds) as u64,
-        "warnings": warnings,
-    });
-    tracing::info!(%result, "backup restored");
-    warnings.iter().for_each(|warning| tracing::warn!("restore: {warning}"));
+    let result = RestoreResult {
+        files: files.iter().map(|file| file.backup.path().display().to_string()).collect(),
+        records: files.iter().map(|file| file.totals.records).sum(),
+        record_bytes: bytes,
+        applied: counts.applied,
+        older: counts.older,
+        expired: counts.expired,
+        no_memory: counts.no_memory,
+        refused: counts.refused,
+        evicted: Some(evicted),
+        damaged_places: files.iter().map(|file| file.losses.regions).sum(),
+        damaged_bytes: files.iter().map(|file| file.losses.bytes).sum(),
+        damage: files.iter().flat_map(|file| &file.losses.shown).cloned().collect(),
+        check_seconds: took.check.as_secs_f64(),
+        seconds,
+        bytes_per_second: (bytes as f64 / seconds) as u64,
+        warnings: Some(warnings),
+    };
+    tracing::info!(result = %json!(result), "backup restored");
+    result.warnings().iter().for_each(|warning| tracing::warn!("restore: {warning}"));
     result
 }
 

@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Engine, LogCursor, ShardId, Slot, SlotCursor, SlotSet, Version};
+use ringcache_monitor::admin::{BackupExtent, BackupResult};
 use ringcache_uring::driver::IoInterface;
 use ringcache_worker::backup_state::Backups;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity;
 use ringcache_worker::tasks::{ShardContext, TaskSender};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::file::{Backup, CheckMode};
 use super::format::{BackupFileKind, BackupHeader, Closing};
@@ -91,7 +92,7 @@ pub fn take(
     source: &BackupSource<'_>,
     mut on_progress: impl FnMut(BackupProgress) -> Result<(), BackupError> + Send,
     confirm: impl FnOnce() -> Result<(), BackupError>,
-) -> Result<Value, BackupError> {
+) -> Result<BackupResult, BackupError> {
     let (started, tasks) = (Instant::now(), source.tasks);
     let permit = source.backups.begin().ok_or(BackupError::Busy)?;
     let plan = Plan::make(request, source)?;
@@ -121,7 +122,7 @@ pub fn take(
     }
     let result = report(request, &plan.header, written, started.elapsed());
     permit.note(&result);
-    tracing::info!(%result, "backup taken");
+    tracing::info!(result = %json!(result), "backup taken");
     Ok(result)
 }
 
@@ -130,24 +131,26 @@ fn report(
     header: &BackupHeader,
     written: BackupSummary,
     took: Duration,
-) -> Value {
+) -> BackupResult {
     let kind = match header.kind {
-        BackupFileKind::Whole => "whole",
-        BackupFileKind::Slots => "slots",
-        BackupFileKind::Changes => "changes",
+        BackupFileKind::Whole => BackupExtent::Whole,
+        BackupFileKind::Slots => BackupExtent::Slots,
+        BackupFileKind::Changes => BackupExtent::Changes,
     };
     let seconds = took.as_secs_f64();
-    json!({
-        "path": request.path,
-        "kind": kind,
-        "identity": format!("{:016x}", header.identity),
-        "records": written.totals.records,
-        "record_bytes": written.totals.bytes,
-        "file_bytes": written.file_bytes,
-        "digest": format!("{:016x}", written.totals.digest),
-        "seconds": seconds,
-        "bytes_per_second": (written.file_bytes as f64 / seconds) as u64,
-    })
+    BackupResult {
+        path: request.path.display().to_string(),
+        kind,
+        identity: format!("{:016x}", header.identity),
+        records: written.totals.records,
+        record_bytes: written.totals.bytes,
+        file_bytes: written.file_bytes,
+        digest: format!("{:016x}", written.totals.digest),
+        seconds,
+        bytes_per_second: (written.file_bytes as f64 / seconds) as u64,
+        cluster_slots: None,
+        warnings: None,
+    }
 }
 
 /// Makes the log keep the changes for the next incremental backup, within its size limits.

@@ -1,5 +1,6 @@
 //! The values of `/metrics`. Most come from the replies to `stats`, as those of memcached_exporter
-//! do, so the two always agree. `net/monitor/src/metrics/table.txt` has the names.
+//! do, so the two always agree. The names are in `net/monitor/src/metrics/table.txt`, and in the
+//! declarations of the statistics.
 
 use std::cell::Cell;
 use std::fs;
@@ -19,7 +20,7 @@ use ringcache_worker::shared::WorkerShared;
 use crate::cluster::Cluster;
 use crate::health::{NodeHealth, ReadinessScope};
 use crate::readings;
-use crate::stats::NodeStats;
+use crate::stats::{NodeStats, declared};
 
 /// Produces the responses to scrapes.
 pub(super) struct Exporter {
@@ -67,6 +68,7 @@ impl Exporter {
             sources.set("=moves_different", counters.different.load(Ordering::Relaxed) as f64);
         }
         let mut text = MetricsText::new(format, &sources);
+        declared::all().for_each(|statistic| text.statistic(statistic, &sources));
         write_labels(
             member.map_or_else(|| readings::role(shared), |member| member.role),
             &mut text,

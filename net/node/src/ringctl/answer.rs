@@ -1,6 +1,6 @@
 //! Results as a person reads them on a terminal: the verdict, the next step, and a few figures.
 //!
-//! Each text is a function of a result's JSON, so it also works with nodes of other versions.
+//! Each text is a function of a decoded result, which may be from a node of another version.
 
 mod backup;
 mod cluster;
@@ -10,31 +10,32 @@ mod stop;
 #[cfg(test)]
 mod tests;
 
-use ringcache_monitor::admin::AdminRequest;
+use ringcache_cluster::status::ClusterStatus;
+use ringcache_monitor::admin::{FailureCode, ReportQuery};
 use ringcache_monitor::key_text::printable;
+use ringcache_monitor::report::MonitorReport;
 use ringcache_monitor::units;
-use ringcache_node::cluster::ClusterStopped;
-use serde_json::Value;
+use ringcache_node::admin::client::ClusterQuery;
 
 use crate::Command;
 use crate::cluster::ClusterCommand;
 use crate::connection::{NodeConnection, RequestError};
-use crate::printer::Printer;
+use crate::result::TypedResult;
 
 /// The input of an answer in addition to the node's result.
 pub struct Background {
     /// The start of a command line that reaches the same node, such as `ringctl -p 11212`.
     ringctl: String,
-    /// The result of `cluster status`; null outside a cluster.
-    cluster: Value,
+    /// The result of `cluster status`; `None` outside a cluster.
+    cluster: Option<ClusterStatus>,
     /// The node's report for the live page, which has its readiness and its current problems.
-    report: Value,
+    report: MonitorReport,
 }
 
 impl Background {
     /// Creates the background of a node about which nothing is known yet.
     pub fn new(ringctl: String) -> Self {
-        Self { ringctl, cluster: Value::Null, report: Value::Null }
+        Self { ringctl, cluster: None, report: MonitorReport::default() }
     }
 
     /// Asks the node for what the answer to `command` needs. Call this before the command: after a
@@ -44,20 +45,16 @@ impl Background {
         command: &Command,
         connection: &mut NodeConnection,
     ) -> Result<(), RequestError> {
-        let mut ask = |request| match connection.execute(&request, &Printer::silent()) {
-            Err(RequestError::Failed(reason)) if does_not_apply(&reason) => Ok(Value::Null),
-            result => result,
-        };
         let is_status = matches!(command, Command::Status | Command::Watch { .. });
         if is_status {
-            let report = ask(AdminRequest::Report { seconds: 0, hot: false })?;
-            self.report = report.as_str().map_or(Ok(Value::Null), serde_json::from_str)?;
+            let report = connection.ask(&ReportQuery { seconds: 0, hot: false });
+            self.report = if_applicable(report)?.unwrap_or_default();
         }
         if is_status
             || matches!(command, Command::Backup { .. })
             || matches!(command, Command::Cluster(ClusterCommand::Explain { .. }))
         {
-            self.cluster = ask(AdminRequest::ClusterStatus {})?;
+            self.cluster = if_applicable(connection.ask(&ClusterQuery))?;
         }
         Ok(())
     }
@@ -68,27 +65,36 @@ impl Background {
     }
 }
 
-/// Whether a node has refused a request because it has no cluster, is too old, or is stopping.
-fn does_not_apply(reason: &str) -> bool {
-    reason.contains("belongs to no cluster")
-        || reason.starts_with("not a request")
-        || reason == ClusterStopped.to_string()
+/// Returns `None` if the node has refused a request because it has no cluster, is too old, or is
+/// stopping.
+fn if_applicable<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
+    use FailureCode::{NoCluster, Stopping, UnknownRequest};
+    match result.as_ref().err().and_then(RequestError::code) {
+        Some(NoCluster | UnknownRequest | Stopping) => Ok(None),
+        _ => result.map(Some),
+    }
 }
 
 /// The answer to a command; `None` if its usual text is already meant for people.
-pub fn describe(command: &Command, result: &Value, background: &Background) -> Option<String> {
-    let answer = match command {
-        Command::Status | Command::Watch { .. } => status::describe(result, background),
-        Command::Backup { since, .. } => backup::backup(result, since.as_deref(), background),
-        Command::Restore { .. } => backup::restore(result, background),
-        Command::Verify { .. } => replication::verify(result, background),
-        Command::Promote { .. } => replication::promote(result, background),
-        Command::Demote { .. } | Command::Replicate { .. } => {
-            replication::follow(result, background)
+pub fn describe(
+    command: &Command,
+    result: &TypedResult,
+    background: &Background,
+) -> Option<String> {
+    let answer = match (command, result) {
+        (_, TypedResult::Status(status)) => status::describe(status, background),
+        (Command::Backup { since, .. }, TypedResult::Backup(backup)) => {
+            backup::backup(backup, since.as_deref(), background)
         }
-        Command::Cluster(command) => cluster::describe(command, result, background)?,
-        Command::Lock(_) | Command::Locks(_) => return None,
-        Command::Top(_) | Command::Inspect(_) | Command::Completions { .. } => return None,
+        (_, TypedResult::Restore(restore)) => backup::restore(restore, background),
+        (_, TypedResult::Verify(comparison)) => replication::verify(comparison, background),
+        (Command::Promote { .. }, TypedResult::Role(role)) => {
+            replication::promote(role, background)
+        }
+        (_, TypedResult::Role(role)) => replication::follow(role, background),
+        (_, TypedResult::Stop(summary)) => stop::describe(summary, background),
+        (Command::Cluster(command), _) => cluster::describe(command, result, background)?,
+        _ => return None,
     };
     Some(answer.0)
 }
@@ -126,28 +132,12 @@ pub fn quoted(argument: &str) -> String {
     }
 }
 
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+fn records(count: u64) -> String {
+    units::counted(count, "record")
 }
 
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or_default()
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn records(count: &Value) -> String {
-    units::counted(number(count), "record")
-}
-
-fn bytes(count: &Value) -> String {
-    units::bytes(number(count) as f64)
-}
-
-fn duration(seconds: &Value) -> String {
-    units::duration(seconds.as_f64().unwrap_or_default())
+fn bytes(count: u64) -> String {
+    units::bytes(count as f64)
 }
 
 /// Turns a clause of the node into a sentence.

@@ -4,9 +4,9 @@ mod tables;
 pub mod wait;
 
 use clap::Subcommand;
-use ringcache_engine::limits::SLOTS;
+use ringcache_cluster::limits::SLOTS;
+use ringcache_cluster::status::WarmingStatus;
 use ringcache_monitor::admin::{AdminRequest, MoveOptions};
-use serde_json::Value;
 
 use crate::connection::RequestError;
 use crate::printer::Printer;
@@ -112,17 +112,11 @@ impl ClusterCommand {
     }
 }
 
-/// Whether the result of `cluster stop` shows that no node keeps running.
-pub fn are_all_ending(result: &Value) -> bool {
-    result["nodes"].as_array().is_some_and(|all| all.iter().all(|it| it["outcome"] != "unknown"))
-}
-
 /// Judges the effect of `set warm-from`. Warns if only some slots are warmed.
 ///
 /// Errors: no slot can be warmed.
-pub fn check_warming(effect: &Value, printer: &Printer) -> Result<(), RequestError> {
-    let Some(slots) = effect["slots"].as_u64() else { return Ok(()) };
-    if slots == 0 {
+pub fn check_warming(effect: &WarmingStatus, printer: &Printer) -> Result<(), RequestError> {
+    if effect.slots == 0 {
         return Err(RequestError::Failed(
             "warm-from is set, but no slot is warmed: each is down, or has failed over, restarted, \
              moved after a write or been flushed, so old values could return. Set warm-from off, \
@@ -131,8 +125,8 @@ pub fn check_warming(effect: &Value, printer: &Printer) -> Result<(), RequestErr
         ));
     }
     // The answer for people has this text.
-    if (slots < SLOTS as u64 || effect["paused_slots"] != 0) && !printer.is_for_people() {
-        warming(effect).iter().flat_map(|text| text.lines()).for_each(|it| printer.warning(it));
+    if (effect.slots < SLOTS || effect.paused_slots > 0) && !printer.is_for_people() {
+        warming(effect).lines().for_each(|it| printer.warning(it));
     }
     Ok(())
 }

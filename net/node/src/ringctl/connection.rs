@@ -1,11 +1,14 @@
 //! A connection from `ringctl` to a node.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey};
-use ringcache_node::admin::{members, socket_path};
+use ringcache_monitor::admin::{
+    AdminFailure, AdminQuery, AdminReply, AdminRequest, FailureCode, ListedKey, ReplyError,
+};
+use ringcache_node::admin::client::AdminClient;
+use ringcache_node::admin::socket_path;
 use serde_json::Value;
 
 use crate::printer::Printer;
@@ -63,8 +66,28 @@ pub enum RequestError {
     #[error("cannot write the output: {0}")]
     Output(io::Error),
     /// The node refused the request or could not complete it.
+    #[error(transparent)]
+    Node(AdminFailure),
+    /// The command cannot be completed.
     #[error("{0}")]
     Failed(String),
+}
+
+impl RequestError {
+    /// The code of a failure that the node has reported.
+    pub fn code(&self) -> Option<FailureCode> {
+        if let Self::Node(failure) = self { Some(failure.code) } else { None }
+    }
+}
+
+impl From<ReplyError> for RequestError {
+    fn from(error: ReplyError) -> Self {
+        match error {
+            ReplyError::Closed => Self::Ended,
+            ReplyError::Invalid(error) => Self::InvalidReply(error),
+            ReplyError::Failed(failure) => Self::Node(failure),
+        }
+    }
 }
 
 /// The transport of a connection.
@@ -73,12 +96,12 @@ pub trait ByteStream: Read + Write {}
 impl<S: Read + Write> ByteStream for S {}
 
 /// A connection to a node that accepts commands.
-pub struct NodeConnection(BufReader<Box<dyn ByteStream>>);
+pub struct NodeConnection(AdminClient<Box<dyn ByteStream>>);
 
 impl NodeConnection {
     /// Wraps a stream whose other end accepts commands.
     pub fn over(stream: impl Read + Write + 'static) -> Self {
-        Self(BufReader::new(Box::new(stream)))
+        Self(AdminClient::new(Box::new(stream), u64::MAX))
     }
 
     /// Connects to the socket at `path`, or finds the one of the server on `port`.
@@ -114,7 +137,12 @@ impl NodeConnection {
     pub fn await_exit(&mut self) -> Result<(), RequestError> {
         let reason = "the cluster has stopped, but the process of this node still runs: wait for \
                       its end before you start it again";
-        members::is_closed(&mut self.0).then_some(()).ok_or(RequestError::Failed(reason.into()))
+        self.0.is_closed().then_some(()).ok_or(RequestError::Failed(reason.into()))
+    }
+
+    /// Sends a request whose progress is not shown.
+    pub fn ask<Q: AdminQuery>(&mut self, query: &Q) -> Result<Q::Result, RequestError> {
+        self.0.ask(query, |_| Ok(()))
     }
 
     /// Sends a request, shows its progress and returns the result.
@@ -133,23 +161,14 @@ impl NodeConnection {
         printer: &Printer,
         mut receive: impl FnMut(Vec<ListedKey>) -> io::Result<()>,
     ) -> Result<Value, RequestError> {
-        let mut line = request.encode()?;
-        self.0.get_mut().write_all(&line)?;
-        loop {
-            line.clear();
-            if self.0.read_until(b'\n', &mut line)? == 0 {
-                return Err(RequestError::Ended);
-            }
-            match AdminReply::decode(&line)? {
+        self.0.execute(request, |reply| {
+            match reply {
                 AdminReply::Progress(progress) => printer.progress(&progress),
                 AdminReply::Status { status } => printer.status(&status),
-                AdminReply::Data { .. } => {
-                    return Err(io::Error::from(io::ErrorKind::InvalidData).into());
-                }
                 AdminReply::Keys { keys } => receive(keys).map_err(RequestError::Output)?,
-                AdminReply::Done { result } => return Ok(result),
-                AdminReply::Failed { reason } => return Err(RequestError::Failed(reason)),
+                _ => return Err(io::Error::from(io::ErrorKind::InvalidData).into()),
             }
-        }
+            Ok(())
+        })
     }
 }

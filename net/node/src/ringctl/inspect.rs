@@ -8,12 +8,10 @@ use ringcache_monitor::admin::{
     AdminRequest, HotEntry, HotReport, KeyState, ListedKey, ListingEnd, MissExplanation, MissReason,
 };
 use ringcache_monitor::key_text::printable;
-use ringcache_monitor::memory::MemoryReport;
-use serde::Deserialize;
-use serde_json::Value;
 
 use crate::keys;
 use crate::memory::{self, MemoryArgs};
+use crate::result::TypedResult;
 
 /// The first line of a list of keys. The key comes last, because its width is unknown.
 pub const KEYS_HEADER: &str = "     BYTES       TTL      IDLE  KEY\n";
@@ -70,17 +68,18 @@ impl InspectCommand {
         }
     }
 
-    /// The result as text; `None` if it has an unknown form.
-    pub fn describe(&self, result: &Value) -> Option<String> {
-        Some(match self {
-            Self::Hot { by, .. } => hot_tables(&HotReport::deserialize(result).ok()?, *by),
-            Self::Keys { .. } => match ListingEnd::deserialize(result).ok()? {
+    /// The result as text; `None` if it belongs to another command.
+    pub fn describe(&self, result: &TypedResult) -> Option<String> {
+        Some(match (self, result) {
+            (Self::Hot { by, .. }, TypedResult::Hot(report)) => hot_tables(report, *by),
+            (_, TypedResult::Keys(end)) => match end {
                 ListingEnd { has_more: true, .. } => "More keys match: raise --limit.\n".to_owned(),
                 ListingEnd { listed: 0, .. } => "No key matches.\n".to_owned(),
                 ListingEnd { .. } => String::new(),
             },
-            Self::ExplainMiss { .. } => explanation(&MissExplanation::deserialize(result).ok()?),
-            Self::Memory(_) => memory::describe(&MemoryReport::deserialize(result).ok()?),
+            (_, TypedResult::Miss(miss)) => explanation(miss),
+            (_, TypedResult::Memory(report)) => memory::describe(report),
+            _ => return None,
         })
     }
 }

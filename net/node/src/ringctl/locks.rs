@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use ringcache_monitor::admin::{AdminRequest, ListedKey};
+use ringcache_cluster::status::{LockListing, QuietSlots};
+use ringcache_monitor::admin::{AdminRequest, FailureCode, ListedKey};
 use ringcache_monitor::key_text::printable;
 use ringcache_monitor::units;
 use serde_json::{Value, json};
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 use crate::cluster::columns;
 use crate::connection::{NodeConnection, RequestError};
 use crate::printer::Printer;
+use crate::result::{TypedResult, amend};
 use crate::{EXIT_FAILED, keys};
 
 /// The error for a cluster without lock prefixes.
@@ -42,14 +44,15 @@ impl LocksArgs {
             locks.extend(keys.into_iter().map(|listed| (listed.key.clone(), listed)));
             Ok(())
         };
-        let result = connection.execute_listing(&AdminRequest::Locks { limit }, printer, collect);
-        let mut result = result.map_err(explain)?;
-        if !result.is_object() {
+        let request = AdminRequest::Locks { limit };
+        let mut result = connection.execute_listing(&request, printer, collect).map_err(explain)?;
+        let TypedResult::Locks(Some(listing)) = TypedResult::decode(&request, &result)? else {
             return Err(RequestError::Failed(LOCKS_ARE_OFF.to_owned()));
-        }
-        result["listed"] = locks.len().into();
+        };
+        let listing = LockListing { listed: locks.len() as u64, ..listing };
         if json {
-            result["locks"] = locks.values().filter_map(to_json).collect();
+            let all: Vec<_> = locks.values().filter_map(to_json).collect();
+            amend(&mut result, json!({ "listed": listing.listed, "locks": all }));
             printer.result(&result);
         } else {
             let table =
@@ -57,21 +60,21 @@ impl LocksArgs {
             let end = if table.is_empty() { "" } else { "\n" };
             printer.answer(&(table + end)).map_err(RequestError::Output)?;
             // Scripts must not mistake a remark for a lock.
-            remarks(&result).iter().for_each(|remark| eprintln!("{}", printable(remark)));
+            remarks(&listing).iter().for_each(|remark| eprintln!("{}", printable(remark)));
         }
-        Ok(ExitCode::from(if result["errors"][0].is_string() { EXIT_FAILED } else { 0 }))
+        Ok(ExitCode::from(if listing.errors.is_empty() { 0 } else { EXIT_FAILED }))
     }
 }
 
 fn explain(error: RequestError) -> RequestError {
-    RequestError::Failed(match error {
-        RequestError::Failed(reason) if reason.starts_with("not a request") => {
+    RequestError::Failed(match error.code() {
+        Some(FailureCode::UnknownRequest) => {
             "this node's version has no locks: upgrade all nodes".to_owned()
         }
-        RequestError::Failed(reason) if reason.contains("belongs to no cluster") => {
-            format!("{reason}, which locks need. One node can be a cluster")
+        Some(FailureCode::NoCluster) => {
+            format!("{error}, which locks need. One node can be a cluster")
         }
-        other => return other,
+        _ => return error,
     })
 }
 
@@ -87,30 +90,28 @@ fn row(listed: &ListedKey) -> Option<[String; 4]> {
     Some([keys::shown(&listed.key), owner, lock.token.to_string(), seconds.to_string()])
 }
 
-fn remarks(result: &Value) -> Vec<String> {
-    let errors = result["errors"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let mut remarks: Vec<_> = errors.map(|error| format!("ringctl: {error}")).collect();
-    if result["has_more"] == true {
+fn remarks(listing: &LockListing) -> Vec<String> {
+    let mut remarks: Vec<_> = listing.errors.iter().map(|it| format!("ringctl: {it}")).collect();
+    if listing.has_more {
         remarks.push("There are more locks: raise --limit.".to_owned());
-    } else if result["listed"] == 0 && remarks.is_empty() {
+    } else if listing.listed == 0 && remarks.is_empty() {
         remarks.push("No lock is held.".to_owned());
     }
-    remarks.extend(quiet_slots(result));
+    remarks.extend(quiet_slots(&listing.quiet));
     remarks
 }
 
-/// Describes the field `locks` of a cluster's status, if slots are quiet.
-pub fn quiet_slots(locks: &Value) -> Option<String> {
-    let slots = locks["quiet_slots"].as_u64().filter(|slots| *slots > 0)?;
-    let mut ranges: Vec<_> =
-        locks["quiet_ranges"].as_array()?.iter().flat_map(Value::as_str).collect();
+/// Describes the quiet slots, if there are any.
+pub fn quiet_slots(locks: &QuietSlots) -> Option<String> {
+    let slots = Some(locks.quiet_slots).filter(|slots| *slots > 0)?;
+    let mut ranges: Vec<_> = locks.quiet_ranges.iter().map(String::as_str).collect();
     if ranges.len() > SHOWN_RANGES_MAX {
         ranges.splice(SHOWN_RANGES_MAX.., ["..."]);
     }
     Some(format!(
         "Locks pause for about {} s: none is granted or renewed in {} ({}).",
-        locks["quiet_seconds"].as_f64()? as u64 + 1,
-        units::slots(slots as u16),
+        locks.quiet_seconds as u64 + 1,
+        units::slots(slots),
         ranges.join(", ")
     ))
 }

@@ -14,6 +14,7 @@ mod manual_tests;
 mod memory;
 mod printer;
 mod remote;
+mod result;
 mod search;
 mod top;
 
@@ -26,10 +27,11 @@ use std::thread;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use ringcache_cluster::verdict::ClusterHealth;
 use ringcache_engine::limits::SLOTS;
 use ringcache_monitor::admin::AdminRequest;
 use ringcache_monitor::key_text::printable;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use answer::{Background, quoted};
 use cluster::ClusterCommand;
@@ -37,6 +39,7 @@ use connection::{NodeConnection, RequestError};
 use inspect::InspectCommand;
 use printer::Printer;
 use remote::Remote;
+use result::{TypedResult, amend};
 
 const NOTES: &str = "\
 On a terminal, results are short and meant for people. Scripts get all fields, with --json or as
@@ -288,36 +291,43 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         Command::Top(top) => top.run(cli.json, move || connect(&cli))?,
         Command::Cluster(ClusterCommand::Wait { timeout }) => {
             let (timeout, connect) = (Duration::from_secs(timeout.into()), move || connect(&cli));
-            printer.end_of_wait(&cluster::wait::until_restart_is_safe(timeout, connect, printer)?);
+            let (status, verdict) =
+                cluster::wait::until_restart_is_safe(timeout, connect, printer)?;
+            printer.end_of_wait(&status, &verdict);
         }
         Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
         _ => {
-            let (result, background) = execute(&cli, &cli.command.request()?, printer)?;
+            let executed = execute(&cli, &cli.command.request()?, printer)?;
             if let Command::Cluster(ClusterCommand::Set { name, .. }) = &cli.command
-                && name == "warm-from"
+                && let TypedResult::Settings(change) = &executed.result
+                && let Some(effect) = change.warming.as_ref().filter(|_| name == "warm-from")
             {
-                cluster::check_warming(&result["warming"], printer)?;
+                cluster::check_warming(effect, printer)?;
             }
-            print(&cli.command, &result, &background, printer)?;
-            return Ok(exit_code(&cli.command, &result));
+            print(&cli.command, &executed, printer)?;
+            return Ok(ExitCode::from(exit_code(&cli.command, &executed.result)));
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn print(
-    command: &Command,
-    result: &Value,
-    background: &Background,
-    printer: &Printer,
-) -> Result<(), RequestError> {
+/// A command that the node has executed.
+struct Executed {
+    result: TypedResult,
+    /// The same as it has arrived.
+    json: Value,
+    background: Background,
+}
+
+fn print(command: &Command, executed: &Executed, printer: &Printer) -> Result<(), RequestError> {
+    let Executed { result, json, background } = executed;
     let answer = printer.is_for_people().then(|| answer::describe(command, result, background));
-    match (answer.flatten(), command) {
-        (Some(answer), _) => printer.answer(&answer).map_err(RequestError::Output)?,
-        (None, Command::Cluster(_)) => printer.cluster(result),
-        (None, Command::Inspect(command)) => printer.inspection(command, result),
-        (None, Command::Restore { .. }) => printer.restore(result.clone()),
-        (None, _) => printer.result(result),
+    match (answer.flatten(), command, result) {
+        (Some(answer), ..) => printer.answer(&answer).map_err(RequestError::Output)?,
+        (None, Command::Cluster(_), _) => printer.text_or_result(cluster::table(result), json),
+        (None, Command::Inspect(command), _) => printer.inspection(command, result, json),
+        (None, _, TypedResult::Restore(restore)) => printer.restore(json, restore.warnings()),
+        (None, ..) => printer.result(json),
     }
     Ok(())
 }
@@ -329,7 +339,7 @@ fn watch(cli: &Cli, printer: &Printer) -> Result<(), RequestError> {
     let mut latest = Ok(execute(cli, &AdminRequest::Status {}, printer)?);
     loop {
         match latest {
-            Ok((status, background)) => print(&cli.command, &status, &background, printer)?,
+            Ok(status) => print(&cli.command, &status, printer)?,
             Err(error) => printer.error(&error),
         }
         printer.answer("\n").map_err(RequestError::Output)?;
@@ -339,26 +349,21 @@ fn watch(cli: &Cli, printer: &Printer) -> Result<(), RequestError> {
 }
 
 /// The exit code of a command that the node has executed.
-fn exit_code(command: &Command, result: &Value) -> ExitCode {
-    let has = |field: &str| result[field].as_u64().is_some_and(|count| count > 0);
-    match command {
-        Command::Restore { .. } if has("no_memory") || has("refused") => {
-            ExitCode::from(EXIT_FAILED)
+fn exit_code(command: &Command, result: &TypedResult) -> u8 {
+    match (command, result) {
+        (Command::Cluster(ClusterCommand::Status), TypedResult::Cluster(status)) => {
+            match status.verdict().map(|verdict| verdict.health) {
+                Some(ClusterHealth::Degraded) => EXIT_DEGRADED,
+                Some(ClusterHealth::Failing) => EXIT_FAILING,
+                // An older node has no verdict.
+                Some(ClusterHealth::Healthy | ClusterHealth::Exposed) | None => 0,
+            }
         }
-        Command::Cluster(ClusterCommand::Status) => match result["verdict"]["health"].as_str() {
-            Some("degraded") => ExitCode::from(EXIT_DEGRADED),
-            Some("failing") => ExitCode::from(EXIT_FAILING),
-            // An older node has no verdict.
-            _ => ExitCode::SUCCESS,
-        },
-        Command::Inspect(InspectCommand::Memory(_)) if result["errors"][0].is_string() => {
-            ExitCode::from(EXIT_FAILED)
-        }
-        Command::Cluster(ClusterCommand::Stop { .. }) if result["is_complete"] != true => {
-            ExitCode::from(EXIT_FAILED)
-        }
-        _ if result["equal"] == false => ExitCode::from(EXIT_DIFFERS),
-        _ => ExitCode::SUCCESS,
+        (_, TypedResult::Restore(it)) if it.lacks_memory() || it.refused > 0 => EXIT_FAILED,
+        (_, TypedResult::Memory(report)) if !report.errors.is_empty() => EXIT_FAILED,
+        (_, TypedResult::Stop(summary)) if !summary.is_complete => EXIT_FAILED,
+        (_, TypedResult::Verify(comparison)) if !comparison.equal => EXIT_DIFFERS,
+        _ => 0,
     }
 }
 
@@ -367,28 +372,22 @@ fn fail(error: &RequestError, printer: &Printer) -> ExitCode {
     ExitCode::from(if matches!(error, RequestError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILED })
 }
 
-fn execute(
-    cli: &Cli,
-    request: &AdminRequest,
-    printer: &Printer,
-) -> Result<(Value, Background), RequestError> {
+fn execute(cli: &Cli, request: &AdminRequest, printer: &Printer) -> Result<Executed, RequestError> {
     let (mut connection, mut background) = (connect(cli)?, Background::new(cli.invocation()));
     if printer.is_for_people() {
         background.fetch(&cli.command, &mut connection)?;
     }
-    let mut result = connection.execute(request, printer)?;
-    if let Command::Cluster(ClusterCommand::Explain { key }) = &cli.command
-        && let Some(echo) = result.get_mut("key")
-    {
+    let mut json = connection.execute(request, printer)?;
+    if let Command::Cluster(ClusterCommand::Explain { key }) = &cli.command {
         // The request may have another spelling of the key.
-        *echo = key.as_str().into();
+        amend(&mut json, json!({ "key": key }));
     }
-    if matches!(cli.command, Command::Cluster(ClusterCommand::Stop { .. }))
-        && cluster::are_all_ending(&result)
-    {
+    // The node has executed the command, so its result is shown even if it is not understood.
+    let result = TypedResult::decode(request, &json).inspect_err(|_| printer.result(&json))?;
+    if matches!(&result, TypedResult::Stop(summary) if summary.are_all_ending()) {
         connection.await_exit()?;
     }
-    Ok((result, background))
+    Ok(Executed { result, json, background })
 }
 
 fn connect(cli: &Cli) -> Result<NodeConnection, RequestError> {

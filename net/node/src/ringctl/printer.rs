@@ -5,6 +5,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::io::{self, IsTerminal, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use ringcache_cluster::verdict::VerdictStatus;
 use ringcache_monitor::admin::{ListedKey, ProgressLine};
 use ringcache_monitor::key_text::printable;
 use serde_json::{Value, json};
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use crate::cluster;
 use crate::connection::RequestError;
 use crate::inspect::{InspectCommand, KEYS_HEADER, key_row};
+use crate::result::{TypedResult, amend};
 
 /// Redraws of the progress bar per second.
 const REDRAWS_HZ: u8 = 10;
@@ -33,11 +35,6 @@ impl Printer {
             has_keys_header: Cell::new(false),
             waits_for: RefCell::default(),
         }
-    }
-
-    /// Creates an output for requests whose progress is not shown.
-    pub fn silent() -> Self {
-        Self::new(true)
     }
 
     /// Whether results are short answers instead of all their fields.
@@ -99,12 +96,13 @@ impl Printer {
     }
 
     /// Prints the result of a command that inspects keys.
-    pub fn inspection(&self, command: &InspectCommand, result: &Value) {
-        match command.describe(result).filter(|_| !self.json) {
+    pub fn inspection(&self, command: &InspectCommand, result: &TypedResult, json: &Value) {
+        match command.describe(result) {
             // Scripts must not mistake the remark after a list for a key.
-            Some(remark) if matches!(command, InspectCommand::Keys { .. }) => eprint!("{remark}"),
-            Some(text) => drop(io::stdout().write_all(text.as_bytes())),
-            None => self.result(result),
+            Some(remark) if matches!(result, TypedResult::Keys(_)) && !self.json => {
+                eprint!("{remark}")
+            }
+            text => self.text_or_result(text, json),
         }
     }
 
@@ -120,12 +118,14 @@ impl Printer {
     }
 
     /// Prints the result of a restore. As text, its warnings go to stderr.
-    pub fn restore(&self, mut result: Value) {
-        let warnings = if self.json { Value::Null } else { result["warnings"].take() };
-        self.result(&result);
-        for warning in warnings.as_array().into_iter().flatten().filter_map(Value::as_str) {
-            self.warning(warning);
+    pub fn restore(&self, result: &Value, warnings: &[String]) {
+        if self.json {
+            return self.result(result);
         }
+        let mut rest = result.clone();
+        amend(&mut rest, json!({ "warnings": null }));
+        self.result(&rest);
+        warnings.iter().for_each(|warning| self.warning(warning));
     }
 
     /// Prints a warning on stderr.
@@ -133,22 +133,18 @@ impl Printer {
         eprintln!("ringctl: warning: {}", printable(text));
     }
 
-    /// Prints the result of a command about a cluster.
-    pub fn cluster(&self, result: &Value) {
-        self.clear();
-        match cluster::table(result).filter(|_| !self.json) {
+    /// Prints the text of a result if it has one, and JSON is not requested.
+    pub fn text_or_result(&self, text: Option<String>, result: &Value) {
+        match text.filter(|_| !self.json) {
             // A reader such as `head` may close the pipe early.
-            Some(table) => drop(io::stdout().write_all(table.as_bytes())),
+            Some(text) => drop(self.answer(&text)),
             None => self.result(result),
         }
     }
 
     /// Prints the result of `cluster wait`.
-    pub fn end_of_wait(&self, status: &Value) {
-        match self.json {
-            true => self.result(status),
-            false => drop(io::stdout().write_all(cluster::end_of_wait(status).as_bytes())),
-        }
+    pub fn end_of_wait(&self, status: &Value, verdict: &VerdictStatus) {
+        self.text_or_result(Some(cluster::end_of_wait(verdict)), status);
     }
 
     /// Prints an error: on stderr as text, or on stdout as JSON.

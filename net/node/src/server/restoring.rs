@@ -60,8 +60,8 @@ impl VerifiedBackups {
         let counts = into_shards(&self.files, shards, clock, flash_files)?;
         engine.prepare_for_bulk(false);
         let took = RestoreDurations { check: self.check, install: started.elapsed() };
-        let warnings = past_changes(shards).warnings(before, &self.files, counts);
-        report(&self.files, counts, &warnings, took);
+        let caveats = past_changes(shards).caveats(before, &self.files, counts);
+        report(&self.files, counts, caveats, took);
         Ok(())
     }
 }

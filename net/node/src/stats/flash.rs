@@ -45,12 +45,6 @@ pub(super) fn write_storage(stats: &FlashStats, lines: &mut Lines) {
         ("extstore_bytes_fragmented", stats.dead_bytes),
         ("extstore_limit_maxbytes", stats.capacity_bytes),
         ("extstore_io_queue", stats.in_flight),
-        ("ringcache_flash_index_bytes", stats.index_bytes),
-        ("ringcache_flash_waits", stats.waits),
-        ("ringcache_flash_skipped", stats.skipped),
-        ("ringcache_flash_errors", stats.errors),
-        ("ringcache_flash_paused", stats.paused_shards),
-        ("ringcache_flash_limited", stats.limited_shards),
     ] {
         lines.line(name, value);
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringcache_protocol::MEMCACHED_VERSION;
 
-use super::{Lines, Snapshot, flash};
+use super::{Lines, Snapshot, declared, flash};
 use crate::limits::{DESCRIPTORS_PER_WORKER, DESCRIPTORS_RESERVED};
 
 pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
@@ -170,93 +170,11 @@ fn write_encryption(snapshot: &Snapshot, lines: &mut Lines) {
 fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_version", env!("CARGO_PKG_VERSION"));
     lines.line("ringcache_io", snapshot.config.process.io_interface().name());
-    lines.line("ringcache_turns", snapshot.counters.turns);
-    lines.line("ringcache_sleeps", snapshot.counters.sleeps);
-    lines.line("ringcache_spins", snapshot.counters.spins);
-    lines.line("ringcache_spins_paid", snapshot.counters.spins_paid);
-    lines.line("ringcache_mesh_writes", snapshot.counters.mesh_writes);
-    lines.line("ringcache_mesh_batches", snapshot.counters.mesh_batches);
-    lines.line("ringcache_borrowed_writes", snapshot.counters.borrowed_writes);
-    lines.line("ringcache_silent_kicks", snapshot.counters.silent_kicks);
-    lines.line("ringcache_held_buffer_bytes", snapshot.counters.held_buffers);
-    lines.line("ringcache_held_value_bytes", snapshot.counters.held_pins);
-    lines.line("ringcache_starving_connections", snapshot.counters.starving);
-    for (name, count) in [
-        ("ringcache_udp_requests", snapshot.counters.udp_requests),
-        ("ringcache_udp_malformed", snapshot.counters.udp_malformed),
-        ("ringcache_udp_parted", snapshot.counters.udp_fragmented),
-        ("ringcache_udp_dropped", snapshot.counters.udp_dropped),
-        ("ringcache_udp_limited", snapshot.counters.udp_limited),
-    ] {
-        lines.line(name, count);
-    }
-    if snapshot.config.cluster.is_some() {
-        lines.line("ringcache_forwarded", snapshot.counters.forwarded);
-        lines.line("ringcache_forward_retries", snapshot.counters.forward_retries);
-        lines.line("ringcache_forward_errors", snapshot.counters.forward_errors);
-        lines.line("ringcache_relayed", snapshot.counters.relayed);
-        write_locks(snapshot, lines);
-    }
-    if let Some(open) = snapshot.warm_open {
-        write_upstream(open, snapshot, lines);
-    }
-    lines.line("ringcache_tls_handshakes", snapshot.tls.handshakes);
-    lines.line("ringcache_slabs_used", snapshot.records.slabs_used);
-    lines.line("ringcache_slabs_cleaned", snapshot.records.slabs_cleaned);
-    lines.line("ringcache_records_moved", snapshot.records.records_moved);
-    lines.line("ringcache_damaged_records", snapshot.records.damaged);
-    lines.line("ringcache_damaged_slabs", snapshot.records.damaged_slabs);
-    lines.line("ringcache_scrubbed_bytes", snapshot.records.scrubbed_bytes);
-    // The shards are scrubbed one after another, so each pass counts once per worker.
-    lines.line(
-        "ringcache_scrub_passes",
-        snapshot.records.scrub_passes / u64::from(snapshot.config.workers),
-    );
-    lines.line("ringcache_committed_bytes", snapshot.records.committed_bytes);
-    lines.line("ringcache_index_bytes", snapshot.records.index_bytes);
-    lines.line("ringcache_index_crowded", snapshot.records.crowded);
-    lines.line("ringcache_evicted_idle_seconds", snapshot.records.evicted_idle_seconds);
-}
-
-fn write_locks(snapshot: &Snapshot, lines: &mut Lines) {
-    let (counters, view) = (&snapshot.counters, snapshot.routes.as_ref().map(|it| &it.locks));
-    let quiet = view.into_iter().flatten().flat_map(|view| &view.quiet);
-    lines.line("ringcache_locks", snapshot.locks.count);
-    lines.line("ringcache_lock_bytes", snapshot.locks.bytes);
-    lines.line("ringcache_lock_quiet_slots", quiet.map(|range| range.count).sum::<u16>());
-    for (name, count) in [
-        ("ringcache_lock_grants", counters.lock_grants),
-        ("ringcache_lock_renewals", counters.lock_renewals),
-        ("ringcache_lock_releases", counters.lock_releases),
-        ("ringcache_lock_conflicts", counters.lock_conflicts),
-        ("ringcache_lock_quiet_refusals", counters.lock_quiet_refusals),
-        ("ringcache_lock_errors", counters.lock_errors),
-        ("ringcache_lock_waiters", counters.lock_waiters),
-    ] {
-        lines.line(name, count);
-    }
-}
-
-fn write_upstream(open: usize, snapshot: &Snapshot, lines: &mut Lines) {
     if let Some(routes) = &snapshot.routes {
         let cluster = routes.cluster.map_or(0, |cluster| cluster.0);
         lines.line("ringcache_cluster_id", format_args!("{cluster:016x}"));
-        lines.line("ringcache_warm_slots", routes.warmed.len());
     }
-    lines.line("ringcache_warm_open", open);
-    for (name, count) in [
-        ("ringcache_warm_asked", snapshot.counters.warm_asked),
-        ("ringcache_warm_hits", snapshot.counters.warm_hits),
-        ("ringcache_warm_misses", snapshot.counters.warm_misses),
-        ("ringcache_warm_coalesced", snapshot.counters.warm_coalesced),
-        ("ringcache_warm_timeouts", snapshot.counters.warm_timeouts),
-        ("ringcache_warm_errors", snapshot.counters.warm_errors),
-        ("ringcache_warm_bytes", snapshot.counters.warm_bytes),
-        ("ringcache_warm_too_large", snapshot.counters.warm_too_large),
-        ("ringcache_warm_conflicts", snapshot.counters.warm_conflicts),
-    ] {
-        lines.line(name, count);
-    }
+    declared::write(snapshot, lines);
 }
 
 /// Formats a duration in seconds with six decimal places.

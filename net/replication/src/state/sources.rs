@@ -17,17 +17,6 @@ pub enum SourceConnection {
     Down,
 }
 
-impl SourceConnection {
-    /// The name in the output of `ringctl`.
-    pub fn name(self) -> &'static str {
-        match self {
-            SourceConnection::Up => "up",
-            SourceConnection::Copying => "copying",
-            SourceConnection::Down => "down",
-        }
-    }
-}
-
 /// A node that this one follows.
 #[derive(Clone, Debug)]
 pub struct Source {

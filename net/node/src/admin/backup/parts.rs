@@ -38,7 +38,7 @@ pub fn layout(
         return Ok(BackupLayout { origin: origin(None), owners, holders: vec![], record_bytes });
     };
     let topology = cluster.call(|node, _| node.topology().cloned()).map_err(|_| Stopped)?;
-    let topology = topology.ok_or_else(|| AdminError(NotHeld::NoMember.to_string()))?;
+    let topology = topology.ok_or_else(|| AdminError::new(NotHeld::NoMember.to_string()))?;
     let owners = topology.groups.iter().filter_map(|group| {
         let primary = topology.node(group.primary).filter(|primary| primary.is_up)?;
         let ranges = topology.slots.of_group(group.id);
@@ -79,7 +79,7 @@ impl PartRequest {
         let keys = (number < count && count <= BACKUP_PIECES_MAX)
             .then(|| HashRange::part(number, count))
             .ok_or_else(|| {
-                AdminError(format!(
+                AdminError::new(format!(
                     "a piece's number must be below its count, which is at most {BACKUP_PIECES_MAX}"
                 ))
             })?;

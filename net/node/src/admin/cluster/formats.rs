@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::{FormatTooOld, NodeFormats, Topology};
-use ringcache_monitor::admin::AdminRequest;
-use serde_json::Value;
 
 use crate::admin::AdminError;
+use crate::admin::client::ClusterQuery;
 use crate::admin::members::MemberDialler;
 
 const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
@@ -17,22 +17,22 @@ pub(super) fn explain(
     topology: &Topology,
     members: &MemberDialler,
 ) -> AdminError {
-    let status_of = |address: &str| {
-        members.connect(address, REPLY_TIME_MAX).ok()?.request(&AdminRequest::ClusterStatus {}).ok()
-    };
+    let status_of = |address: &str| members.ask(address, &ClusterQuery, REPLY_TIME_MAX).ok();
     let nodes = refusal.nodes.clone().unwrap_or_else(|| ask_voters(topology, status_of));
-    AdminError(FormatTooOld { nodes: Some(nodes), ..refusal }.to_string())
+    AdminError::new(FormatTooOld { nodes: Some(nodes), ..refusal }.to_string())
 }
 
 /// The formats that the first voter with a list reports. If there is none, all voters hold the
 /// format back: they are down, or from before these lists.
-fn ask_voters(topology: &Topology, status_of: impl Fn(&str) -> Option<Value>) -> NodeFormats {
+fn ask_voters(
+    topology: &Topology,
+    status_of: impl Fn(&str) -> Option<ClusterStatus>,
+) -> NodeFormats {
     let mut voters = NodeFormats::new();
     for voter in &topology.voters {
         let status = status_of(&voter.address);
-        if let Some(list) = status.as_ref().and_then(|status| status["node_formats"].as_object()) {
-            let number = |format: &Value| format.as_u64()?.try_into().ok();
-            return list.iter().map(|(node, format)| (node[..].into(), number(format))).collect();
+        if let Some(list) = status.as_ref().and_then(|it| it.formed()?.node_formats.as_ref()) {
+            return list.iter().map(|(node, format)| (node[..].into(), *format)).collect();
         }
         voters.insert(voter.address.clone(), status.map(|_| topology.format));
     }
@@ -42,7 +42,7 @@ fn ask_voters(topology: &Topology, status_of: impl Fn(&str) -> Option<Value>) ->
 #[cfg(test)]
 mod tests {
     use ringcache_cluster::{ClusterId, Founder, NodeId, Settings, VoterId, first_topology};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -59,8 +59,8 @@ mod tests {
         let formats = |last: Value| {
             let status_of = |address: &str| match address {
                 "v:1" => None,
-                "v:2" => Some(json!({ "epoch": 1 })),
-                _ => Some(last.clone()),
+                "v:2" => serde_json::from_value(json!({ "epoch": 1 })).ok(),
+                _ => serde_json::from_value(last.clone()).ok(),
             };
             format!("{:?}", ask_voters(&topology, status_of))
         };

@@ -5,9 +5,10 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::{RequestRate, status};
-use ringcache_monitor::admin::{AdminRequest, HotEntry, HotRanking, HotReport};
+use ringcache_monitor::admin::{
+    ClusterHotEntry, ClusterHotReport, HotEntry, HotQuery, HotRanking, HotReport,
+};
 use ringcache_worker::traffic::Traffic;
-use serde_json::{Value, json};
 
 use super::snapshot;
 use crate::admin::{AdminError, KeyContext, hot};
@@ -22,51 +23,44 @@ pub(in crate::admin) fn hot(
     cluster: &Cluster,
     context: KeyContext<'_>,
     traffic: &Traffic,
-) -> Result<Value, AdminError> {
+) -> Result<ClusterHotReport, AdminError> {
     let (topology, _) = snapshot(cluster)?;
     let own = status::address(&topology, cluster.call(|node, _| node.id())?);
     let nodes =
         topology.groups.iter().filter_map(|group| status::address(&topology, group.primary));
     let report_of = move |node| match Some(node) == own {
         true => Ok(hot::report(traffic, context.tasks, LIMIT)?),
-        false => request_report(context, node),
+        false => context.members.ask(node, &HotQuery(LIMIT), REPLY_TIME_MAX),
     };
     let (mut reports, mut errors) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
         let start =
             |node| (node, thread::Builder::new().spawn_scoped(scope, move || report_of(node)));
         for (node, thread) in nodes.map(start).collect::<Vec<_>>() {
-            let thread = thread.map_err(|error| AdminError(error.to_string()));
+            let thread = thread.map_err(AdminError::new);
             match thread.and_then(|thread| thread.join().expect("a request does not panic")) {
                 Ok(report) => reports.push((node, report)),
-                Err(AdminError(reason)) => errors.push(format!("{node}: {reason}")),
+                Err(reason) => errors.push(format!("{node}: {reason}")),
             }
         }
     });
-    Ok(json!({
-        "slots": ranking(&reports, |report| &report.slots, "slot"),
-        "keys": ranking(&reports, |report| &report.keys, "key"),
-        "errors": errors,
-    }))
-}
-
-fn request_report(context: KeyContext<'_>, node: &str) -> Result<HotReport, AdminError> {
-    let mut connection = context.members.connect(node, REPLY_TIME_MAX)?;
-    let report = connection.request(&AdminRequest::Hot { limit: LIMIT })?;
-    HotReport::from_json(report).map_err(|error| AdminError(error.to_string()))
+    Ok(ClusterHotReport {
+        slots: ranking(&reports, |report| &report.slots, |entry| &mut entry.slot),
+        keys: ranking(&reports, |report| &report.keys, |entry| &mut entry.key),
+        errors,
+    })
 }
 
 fn rate(requests: f64, bytes: f64) -> RequestRate {
     RequestRate { requests: requests as u64, bytes: bytes as u64 }
 }
 
-/// The entries with the highest cost. An entry is too hot if it alone exceeds the average load of a
-/// node, because no move can balance it.
+/// The entries with the highest cost. `name` selects the field for their names.
 fn ranking(
     reports: &[(&str, HotReport)],
     list: fn(&HotReport) -> &HotRanking,
-    name: &str,
-) -> Vec<Value> {
+    name: fn(&mut ClusterHotEntry) -> &mut Option<String>,
+) -> Vec<ClusterHotEntry> {
     let totals = reports.iter().map(|(_, all)| rate(all.requests_per_second, all.bytes_per_second));
     let total = totals.map(|total| total.cost() as f64).sum::<f64>().max(1.0);
     let mut entries: Vec<(&str, &HotEntry, RequestRate)> = Vec::new();
@@ -85,15 +79,17 @@ fn ranking(
         let share = rate.cost() as f64 / total;
         let is_too_hot =
             rate.cost() >= RequestRate::BUSY_COST && share * reports.len() as f64 > 1.0;
-        json!({
-            name: entry.name,
-            "node": node,
-            "requests_per_second": rate.requests,
-            "bytes_per_second": rate.bytes,
-            "memory_bytes": entry.memory_bytes,
-            "percent": (1000.0 * share).round() / 10.0,
-            "is_too_hot": is_too_hot,
-        })
+        let mut described = ClusterHotEntry {
+            node: node.to_owned(),
+            requests_per_second: rate.requests,
+            bytes_per_second: rate.bytes,
+            memory_bytes: entry.memory_bytes,
+            percent: (1000.0 * share).round() / 10.0,
+            is_too_hot,
+            ..ClusterHotEntry::default()
+        };
+        *name(&mut described) = Some(entry.name.clone());
+        described
     };
     entries.into_iter().take(LIMIT).map(describe).collect()
 }

@@ -6,14 +6,15 @@
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::SLOTS;
-use ringcache_cluster::move_plan::{MovePlan, bytes_of};
+use ringcache_cluster::move_plan::{MovePlan, MovePreview, bytes_of};
+use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::{ClusterProblem, ClusterVerdict};
 use ringcache_cluster::{
     GroupId, MoveDifference, NodeId, Observations, PlacementCommand, PlacementError, SlotRange,
     Topology, Transfer, settings,
 };
 use ringcache_monitor::admin::{MoveOptions, ProgressLine};
-use serde_json::Value;
+use serde::Serialize;
 
 use super::{ClusterContext, POLL_INTERVAL, change, show, snapshot};
 use crate::admin::node_names::{self, NamedNode};
@@ -26,6 +27,15 @@ const MOVE_PAUSE_MAX: Duration = Duration::from_secs(90);
 /// How long `drain` waits for a node without slots to lose its roles. A new replica may need a full
 /// copy first.
 const ROLE_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The result of `move` and `drain`.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub enum MoveResult {
+    /// With `--dry-run`.
+    Preview(MovePreview),
+    Done(ClusterStatus),
+}
 
 /// The work that a command still waits for.
 struct Remaining {
@@ -56,7 +66,7 @@ impl Remaining {
 
 impl From<PlacementError> for AdminError {
     fn from(error: PlacementError) -> Self {
-        Self(error.to_string())
+        Self::new(error)
     }
 }
 
@@ -67,7 +77,7 @@ pub fn move_slots(
     slots: &[(u16, u16)],
     node: &str,
     options: MoveOptions,
-) -> Result<Value, AdminError> {
+) -> Result<MoveResult, AdminError> {
     let (cluster, ranges) = (context.cluster, ranges(slots)?);
     let node = find_node(&snapshot(cluster)?.0, node)?;
     let commands: Vec<_> =
@@ -83,12 +93,12 @@ pub fn move_slots(
         if elsewhere.iter().any(|(range, _)| pinned_to(range.first) != group) {
             let reason = "the move was cancelled, or its target was drained or lost: see `ringctl \
                 cluster status`";
-            return Err(AdminError(reason.to_owned()));
+            return Err(AdminError::new(reason));
         }
         let owned = elsewhere.iter().filter_map(|(range, owner)| Some((*range, (*owner)?)));
         Ok((!elsewhere.is_empty()).then(|| Remaining::slots(owned)))
     })?;
-    show(context)
+    show(context).map(MoveResult::Done)
 }
 
 /// Moves the roles and slots of a node to others, and waits until it has none. With `cancel`, the
@@ -99,7 +109,7 @@ pub fn drain(
     node: Option<&str>,
     cancel: bool,
     options: MoveOptions,
-) -> Result<Value, AdminError> {
+) -> Result<MoveResult, AdminError> {
     let cluster = context.cluster;
     let node = match node {
         Some(name) => find_node(&snapshot(cluster)?.0, name)?,
@@ -120,7 +130,7 @@ pub fn drain(
     if !cancel {
         await_moves(cluster, sink, |topology| remaining_on(node, was_up, topology))?;
     }
-    show(context)
+    show(context).map(MoveResult::Done)
 }
 
 fn remaining_on(
@@ -131,16 +141,16 @@ fn remaining_on(
     if was_up && topology.node(node).is_some_and(|member| member.fields.is_stopped()) {
         let reason = "the cluster was stopped before the node was empty: start all nodes, and \
             draining continues";
-        return Err(AdminError(reason.to_owned()));
+        return Err(AdminError::new(reason));
     }
     if was_up && !topology.is_up(node) {
         let reason = "the node has failed or was stopped before it was empty: see `ringctl \
             cluster status`";
-        return Err(AdminError(reason.to_owned()));
+        return Err(AdminError::new(reason));
     }
     let Some(member) = topology.node(node) else { return Ok(None) };
     if !topology.is_drained(node) {
-        return Err(AdminError("another operator has cancelled this".to_owned()));
+        return Err(AdminError::new("another operator has cancelled this"));
     }
     let Some(group) = topology.group_of(node) else {
         let votes = topology.voters.iter().any(|voter| voter.address == member.address);
@@ -159,7 +169,7 @@ pub fn unpin(
     context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
     slots: &[(u16, u16)],
-) -> Result<Value, AdminError> {
+) -> Result<ClusterStatus, AdminError> {
     let commands: Vec<_> = ranges(slots)?.into_iter().map(PlacementCommand::Unpin).collect();
     change(context, sink, |wanted, observations| apply(&commands, None, wanted, observations))?;
     show(context)
@@ -169,7 +179,7 @@ pub fn unpin(
 pub fn cancel(
     context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
-) -> Result<Value, AdminError> {
+) -> Result<ClusterStatus, AdminError> {
     change(context, sink, |wanted, observations| {
         Ok(PlacementCommand::Cancel.apply(wanted, observations)?)
     })?;
@@ -182,7 +192,8 @@ fn ranges(slots: &[(u16, u16)]) -> Result<Vec<SlotRange>, AdminError> {
     sorted.sort_unstable();
     for (first, last) in sorted {
         let range = SlotRange::between(first, last.saturating_add(1));
-        let range = range.ok_or_else(|| AdminError(format!("slots are 0 to {}", SLOTS - 1)))?;
+        let range =
+            range.ok_or_else(|| AdminError::new(format!("slots are 0 to {}", SLOTS - 1)))?;
         match ranges.last_mut() {
             Some(before) if first <= before.end() => {
                 before.count = before.count.max(range.end() - before.first)
@@ -208,7 +219,7 @@ fn find_node(topology: &Topology, name: &str) -> Result<NodeId, AdminError> {
             0 => format!("the nodes are {}", all.join(", ")),
             _ => format!("it fits {}", found.join(", ")),
         };
-        AdminError(format!("{name} does not name one node; {hint}"))
+        AdminError::new(format!("{name} does not name one node; {hint}"))
     })
 }
 
@@ -219,7 +230,8 @@ fn apply(
     observations: &Observations,
 ) -> Result<(), AdminError> {
     if let Some(rate) = move_rate {
-        settings::set(&mut wanted.settings, "move-rate", &rate.to_string()).map_err(AdminError)?;
+        settings::set(&mut wanted.settings, "move-rate", &rate.to_string())
+            .map_err(AdminError::new)?;
     }
     Ok(commands.iter().try_for_each(|command| command.apply(wanted, observations))?)
 }
@@ -228,10 +240,10 @@ fn preview(
     cluster: &Cluster,
     commands: &[PlacementCommand],
     options: MoveOptions,
-) -> Result<Value, AdminError> {
+) -> Result<MoveResult, AdminError> {
     let (mut wanted, observations) = snapshot(cluster)?;
     apply(commands, options.move_rate, &mut wanted, &observations)?;
-    Ok(MovePlan::of(&wanted, &observations).describe())
+    Ok(MoveResult::Preview(MovePlan::of(&wanted, &observations).describe()))
 }
 
 fn commit(
@@ -248,7 +260,7 @@ fn commit(
         }
         MovePlan::of(wanted, observations)
             .shortage()
-            .map_or(Ok(()), |reason| Err(AdminError(reason)))
+            .map_or(Ok(()), |reason| Err(AdminError::new(reason)))
     })
 }
 
@@ -291,7 +303,7 @@ fn await_moves(
         }
         let timeout = if ranges.is_empty() { ROLE_PAUSE_MAX } else { MOVE_PAUSE_MAX };
         if moved_at.elapsed() >= timeout {
-            return Err(AdminError(format!(
+            return Err(AdminError::new(format!(
                 "no progress for {} s: {reason}. The log of the receiving node may say more. The \
                  cluster keeps trying until you run `ringctl cluster cancel`",
                 timeout.as_secs()
@@ -315,7 +327,7 @@ fn check_copies(
         });
         if is_awaited && (difference.is_final() || !earlier.contains(&known)) {
             let problem = ClusterProblem::of_difference(topology, target, &difference);
-            return Err(AdminError(format!("{}: {}", problem.text, problem.advice)));
+            return Err(AdminError::new(format!("{}: {}", problem.text, problem.advice)));
         }
     }
     Ok(())

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::PlacementCommand;
+use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::RepairState;
-use serde_json::Value;
 
 use super::{ClusterContext, POLL_INTERVAL, change, show, snapshot};
 use crate::admin::{AdminError, ProgressSink};
@@ -21,7 +21,7 @@ const ORDERS_MAX: usize = 3;
 pub fn repair(
     context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
-) -> Result<Value, AdminError> {
+) -> Result<ClusterStatus, AdminError> {
     let cluster = context.cluster;
     let (mut version, mut orders, mut was_ordered) = (0, 0, false);
     let (mut last, mut changed_at) = (String::new(), Instant::now());
@@ -29,12 +29,14 @@ pub fn repair(
         let (reason, timeout) = match cluster.call(|node, now| RepairState::of(node, now))? {
             RepairState::Done(outcome) => {
                 let mut status = show(context)?;
-                status["repair"] = outcome.into();
+                if let ClusterStatus::Formed(formed) = &mut status {
+                    formed.repair = Some(outcome);
+                }
                 return Ok(status);
             }
             RepairState::NeedsOrder if was_ordered || orders == ORDERS_MAX => {
                 let reason = "the repair was cancelled, or has ended early: run it again";
-                return Err(AdminError(reason.to_owned()));
+                return Err(AdminError::new(reason));
             }
             RepairState::NeedsOrder => {
                 (was_ordered, orders) = (order(context, sink)?, orders + 1);
@@ -52,7 +54,7 @@ pub fn repair(
                 false => "See `ringctl cluster status`",
             };
             let seconds = timeout.as_secs();
-            return Err(AdminError(format!("no progress for {seconds} s: {reason}. {rest}")));
+            return Err(AdminError::new(format!("no progress for {seconds} s: {reason}. {rest}")));
         }
         version = cluster.routing.await_change(version, POLL_INTERVAL);
     }

@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::verdict::NOTICE_TIME;
 use ringcache_cluster::{ClusterNode, Member, NodeId, StopError, Time, Topology};
-use ringcache_monitor::admin::{AdminReply, AdminRequest, SaveOutcome, StopSummary, StoppedNode};
-use serde_json::{Value, json};
+use ringcache_monitor::admin::{
+    AdminReply, FailureCode, SaveOutcome, SaveProgress, SaveQuery, StopSummary, StoppedNode,
+};
+use serde_json::json;
 
 use super::{ClusterContext, POLL_INTERVAL, await_topology, snapshot};
 use crate::admin::members::MemberDialler;
@@ -45,21 +47,21 @@ struct Watches {
     news: Receiver<(NodeId, NodeState)>,
 }
 
-/// Answers [`AdminRequest::AwaitSave`].
+/// Answers a [`SaveQuery`].
 pub(in crate::admin) fn await_save(
     cluster: &Cluster,
     sink: &mut ProgressSink<'_>,
-) -> Result<Value, AdminError> {
+) -> Result<SaveOutcome, AdminError> {
     let watch = cluster.saves.watch();
     // The second watch keeps the process alive until the result has been sent.
     sink.delay_exit(cluster.saves.watch());
     let mut outcome: Option<SaveOutcome> = None;
     loop {
         let (stopping, ends_last) = (cluster.is_retiring(), cluster.saves.has_command());
-        let status = json!({ "stopping": stopping, "ends_last": ends_last });
+        let status = json!(SaveProgress { stopping, ends_last });
         sink.send(&AdminReply::Status { status })?;
         if let Some(outcome) = outcome {
-            return Ok(json!(outcome));
+            return Ok(outcome);
         }
         outcome = watch.outcome_within(SIGN_INTERVAL);
     }
@@ -70,7 +72,7 @@ pub(in crate::admin) fn stop(
     context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
     force: bool,
-) -> Result<Value, AdminError> {
+) -> Result<StopSummary, AdminError> {
     let cluster = context.cluster;
     let own_save = cluster.saves.watch_as_command();
     sink.delay_exit(cluster.saves.watch());
@@ -81,7 +83,7 @@ pub(in crate::admin) fn stop(
         watches.update();
     }
     if let Some(obstacle) = obstacle(&before, &watches.states).filter(|_| !force) {
-        return Err(AdminError(format!(
+        return Err(AdminError::new(format!(
             "nothing was stopped: {obstacle}. Run `ringctl cluster wait` first, or add --force to \
              stop the other nodes"
         )));
@@ -105,7 +107,7 @@ pub(in crate::admin) fn stop(
         }
     };
     watches.states.insert(own, own_state);
-    Ok(json!(summary(&after, &watches.states, force)))
+    Ok(summary(&after, &watches.states, force))
 }
 
 /// Returns when this node has applied the topology that stops the cluster.
@@ -121,7 +123,7 @@ fn request_stop(
             match node.request_stop(force, now) {
                 // The next heartbeat of a node that has just joined may be on its way.
                 Err(StopError::Unsettled(_)) if began.elapsed() < 2 * NOTICE_TIME => {}
-                Err(error) => return Err(AdminError(format!("nothing was stopped: {error}"))),
+                Err(error) => return Err(AdminError::new(format!("nothing was stopped: {error}"))),
                 Ok(()) => {}
             }
         }
@@ -185,7 +187,7 @@ impl Watches {
             states.insert(member.id, NodeState::Connecting);
             let (member, members, sender) = (member.clone(), members.clone(), sender.clone());
             let started = threads::spawn("stop", move || follow(&member, &members, &sender));
-            started.map_err(|error| AdminError(format!("cannot start a thread: {error}")))?;
+            started.map_err(|error| AdminError::new(format!("cannot start a thread: {error}")))?;
         }
         Ok(Self { states, news })
     }
@@ -203,28 +205,30 @@ impl Watches {
 
 /// Reports the states of a node until it has ended, or nobody listens.
 fn follow(member: &Member, members: &MemberDialler, news: &Sender<(NodeId, NodeState)>) {
-    let report = |state| news.send((member.id, state)).map_err(|it| AdminError(it.to_string()));
+    let report = |state| news.send((member.id, state)).map_err(AdminError::new);
     // Two nodes that both execute the command must not wait for each other's end.
     let ends_last = Cell::new(false);
-    let on_sign = |reply| match reply {
-        AdminReply::Status { status } if status["stopping"] == true => {
-            ends_last.set(status["ends_last"] == true);
-            report(NodeState::Saving)
-        }
-        _ => report(NodeState::Serving),
+    let on_sign = |reply| {
+        let AdminReply::Status { status } = reply else { return Ok(()) };
+        let progress: SaveProgress = serde_json::from_value(status).map_err(AdminError::new)?;
+        ends_last.set(progress.stopping && progress.ends_last);
+        report(if progress.stopping { NodeState::Saving } else { NodeState::Serving })
     };
     let outcome = members.connect(&member.address, SILENCE_MAX).and_then(|mut connection| {
-        let result = connection.request_streaming(&AdminRequest::AwaitSave {}, on_sign)?;
-        if !ends_last.get() && !connection.is_closed_within(EXIT_TIME_MAX) {
-            return Err(AdminError("it has stopped serving, but its process still runs".into()));
+        let outcome = connection.ask(&SaveQuery, on_sign)?;
+        let mut has_ended = || {
+            connection.stream().set_timeout(Some(EXIT_TIME_MAX)).is_ok() && connection.is_closed()
+        };
+        if !ends_last.get() && !has_ended() {
+            return Err(AdminError::new("it has stopped serving, but its process still runs"));
         }
-        serde_json::from_value(result).map_err(|error| AdminError(error.to_string()))
+        Ok(outcome)
     });
-    let outcome = outcome.unwrap_or_else(|AdminError(reason)| match reason {
-        _ if reason.starts_with("not a request") => {
-            SaveOutcome::Unknown { reason: "its version is too old: upgrade it".to_owned() }
-        }
-        reason => SaveOutcome::Unknown { reason },
+    let outcome = outcome.unwrap_or_else(|error| SaveOutcome::Unknown {
+        reason: match error.0.code {
+            FailureCode::UnknownRequest => "its version is too old: upgrade it".to_owned(),
+            _ => error.0.reason,
+        },
     });
     // Fails only if the command has ended.
     let _ = report(NodeState::Ended(outcome));

@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Instant;
 
 use ringcache_cluster::settings;
-use serde_json::{Value, json};
+use ringcache_cluster::status::SettingsChange;
 
-use super::{CHANGE_TIME_MAX, ClusterContext, POLL_INTERVAL, change, show, snapshot};
+use super::{CHANGE_TIME_MAX, ClusterContext, POLL_INTERVAL, change, effect_of, snapshot};
 use crate::admin::{AdminError, ProgressSink};
 use crate::upstream::leads_to;
 
@@ -16,21 +16,21 @@ pub fn set_warm_from(
     context: ClusterContext<'_>,
     sink: &mut ProgressSink<'_>,
     value: &str,
-) -> Result<Value, AdminError> {
+) -> Result<SettingsChange, AdminError> {
     refuse_own_nodes(context, value)?;
     let topology = change(context, sink, |wanted, _| {
-        settings::set(&mut wanted.settings, "warm-from", value).map_err(AdminError)
+        settings::set(&mut wanted.settings, "warm-from", value).map_err(AdminError::new)
     })?;
     let deadline = Instant::now() + CHANGE_TIME_MAX;
     loop {
         let (newest, observations) = snapshot(context.cluster)?;
         let mut primaries = newest.groups.iter().map(|group| observations.heartbeat(group.primary));
         let is_current = primaries.all(|heard| heard.is_some_and(|it| it.epoch >= topology.epoch));
-        let warming = show(context)?["warming"].take();
-        let is_settled = warming.is_null() || is_current && warming["paused_slots"] == 0;
+        let effect = effect_of(context, &topology)?;
+        let is_settled =
+            effect.warming.as_ref().is_none_or(|it| is_current && it.paused_slots == 0);
         if is_settled || Instant::now() >= deadline {
-            let settings = settings::describe(&topology.settings);
-            return Ok(json!({ "settings": settings, "warming": warming }));
+            return Ok(effect);
         }
         sink.wait_for("the primaries are connecting to the servers")?;
         thread::sleep(POLL_INTERVAL);
@@ -40,7 +40,7 @@ pub fn set_warm_from(
 /// Each miss would wait for a fetch of its own key.
 fn refuse_own_nodes(context: ClusterContext<'_>, value: &str) -> Result<(), AdminError> {
     let (mut topology, _) = snapshot(context.cluster)?;
-    settings::set(&mut topology.settings, "warm-from", value).map_err(AdminError)?;
+    settings::set(&mut topology.settings, "warm-from", value).map_err(AdminError::new)?;
     let (servers, cluster) = (topology.settings.fields.warm_from(), topology.cluster);
     let own = thread::scope(|scope| {
         let ask = |server| {
@@ -52,6 +52,6 @@ fn refuse_own_nodes(context: ClusterContext<'_>, value: &str) -> Result<(), Admi
         checks.into_iter().find_map(|check| check.join().ok()?)
     });
     own.map_or(Ok(()), |server| {
-        Err(AdminError(format!("{server} leads to this cluster: name only the old servers")))
+        Err(AdminError::new(format!("{server} leads to this cluster: name only the old servers")))
     })
 }

@@ -56,9 +56,10 @@ impl LatestMemoryReports {
 
 fn renew(survey: &MemorySurvey, query: MemoryQuery, latest: &Mutex<Latest>) {
     sys::set_nice(NICE);
-    let report = survey
-        .report(query)
-        .unwrap_or_else(|error| MemoryReport { errors: vec![error.0], ..MemoryReport::default() });
+    let report = survey.report(query).unwrap_or_else(|error| MemoryReport {
+        errors: vec![error.0.reason],
+        ..MemoryReport::default()
+    });
     let report = Some((json!(report).to_string(), Instant::now()));
     *lock(latest) = Latest { report, is_renewing: false };
 }

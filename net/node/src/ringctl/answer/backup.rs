@@ -2,29 +2,33 @@
 
 use std::path::Path;
 
-use ringcache_monitor::units::{self, counted};
-use serde_json::Value;
+use ringcache_monitor::admin::{BackupExtent, BackupResult, RestoreResult};
+use ringcache_monitor::units::{self, counted, duration};
 
-use super::{Answer, Background, bytes, duration, items, number, quoted, records, sentence, text};
+use super::{Answer, Background, bytes, quoted, records, sentence};
 
 /// More places of damage are only counted.
 const DAMAGE_LINES_MAX: usize = 3;
 
-pub(super) fn backup(result: &Value, since: Option<&Path>, background: &Background) -> Answer {
-    let path = text(&result["path"]);
-    let what = match (since, text(&result["kind"])) {
+pub(super) fn backup(
+    result: &BackupResult,
+    since: Option<&Path>,
+    background: &Background,
+) -> Answer {
+    let path = &result.path;
+    let what = match (since, result.kind) {
         (Some(since), _) => {
-            format!("{} since {}", counted(number(&result["records"]), "change"), since.display())
+            format!("{} since {}", counted(result.records, "change"), since.display())
         }
-        (None, "slots") => format!("{} of these slots", records(&result["records"])),
-        (None, _) => records(&result["records"]),
+        (None, BackupExtent::Slots) => format!("{} of these slots", records(result.records)),
+        (None, _) => records(result.records),
     };
-    let (size, time) = (bytes(&result["file_bytes"]), duration(&result["seconds"]));
+    let (size, time) = (bytes(result.file_bytes), duration(result.seconds));
     let mut answer = Answer::new(format!("Backed up {what} to {path} ({size} in {time})."));
-    for warning in items(&result["warnings"]) {
-        answer.line(format!("Warning: {}", sentence(text(warning))));
+    for warning in result.warnings.iter().flatten() {
+        answer.line(format!("Warning: {}", sentence(warning)));
     }
-    if !background.cluster.is_null() {
+    if background.cluster.is_some() {
         answer.next_step(
             "`ringcache-bridge backup` saves the whole cluster; this file has only the records of \
              one node",
@@ -38,47 +42,44 @@ pub(super) fn backup(result: &Value, since: Option<&Path>, background: &Backgrou
     answer
 }
 
-pub(super) fn restore(result: &Value, background: &Background) -> Answer {
-    let has = |name: &str| number(&result[name]) > 0;
-    let files = match items(&result["files"]) {
-        [file] => text(file).to_owned(),
+pub(super) fn restore(result: &RestoreResult, background: &Background) -> Answer {
+    let files = match &result.files[..] {
+        [file] => file.clone(),
         files => counted(files.len() as u64, "file"),
     };
-    let (all, time) = (records(&result["records"]), duration(&result["seconds"]));
-    let amount = match result["applied"] == result["records"] {
+    let (all, time) = (records(result.records), duration(result.seconds));
+    let amount = match result.applied == result.records {
         true => all,
-        false => format!("{} of {all}", units::count(number(&result["applied"]) as f64)),
+        false => format!("{} of {all}", units::count(result.applied as f64)),
     };
-    // The node reports evictions only in a warning.
-    let warnings = items(&result["warnings"]);
-    let lacks_memory = has("no_memory") || warnings.iter().any(|it| text(it).ends_with("raise -m"));
-    let has_losses = lacks_memory || has("refused") || has("damaged_places");
+    let lacks_memory = result.lacks_memory();
+    let has_losses = lacks_memory || result.refused > 0 || result.damaged_places > 0;
     let verb = if has_losses { "Incomplete: restored" } else { "Restored" };
     let mut answer = Answer::new(format!("{verb} {amount} from {files} in {time}."));
-    for (name, label, reason) in [
-        ("no_memory", "lost", "for lack of memory"),
-        ("refused", "lost", "because the clock was set back or the file has changed"),
-        ("older", "skipped", "of which the node has the same or a newer version"),
-        ("expired", "skipped", "past the expiry time"),
+    for (count, label, reason) in [
+        (result.no_memory, "lost", "for lack of memory"),
+        (result.refused, "lost", "because the clock was set back or the file has changed"),
+        (result.older, "skipped", "of which the node has the same or a newer version"),
+        (result.expired, "skipped", "past the expiry time"),
     ] {
-        if has(name) {
-            answer.row(label, format!("{} {reason}", records(&result[name])));
+        if count > 0 {
+            answer.row(label, format!("{} {reason}", records(count)));
         }
     }
-    if has("damaged_places") {
-        let places = counted(number(&result["damaged_places"]), "damaged place");
-        answer.row("lost", format!("{} in {places}", bytes(&result["damaged_bytes"])));
-        let shown = items(&result["damage"]).iter().take(DAMAGE_LINES_MAX);
-        shown.for_each(|damage| answer.row("", text(damage)));
+    if result.damaged_places > 0 {
+        let places = counted(result.damaged_places, "damaged place");
+        answer.row("lost", format!("{} in {places}", bytes(result.damaged_bytes)));
+        let shown = result.damage.iter().take(DAMAGE_LINES_MAX);
+        shown.for_each(|damage| answer.row("", damage));
     }
-    for warning in warnings {
-        answer.line(format!("Warning: {}", sentence(text(warning))));
+    for warning in result.warnings() {
+        answer.line(format!("Warning: {}", sentence(warning)));
     }
     if lacks_memory {
         answer.next_step("restore again into a node with a larger -m");
-    } else if has("refused") {
+    } else if result.refused > 0 {
         answer.next_step("check the clock and the file, and restore again");
-    } else if has("damaged_places") {
+    } else if result.damaged_places > 0 {
         answer.next_step("restore an intact copy too, if there is one; newer records are kept");
     } else {
         answer.next_step(format!("{} shows the records and memory", background.command("status")));

@@ -1,42 +1,41 @@
 //! The answers to `verify`, `promote`, `demote` and `replicate`.
 
-use ringcache_monitor::units::{self, counted};
-use serde_json::Value;
+use ringcache_monitor::admin::{RoleChange, VerifyResult};
+use ringcache_monitor::units::{self, counted, duration};
 
-use super::{Answer, Background, duration, number, records, sentence, text};
+use super::{Answer, Background, records, sentence};
 
-pub(super) fn verify(result: &Value, background: &Background) -> Answer {
-    let (other, is_equal) = (text(&result["with"]), result["equal"] == true);
-    let evicted = number(&result["explained"]["evicted"]);
+pub(super) fn verify(result: &VerifyResult, background: &Background) -> Answer {
+    let (other, is_equal) = (&result.with, result.equal);
+    let evicted = result.explained.evicted;
     let mut answer = Answer::new(match is_equal {
         true if evicted > 0 => format!("Equal, except for evictions: this node and {other}."),
         true => format!("Equal: this node and {other} have the same records."),
         false => {
-            let differences = counted(number(&result["differences"]), "difference");
+            let differences = counted(result.differences, "difference");
             format!("Different: {differences} between this node and {other}.")
         }
     });
-    for (kind, count) in result["by_kind"].as_object().into_iter().flatten() {
-        answer.row(kind, format!("{} {}", records(count), meaning(kind)));
+    for (kind, count) in &result.by_kind {
+        answer.row(kind, format!("{} {}", records(*count), meaning(kind)));
     }
-    if result["flushes_differ"] == true {
+    if result.flushes_differ {
         answer.row("flush", "the nodes differ in their latest flush_all");
     }
-    for (name, meaning) in [
-        ("evicted", "missing on a node that has evicted records"),
-        ("expired", "expired on one node, or about to"),
-        ("changing", "rewritten during every attempt to compare"),
+    for (count, meaning) in [
+        (result.explained.evicted, "missing on a node that has evicted records"),
+        (result.explained.expired, "expired on one node, or about to"),
+        (result.explained.changing, "rewritten during every attempt to compare"),
     ] {
-        let count = number(&result["explained"][name]);
         if count > 0 {
             answer.row("tolerated", format!("{} {meaning}", counted(count, "key")));
         }
     }
     let compared = format!(
         "{} of the primary and {} of the replica in {}",
-        records(&result["primary_records"]),
-        units::count(number(&result["replica_records"]) as f64),
-        duration(&result["seconds"])
+        records(result.primary_records),
+        units::count(result.replica_records as f64),
+        duration(result.seconds)
     );
     answer.row("compared", compared);
     if !is_equal {
@@ -61,10 +60,10 @@ fn meaning(kind: &str) -> &'static str {
     }
 }
 
-pub(super) fn promote(result: &Value, background: &Background) -> Answer {
-    let mode = text(&result["mode"]);
+pub(super) fn promote(result: &RoleChange, background: &Background) -> Answer {
+    let mode = result.mode.as_deref().unwrap_or_default();
     let mut answer = Answer::new(format!("Promoted: this node is the primary, in mode {mode}."));
-    if let Some(warning) = result["warning"].as_str() {
+    if let Some(warning) = &result.warning {
         answer.line(format!("Warning: {}", sentence(warning)));
     }
     if mode != "async" {
@@ -79,8 +78,8 @@ pub(super) fn promote(result: &Value, background: &Background) -> Answer {
 }
 
 /// The answer to `demote` and `replicate`.
-pub(super) fn follow(result: &Value, background: &Background) -> Answer {
-    let role = text(&result["done"]);
+pub(super) fn follow(result: &RoleChange, background: &Background) -> Answer {
+    let role = &result.done;
     let mut answer = Answer::new(format!("This node is a {role}, and refuses writes."));
     answer.next_step(format!("{} shows when it has caught up", background.command("status")));
     answer

@@ -6,14 +6,19 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use ringcache_cluster::host;
+use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::ClusterHealth;
+use ringcache_monitor::admin::{ConnectionStatus, LinkStatus, NodeStatus, SendingStatus};
+use ringcache_monitor::layout::ShownRole;
 use ringcache_monitor::units::{self, counted};
-use serde_json::Value;
 
-use super::{Answer, Background, bytes, items, number, records, text};
+use super::{Answer, Background, bytes, records};
 
-pub(super) fn describe(status: &Value, background: &Background) -> Answer {
-    let replicas = Follower::all(status, "replica");
+pub(super) fn describe(status: &NodeStatus, background: &Background) -> Answer {
+    let replicas = Follower::all(status, |link| match link {
+        LinkStatus::Replica(link) => Some((&link.node, &link.sending)),
+        _ => None,
+    });
     let mut findings = findings::all(status, &replicas, background);
     findings.sort_by_key(|finding| Reverse(finding.health));
     let mut findings = findings.into_iter().peekable();
@@ -31,93 +36,95 @@ pub(super) fn describe(status: &Value, background: &Background) -> Answer {
         finding.next_step.into_iter().for_each(|step| answer.next_step(step));
     }
     add_figures(status, &mut answer);
-    add_role(status, &background.cluster, &mut answer);
+    add_role(status, background.cluster.as_ref(), &mut answer);
     add_links(status, &replicas, &mut answer);
     answer
 }
 
-fn all_is_well(status: &Value, replicas: &[Follower<'_>], background: &Background) -> String {
-    match text(&status["replication"]["role"]) {
-        _ if !background.cluster.is_null() => "The cluster serves all keys.".to_owned(),
-        "primary" => format!("This primary has {}.", counted(replicas.len() as u64, "replica")),
-        "replica" => "This replica follows its primary.".to_owned(),
-        "peer" => "This node is connected to all its peers.".to_owned(),
+fn all_is_well(status: &NodeStatus, replicas: &[Follower<'_>], background: &Background) -> String {
+    match status.replication.as_ref().map(|replication| replication.role) {
+        _ if background.cluster.is_some() => "The cluster serves all keys.".to_owned(),
+        Some(ShownRole::Primary) => {
+            format!("This primary has {}.", counted(replicas.len() as u64, "replica"))
+        }
+        Some(ShownRole::Replica) => "This replica follows its primary.".to_owned(),
+        Some(ShownRole::Peer) => "This node is connected to all its peers.".to_owned(),
         _ => "This node serves its clients.".to_owned(),
     }
 }
 
-fn add_figures(status: &Value, answer: &mut Answer) {
-    let [used, limit] = ["memory_used_bytes", "memory_limit_bytes"].map(|name| &status[name]);
-    let share = units::percent(number(used) as f64 / number(limit).max(1) as f64);
+fn add_figures(status: &NodeStatus, answer: &mut Answer) {
+    let (used, limit) = (status.memory_used_bytes, status.memory_limit_bytes);
+    let share = units::percent(used as f64 / limit.max(1) as f64);
     answer.row("memory", format!("{} of {} ({share})", bytes(used), bytes(limit)));
-    let flash = &status["flash"];
-    if flash.is_object() {
-        let (used, limit) = (bytes(&flash["bytes"]), bytes(&flash["limit_bytes"]));
-        answer.row("flash", format!("{used} of {limit} in {}", records(&flash["records"])));
+    if let Some(flash) = status.flash.map(|flash| flash.usage) {
+        let (used, limit) = (bytes(flash.bytes), bytes(flash.limit_bytes));
+        answer.row("flash", format!("{used} of {limit} in {}", records(flash.records)));
     }
-    let [count, evicted] =
-        ["records", "evictions"].map(|name| units::count(number(&status[name]) as f64));
-    let size = bytes(&status["record_bytes"]);
+    let [count, evicted] = [status.records, status.evictions].map(|it| units::count(it as f64));
+    let size = bytes(status.record_bytes);
     answer.row("records", format!("{count} with {size}; {evicted} evicted since the start"));
-    answer.row("clients", counted(number(&status["connections"]), "connection"));
+    answer.row("clients", counted(status.connections, "connection"));
     let process = format!(
         "Ringcache {}, pid {}, {}, up for {}",
-        text(&status["version"]),
-        status["pid"],
-        counted(number(&status["workers"]), "worker"),
-        units::seconds(number(&status["uptime_seconds"]))
+        status.version,
+        status.pid,
+        counted(status.workers.into(), "worker"),
+        units::seconds(status.uptime_seconds)
     );
     answer.row("process", process);
-    let backup = &status["last_backup"];
-    if backup.is_object() {
-        let (path, size) = (text(&backup["path"]), bytes(&backup["file_bytes"]));
-        answer.row("last backup", format!("{path} ({}, {size})", records(&backup["records"])));
+    if let Some(backup) = &status.last_backup {
+        let (path, size) = (&backup.path, bytes(backup.file_bytes));
+        answer.row("last backup", format!("{path} ({}, {size})", records(backup.records)));
     }
 }
 
-fn add_role(status: &Value, cluster: &Value, answer: &mut Answer) {
-    let (replication, nodes) = (&status["replication"], items(&cluster["nodes"]));
-    let mode = text(&replication["mode"]);
-    // A restarted node comes after its predecessor.
-    let role = match nodes.iter().rfind(|node| node["address"] == cluster["this_node"]) {
-        Some(node) => {
-            let mut role = text(&node["role"]).to_owned();
-            role.extend(node["group"].as_u64().map(|group| format!(" of group {group}")));
-            role.extend(
-                node["slots"].as_u64().map(|n| format!(" with {}", units::slots(n as u16))),
-            );
-            role.extend((node["is_drained"] == true).then_some(", drained or draining"));
-            let size = counted(nodes.len() as u64, "node");
-            format!("{role}, {mode}; {} in a cluster of {size}", text(&node["address"]))
+fn add_role(status: &NodeStatus, cluster: Option<&ClusterStatus>, answer: &mut Answer) {
+    let mode = status.replication.as_ref().map_or("", |replication| &replication.mode);
+    let member = cluster.and_then(ClusterStatus::formed).and_then(|cluster| {
+        // A restarted node comes after its predecessor.
+        let mut nodes = cluster.nodes.iter();
+        Some((nodes.rfind(|it| cluster.this_node.as_ref() == Some(&it.address))?, cluster))
+    });
+    let role = match (member, &status.replication) {
+        (Some((node, cluster)), _) => {
+            let mut role = node.role.name();
+            role.extend(node.group.map(|group| format!(" of group {group}")));
+            role.extend(node.slots.map(|slots| format!(" with {}", units::slots(slots))));
+            role.extend(node.is_drained.then_some(", drained or draining"));
+            let size = counted(cluster.nodes.len() as u64, "node");
+            format!("{role}, {mode}; {} in a cluster of {size}", node.address)
         }
-        None if !cluster.is_null() => "not a member of its cluster".to_owned(),
-        None if replication.is_null() => "single node without replication".to_owned(),
-        None => {
-            let mut role = text(&replication["role"]).to_owned();
-            role.extend((role == "primary").then(|| format!(", {mode}")));
-            role.extend(replication["port"].as_u64().map(|it| format!(", replication port {it}")));
+        _ if cluster.is_some() => "not a member of its cluster".to_owned(),
+        (None, None) => "single node without replication".to_owned(),
+        (None, Some(replication)) => {
+            let mut role = replication.role.name();
+            role.extend((replication.role == ShownRole::Primary).then(|| format!(", {mode}")));
+            role.extend(replication.port.map(|port| format!(", replication port {port}")));
             role
         }
     };
     answer.row("role", role);
 }
 
-fn add_links(status: &Value, replicas: &[Follower<'_>], answer: &mut Answer) {
-    let replication = &status["replication"];
-    for source in items(&replication["follows"]) {
-        let state = match text(&source["connection"]) {
-            "up" => "connected",
-            "copying" => "copying its records",
-            _ => "not connected",
+fn add_links(status: &NodeStatus, replicas: &[Follower<'_>], answer: &mut Answer) {
+    let Some(replication) = &status.replication else { return };
+    for source in &replication.follows {
+        let state = match source.connection {
+            ConnectionStatus::Up => "connected",
+            ConnectionStatus::Copying => "copying its records",
+            ConnectionStatus::Down => "not connected",
         };
-        let (address, time) = (text(&source["address"]), number(&source["for_seconds"]));
-        answer.row("follows", format!("{address}, {state} for {}", units::seconds(time)));
+        let time = units::seconds(source.for_seconds);
+        answer.row("follows", format!("{}, {state} for {time}", source.address));
     }
-    let label = if replication["role"] == "peer" { "sends to" } else { "replica" };
+    let label = if replication.role == ShownRole::Peer { "sends to" } else { "replica" };
     replicas.iter().for_each(|replica| answer.row(label, replica.describe()));
-    for subscriber in Follower::all(status, "subscriber") {
-        answer.row("subscriber", subscriber.describe());
-    }
+    let subscribers = Follower::all(status, |link| match link {
+        LinkStatus::Subscriber(link) => Some(("", link)),
+        _ => None,
+    });
+    subscribers.iter().for_each(|subscriber| answer.row("subscriber", subscriber.describe()));
 }
 
 /// All links to one replica or subscriber. There is one for each shard.
@@ -129,18 +136,19 @@ struct Follower<'s> {
 }
 
 impl<'s> Follower<'s> {
-    fn all(status: &'s Value, kind: &str) -> Vec<Self> {
-        let mut nodes = BTreeMap::<_, Vec<&Value>>::new();
-        for link in items(&status["replication"]["links"]).iter().filter(|it| it["link"] == kind) {
-            let node = (host(text(&link["address"])), text(&link["node"]));
-            nodes.entry(node).or_default().push(link);
+    /// `select` returns the wanted links, each with the ID of its follower.
+    fn all(
+        status: &'s NodeStatus,
+        select: impl Fn(&'s LinkStatus) -> Option<(&'s str, &'s SendingStatus)>,
+    ) -> Vec<Self> {
+        let mut nodes = BTreeMap::<_, Vec<Option<u64>>>::new();
+        for (node, link) in status.replication.iter().flat_map(|it| &it.links).filter_map(select) {
+            let lag = link.lag_ms.filter(|_| link.following);
+            nodes.entry((host(&link.address), node)).or_default().push(lag);
         }
-        let lag = |link: &&Value| link["lag_ms"].as_u64().filter(|_| link["following"] == true);
-        let follower = |((host, _), links): (_, Vec<&Value>)| {
-            let lags: Option<Vec<u64>> = links.iter().map(lag).collect();
-            let is_complete = links.len() as u64 >= number(&status["workers"]);
-            let slowest = lags.and_then(|lags| lags.into_iter().max());
-            Self { host, lag_millis: slowest.filter(|_| is_complete) }
+        let follower = |((host, _), lags): (_, Vec<Option<u64>>)| {
+            let is_complete = lags.len() >= status.workers.into() && !lags.contains(&None);
+            Self { host, lag_millis: lags.into_iter().flatten().max().filter(|_| is_complete) }
         };
         nodes.into_iter().map(follower).collect()
     }

@@ -1,12 +1,11 @@
 //! The answer to `cluster stop`.
 
 use ringcache_monitor::admin::{SaveOutcome, StopSummary, StoppedNode};
-use serde_json::Value;
 
 use super::{Answer, Background};
 
-pub(super) fn describe(result: &Value, background: &Background) -> Option<Answer> {
-    let StopSummary { is_complete, nodes } = serde_json::from_value(result.clone()).ok()?;
+pub(super) fn describe(summary: &StopSummary, background: &Background) -> Answer {
+    let (is_complete, nodes) = (summary.is_complete, &summary.nodes);
     let saved = |node: &StoppedNode| match node.outcome {
         SaveOutcome::Saved { records } => Some(records),
         _ => None,
@@ -21,7 +20,7 @@ pub(super) fn describe(result: &Value, background: &Background) -> Option<Answer
             primaries().count()
         ),
     });
-    for StoppedNode { address, outcome, .. } in &nodes {
+    for StoppedNode { address, outcome, .. } in nodes {
         match outcome {
             SaveOutcome::Saved { .. } => {}
             SaveOutcome::Skipped { reason } => answer.row(address, format!("not saved: {reason}")),
@@ -32,5 +31,5 @@ pub(super) fn describe(result: &Value, background: &Background) -> Option<Answer
     let wait = background.command("cluster wait");
     let first = if is_complete { "" } else { "read the logs of these nodes, then " };
     answer.next_step(format!("{first}start all nodes as usual, and run {wait}"));
-    Some(answer)
+    answer
 }

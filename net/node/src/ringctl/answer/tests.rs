@@ -1,15 +1,25 @@
 //! The texts of the answers, including states that are hard to produce with real nodes.
 
 use clap::Parser;
+use ringcache_monitor::admin::AdminRequest;
 use serde_json::{Value, json};
 
 use super::{Background, describe, quoted};
-use crate::Cli;
+use crate::result::TypedResult;
+use crate::{Cli, Command};
 
 fn answer_with(line: &str, result: &Value, cluster: Value, report: Value) -> String {
     let cli = Cli::parse_from(["ringctl"].into_iter().chain(line.split(' ')));
-    let background = Background { ringctl: cli.invocation(), cluster, report };
-    describe(&cli.command, result, &background).expect("the command has an answer")
+    let cluster = serde_json::from_value(cluster).expect("a status");
+    let report: Option<_> = serde_json::from_value(report).expect("a report");
+    let background =
+        Background { ringctl: cli.invocation(), cluster, report: report.unwrap_or_default() };
+    let request = match cli.command {
+        Command::Watch { .. } => AdminRequest::Status {},
+        _ => cli.command.request().expect("a valid command"),
+    };
+    let result = TypedResult::decode(&request, result).expect("a result of the command");
+    describe(&cli.command, &result, &background).expect("the command has an answer")
 }
 
 fn answer(line: &str, result: &Value) -> String {
@@ -41,10 +51,15 @@ fn primary(mode: &str, lags: &[Option<u64>]) -> Value {
 }
 
 fn cluster(health: &str, summary: &str) -> Value {
-    let problems = json!([{ "text": "node b:1 is down" }]);
-    let verdict = json!({ "health": health, "summary": summary, "problems": problems });
+    let problem =
+        json!({ "kind": "down", "health": health, "text": "node b:1 is down", "advice": "" });
+    let verdict = json!({
+        "health": health, "summary": summary, "problems": [problem], "risk": "",
+        "failing_slots": 0, "failing_slots_here": 0, "next_failures": [],
+    });
     let nodes = json!([{ "address": "a:1", "role": "primary", "group": 0, "slots": 16384 }]);
-    json!({ "verdict": verdict, "this_node": "a:1", "nodes": nodes })
+    let settings = json!({ "balance": "on" });
+    json!({ "verdict": verdict, "this_node": "a:1", "nodes": nodes, "settings": settings })
 }
 
 #[test]
@@ -98,7 +113,7 @@ fn the_worst_finding_comes_first() {
     let with = |cluster, report| answer_with("status", &node, cluster, report);
     let healthy = with(cluster("healthy", ""), Value::Null);
     assert_says(&healthy, "healthy: The cluster", &["Note: ", "`ringctl memory`", "of group 0"]);
-    let report = json!({ "problems": [{ "text": "refused clients." }] });
+    let report = json!({ "problems": [{ "severity": "warning", "text": "refused clients." }] });
     let failing = with(cluster("failing", "Keys fail."), report);
     let problem = "\nProblem: This node recently refused clients.";
     assert_says(&failing, "failing: Keys fail. Node b:1 is down.\nNext: ", &[problem]);
@@ -129,6 +144,7 @@ fn a_restore_with_losses_says_so_first() {
     for (name, value, advice) in [
         ("no_memory", json!(2), "larger -m"),
         ("warnings", json!(["2 records were evicted during the restore: raise -m"]), "larger -m"),
+        ("evicted", json!(2), "larger -m"),
         ("refused", json!(2), "check the clock"),
         ("damaged_places", json!(1), "intact copy"),
     ] {

@@ -5,11 +5,11 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use ringcache_monitor::admin::AdminRequest;
-use serde_json::Value;
+use ringcache_cluster::status::{ClusterStatus, FormedCluster, MemberStatus};
+use ringcache_monitor::admin::FailureCode;
+use ringcache_node::admin::client::ClusterQuery;
 
 use crate::connection::{NodeConnection, RequestError};
-use crate::printer::Printer;
 use crate::{Cli, DEFAULT_PORT};
 
 const STATUS_TIME_MAX: Duration = Duration::from_secs(10);
@@ -29,10 +29,10 @@ pub fn addresses(servers: &[String], cli: &Cli) -> Result<Vec<String>, RequestEr
     let status = match cluster_status(cli) {
         // An application's user may not open the socket, and the port may be a tunnel.
         Err(RequestError::NotFound { port, .. }) => return Ok(vec![format!("{LOOPBACK}:{port}")]),
-        Err(RequestError::Failed(reason)) if reason.contains("belongs to no cluster") => {
+        Err(reason) if reason.code() == Some(FailureCode::NoCluster) => {
             return Err(RequestError::Failed(format!("{reason}, which locks need")));
         }
-        status => status?,
+        status => status?.into_formed().unwrap_or_default(),
     };
     let addresses = client_ports(&status, cli.remote.host().map_or(LOOPBACK, host));
     if addresses.is_empty() {
@@ -54,7 +54,7 @@ fn with_port(server: &str) -> Result<String, RequestError> {
 }
 
 /// Asks on another thread, because a node that hangs still accepts connections to its socket.
-fn cluster_status(cli: &Cli) -> Result<Value, RequestError> {
+fn cluster_status(cli: &Cli) -> Result<ClusterStatus, RequestError> {
     let (remote, socket, port) = (cli.remote.clone(), cli.socket.clone(), cli.port);
     let ask = move || {
         // Without --host, the certificates are for the client ports.
@@ -63,7 +63,7 @@ fn cluster_status(cli: &Cli) -> Result<Value, RequestError> {
             Some(stream) => NodeConnection::over(stream),
             None => NodeConnection::open(socket.as_deref(), port.unwrap_or(DEFAULT_PORT))?,
         };
-        connection.execute(&AdminRequest::ClusterStatus {}, &Printer::silent())
+        connection.ask(&ClusterQuery)
     };
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || drop(sender.send(ask())));
@@ -82,21 +82,19 @@ fn is_loopback(host: &str) -> bool {
 
 /// The client ports in the status of a node that was reached at `reached_at`. That node comes
 /// first, and nodes that are down come last.
-fn client_ports(status: &Value, reached_at: &str) -> Vec<String> {
-    let is_asked = |node: &Value| node["address"] == status["this_node"];
-    let mut nodes: Vec<&Value> = status["nodes"].as_array().into_iter().flatten().collect();
-    nodes.retain(|node| node["client_port"].as_u64().is_some_and(|port| port > 0));
-    nodes.sort_by_key(|node| (!is_asked(node), node["is_up"] != true));
-    let listed =
-        nodes.iter().map(|node| match host(node["address"].as_str().unwrap_or_default()) {
-            listed if is_loopback(listed) && !is_loopback(reached_at) => (reached_at, node),
-            listed => (listed, node),
-        });
+fn client_ports(status: &FormedCluster, reached_at: &str) -> Vec<String> {
+    let is_asked = |node: &MemberStatus| status.this_node.as_ref() == Some(&node.address);
+    let mut nodes: Vec<_> = status.nodes.iter().filter(|node| node.client_port > 0).collect();
+    nodes.sort_by_key(|node| (!is_asked(node), !node.is_up));
+    let listed = nodes.iter().map(|node| match host(&node.address) {
+        listed if is_loopback(listed) && !is_loopback(reached_at) => (reached_at, node),
+        listed => (listed, node),
+    });
     // Its client port may not be open on the address that it has for other nodes.
     let asked = nodes.iter().filter(|node| is_asked(node)).map(|node| (reached_at, node));
     let mut addresses = Vec::new();
     for (host, node) in listed.chain(asked) {
-        let address = format!("{host}:{}", node["client_port"]);
+        let address = format!("{host}:{}", node.client_port);
         if !addresses.contains(&address) {
             addresses.push(address);
         }
@@ -115,6 +113,7 @@ mod tests {
         let nodes = [("a:9", 1), ("[::1]:9", 2), ("c:9", 3), ("witness:9", 0)]
             .map(|(at, port)| json!({ "address": at, "client_port": port, "is_up": port != 1 }));
         let status = json!({ "this_node": "c:9", "nodes": nodes });
+        let status = serde_json::from_value(status).expect("a status");
         assert_eq!(client_ports(&status, LOOPBACK), ["c:3", "[::1]:2", "a:1", "127.0.0.1:3"]);
         assert_eq!(client_ports(&status, "c"), ["c:3", "c:2", "a:1"]);
     }

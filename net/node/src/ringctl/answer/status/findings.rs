@@ -1,13 +1,16 @@
 //! Judges a node: what is wrong with it, how much that matters, and what helps.
 
+use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::ClusterHealth::{self, Degraded, Exposed, Failing, Healthy};
+use ringcache_monitor::admin::{
+    ConnectionStatus, FlashStatus, LinkStatus, NodeStatus, ReplicationStatus, SourceStatus,
+};
+use ringcache_monitor::layout::ShownRole;
 use ringcache_monitor::units::{self, counted};
-use ringcache_node::health::Unready;
 use ringcache_replication::guarantee::AckMode;
-use serde_json::Value;
 
 use super::Follower;
-use crate::answer::{Background, cluster, items, number, quoted, records, sentence, text};
+use crate::answer::{Background, cluster, quoted, records, sentence};
 
 /// A replica with this lag is a problem. It is the default of `--sync-timeout-ms`.
 const LAG_MILLIS_MAX: u64 = 1000;
@@ -24,24 +27,26 @@ fn finding(health: ClusterHealth, text: impl Into<String>, step: impl Into<Strin
 }
 
 pub(super) fn all(
-    status: &Value,
+    status: &NodeStatus,
     replicas: &[Follower<'_>],
     background: &Background,
 ) -> Vec<Finding> {
-    let replication = &status["replication"];
     let mut findings = Vec::new();
-    if !background.cluster.is_null() {
-        findings.extend(of_cluster(background));
-    } else if replication["role"] == "primary" {
-        findings.extend(of_primary(text(&replication["mode"]), replicas));
-    } else {
-        let sources = items(&replication["follows"]).iter();
-        findings.extend(sources.filter_map(|source| of_source(replication, source, background)));
+    match (&background.cluster, &status.replication) {
+        (Some(cluster), _) => findings.extend(of_cluster(cluster, background)),
+        (None, Some(replication)) if replication.role == ShownRole::Primary => {
+            findings.extend(of_primary(&replication.mode, replicas));
+        }
+        (None, Some(replication)) => {
+            let sources = replication.follows.iter();
+            findings.extend(sources.filter_map(|it| of_source(replication, it, background)));
+        }
+        (None, None) => {}
     }
     findings.extend(of_readiness(status, background));
-    findings.extend(of_flash(&status["flash"]));
-    findings.extend(items(&background.report["problems"]).iter().map(|problem| {
-        let text = format!("This node recently {}", text(&problem["text"]));
+    findings.extend(status.flash.and_then(of_flash));
+    findings.extend(background.report.problems.iter().map(|problem| {
+        let text = format!("This node recently {}", problem.text);
         finding(
             Degraded,
             text,
@@ -52,37 +57,37 @@ pub(super) fn all(
     findings
 }
 
-fn of_cluster(background: &Background) -> Option<Finding> {
-    let (health, text) = cluster::health(&background.cluster);
+fn of_cluster(status: &ClusterStatus, background: &Background) -> Option<Finding> {
+    let (health, text) = cluster::health(status);
     let step =
         format!("{} shows each problem and what helps", background.command("cluster status"));
     (health != Healthy).then(|| finding(health, text, step))
 }
 
-fn of_flash(flash: &Value) -> Option<Finding> {
-    if flash["paused"] == true {
+fn of_flash(flash: FlashStatus) -> Option<Finding> {
+    if flash.paused {
         let text = "Flash takes no records for a minute, after several disk errors in a row.";
         return Some(finding(Degraded, text, "see the node's log, and `journalctl -k`"));
     }
     let text = "Flash takes fewer records, because of --flash-write-limit.";
-    (flash["limited"] == true).then(|| finding(Healthy, text, "raise it if the disk allows that"))
+    flash.limited.then(|| finding(Healthy, text, "raise it if the disk allows that"))
 }
 
-fn of_readiness(status: &Value, background: &Background) -> Option<Finding> {
-    if status["stopping"] == true {
+fn of_readiness(status: &NodeStatus, background: &Background) -> Option<Finding> {
+    if status.stopping {
         return Some(Finding {
             health: Failing,
             text: "This node is stopping.".into(),
             next_step: None,
         });
     }
-    let reason = background.report["facts"]["unready"].as_str()?;
+    let reason = background.report.facts.unready.as_ref()?;
     let text = format!("This node is not ready for clients: {reason}.");
-    if reason == Unready::Blocked.to_string() {
+    if background.report.facts.has_blocked_worker() {
         return Some(finding(Failing, text, "see the node's log, and restart it if this lasts"));
     }
     // Outside a cluster, the state of the sources says the same, and is more recent.
-    (!background.cluster.is_null()).then_some(Finding { health: Degraded, text, next_step: None })
+    background.cluster.is_some().then_some(Finding { health: Degraded, text, next_step: None })
 }
 
 fn of_primary(mode: &str, replicas: &[Follower<'_>]) -> Option<Finding> {
@@ -102,14 +107,18 @@ fn of_primary(mode: &str, replicas: &[Follower<'_>]) -> Option<Finding> {
     Some(finding(Degraded, text, "wait; if this lasts, check the network and the replica's load"))
 }
 
-fn of_source(replication: &Value, source: &Value, background: &Background) -> Option<Finding> {
-    let is_peer = replication["role"] == "peer";
-    let address = text(&source["address"]);
+fn of_source(
+    replication: &ReplicationStatus,
+    source: &SourceStatus,
+    background: &Background,
+) -> Option<Finding> {
+    let is_peer = replication.role == ShownRole::Peer;
+    let address = &source.address;
     let name = format!("{} {address}", if is_peer { "peer" } else { "primary" });
     let promote = background.command("promote");
-    Some(match text(&source["connection"]) {
-        "up" => return None,
-        _ if replication["refuses_empty_primary"] == true => finding(
+    Some(match source.connection {
+        ConnectionStatus::Up => return None,
+        _ if replication.refuses_empty_primary => finding(
             Degraded,
             format!("The {name} has restarted empty, and this node keeps its records."),
             format!(
@@ -117,15 +126,15 @@ fn of_source(replication: &Value, source: &Value, background: &Background) -> Op
                 background.command(&format!("replicate {}", quoted(address)))
             ),
         ),
-        "copying" => finding(
+        ConnectionStatus::Copying => finding(
             Degraded,
             format!("This node lacks records until its full copy of the {name} is complete."),
             format!("wait; {} shows when it is", background.command("watch")),
         ),
-        _ => {
-            let time = units::seconds(number(&source["for_seconds"]));
+        ConnectionStatus::Down => {
+            let time = units::seconds(source.for_seconds);
             let mut text = format!("This node has had no link to its {name} for {time}");
-            text.extend(source["reason"].as_str().map(|reason| format!(": {reason}")));
+            text.extend(source.reason.as_ref().map(|reason| format!(": {reason}")));
             let mut step = "check that node and the network".to_owned();
             step.extend((!is_peer).then(|| format!("; if it is lost, {promote} replaces it")));
             finding(Degraded, sentence(&text), step)
@@ -134,20 +143,23 @@ fn of_source(replication: &Value, source: &Value, background: &Background) -> Op
 }
 
 /// Counters since the start, which do not tell whether the cause still exists.
-fn remarks(status: &Value, background: &Background) -> Vec<Finding> {
+fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
     let mut remarks = Vec::new();
-    if number(&status["damaged_records"]) > 0 {
-        let text = format!("Corruption has cost {}.", records(&status["damaged_records"]));
+    if status.damaged_records > 0 {
+        let text = format!("Corruption has cost {}.", records(status.damaged_records));
         remarks.push(finding(Healthy, text, "test the memory of this machine"));
     }
-    let links = items(&status["replication"]["links"]).iter();
-    let dropped: u64 = links.map(|link| number(&link["no_memory"])).sum();
+    let dropped_by = |link: &LinkStatus| match link {
+        LinkStatus::Primary(link) => link.no_memory,
+        _ => 0,
+    };
+    let dropped: u64 = status.replication.iter().flat_map(|it| &it.links).map(dropped_by).sum();
     if dropped > 0 {
         let text =
             format!("There was no memory for {} of other nodes.", counted(dropped, "record"));
         remarks.push(finding(Healthy, text, "give this node the same -m as those"));
     }
-    if number(&status["evictions"]) > 0 {
+    if status.evictions > 0 {
         let step = format!("{} shows whether more would help", background.command("memory"));
         remarks.push(finding(Healthy, "Records were evicted for lack of memory.", step));
     }

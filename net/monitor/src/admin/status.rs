@@ -1,0 +1,242 @@
+//! The result of `status`. Versions and positions are strings, because they exceed the integers of
+//! JavaScript. Unknown fields and words of newer nodes are accepted.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::BackupResult;
+use crate::layout::ShownRole;
+use crate::memory::FlashUsage;
+
+/// The main figures of a node, and the state of its replication.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    /// Ringcache's version.
+    pub version: String,
+    /// The version that clients are told.
+    pub memcached_version: String,
+    /// The ID of the process.
+    pub pid: u32,
+    /// Time since the start.
+    pub uptime_seconds: u64,
+    /// Worker threads, and so shards.
+    pub workers: u16,
+    /// Connected clients.
+    pub connections: u64,
+    /// Live records, in memory and on flash.
+    pub records: u64,
+    /// Their keys, values and headers.
+    pub record_bytes: u64,
+    /// Records that were evicted since the start.
+    pub evictions: u64,
+    /// Records that were lost to corrupted memory since the start.
+    pub damaged_records: u64,
+    /// The memory that counts towards `-m`.
+    pub memory_used_bytes: u64,
+    /// `-m`.
+    pub memory_limit_bytes: u64,
+    /// With a flash tier.
+    pub flash: Option<FlashStatus>,
+    /// The last backup since the start.
+    pub last_backup: Option<BackupResult>,
+    /// Whether the log keeps what an incremental backup needs.
+    pub logs_changes: bool,
+    /// Whether the node is stopping.
+    pub stopping: bool,
+    /// `replicating` if there is a `replication`, or else `standalone`.
+    pub role: String,
+    /// `None` if the node does not replicate.
+    pub replication: Option<ReplicationStatus>,
+}
+
+/// The state of a flash tier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlashStatus {
+    /// Its records and its size.
+    #[serde(flatten)]
+    pub usage: FlashUsage,
+    /// Whether a shard writes nothing, after several disk errors.
+    pub paused: bool,
+    /// Whether a shard has reached `--flash-write-limit`.
+    pub limited: bool,
+}
+
+/// The role, sources and links of a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicationStatus {
+    /// Primary, replica or peer.
+    pub role: ShownRole,
+    /// The node's ID in hexadecimal.
+    pub node: String,
+    /// Distinguishes the processes with this ID.
+    pub incarnation: u64,
+    /// `--node-number`.
+    pub node_number: u8,
+    /// Its replication port.
+    pub port: Option<u16>,
+    /// The value of `--replication-mode` that is in force.
+    pub mode: String,
+    /// The nodes that it follows.
+    pub follows: Vec<SourceStatus>,
+    /// Whether its links are encrypted.
+    pub tls: bool,
+    /// The history of its own writes.
+    pub history: String,
+    /// The history that it follows, or followed last.
+    pub followed_history: Option<String>,
+    /// The history that it followed before its promotion.
+    pub former_history: Option<String>,
+    /// A replica has every write up to this version.
+    pub position: Option<String>,
+    /// The age of that write.
+    pub position_age_ms: Option<u64>,
+    /// The position in each shard of the primary.
+    pub positions: Vec<String>,
+    /// Whether it keeps its records because its primary has restarted empty.
+    pub refuses_empty_primary: bool,
+    /// One link for each shard of each primary, replica and subscriber.
+    pub links: Vec<LinkStatus>,
+}
+
+/// A node that this one follows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SourceStatus {
+    /// Its replication port.
+    pub address: String,
+    /// The state of all links to it.
+    pub connection: ConnectionStatus,
+    /// Time since that has changed.
+    pub for_seconds: u64,
+    /// For how long writes may have been missed.
+    pub lag_ms: u64,
+    /// The last failure, unless the connection is up.
+    pub reason: Option<String>,
+}
+
+/// The state of all links to a source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConnectionStatus {
+    /// New writes arrive at once.
+    Up,
+    /// A full copy is in progress.
+    Copying,
+    /// At least one link is down.
+    #[default]
+    #[serde(other)]
+    Down,
+}
+
+/// The link of one shard, by the role of its other end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "link", rename_all = "snake_case")]
+pub enum LinkStatus {
+    /// This node sends to a replica or peer.
+    Replica(ReplicaLinkStatus),
+    /// This node sends to a program such as the bridge.
+    Subscriber(SendingStatus),
+    /// This node receives.
+    Primary(ReceivingStatus),
+    /// A kind of a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The progress of a link that sends the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SendingStatus {
+    /// The other end of the connection.
+    pub address: String,
+    /// The shard of this node.
+    pub shard: u16,
+    /// The version that the other end has confirmed.
+    pub position: String,
+    /// Whether its full copy is complete.
+    pub following: bool,
+    /// The age of `position` if newer changes exist. `None` until it has caught up once.
+    pub lag_ms: Option<u64>,
+    /// Changes that it has not confirmed.
+    pub lag_records: Option<u64>,
+    /// Bytes of records on the wire.
+    pub sent_bytes: u64,
+}
+
+/// A link to a replica or peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicaLinkStatus {
+    /// The other node's ID in hexadecimal.
+    pub node: String,
+    /// Its progress.
+    #[serde(flatten)]
+    pub sending: SendingStatus,
+    /// Sent bytes that it has not confirmed.
+    pub lag_bytes: u64,
+    /// The time of the last heartbeat and its answer.
+    pub round_trip_us: u64,
+    /// Bytes of the sent records before compression.
+    pub record_bytes: u64,
+    /// Batches that it has requested again.
+    pub damaged_batches: u64,
+    /// Starts without a full copy.
+    pub resumes: u64,
+    /// Full copies by cause, without those that never happened.
+    pub full_copies: BTreeMap<String, u64>,
+    /// The time until writes were confirmed.
+    pub lag_percentiles_ms: LagPercentiles,
+}
+
+/// Percentiles of a link's lag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[expect(missing_docs, reason = "the names are the percentiles")]
+pub struct LagPercentiles {
+    pub p50: u64,
+    pub p99: u64,
+    pub max: u64,
+}
+
+/// A link from a primary or peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReceivingStatus {
+    /// The other node's ID in hexadecimal.
+    pub node: String,
+    /// Its replication port.
+    pub address: String,
+    /// The shard of the other node.
+    pub shard: u16,
+    /// All its writes up to this version are applied.
+    pub position: String,
+    /// The age of that write.
+    pub position_age_ms: Option<u64>,
+    /// Whether a full copy is in progress.
+    pub copying: bool,
+    /// Records that were installed.
+    pub applied: u64,
+    /// Records that were dropped for lack of memory.
+    pub no_memory: u64,
+    /// Records that were corrupted before they were sent.
+    pub damaged_records: u64,
+    /// Records that were invalid or too large.
+    pub refused_records: u64,
+    /// Batches that were requested again.
+    pub damaged_batches: u64,
+    /// Bytes on the wire.
+    pub received_bytes: u64,
+    /// Completed full copies.
+    pub copies: u64,
+}
+
+/// The result of `watch`, which ends only when the node stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchEnd {
+    /// Always true.
+    pub stopping: bool,
+}
