@@ -1,7 +1,7 @@
 //! A comparison as a state machine: answers and the time go in, and the next step comes out.
 //!
 //! The rules are `async` functions, so that they read from top to bottom. They await nothing but an
-//! [`Exchange`], and need no executor: [`Comparison::resume`] polls them once.
+//! `Exchange`, and need no executor: [`Comparison::resume`] polls them once.
 
 use std::cell::Cell;
 use std::pin::Pin;
